@@ -10,7 +10,7 @@ for crate in "$out"/package/*.crate; do tar -xf "$crate" -C "$out"; done
 
 # The target directory may also have libraries of other workspaces and older releases.
 cargo test --quiet --workspace --all-features --no-run --message-format=json-render-diagnostics >"$out/built"
-for dir in engine replication backup proto client server/status server/drill server/node server; do
+for dir in engine tasks replication backup proto client server/status server/drill server/node server; do
   name=mainstay-${dir#server/}
   case $dir in
     server/node) library=mainstay ;;

@@ -517,6 +517,12 @@ impl From<tokio::task::JoinError> for Error {
     }
 }
 
+impl From<mainstay_tasks::Aborted> for Error {
+    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+        aborted.0.into()
+    }
+}
+
 /// Makes a text from the store fit in a message. A proxy may answer with a whole web page.
 pub(crate) fn one_line(text: &str) -> String {
     const CHARS_MAX: usize = 1000;

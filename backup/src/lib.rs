@@ -15,7 +15,6 @@
 struct Examples;
 
 pub mod author;
-mod blocking;
 pub mod catalog;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;

@@ -14,8 +14,6 @@ pub(crate) enum Rule {
 #[cfg(test)]
 thread_local! {
     pub(crate) static OMITTED: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
-    /// Whether blocking work stays on this thread, so that a seed decides the order of all events.
-    pub(crate) static IS_SERIAL: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ fn every_error_code_is_documented() {
 
 /// Returns the source files that a text names with their full path, but that do not exist.
 fn missing_files(text: &str) -> Vec<&str> {
-    let crates = ["engine/", "replication/", "backup/", "client/", "server/", "proto/", "tests/", "fuzz/"];
+    let crates = ["engine/", "tasks/", "replication/", "backup/", "client/", "server/", "proto/", "tests/", "fuzz/"];
     let named = text.split('`').skip(1).step_by(2);
     let files = named.filter(|n| crates.iter().any(|c| n.starts_with(c)) && !n.contains(['{', '*', ' ', '<']));
     files.filter(|n| !crate::root().join(n).exists()).collect()

@@ -23,7 +23,7 @@ const NODE: [&str; 18] = [
 ];
 
 /// The same for `backup/src`.
-const BACKUP: [&str; 22] = [
+const BACKUP: [&str; 21] = [
     "tests",
     "testing",
     "decoders",
@@ -36,7 +36,6 @@ const BACKUP: [&str; 22] = [
     "owner",
     "catalog",
     "repository",
-    "blocking",
     "error",
     "names",
     "window",

@@ -51,8 +51,9 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// Crates that a member must not depend on, by the start of their names.
-const FORBIDDEN: [(&str, &[&str]); 7] = [
+const FORBIDDEN: [(&str, &[&str]); 8] = [
     ("engine", &["mainstay-", "tokio", "tonic", "object_store", "openraft", "futures"]),
+    ("tasks", &["mainstay-replication", "mainstay-backup", "mainstay-proto", "mainstay-client"]),
     ("replication", &["mainstay-backup", "mainstay-proto", "mainstay-client", "tonic", "object_store"]),
     ("backup", &["mainstay-replication", "mainstay-proto", "mainstay-client", "tonic", "openraft"]),
     ("client", &["mainstay-engine", "mainstay-replication", "mainstay-backup", "object_store", "openraft"]),

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use mainstay_engine::{ClusterId, Position};
+use mainstay_tasks::{blocking, spawn_blocking};
 
-use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ObjectName, WalName};
@@ -105,7 +105,7 @@ pub(crate) fn fetch_ahead(access: Access, pieces: Vec<Piece>) -> BoxStream<'stat
         let (piece, parts) = downloaded?;
         let bytes = match <[Bytes; 1]>::try_from(parts) {
             Ok([whole]) => whole,
-            Err(parts) => blocking(move || Ok(parts.concat().into())).await?,
+            Err(parts) => spawn_blocking(move || parts.concat().into()).await?,
         };
         Ok((piece, decode(piece.name, bytes).await?))
     };

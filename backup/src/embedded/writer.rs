@@ -7,6 +7,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn};
+use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,6 @@ use super::Checked;
 use super::local::is_client_write;
 use super::status::{Part, Shared};
 use super::thread::Opened;
-use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::settings::{KEY, Settings};
 use crate::error::{Error, Result};
@@ -95,7 +95,7 @@ impl Worker {
     async fn work(&self, opened: Option<Opened>) {
         let Source { store, repository, .. } = &self.source;
         let mounted = repository.clone();
-        let warning = blocking(move || Ok(mounted.mount_warning())).await.ok().flatten();
+        let warning = spawn_blocking(move || mounted.mount_warning()).await.ok().flatten();
         self.shared.report(Part::Mount, warning.map(|warning| warning.to_string()));
         recall(store, Known::First(repository)).await;
         let writer = writer_of(store, Role::Primary, self.options.decision).await;
@@ -254,7 +254,7 @@ impl Worker {
         let data = Arc::new(serde_json::to_vec(&settings).unwrap_or_default());
         loop {
             let (store, data, epoch) = (Arc::clone(&self.source.store), Arc::clone(&data), self.source.writer.epoch);
-            if blocking(move || Ok(write_settings(&store, epoch, &data)?)).await.is_ok() {
+            if blocking(move || write_settings(&store, epoch, &data)).await.is_ok() {
                 return;
             }
             sleep(PAUSE_MAX).await;
@@ -264,7 +264,7 @@ impl Worker {
     async fn sync(&self) {
         if self.source.store.durable().get() < self.source.store.appended().get() {
             let store = Arc::clone(&self.source.store);
-            let synced = blocking(move || Ok(store.sync()?)).await;
+            let synced = blocking(move || store.sync()).await;
             self.shared.report(Part::Disk, synced.err().map(|e| e.to_string()));
         }
     }

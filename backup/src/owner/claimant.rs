@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use mainstay_engine::record::Record;
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
+use mainstay_tasks::blocking;
 use ulid::Ulid;
 
 use super::compare::{Archived, compare};
@@ -17,7 +18,6 @@ use super::machine::{Action, Event, Facts, Machine, Pending, Place, Verdict};
 use super::silence::{Silence, last_sign};
 use super::succession::{self, Decision, LastWrite, Seen};
 use super::takeover::{Fork, Keeps, Takeover};
-use crate::blocking::blocking;
 use crate::catalog::end::Tail;
 use crate::catalog::latest::{check_splits, current_timeline};
 use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, LeftBehind, OwnerDoc, Owners};
@@ -384,7 +384,7 @@ impl Claimant {
         let (start_lsn, start_ts, start_chain) = blocking(move || {
             let (_, lsn, ts) =
                 log.epoch_start(epoch).ok_or_else(|| Error::Task(format!("epoch {epoch} has not begun")))?;
-            Ok((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
+            Ok::<_, Error>((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
         })
         .await?;
         Ok(FenceDoc {

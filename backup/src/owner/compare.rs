@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_tasks::blocking;
 
 use super::log_source::RecordSource;
-use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::Tail;
 use crate::catalog::owners::Owners;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures::TryStreamExt;
 use mainstay_engine::{Lsn, Position, TimelineId};
+use mainstay_tasks::blocking;
 
 use super::Writer;
 use super::compare::has;
-use crate::blocking::blocking;
 use crate::catalog::apart;
 use crate::catalog::end::Tail;
 use crate::catalog::history::TimelineRange;
@@ -116,7 +116,7 @@ impl Takeover<'_> {
                     };
                     Ok(())
                 })?;
-                Ok(is_found)
+                Ok::<_, Error>(is_found)
             };
             if blocking(search).await? {
                 return Ok(true);

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use backon::{BackoffBuilder, ExponentialBuilder, Retryable};
 use bytes::Bytes;
 use futures::{StreamExt, TryFutureExt};
+use mainstay_tasks::blocking;
 use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
@@ -21,7 +22,6 @@ use super::directory::is_listed;
 use super::encryption::{Key, Keys, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
 use super::patience::Patience;
-use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line};
 use crate::names::ObjectName;
 use crate::repository::in_flight::Transfers;

@@ -17,6 +17,7 @@ use futures::{FutureExt, StreamExt, TryFutureExt};
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::rng::Rng;
+use mainstay_tasks::spawn_blocking;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::{
@@ -53,7 +54,7 @@ impl Directory {
     /// Whether an object or a prefix is really missing. Fails if a cache hides it.
     fn is_missing(&self, at: Option<&ObjectPath>) -> impl Future<Output = Result<bool>> + use<> {
         let (root, below) = (self.root.clone(), PathBuf::from(at.map_or("", AsRef::as_ref)));
-        blocking(move || mount::is_missing(&root, &below))
+        on_disk(move || mount::is_missing(&root, &below))
     }
 
     /// Starts to write an object under a temporary name.
@@ -67,7 +68,7 @@ impl Directory {
         let mut path = target.clone().into_os_string();
         path.push(format!("#{}", self.rng.next_u64()));
         let path = PathBuf::from(path);
-        let file = blocking(move || {
+        let file = on_disk(move || {
             let owner = Owner::of(&root);
             let file = match fs.open(&path, OpenMode::CreateNew) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -86,7 +87,7 @@ impl Directory {
 
 /// Whether the directory of an object has its name.
 pub(super) async fn is_listed(root: Arc<Path>, at: ObjectPath) -> Result<bool> {
-    blocking(move || mount::is_listed(&root, Path::new(at.as_ref()))).await
+    on_disk(move || mount::is_listed(&root, Path::new(at.as_ref()))).await
 }
 
 /// The user and the group of a repository, if they are known.
@@ -136,9 +137,9 @@ fn create_parents(fs: &dyn Fs, path: &Path, root: &Path, owner: Owner) -> io::Re
     above.into_iter().try_for_each(|dir| fs.sync_dir(dir))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T> {
-    let failed = |source: Box<dyn std::error::Error + Send + Sync>| Error::Generic { store: "directory", source };
-    tokio::task::spawn_blocking(work).await.map_err(|e| failed(Box::new(e)))?.map_err(|e| failed(Box::new(e)))
+/// Accesses the directory, and reports a failure as an object store would.
+async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T> {
+    spawn_blocking(work).await?.map_err(|e| Error::Generic { store: "directory", source: Box::new(e) })
 }
 
 /// An object that has no name yet.
@@ -184,7 +185,7 @@ impl NewFile {
             }
             Ok(())
         };
-        blocking(write).boxed()
+        on_disk(write).boxed()
     }
 
     /// Gives the file its name. Fails with `AlreadyExists` if there is one of this name, unless that may be replaced.
@@ -221,7 +222,7 @@ impl fmt::Display for Directory {
 
 async fn publish(file: NewFile, may_replace: bool) -> Result<PutResult> {
     let path = file.target.display().to_string();
-    let published = blocking(move || match file.publish(may_replace) {
+    let published = on_disk(move || match file.publish(may_replace) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(Err(e)),
         published => published.map(Ok),
     });
@@ -317,7 +318,7 @@ impl MultipartUpload for Upload {
 
     async fn abort(&mut self) -> Result<()> {
         let file = self.0.take();
-        blocking(move || {
+        on_disk(move || {
             drop(file);
             Ok(())
         })
@@ -353,7 +354,7 @@ mod tests {
     async fn a_file_system_without_hard_links_is_a_permanent_error_with_a_remedy() {
         use io::ErrorKind::{PermissionDenied, StorageFull, Unsupported};
         for (kind, is_permanent) in [(PermissionDenied, true), (Unsupported, true), (StorageFull, false)] {
-            let error = blocking(move || Err::<(), _>(link_error(kind.into()))).await.unwrap_err();
+            let error = on_disk(move || Err::<(), _>(link_error(kind.into()))).await.unwrap_err();
             assert_eq!(super::super::kind_of(&error) != crate::error::StoreKind::Transient, is_permanent, "{error}");
             assert_eq!(super::super::failure::remedy_of(&error).is_some(), is_permanent, "{error}");
         }

@@ -39,12 +39,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, Env};
+use mainstay_tasks::blocking;
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{Listing, ObjectName};
 use crate::repository::pace::Pace;

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use mainstay_engine::Env;
+use mainstay_tasks::blocking;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
@@ -21,7 +22,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::access::{Access, Created, in_time};
 use super::encryption::Sealer;
 use super::new_ulid;
-use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::ObjectName;
 use crate::repository::redact::redact;
@@ -109,7 +109,8 @@ impl Parts {
     ) -> Result<impl Future<Output = Result<()>> + Send + use<>> {
         self.bytes += part.len() as u64;
         if let Some(mut sealer) = self.sealer.take() {
-            (part, self.sealer) = blocking(move || Ok((sealer.seal(&part, is_last)?.into(), Some(sealer)))).await?;
+            (part, self.sealer) =
+                blocking(move || Ok::<_, Error>((sealer.seal(&part, is_last)?.into(), Some(sealer)))).await?;
         }
         // This leaves time for a retry.
         let bytes = 2 * part.len() as u64;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use mainstay_engine::{Env, rng::Rng};
+use mainstay_tasks::{blocking, spawn_blocking};
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 use ulid::Ulid;
 
@@ -19,7 +20,6 @@ use super::directory::missing;
 use super::failure::kind_of;
 use super::parts::PartsCondition;
 use super::{Location, Repository};
-use crate::blocking::blocking;
 use crate::error::{Error, NO_CONDITIONS, Result, StoreKind};
 use crate::names::{Listing, ObjectName};
 
@@ -59,7 +59,7 @@ impl Repository {
         // The node may run as another user, who could not write to directories that this test has created.
         let fs = Arc::clone(&self.inner.env.fs);
         let object = root.join(ObjectName::Probe(Ulid::nil()).to_string());
-        let created = blocking(move || Ok(missing(&*fs, &object))).await?;
+        let created = spawn_blocking(move || missing(&*fs, &object)).await?;
         let result = self.test_store().await;
         blocking(move || {
             for dir in created {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_tasks::blocking;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use super::access::{Access, DELETE_TIMEOUT, with_timeout};
 use super::{Location, Repository, new_ulid};
-use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::probe::latency;

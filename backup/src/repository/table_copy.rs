@@ -10,8 +10,8 @@ use mainstay_engine::ClusterId;
 use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::store::final_if_sync;
 use mainstay_engine::table::TableFile;
+use mainstay_tasks::blocking;
 
-use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::Repository;
@@ -119,7 +119,7 @@ pub(crate) async fn read_content(
             if let Some((file, path)) = to {
                 file.write_all_at(&part, offset).map_err(Error::io("write", &path))?;
             }
-            Ok(hash)
+            Ok::<_, Error>(hash)
         })
         .await?;
         advance(end - offset);

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{CheckpointFiles, TableCopy};
+use mainstay_tasks::{blocking, spawn_blocking};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::{Access, Created};
@@ -150,7 +150,7 @@ impl TableReader {
                 let name = ObjectName::Table(*expected);
                 let part = access.get_range(&name, range).await?;
                 let (mut before, hashed) = (hash.clone(), part.clone());
-                **hash = blocking(move || Ok(before.update(&hashed).clone())).await?;
+                **hash = spawn_blocking(move || before.update(&hashed).clone()).await?;
                 if is_last && hash.finalize() != expected.0 {
                     return Err(Error::damaged(name, "its content does not match the hash in its name"));
                 }

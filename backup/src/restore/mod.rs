@@ -30,9 +30,9 @@ use mainstay_engine::fs::write_atomic;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
+use mainstay_tasks::blocking;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::blocking;
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;

@@ -14,12 +14,12 @@ use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::fs::{Fs, OpenMode};
 use mainstay_engine::restore::Excerpt;
 use mainstay_engine::tree::Scan;
+use mainstay_tasks::blocking;
 
 use super::destination::Destination;
 use super::resume::Start;
 use super::selection::Selection;
 use super::{Restore, RestoreOptions, unless_stopped, with_fallback, with_pin};
-use crate::blocking::blocking;
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::Repository;

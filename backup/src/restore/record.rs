@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_engine::Env;
+use mainstay_tasks::blocking;
 
 use super::Restored;
 use super::plan::{RestorePlan, Target};
-use crate::blocking::blocking;
 use crate::evidence::recovery::{Method, Recovery};
 use crate::owner::Keeps;
 

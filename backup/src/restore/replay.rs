@@ -4,8 +4,8 @@ use futures::TryStreamExt;
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::record::Record;
 use mainstay_engine::restore::{Builder, Excerpt};
-use mainstay_engine::{Lsn, Position};
-use tokio::sync::mpsc;
+use mainstay_engine::{ClusterId, Lsn, Position};
+use mainstay_tasks::{blocking, spawn_blocking};
 
 use super::resume::Start;
 use super::{Phase, Restore, unless_stopped};
@@ -51,40 +51,43 @@ impl Restore<'_> {
         create: impl FnOnce(Option<&[u8]>) -> Result<S> + Send + 'static,
     ) -> Result<(S, u64)> {
         let Start { manifest, position, records, pieces } = start;
-        let (feed, queue) = mpsc::channel::<(Piece, WalObject)>(1);
-        let plan = self.plan.clone();
-        let options = self.options.clone();
+        let (plan, cluster) = (self.plan, self.plan.cluster);
         let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
-        let worker = tokio::task::spawn_blocking(move || {
-            let store = create(manifest.as_deref())?;
-            Replayer { plan: &plan, last, store, records, progress: &*options.progress }.run(position, queue)
+        let mut working = spawn_blocking(move || {
+            let replayer = Replayer { cluster, last, store: create(manifest.as_deref())?, records };
+            replayer.check_start(position).map(|()| replayer)
         });
         let mut objects = fetch_ahead(self.access.clone(), pieces);
-        let fed = unless_stopped(self.options, self.dir, async move {
-            while let Some(item) = objects.try_next().await? {
-                // The worker closes the queue only when it fails, and its error is returned below.
-                if feed.send(item).await.is_err() {
-                    break;
+        loop {
+            let report =
+                |replayer: &Replayer<S>| (self.options.progress)(Phase::Replay, replayer.records, plan.records);
+            let next = unless_stopped(self.options, self.dir, objects.try_next());
+            let (replayed, next) = tokio::join!(async { working.await?.inspect(report) }, next);
+            let mut replayer = replayed?;
+            working = match next {
+                Ok(Some((piece, object))) => {
+                    spawn_blocking(move || replayer.replay(&piece, &object).map(|()| replayer))
                 }
-            }
-            Ok(())
-        })
-        .await;
-        fed.and(worker.await?)
+                end => {
+                    let checked = end.and_then(|_| replayer.check_end(plan));
+                    // After an error, dropping the store waits for its flush.
+                    return blocking(move || checked.map(|()| (replayer.store, replayer.records))).await;
+                }
+            };
+        }
     }
 }
 
-struct Replayer<'a, S> {
-    plan: &'a RestorePlan,
+struct Replayer<S> {
+    cluster: ClusterId,
     /// Last LSN to replay.
     last: Lsn,
     store: S,
     records: u64,
-    progress: &'a (dyn Fn(Phase, u64, u64) + Send + Sync),
 }
 
-impl<S: Store> Replayer<'_, S> {
-    fn run(mut self, base: Position, mut queue: mpsc::Receiver<(Piece, WalObject)>) -> Result<(S, u64)> {
+impl<S: Store> Replayer<S> {
+    fn check_start(&self, base: Position) -> Result<()> {
         let found = self.store.position();
         if found != base {
             return Err(Error::Unverified(format!(
@@ -92,24 +95,23 @@ impl<S: Store> Replayer<'_, S> {
                 found.lsn, base.lsn
             )));
         }
-        (self.progress)(Phase::Replay, self.records, self.plan.records);
-        while let Some((piece, object)) = queue.blocking_recv() {
-            self.replay(&piece, &object)?;
-            (self.progress)(Phase::Replay, self.records, self.plan.records);
-        }
+        Ok(())
+    }
+
+    fn check_end(&self, plan: &RestorePlan) -> Result<()> {
         let at = self.store.position();
-        if (at.lsn, at.ts, self.records) != (self.plan.landing_lsn, self.plan.landing_ts, self.plan.records) {
+        if (at.lsn, at.ts, self.records) != (plan.landing_lsn, plan.landing_ts, plan.records) {
             return Err(Error::Unverified(format!(
                 "it ends at LSN {} after {} records, but the plan says LSN {} after {}",
-                at.lsn, self.records, self.plan.landing_lsn, self.plan.records
+                at.lsn, self.records, plan.landing_lsn, plan.records
             )));
         }
-        Ok((self.store, self.records))
+        Ok(())
     }
 
     fn replay(&mut self, piece: &Piece, object: &WalObject) -> Result<()> {
         let name = ObjectName::Wal(piece.name);
-        if object.header.cluster != self.plan.cluster {
+        if object.header.cluster != self.cluster {
             return Err(Error::damaged(name, "it belongs to another cluster"));
         }
         object.each::<Error>(|record| {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use mainstay_engine::tree::Tree;
 use mainstay_engine::{Env, Position};
+use mainstay_tasks::blocking;
 
 use super::Restore;
-use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_positions;
@@ -57,7 +57,7 @@ impl Restore<'_> {
                 let is_intact = written.all(|t| has_hash(&*fs, &table_path(&work, t.id), t.blake3));
                 Ok(is_intact.then_some((tables.position, tables.manifest)))
             }
-            Err(e @ mainstay_engine::Error::Stopped(_)) => Err(e.into()),
+            Err(e @ mainstay_engine::Error::Stopped(_)) => Err(e),
             Err(e) => {
                 tracing::info!(error = %e, "cannot continue the interrupted replay, so it starts again");
                 Ok(None)

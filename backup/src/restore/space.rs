@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use mainstay_tasks::spawn_blocking;
+
 use super::Restore;
-use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::error::{Error, Result};
 
@@ -30,7 +31,7 @@ impl Restore<'_> {
     pub(super) async fn check_free(&self, needed: u64, when: &str) -> Result<()> {
         let (fs, work) = (Arc::clone(&self.env.fs), self.work.clone());
         // Some file systems do not say how much space is free.
-        let free = blocking(move || Ok(fs.free_bytes(&work).ok())).await?;
+        let free = spawn_blocking(move || fs.free_bytes(&work).ok()).await?;
         let Some(free) = free.filter(|free| *free < needed) else { return Ok(()) };
         let what = format!(
             "needs {} MiB of free space{when}, but its disk has {} MiB; free some space, or choose another disk",

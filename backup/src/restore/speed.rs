@@ -12,8 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Options, Position, TimelineId};
+use mainstay_tasks::blocking;
 
-use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_ahead;
@@ -191,7 +191,7 @@ async fn replay(
                 }
                 Ok(())
             })?;
-            Ok(store)
+            Ok::<_, Error>(store)
         };
         replayed = Some(blocking(replay).await?);
     }

@@ -6,12 +6,12 @@ use futures::future::BoxFuture;
 use mainstay_engine::TimelineId;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
+use mainstay_tasks::blocking;
 
 use super::destination::Destination;
 use super::plan::{RestorePlan, plan_latest};
 use super::resume::Start;
 use super::{Restore, RestoreOptions, destination_for, with_fallback, with_pin};
-use crate::blocking::blocking;
 use crate::error::Result;
 use crate::repository::Repository;
 
@@ -81,6 +81,6 @@ fn download<'a>(
         let restore = Restore::new(repository, &access, plan, dir, &destination, options);
         let (env, start) = restore.prepare(None, destination.has_replay).await?;
         let (mut store, _) = restore.replay_all(env, start).await?;
-        Ok((blocking(move || Ok(store.compact().map(|()| store)?)).await?, destination))
+        Ok((blocking(move || store.compact().map(|()| store)).await?, destination))
     }))
 }

@@ -12,6 +12,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Result};
+use mainstay_tasks::spawn_blocking;
 
 use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::repository::Repository;
@@ -84,7 +85,7 @@ impl Known<'_> {
 
     async fn look_up(self, store: &Arc<Store>) -> Memory {
         let store = Arc::clone(store);
-        match tokio::task::spawn_blocking(move || names(&store)).await {
+        match spawn_blocking(move || names(&store)).await {
             Ok(Ok(names)) => self.find(&names),
             _ => Memory::Possible,
         }
@@ -113,7 +114,7 @@ fn names(store: &Store) -> Result<Vec<String>> {
 /// Whether the cluster has ever used a repository, or `None` if that cannot be read.
 pub async fn remembers_any(store: &Arc<Store>) -> Option<bool> {
     let store = Arc::clone(store);
-    Some(!tokio::task::spawn_blocking(move || names(&store)).await.ok()?.ok()?.is_empty())
+    Some(!spawn_blocking(move || names(&store)).await.ok()?.ok()?.is_empty())
 }
 
 /// Tells writers not to create the repository if the cluster may have used it. Returns whether that is so.
@@ -140,7 +141,7 @@ pub async fn remember(store: &Arc<Store>, epoch: Epoch, known: Known<'_>) {
         };
         let names = [format!("{}{}", known.role(), repository.address())].into_iter().chain(known.short_name());
         let store = Arc::clone(store);
-        if is_there && matches!(tokio::task::spawn_blocking(move || touch(&store, epoch, names)).await, Ok(Ok(()))) {
+        if is_there && matches!(spawn_blocking(move || touch(&store, epoch, names)).await, Ok(Ok(()))) {
             return;
         }
         tokio::time::sleep(RETRY_PAUSE).await;
@@ -166,7 +167,7 @@ pub(super) async fn send_heartbeats(store: &Arc<Store>, epoch: Epoch, repository
             _ => continue,
         }
         let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, name)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || touch(&store, epoch, name)).await {
             tracing::debug!(%error, "cannot write a record for the archive");
         }
     }

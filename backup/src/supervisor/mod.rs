@@ -18,12 +18,12 @@ use futures::future::BoxFuture;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
+use mainstay_tasks::{blocking, spawn_blocking};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::owners::BaseRef;
 use crate::catalog::settings::{KEY, REPOSITORY, Settings};
@@ -334,7 +334,7 @@ impl Supervisor {
         let (store, log) = (&self.source.store, Arc::clone(self.source.store.log()));
         let after = Some(store.applied().get().prev()).filter(|after| tried.is_none_or(|tried| tried.lsn < *after))?;
         self.source.retained.reset(store, after);
-        let after = blocking(move || Ok(log.position_at(after)?)).await.ok()??;
+        let after = blocking(move || log.position_at(after)).await.ok()??;
         self.take_base(host).await.then_some(after)
     }
 
@@ -368,7 +368,7 @@ impl Supervisor {
     /// Adds the stored settings to the owner's record, and uploads that if it has news.
     async fn save(&self) {
         let (store, timeline) = (Arc::clone(&self.source.store), self.source.writer.timeline);
-        let stored = blocking(move || Ok(of_store::system_value(&store, KEY))).await.ok().flatten();
+        let stored = spawn_blocking(move || of_store::system_value(&store, KEY)).await.ok().flatten();
         // Restored data has those of the moment that was restored, until its writer stores its own.
         let is_own = |s: Settings| s.timeline == timeline.0 && s.values.contains_key(REPOSITORY);
         if let Some(json) = stored.filter(|json| serde_json::from_str(json).is_ok_and(is_own)) {

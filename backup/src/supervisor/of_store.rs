@@ -8,10 +8,9 @@ use mainstay_engine::directory::SCRATCH_DIR;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Lsn, Position, TimelineId};
-use tokio::task::spawn_blocking;
+use mainstay_tasks::{blocking, spawn_blocking};
 
 use super::StoreLog;
-use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::timeline::{Cause, Origin};
 use crate::error::{Error, Result};
@@ -115,7 +114,7 @@ pub(super) async fn upload_checkpoint(
     let (from, at) = (Arc::clone(store), dir.clone());
     let checkpoint = blocking(move || {
         from.env().fs.create_dir_all(&scratch).map_err(Error::io("create", &scratch))?;
-        Ok(from.checkpoint(&at)?)
+        Ok::<_, Error>(from.checkpoint(&at)?)
     });
     let source = BaseSource::new(store.tree().checkpoint_files(&dir), checkpoint.await?);
     // A forced failover may have started a new timeline since `writer` was created.

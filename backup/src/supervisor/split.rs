@@ -8,10 +8,10 @@ use futures::future::BoxFuture;
 use mainstay_engine::record::Record;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Lsn, TimelineId};
+use mainstay_tasks::blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::{RESTART_PAUSE, Source};
-use crate::blocking::blocking;
 use crate::catalog::end::archived_lsn;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -65,7 +65,7 @@ impl Source {
             let log = Arc::clone(&self.log);
             let search = move || {
                 let Some(chunk) = log.read(at.max(log.start()?.lsn).next(), committed, SEARCH_BYTES)? else {
-                    return Ok(Some(committed));
+                    return Ok::<_, Error>(Some(committed));
                 };
                 Ok((!chunk.records().flatten().any(|record| is_client_write(&record))).then_some(chunk.last))
             };

@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, Position};
+use mainstay_tasks::blocking;
 
-use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
@@ -223,7 +223,7 @@ impl Auditor {
     async fn write_again(&self, access: &Access, missing: Missing) -> Result<bool> {
         let Some(log) = &self.log else { return Ok(false) };
         let source = Arc::clone(log);
-        let Some(mut prev) = blocking(move || Ok(position_at(&*source, missing.first.prev())?)).await? else {
+        let Some(mut prev) = blocking(move || position_at(&*source, missing.first.prev())).await? else {
             return Ok(false);
         };
         while prev.lsn < missing.last {

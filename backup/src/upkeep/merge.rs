@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{Chain, CommitTs, Epoch, Lsn, Position};
+use mainstay_tasks::blocking;
 
-use crate::blocking::blocking;
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::{Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};

@@ -19,12 +19,12 @@ use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::record::{Kind, Record, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_tasks::blocking;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::blocking;
 use crate::catalog::end::{Tail, archived_lsn};
 use crate::catalog::log_transfer::upload;
 use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
@@ -553,7 +553,7 @@ impl Archiver {
             documented.insert(self.writer.epoch);
         }
         let source = Arc::clone(&self.source);
-        let start = blocking(move || Ok(source.start()?)).await?;
+        let start = blocking(move || source.start()).await?;
         let is_empty = end.is_none();
         let end = match (end, timeline.fork_chain) {
             (Some(end), _) => {

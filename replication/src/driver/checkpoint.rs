@@ -5,22 +5,22 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::fs::{OpenMode, SYNC_BYTES};
 use mainstay_engine::restore::Builder;
-use mainstay_engine::store::{Identity, Store, final_if_sync};
-use mainstay_engine::{ClusterId, Env, Error, Lsn, Position, Result};
-use tokio::sync::mpsc;
+use mainstay_engine::store::{Identity, final_if_sync};
+use mainstay_engine::{Env, Epoch, Error, Lsn, Position, Result, TimelineId};
+use mainstay_tasks::blocking;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 
-use super::outgoing::{Outgoing, PATIENCE, Parts, outgoing};
 use super::staged_transfer::{INCOMING, StagedTransfer, remove_dir};
-use super::transport::{CheckpointPart, EPOCHS_MAX, TransportError};
-use super::{Driver, RETRY, SCRATCH_DIR, lost};
+use super::transport::{CheckpointPart, TransportError};
+use super::{Driver, LongStep, RETRY, lost};
 
-/// Size of the parts of a table. The thread that sends them also sends the records, which wait while it copies a part.
-const PART_BYTES: usize = 64 << 10;
+/// Number of parts that are written at a time, while the next ones arrive.
+const CHUNK_PARTS: usize = 16;
 /// Silence after which a transfer is given up.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,6 +38,21 @@ impl From<Error> for FetchError {
         Self::Own(e)
     }
 }
+
+impl From<mainstay_tasks::Aborted> for FetchError {
+    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+        Self::Own(aborted.into())
+    }
+}
+
+impl From<TransportError> for FetchError {
+    fn from(e: TransportError) -> Self {
+        Self::Peer(e.to_string())
+    }
+}
+
+/// What the primary sends.
+type Parts = mpsc::Receiver<std::result::Result<CheckpointPart, TransportError>>;
 
 /// A result of what a peer sends.
 type FetchResult<T> = std::result::Result<T, FetchError>;
@@ -85,181 +100,125 @@ impl Driver {
     /// Receives a transfer of the primary's data beside this node's own, and saves the records that only this node has.
     pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<StagedTransfer> {
         // An earlier attempt that was given up may still be writing.
-        let receiving = Arc::clone(&self.receiving).lock_owned().await;
-        let failed = |e: TransportError| FetchError::Peer(e.to_string());
-        let cluster = self.identity().cluster;
-        let mut parts = self.transport.fetch_checkpoint(addr, cluster).await.map_err(failed)?;
-        let (tx, mut rx) = mpsc::channel(4);
-        let this = Arc::clone(self);
-        let whole = Arc::new(AtomicBool::new(false));
-        let all_came = Arc::clone(&whole);
-        let receive = tokio::task::spawn_blocking(move || {
-            let _receiving = receiving;
-            let received = receive(&this, &mut rx, &all_came);
-            *this.long_step.lock() = None;
-            received
-        });
-        let cut = loop {
-            match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
-                Ok(Some(Ok(part))) => {
-                    if tx.send(part).await.is_err() {
-                        break None;
-                    }
-                }
-                Ok(Some(Err(e))) => break Some(failed(e)),
-                Ok(None) => {
-                    whole.store(true, Ordering::Release);
-                    break None;
-                }
-                Err(_) => break Some(FetchError::Peer("the peer stopped sending".into())),
-            }
+        let lock = Arc::clone(&self.receiving).lock_owned().await;
+        let mut parts = self.transport.fetch_checkpoint(addr, self.identity().cluster).await?;
+        let Some(CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes }) =
+            next_part(&mut parts).await?
+        else {
+            return peer_error("the peer sent no checkpoint");
         };
-        drop(tx);
-        // Also after a cut: the next attempt must not find this one at work.
-        let received = receive.await.map_err(|e| Error::Stopped(e.to_string()))?;
-        match (received, cut) {
-            // Of two reasons the one that ends this node.
-            (Err(FetchError::Own(e)), _) => Err(e.into()),
-            (_, Some(cut)) => Err(cut),
-            (received, None) => received,
+        let dir = self.settings.dir.join(INCOMING);
+        let receiver = Receiver { driver: Arc::clone(self), dir, table: None, _lock: lock };
+        let mut receiver = blocking(move || receiver.prepare(total_bytes).map(|()| receiver)).await?;
+        *self.long_step.lock() = Some(LongStep::Transfer { done: 0, total: total_bytes });
+        let mut chunk = self.next_chunk(&mut parts).await?;
+        while !chunk.is_empty() {
+            let writing = blocking(move || receiver.write(chunk).map(|()| receiver));
+            let (written, next) = tokio::join!(writing, self.next_chunk(&mut parts));
+            // An error of the disk comes first, because it may end this node.
+            (receiver, chunk) = (written?, next?);
         }
+        blocking(move || {
+            receiver.build(Identity { cluster, timeline }, position, &manifest)?;
+            let keep = receiver.save_old_data(timeline, &epochs)?;
+            Ok(StagedTransfer::new(end, keep, receiver.driver.env.clock.wall()))
+        })
+        .await
     }
 
-    /// Sends a checkpoint of this node: parts, and at the end perhaps why no more come.
-    ///
-    /// # Errors
-    /// This node is not the primary, or belongs to another cluster.
-    pub async fn serve_checkpoint(
-        self: &Arc<Self>,
-        cluster: ClusterId,
-    ) -> std::result::Result<mpsc::Receiver<std::result::Result<CheckpointPart, String>>, String> {
-        let leads = self.inner().core.leads();
-        let (Some(store), Some(_)) = (self.store().cloned(), leads) else {
-            return Err(format!("node {} is not the primary", self.me()));
-        };
-        let own = store.identity().cluster;
-        if cluster != ClusterId(0) && cluster != own {
-            return Err(format!("this node belongs to cluster {own}, not to {cluster}"));
-        }
-        Ok(self.send_checkpoint(store, PATIENCE))
-    }
-
-    pub(super) fn send_checkpoint(self: &Arc<Self>, store: Arc<Store>, patience: Duration) -> Parts<CheckpointPart> {
-        let (out, peer) = outgoing(patience);
-        let end = store.log().last().lsn;
-        let name = format!("seed-{:016x}", self.env.rng.next_u64());
-        let this = Arc::clone(self);
-        // After a panic the dropped sender tells the peer.
-        tokio::task::spawn_blocking(move || {
-            // Before the checkpoint is made, so that the log after it stays for the new node.
-            let slot = store.log().slot(&name, store.applied().get());
-            let dir = store.dir().join(SCRATCH_DIR).join(&name);
-            let sent = send(&store, &dir, end, &out).map(|position| this.retain_log_after_transfer(position, slot));
-            if let Err(why) = &sent {
-                tracing::warn!(why, "a checkpoint was not sent completely");
+    /// Receives the next parts. Returns none at the end of a complete transfer.
+    async fn next_chunk(&self, parts: &mut Parts) -> FetchResult<Vec<CheckpointPart>> {
+        let mut chunk = Vec::new();
+        while chunk.len() < CHUNK_PARTS
+            && let Some(part) = next_part(parts).await?
+        {
+            if let (CheckpointPart::Data(data), Some(LongStep::Transfer { done, .. })) =
+                (&part, &mut *self.long_step.lock())
+            {
+                *done += data.len() as u64;
             }
-            out.end(sent);
-            let _ = store.env().fs.remove_dir_all(&dir);
-        });
-        peer
+            chunk.push(part);
+        }
+        Ok(chunk)
     }
 }
 
-/// Sends all parts. Returns the position of the checkpoint.
-fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> std::result::Result<Position, String> {
-    let fs = &store.env().fs;
-    let failed = |e: Error| e.to_string();
-    if let Some(parent) = dir.parent() {
-        fs.create_dir_all(parent).map_err(|e| failed(Error::io("create", parent, e)))?;
+async fn next_part(parts: &mut Parts) -> FetchResult<Option<CheckpointPart>> {
+    match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
+        Ok(part) => Ok(part.transpose()?),
+        Err(_) => peer_error("the peer stopped sending"),
     }
-    let mut epochs = store.epochs().map_err(failed)?;
-    epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
-    let checkpoint = store.checkpoint(dir).map_err(failed)?;
-    let identity = store.identity();
-    out.send(CheckpointPart::Start {
-        cluster: identity.cluster,
-        timeline: identity.timeline,
-        position: checkpoint.position,
-        end,
-        epochs,
-        total_bytes: checkpoint.tables.iter().map(|t| t.bytes).sum(),
-        manifest: checkpoint.manifest,
-    })?;
-    let files = store.tree().checkpoint_files(dir);
-    for table in &checkpoint.tables {
-        out.send(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 })?;
-        let mut file = files.open(&**fs, table).map_err(failed)?;
-        while file.left() > 0 {
-            out.send(CheckpointPart::Data(file.read(PART_BYTES).map_err(failed)?))?;
-        }
-    }
-    Ok(checkpoint.position)
 }
 
-fn receive(
-    driver: &Driver,
-    parts: &mut mpsc::Receiver<CheckpointPart>,
-    whole: &AtomicBool,
-) -> FetchResult<StagedTransfer> {
-    let env = &driver.env;
-    let dir = driver.settings.dir.join(INCOMING);
-    let first = parts.blocking_recv();
-    let Some(CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes }) = first else {
-        return peer_error("the peer sent no checkpoint");
-    };
-    remove_dir(env, &dir)?;
-    let needed = total_bytes.saturating_add(driver.settings.options.segment_bytes);
-    let free = env.fs.free_bytes(&driver.settings.dir);
-    // A file system that does not say is taken to have enough space.
-    if let Ok(free) = free
-        && free < needed
-    {
-        return peer_error(format!(
-            "the transfer needs {} MiB on this disk, {} MiB are free",
-            needed >> 20,
-            free >> 20
-        ));
+/// Writes a transfer to the disk. All its methods block.
+struct Receiver {
+    driver: Arc<Driver>,
+    dir: PathBuf,
+    table: Option<Incoming>,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        *self.driver.long_step.lock() = None;
     }
-    let tables = dir.join("tables");
-    env.fs.create_dir_all(&tables).map_err(|e| Error::io("create", &tables, e))?;
-    let mut open = None;
-    let mut done = 0;
-    while let Some(part) = parts.blocking_recv() {
-        if let CheckpointPart::Data(data) = &part {
-            done += data.len() as u64;
+}
+
+impl Receiver {
+    fn prepare(&self, total_bytes: u64) -> FetchResult<()> {
+        let Driver { env, settings, .. } = &*self.driver;
+        remove_dir(env, &self.dir)?;
+        let needed = total_bytes.saturating_add(settings.options.segment_bytes);
+        // A file system that does not say is taken to have enough space.
+        if let Ok(free) = env.fs.free_bytes(&settings.dir)
+            && free < needed
+        {
+            let (needed, free) = (needed >> 20, free >> 20);
+            return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free"));
         }
-        *driver.long_step.lock() = Some(super::LongStep::Transfer { done, total: total_bytes });
-        match part {
+        let tables = self.dir.join("tables");
+        Ok(env.fs.create_dir_all(&tables).map_err(|e| Error::io("create", &tables, e))?)
+    }
+
+    fn write(&mut self, parts: Vec<CheckpointPart>) -> FetchResult<()> {
+        parts.into_iter().try_for_each(|part| match part {
             CheckpointPart::Table { id, bytes, blake3 } => {
-                finish_table(open.replace(Incoming::create(env, &tables, id, bytes, blake3)?))?;
+                let next = Incoming::create(&self.driver.env, &self.dir.join("tables"), id, bytes, blake3)?;
+                finish_table(self.table.replace(next))
             }
-            CheckpointPart::Data(data) => match &mut open {
-                Some(table) => table.write(&data)?,
-                None => return peer_error("the peer sent data without a table"),
+            CheckpointPart::Data(data) => match &mut self.table {
+                Some(table) => table.write(&data),
+                None => peer_error("the peer sent data without a table"),
             },
-            CheckpointPart::Start { .. } => return peer_error("the peer started twice"),
+            CheckpointPart::Start { .. } => peer_error("the peer started twice"),
+        })
+    }
+
+    /// Makes a store of the tables.
+    fn build(&mut self, identity: Identity, position: Position, manifest: &[u8]) -> FetchResult<()> {
+        let Driver { env, settings, .. } = &*self.driver;
+        finish_table(self.table.take())?;
+        let tables = self.dir.join("tables");
+        env.fs.sync_dir(&tables).map_err(|e| Error::failed_sync(&tables, e))?;
+        let builder = Builder::create(env.clone(), &self.dir, &settings.options, Some(manifest))?;
+        if builder.position() != position {
+            return peer_error("the checkpoint is not at the position that was announced");
+        }
+        Ok(builder.finish_seed(identity)?)
+    }
+
+    /// Saves the records that the primary's history lacks. Returns whether the old data must be kept as well.
+    fn save_old_data(&self, timeline: TimelineId, epochs: &[(Epoch, Lsn)]) -> Result<bool> {
+        let driver = &self.driver;
+        match driver.store() {
+            Some(store) => Ok(!lost::save(store, timeline, epochs, driver.tail_may_be_acknowledged())?),
+            // A node that has lost only its identity still has its log.
+            None => {
+                let log = driver.settings.dir.join("log");
+                driver.env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))
+            }
         }
     }
-    if !whole.load(Ordering::Acquire) {
-        return peer_error("the transfer ended early");
-    }
-    finish_table(open)?;
-    env.fs.sync_dir(&tables).map_err(|e| Error::failed_sync(&tables, e))?;
-    let options = &driver.settings.options;
-    let builder = Builder::create(env.clone(), &dir, options, Some(&manifest))?;
-    if builder.position() != position {
-        return peer_error("the checkpoint is not at the position that was announced");
-    }
-    builder.finish_seed(Identity { cluster, timeline })?;
-    let keep = match driver.store() {
-        Some(store) => !lost::save(store, timeline, &epochs, driver.tail_may_be_acknowledged())?,
-        // A node that has lost only its identity still has its log.
-        None => {
-            let log = driver.settings.dir.join("log");
-            env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))?
-        }
-    };
-    Ok(StagedTransfer::new(end, keep, env.clock.wall()))
 }
 
 fn finish_table(table: Option<Incoming>) -> FetchResult<()> {

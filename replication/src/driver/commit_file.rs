@@ -10,9 +10,10 @@ use mainstay_engine::codec::Cursor;
 use mainstay_engine::fs::{OpenMode, read_file};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
+use mainstay_tasks::spawn_blocking;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Driver, blocking};
+use super::Driver;
 use crate::core::{Event, LogEnd, Times};
 use crate::rule::DiskId;
 
@@ -64,7 +65,7 @@ impl Driver {
             // The file of a single node would be set back together with its log.
             if std::mem::replace(&mut written, end) != end && !is_alone {
                 let this = Arc::clone(&self);
-                if let Ok(Err(error)) = blocking(move || Ok(this.write_commit(&encode(end, disk)))).await {
+                if let Ok(Err(error)) = spawn_blocking(move || this.write_commit(&encode(end, disk))).await {
                     tracing::debug!(%error, "cannot write the file {NAME}");
                 }
             }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::fs::write_atomic;
+use mainstay_tasks::spawn_blocking;
 
-use super::{Driver, blocking};
+use super::Driver;
 use crate::core::Times;
 
 /// The file that the test writes.
@@ -36,9 +37,9 @@ impl Driver {
             }
             self.set_disk_tested_since(Some(self.now()));
             let this = Arc::clone(&self);
-            let test = blocking(move || Ok(write_atomic(&*this.env.fs, &this.settings.dir, NAME, b"")?));
+            let test = spawn_blocking(move || write_atomic(&*this.env.fs, &this.settings.dir, NAME, b""));
             // A disk that reports an error is not stuck. The next write to the log decides what the error means.
-            if let Err(e) = test.await {
+            if let Ok(Err(e)) = test.await {
                 tracing::debug!(error = %e, "the test of the disk failed");
             }
             self.set_disk_tested_since(None);

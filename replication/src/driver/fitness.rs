@@ -7,8 +7,9 @@ use std::time::Duration;
 use mainstay_engine::Result;
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
+use mainstay_tasks::blocking;
 
-use super::{Driver, HAND_OVER_PATIENCE, blocking};
+use super::{Driver, HAND_OVER_PATIENCE};
 use crate::core::{Event, Refused, Times};
 
 /// Time between two checks.

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
+use mainstay_tasks::{block_in_place, blocking};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::staged_transfer::StagedTransfer;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
-use super::{AbortOnDrop, Driver, RETRY, blocking};
+use super::{Driver, RETRY, spawn_owned};
 use crate::core::{Event, Peer, Times};
 
 /// Maximum size of a few records, in bytes.
@@ -110,8 +111,7 @@ impl Driver {
         let Ok(Ok((acks, mut messages))) = opened else { return Ok(StreamEnd::TryAgain) };
         let received = watch::Sender::new(Received::default());
         let acking = Arc::clone(self).send_acks(Arc::clone(store), epoch, primary, received.subscribe(), acks);
-        let acking = tokio::spawn(acking);
-        let _acking = AbortOnDrop(acking.abort_handle());
+        let _acking = spawn_owned(acking);
         let mut matched = Lsn::ZERO;
         let mut patience = times.timeout;
         loop {
@@ -256,7 +256,7 @@ impl Driver {
             && !must_catch_up
             && store.log().buffered_bytes() <= BUFFERED_BYTES_MAX
             && store.log().reader(store.applied().get().next()).is_ok_and(|unapplied| unapplied.is_in_memory());
-        if stays_in_memory { append() } else { tokio::task::block_in_place(append) }
+        if stays_in_memory { append() } else { block_in_place(append) }
     }
 }
 

@@ -38,6 +38,7 @@ use std::time::Duration;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{ClusterId, Env, Error, Lsn, Options, Position, Result, TimelineId};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 pub use clocks::{ClockDifference, Sender};
 pub use damaged::{give_up_disk, readable_promise};
@@ -277,19 +278,7 @@ impl Driver {
     }
 }
 
-/// Runs blocking work off the async threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(e) => Err(Error::Stopped(format!("background work ended: {e}"))),
-    }
-}
-
-/// A task that ends with its owner.
-struct AbortOnDrop(tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+/// Starts a task that ends when the result is dropped.
+fn spawn_owned(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(mainstay_tasks::spawn(task))
 }

@@ -1,81 +1,156 @@
 //! The sending end of a transfer to another node.
 //!
-//! The sender runs in a thread that may block. It does not wait forever for a receiver whose disk hangs, and a transfer
-//! that ended early never looks complete to the receiver.
+//! It does not wait forever for a receiver whose disk hangs, and a transfer that ended early never looks complete to the receiver.
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::table::TableFile;
+use mainstay_engine::tree::{Checkpoint, CheckpointFiles, TableCopy};
+use mainstay_engine::{ClusterId, Epoch, Error, Lsn, Position};
+use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
+use super::transport::{CheckpointPart, EPOCHS_MAX};
+use super::{Driver, SCRATCH_DIR};
+
 /// How long the receiver may accept nothing: longer than a slow disk takes to sync a large table.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of parts that wait for the receiver.
 const WINDOW: usize = 4;
+/// Size of the parts of a table. The thread that sends them also sends the records, which wait while it copies a part.
+const PART_BYTES: usize = 64 << 10;
+/// Number of parts that are read at a time, while the previous ones are sent.
+const CHUNK_PARTS: usize = 8;
 
 /// What the receiver gets: parts, and at the end perhaps the reason why no more come.
-pub(super) type Parts<T> = mpsc::Receiver<Result<T, String>>;
+type Parts<T> = mpsc::Receiver<Result<T, String>>;
 
-enum Item<T> {
-    Part(T),
-    Done,
-    Failed(String),
+impl Driver {
+    /// Sends a checkpoint of this node: parts, and at the end perhaps why no more come.
+    ///
+    /// # Errors
+    /// This node is not the primary, or belongs to another cluster.
+    pub async fn serve_checkpoint(self: &Arc<Self>, cluster: ClusterId) -> Result<Parts<CheckpointPart>, String> {
+        let leads = self.inner().core.leads();
+        let (Some(store), Some(_)) = (self.store().cloned(), leads) else {
+            return Err(format!("node {} is not the primary", self.me()));
+        };
+        let own = store.identity().cluster;
+        if cluster != ClusterId(0) && cluster != own {
+            return Err(format!("this node belongs to cluster {own}, not to {cluster}"));
+        }
+        let (out, peer) = outgoing();
+        let end = store.log().last().lsn;
+        let name = format!("seed-{:016x}", self.env.rng.next_u64());
+        // Before the checkpoint is made, so that the log after it stays for the new node.
+        let slot = store.log().slot(&name, store.applied().get());
+        let this = Arc::clone(self);
+        mainstay_tasks::spawn(async move {
+            let dir = store.dir().join(SCRATCH_DIR).join(name);
+            let sent = send(store, dir.clone(), end, &out).await;
+            if let Err(why) = &sent {
+                tracing::warn!(why, "a checkpoint was not sent completely");
+            }
+            out.end(sent.map(|position| this.retain_log_after_transfer(position, slot)));
+            spawn_blocking(move || this.env.fs.remove_dir_all(&dir));
+        });
+        Ok(peer)
+    }
+}
+
+/// Makes a checkpoint in `dir` and sends it. Returns its position.
+async fn send(store: Arc<Store>, dir: PathBuf, end: Lsn, out: &Outgoing<CheckpointPart>) -> Result<Position, String> {
+    let (own, files) = (Arc::clone(&store), store.tree().checkpoint_files(&dir));
+    let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
+    let (epochs, Checkpoint { position, tables, manifest }) = made;
+    let Identity { cluster, timeline } = store.identity();
+    let total_bytes = tables.iter().map(|t| t.bytes).sum();
+    let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, end, epochs, total_bytes, manifest }];
+    let mut reader = Reader { store, files, tables: tables.into_iter(), table: None };
+    while !chunk.is_empty() {
+        let reading = blocking(move || reader.next_chunk().map(|next| (reader, next)));
+        let (read, sent) = tokio::join!(reading, out.send(chunk));
+        sent?;
+        (reader, chunk) = read.map_err(|e| e.to_string())?;
+    }
+    Ok(position)
+}
+
+/// Returns the checkpoint, after the newest epochs of the log.
+fn make_checkpoint(store: &Store, dir: &Path) -> Result<(Vec<(Epoch, Lsn)>, Checkpoint), Error> {
+    if let Some(parent) = dir.parent() {
+        store.env().fs.create_dir_all(parent).map_err(|e| Error::io("create", parent, e))?;
+    }
+    let mut epochs = store.epochs()?;
+    epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
+    Ok((epochs, store.checkpoint(dir)?))
+}
+
+/// Reads the tables of a checkpoint, one after the other.
+struct Reader {
+    store: Arc<Store>,
+    files: CheckpointFiles,
+    tables: std::vec::IntoIter<TableFile>,
+    table: Option<TableCopy>,
+}
+
+impl Reader {
+    /// Returns the next parts, or none at the end. Blocks.
+    fn next_chunk(&mut self) -> Result<Vec<CheckpointPart>, Error> {
+        std::iter::from_fn(|| self.next_part().transpose()).take(CHUNK_PARTS).collect()
+    }
+
+    fn next_part(&mut self) -> Result<Option<CheckpointPart>, Error> {
+        if let Some(table) = self.table.as_mut().filter(|table| table.left() > 0) {
+            return Ok(Some(CheckpointPart::Data(table.read(PART_BYTES)?)));
+        }
+        let Some(table) = self.tables.next() else { return Ok(None) };
+        self.table = Some(self.files.open(&*self.store.env().fs, &table)?);
+        Ok(Some(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 }))
+    }
 }
 
 /// The sender's end. Dropped before [`Outgoing::end`], it tells the receiver that the transfer broke off.
-pub(super) struct Outgoing<T>(mpsc::Sender<Item<T>>);
-
-/// Creates both ends of a transfer.
-pub(super) fn outgoing<T: Send + 'static>(patience: Duration) -> (Outgoing<T>, Parts<T>) {
-    let (items, queue) = mpsc::channel(1);
-    let (parts, receiver) = mpsc::channel(WINDOW + 1);
-    // The news of a failure must not wait for the receiver.
-    let last = parts.clone().try_reserve_owned();
-    // Timers need a task: in the sender's thread they would panic when the runtime shuts down.
-    tokio::spawn(async move {
-        if let (Some(why), Ok(room)) = (forward(queue, parts, patience).await, last) {
-            room.send(Err(why));
-        }
-    });
-    (Outgoing(items), receiver)
+struct Outgoing<T> {
+    parts: mpsc::Sender<Result<T, String>>,
+    /// Room for the news of a failure, which must not wait for the receiver.
+    last: Option<mpsc::OwnedPermit<Result<T, String>>>,
+    ended: Result<(), String>,
 }
 
-/// Passes the parts on. Returns why the receiver did not get all of them.
-async fn forward<T>(
-    mut queue: mpsc::Receiver<Item<T>>,
-    parts: mpsc::Sender<Result<T, String>>,
-    patience: Duration,
-) -> Option<String> {
-    loop {
-        match queue.recv().await {
-            Some(Item::Part(part)) => match parts.send_timeout(Ok(part), patience).await {
-                Ok(()) => {}
-                Err(SendTimeoutError::Closed(_)) => return None,
-                Err(SendTimeoutError::Timeout(_)) => {
-                    return Some(format!("the receiver accepted nothing for {patience:?}"));
-                }
-            },
-            Some(Item::Done) => return None,
-            Some(Item::Failed(why)) => return Some(why),
-            None => return Some("the transfer broke off at the sender".to_owned()),
-        }
-    }
+/// Creates both ends of a transfer.
+fn outgoing<T>() -> (Outgoing<T>, Parts<T>) {
+    let (parts, receiver) = mpsc::channel(WINDOW + 1);
+    let last = parts.clone().try_reserve_owned().ok();
+    (Outgoing { parts, last, ended: Err("the transfer broke off at the sender".into()) }, receiver)
 }
 
 impl<T> Outgoing<T> {
-    /// Sends a part. Blocks until there is room.
-    ///
-    /// # Errors
-    /// The receiver closed the connection, or accepts nothing. Send no more then.
-    pub(super) fn send(&self, part: T) -> Result<(), String> {
-        let sent = self.0.blocking_send(Item::Part(part));
-        sent.map_err(|_| "the receiver closed the connection, or its disk hangs".to_owned())
+    async fn send(&self, parts: Vec<T>) -> Result<(), String> {
+        for part in parts {
+            self.parts.send_timeout(Ok(part), SEND_TIMEOUT).await.map_err(|e| match e {
+                SendTimeoutError::Closed(_) => "the receiver closed the connection".to_owned(),
+                SendTimeoutError::Timeout(_) => format!("the receiver accepted nothing for {SEND_TIMEOUT:?}"),
+            })?;
+        }
+        Ok(())
     }
 
-    /// Ends the transfer: everything was sent, or the reason why not. Blocks.
-    pub(super) fn end(self, ended: Result<(), String>) {
-        let item = ended.map_or_else(Item::Failed, |()| Item::Done);
-        let _ = self.0.blocking_send(item);
+    /// Ends the transfer: everything was sent, or the reason why not.
+    fn end(mut self, ended: Result<(), String>) {
+        self.ended = ended;
+    }
+}
+
+impl<T> Drop for Outgoing<T> {
+    fn drop(&mut self) {
+        if let (Err(why), Some(room)) = (&self.ended, self.last.take()) {
+            room.send(Err(why.clone()));
+        }
     }
 }
 
@@ -83,48 +158,31 @@ impl<T> Outgoing<T> {
 mod tests {
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(3600);
-
-    /// Sends numbers until that fails.
-    fn endless(out: Outgoing<u64>) -> String {
-        for n in 0.. {
-            if let Err(why) = out.send(n) {
-                out.end(Err(why.clone()));
-                return why;
-            }
-        }
-        unreachable!("it ends");
-    }
-
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_receiver_that_accepts_nothing_is_given_up_and_sees_that_the_transfer_is_not_complete() {
-        let (out, mut peer) = outgoing(Duration::from_millis(50));
-        let sending = tokio::task::spawn_blocking(move || endless(out));
-        let sent = tokio::time::timeout(Duration::from_secs(60), sending).await.expect("waits forever").unwrap();
-        assert!(sent.contains("its disk hangs"), "{sent}");
-        for n in 0..WINDOW as u64 {
+        let (out, mut peer) = outgoing();
+        let sent = out.send((0..100).collect()).await;
+        out.end(sent);
+        for n in 0..WINDOW {
             assert_eq!(peer.recv().await, Some(Ok(n)));
         }
-        assert_eq!(peer.recv().await, Some(Err("the receiver accepted nothing for 50ms".to_owned())));
+        assert_eq!(peer.recv().await, Some(Err("the receiver accepted nothing for 120s".to_owned())));
         assert_eq!(peer.recv().await, None);
     }
 
     #[tokio::test]
     async fn a_transfer_ends_without_an_error_only_when_everything_was_sent() {
         for (ended, heard) in [(Ok(()), None), (Err("damaged".to_owned()), Some(Err("damaged".to_owned())))] {
-            let (out, mut peer) = outgoing(LONG);
-            let sending = tokio::task::spawn_blocking(move || {
-                out.send(7).unwrap();
-                out.end(ended);
-            });
+            let (out, mut peer) = outgoing();
+            out.send(vec![7]).await.unwrap();
+            out.end(ended);
             assert_eq!((peer.recv().await, peer.recv().await), (Some(Ok(7)), heard));
-            sending.await.unwrap();
         }
-        let (out, mut peer) = outgoing::<u64>(LONG);
+        let (out, mut peer) = outgoing::<u64>();
         drop(out);
         assert!(peer.recv().await.unwrap().unwrap_err().contains("broke off"));
-        let (out, peer) = outgoing(LONG);
+        let (out, peer) = outgoing();
         drop(peer);
-        assert!(tokio::task::spawn_blocking(move || endless(out)).await.unwrap().contains("closed"));
+        assert!(out.send(vec![7]).await.unwrap_err().contains("closed"));
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
+use mainstay_tasks::blocking;
 
 use super::Driver;
 use super::status::RoleName;
@@ -53,7 +54,7 @@ impl Driver {
             tokio::time::sleep(times.heartbeat).await;
         }
         let this = Arc::clone(self);
-        super::blocking(move || {
+        blocking(move || {
             let _append_lock = this.append_lock();
             let Some(store) = this.store().filter(|_| this.inner().core.is_without_primary()) else { return Ok(false) };
             store.set_committed(store.append_replicated(&records)?.lsn);

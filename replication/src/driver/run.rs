@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mainstay_engine::Result;
 use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::{Error, Result};
+use mainstay_tasks::blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::fitness::until_damaged;
 use super::staged_transfer::StagedTransfer;
-use super::{AbortOnDrop, Driver, Inner, SCRATCH_DIR, blocking};
+use super::{Driver, Inner, SCRATCH_DIR, spawn_owned};
 use crate::core::{Event, Refused, Times};
 use crate::rule::Part;
 
@@ -63,20 +64,19 @@ impl Driver {
             self.recall_commit();
         }
         self.is_open.store(true, Ordering::Release);
-        let ticks = tokio::spawn(Arc::clone(self).tick());
-        let _ticks = AbortOnDrop(ticks.abort_handle());
-        let _testing = AbortOnDrop(tokio::spawn(Arc::clone(self).test_disk()).abort_handle());
-        let _remembering = AbortOnDrop(tokio::spawn(Arc::clone(self).remember_commits()).abort_handle());
+        let _ticks = spawn_owned(Arc::clone(self).tick());
+        let _testing = spawn_owned(Arc::clone(self).test_disk());
+        let _remembering = spawn_owned(Arc::clone(self).remember_commits());
         let mut role = self.role();
         let mut wants_log = self.wants_log.subscribe();
         let mut watcher = None;
         loop {
             role.mark_unchanged();
             if let Some(store) = self.store().filter(|_| watcher.is_none()) {
-                let durable = tokio::spawn(Arc::clone(self).watch_durable(Arc::clone(store)));
-                let fitness = tokio::spawn(Arc::clone(self).watch_fitness(Arc::clone(store)));
-                let clock = tokio::spawn(Arc::clone(self).steer_clock(Arc::clone(store)));
-                watcher = Some([durable, fitness, clock].map(|task| AbortOnDrop(task.abort_handle())));
+                let durable = spawn_owned(Arc::clone(self).watch_durable(Arc::clone(store)));
+                let fitness = spawn_owned(Arc::clone(self).watch_fitness(Arc::clone(store)));
+                let clock = spawn_owned(Arc::clone(self).steer_clock(Arc::clone(store)));
+                watcher = Some([durable, fitness, clock]);
             }
             let follows = self.inner().core.follows().map(|(primary, m)| (primary, m.addr.clone()));
             let is_witness = self.settings.start.part == Part::Witness;
@@ -162,7 +162,7 @@ impl Driver {
                     "cut unfinished writes from the end of the log; none of them was acknowledged as durable"
                 );
             }
-            Ok(Arc::new(store))
+            Ok::<_, Error>(Arc::new(store))
         })
         .await?;
         self.retain_history(&store);

@@ -13,13 +13,14 @@ use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::{Closed, Watermark};
 use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
+use mainstay_tasks::{block_in_place, blocking};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use super::Driver;
 use super::status::PeerProgress;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
-use super::{Driver, blocking};
 use crate::core::{Event, Times};
 use crate::lineage::{Comparison, LogFacts, compare};
 use crate::rule::NodeId;
@@ -87,7 +88,7 @@ impl Driver {
     ) -> mpsc::Receiver<FromPrimary> {
         let (tx, rx) = mpsc::channel(WINDOW);
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        mainstay_tasks::spawn(async move {
             match this.answer_hello(&hello).await {
                 Ok((store, welcome)) => {
                     let slot = this.note_welcome(&store, &hello, welcome.next);
@@ -274,7 +275,7 @@ impl Driver {
                 // `block_in_place` wakes another thread, which takes longer than copying recent records.
                 let chunk = match reader.is_in_memory() {
                     true => reader.next(head, MESSAGE_BYTES),
-                    false => tokio::task::block_in_place(|| reader.next(head, MESSAGE_BYTES)),
+                    false => block_in_place(|| reader.next(head, MESSAGE_BYTES)),
                 };
                 if let Some(chunk) = chunk? {
                     (sent, records) = (chunk.last, chunk.bytes);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mainstay_engine::limits::first_lsn_of_timeline;
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
+use mainstay_tasks::spawn_blocking;
 
 use super::{Driver, Inner, Sender, Sign};
 use crate::core::{Core, Effect, Envelope, Event, Facts, LogEnd, Promise, Refused};
@@ -70,7 +71,7 @@ impl Driver {
                     }
                     Effect::Send { addr, envelope } => self.transport.send(&addr, envelope, self.sender()),
                     Effect::SyncLog { epoch } => {
-                        tokio::task::spawn_blocking({
+                        spawn_blocking({
                             let this = Arc::clone(self);
                             move || this.sync_log(epoch)
                         });

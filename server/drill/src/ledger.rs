@@ -8,6 +8,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use mainstay_tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -92,7 +93,7 @@ impl Ledger {
         let file = std::fs::File::options().write(true).create_new(true).open(path);
         let file = file.with_context(|| format!("cannot create the ledger {}", path.display()))?;
         let (jobs, waiting) = mpsc::channel(WAITING_MAX);
-        tokio::task::spawn_blocking(move || write_entries(file, waiting));
+        spawn_blocking(move || write_entries(file, waiting));
         Ok(Self { jobs, path: path.to_owned() })
     }
 

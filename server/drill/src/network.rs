@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_tasks::spawn_blocking;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -138,7 +139,7 @@ impl Network {
                 let (source, address, lines) = (source.clone(), address.clone(), lines.clone());
                 connections.spawn(async move {
                     // Finding the source can take milliseconds, in which other lines must not wait.
-                    let from = tokio::task::spawn_blocking(move || source(peer.port())).await?;
+                    let from = spawn_blocking(move || source(peer.port())).await?;
                     let from = from.context("the connection is not from a site")?;
                     let route = Route { from, to, lines };
                     tokio::select! {
@@ -249,7 +250,7 @@ async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Ro
         while let Some((due, chunk)) = chunks.recv().await {
             // The timer of the runtime rounds up to a millisecond, which is more than the delay of a short line.
             if due > Instant::now() {
-                tokio::task::spawn_blocking(move || std::thread::sleep(due - Instant::now())).await?;
+                spawn_blocking(move || std::thread::sleep(due - Instant::now())).await?;
             }
             route.wait_until_open().await?;
             route.deliver(&chunk?, &mut sink).await?;

@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use mainstay_tasks::spawn_blocking;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
@@ -102,7 +103,7 @@ impl Volume {
     pub(super) async fn fill(&self, node: &ScratchNode) -> anyhow::Result<()> {
         let mut ballast = std::fs::File::options().create(true).append(true).open(self.path(node)?.join("ballast"))?;
         let mib = self.mib;
-        let filling = tokio::task::spawn_blocking(move || {
+        let filling = spawn_blocking(move || {
             let block = vec![1; 1 << 20];
             match (0..=mib).try_for_each(|_| ballast.write_all(&block)) {
                 Err(e) if e.kind() == ErrorKind::StorageFull => Ok(()),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
 pub(crate) use mainstay_status::events::{Details, Event, HandOverCause, Kind, Level};
+use mainstay_tasks::spawn_blocking;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -116,7 +117,7 @@ pub async fn store(end: CancellationToken) {
             () = journal.changed.notified() => false,
             () = end.cancelled() => true,
         };
-        let written = tokio::task::spawn_blocking(|| journal.write()).await;
+        let written = spawn_blocking(|| journal.write()).await;
         if let Ok(Err(e)) = written {
             // The events stay in memory. The next event tries again.
             tracing::debug!(error = %e, "cannot store events");

@@ -18,6 +18,7 @@ use mainstay_node::config::Config;
 use mainstay_node::directory;
 use mainstay_node::net::{Tls, TlsFiles, host_names, read};
 use mainstay_status::format::size;
+use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use x509_parser::pem::parse_x509_pem;
@@ -109,7 +110,7 @@ pub(crate) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Result<Exi
     if let Some(dir) = data.measurable {
         findings.push(file_system(&dir));
         findings.push(room(&env, &dir, &config));
-        let measured = tokio::task::spawn_blocking(move || syncs(&env, &dir)).await?;
+        let measured = spawn_blocking(move || syncs(&env, &dir)).await?;
         findings.push(sync_latency(measured));
     }
     findings.push(open_files());

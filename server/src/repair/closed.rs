@@ -19,6 +19,7 @@ use mainstay_node::directory;
 use mainstay_node::service::without_advice;
 use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::text::hex;
+use mainstay_tasks::spawn_blocking;
 
 use super::{Keys, NodeDamage, Report, Table, key};
 use crate::failure::Hint;
@@ -60,7 +61,7 @@ pub(crate) async fn repair(
     let only = options.table.or(given);
     let checking = Arc::clone(&env.fs);
     let at = dir.to_owned();
-    let checked = tokio::task::spawn_blocking(move || inspect::check_tables(&checking, &at)).await??;
+    let checked = spawn_blocking(move || inspect::check_tables(&checking, &at)).await??;
     let files: Vec<TableFile> = match inspect::read_state(&env.fs, dir) {
         Ok(view) => view.state.tables.iter().map(|t| t.file).collect(),
         Err(_) => Vec::new(),
@@ -197,7 +198,7 @@ async fn replace(
 ) -> anyhow::Result<Result<String, String>> {
     let at = Arc::clone(locks);
     let id = file.id;
-    let done = tokio::task::spawn_blocking(move || at.repair_table(id, &from)).await?;
+    let done = spawn_blocking(move || at.repair_table(id, &from)).await?;
     match done {
         Ok(()) => Ok(Ok(source)),
         // Return this in the report, which also lists the tables repaired so far.

@@ -13,6 +13,7 @@ use mainstay_proto::v1::{ArchiveStatus, Member, PeerStatus};
 use mainstay_status::format::size;
 use mainstay_status::format::text::{escaped, hex, shell_word};
 use mainstay_status::repository_address;
+use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
 use super::backup::key::KeyArgs;
@@ -521,7 +522,7 @@ impl SourceFile {
     fn parts(&self) -> anyhow::Result<impl Stream<Item = Vec<u8>> + Send + 'static> {
         let file = closed::open(&self.path)?;
         Ok(futures::stream::unfold((file, 0), |(file, at)| async move {
-            let (part, file) = tokio::task::spawn_blocking(move || (closed::part(&*file, at), file)).await.ok()?;
+            let (part, file) = spawn_blocking(move || (closed::part(&*file, at), file)).await.ok()?;
             let part = part.filter(|p| !p.is_empty())?;
             let next = at + part.len() as u64;
             Some((part, (file, next)))

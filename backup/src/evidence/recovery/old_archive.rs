@@ -3,9 +3,9 @@
 use futures::StreamExt;
 use mainstay_engine::record::Record;
 use mainstay_engine::{Lsn, TimelineId};
+use mainstay_tasks::blocking;
 
 use super::{Lost, OldEnd, Recovery};
-use crate::blocking::blocking;
 use crate::catalog::end::{archived_lsn, is_wrong_time, last_upload};
 use crate::catalog::history::history;
 use crate::catalog::log_transfer::fetch_ahead;
@@ -106,7 +106,7 @@ async fn count(access: Access, pieces: Vec<Piece>, is_write: fn(&Record<'_>) -> 
                 }
                 Ok(())
             })?;
-            Ok(lost)
+            Ok::<_, Error>(lost)
         });
         lost = counted.await?;
     }

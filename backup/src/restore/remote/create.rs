@@ -8,10 +8,10 @@ use mainstay_engine::fs::{Fs, OpenMode, read_exact_at};
 use mainstay_engine::inspect::TableView;
 use mainstay_engine::tree::{ReadOnly, View};
 use mainstay_engine::{Env, Error as EngineError, Options};
+use mainstay_tasks::blocking;
 
 use super::RemoteTables;
 use super::list::{Entry, RemoteList, TableEnd};
-use crate::blocking::blocking;
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use mainstay_engine::fs::OpenMode;
 use mainstay_engine::store::final_if_sync;
+use mainstay_tasks::blocking;
 
 use super::list::{NAME, RemoteList};
 use super::table::RemoteTable;
 use super::{RemoteTables, UNFINISHED};
-use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::in_flight::TABLES_MAX;

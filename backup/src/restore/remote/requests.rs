@@ -10,8 +10,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use mainstay_tasks::block_in_place;
 use parking_lot::Mutex;
-use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
+use tokio::runtime::Runtime;
 
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -99,7 +100,7 @@ impl Requests {
             let read = async { repository.access().await?.get_range(&object, range).await };
             let _ = tx.send(tokio::time::timeout(READ_TIMEOUT, read).await);
         });
-        let (why, is_silent) = match wait(|| rx.recv()) {
+        let (why, is_silent) = match block_in_place(|| rx.recv()) {
             Ok(Ok(Ok(bytes))) if bytes.len() as u64 == length => {
                 *self.silent() = None;
                 return Ok(bytes);
@@ -115,13 +116,5 @@ impl Requests {
 
     fn silent(&self) -> parking_lot::MutexGuard<'_, Option<(Duration, String)>> {
         self.silent.lock()
-    }
-}
-
-/// Waits without keeping other tasks of this thread from running.
-fn wait<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current() {
-        Ok(runtime) if runtime.runtime_flavor() == RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-        _ => work(),
     }
 }

@@ -28,7 +28,7 @@ use crate::owner::{Claimant, Fork, Keeps, Lineage, Role, Writer};
 use crate::repository::Repository;
 use crate::repository::remembered::Remembered;
 use crate::restore::plan::{RestorePlan, Target, plan};
-use crate::sim::{IS_SERIAL, OMITTED, Rule};
+use crate::sim::{OMITTED, Rule};
 use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, names};
 use network::{Network, Time};
 use process::{Disk, Ledger, Process, connect};
@@ -266,9 +266,7 @@ impl World {
 
 /// Plays one history. Returns the number of its fences, its takeovers, and those that left writes behind.
 fn play(seed: u64) -> Checked<[usize; 3]> {
-    IS_SERIAL.set(true);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    let story = async {
         let mut world = World::new(seed).await;
         let played = if seed.is_multiple_of(10) { world.play_trials().await } else { world.play_anything().await };
         let owner = world.owner().await;
@@ -280,7 +278,8 @@ fn play(seed: u64) -> Checked<[usize; 3]> {
             ));
         }
         Ok([owner.fence.number as usize, owner.earlier.len(), owner.left_behind.len()])
-    })
+    };
+    mainstay_tasks::sim::run(seed, story).unwrap_or_else(|why| panic!("{why}\nMAINSTAY_SEED={seed}"))
 }
 
 #[test]

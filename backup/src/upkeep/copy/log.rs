@@ -5,9 +5,9 @@
 
 use futures::TryStreamExt;
 use mainstay_engine::{Lsn, Position};
+use mainstay_tasks::blocking;
 
 use super::{Copier, bases_of, writer};
-use crate::blocking::blocking;
 use crate::catalog::log_transfer::{fetch_ahead, upload};
 use crate::catalog::{Catalog, Piece, TimelineArchive};
 use crate::error::{Error, Result};

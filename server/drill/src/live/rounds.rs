@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_client::{Client, ErrorClass, Scan, Write};
 use mainstay_engine::rng::{OsRng, Rng};
+use mainstay_tasks::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -276,7 +277,7 @@ impl<'a> Rounds<'a> {
         let path = written.ledger.clone();
         // Any loss is a failure, so the rule for an allowed loss applies to no epoch.
         let expected = Expected { seed: self.options.seed, upto: None, epoch_before: 0 };
-        let comparing = tokio::task::spawn_blocking(move || {
+        let comparing = spawn_blocking(move || {
             let attempts = ledger::read(&path)?.attempts;
             let compared = compare(&attempts, &found, expected);
             Ok((compared, attempts.into_iter().filter(|a| a.acked().is_none()).map(|a| a.reply).collect()))

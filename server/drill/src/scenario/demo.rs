@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use anyhow::Context;
 use mainstay_client::{Client, ReadOptions, Scan};
+use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
 use super::failover::{Fault, recover};
@@ -159,7 +160,7 @@ impl<'a> DemoCluster<'a> {
         let (mut found, lsn) = read_all(&self.client, ReadOptions::default()).await.context("cannot read the data")?;
         let path = self.run.work.ledger.path().to_owned();
         let expected = Expected { seed: self.run.options.seed, upto: Some(lsn), epoch_before: u64::MAX };
-        let comparing = tokio::task::spawn_blocking(move || {
+        let comparing = spawn_blocking(move || {
             let recorded = ledger::read_so_far(&path)?;
             // The user may have written other keys.
             let keys: HashSet<&str> = recorded.attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, OpenMode};
+use mainstay_tasks::block_in_place;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -95,7 +96,7 @@ impl Audit {
         let line = Line { time: time.to_string(), entry };
         let written = serde_json::to_vec(&line).map_err(io::Error::from).and_then(|mut line| {
             line.push(b'\n');
-            tokio::task::block_in_place(|| self.append(state, &line))
+            block_in_place(|| self.append(state, &line))
         });
         if let Err(error) = written {
             state.file = None;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Params, Version};
+use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as Turn, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
@@ -17,7 +18,7 @@ use super::users::TOKEN_PREFIX;
 use super::{Gate, hash};
 use crate::limits::Limit;
 use crate::net::Connection;
-use crate::service::{Failure, blocking};
+use crate::service::Failure;
 
 /// Number of queues. Each address uses one of them.
 const QUEUES: usize = 64;

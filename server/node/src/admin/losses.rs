@@ -15,12 +15,13 @@ use mainstay_replication::rule::DiskId;
 use mainstay_status::failover_loss_text;
 use mainstay_status::format::time::now_us;
 use mainstay_status::max_lag::max_lag_message;
+use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::events::{Kind, emit};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
-use crate::service::{Failure, RoleChecks, blocking};
+use crate::service::{Failure, RoleChecks};
 
 const KEY: &[u8] = &[SystemKey::FailoverLosses as u8];
 /// Maximum number of failovers that are kept. The event log has the older ones.
@@ -144,7 +145,7 @@ impl Losses {
                 let end = driver.log_end_of(DiskId(loss.disk), epoch).filter(|end| end.epoch.0 < loss.epoch);
                 let Some(end) = end else { continue };
                 let from = Arc::clone(store);
-                loss.measure(end, &blocking(move || Ok(from.epochs()?)).await?);
+                loss.measure(end, &blocking(move || from.epochs()).await?);
                 if !loss.is_open() {
                     emit(Kind::LossMeasured, failover_loss_text(&loss.message()));
                 }

@@ -8,10 +8,11 @@ use mainstay_engine::inspect::{CutTailFile, RecordFile, cut_tails};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_replication::driver::kept_data;
+use mainstay_tasks::{block_in_place, blocking};
 use tokio::sync::mpsc;
 
 use super::Node;
-use crate::service::{Change, Failure, RoleChecks, blocking, without_advice};
+use crate::service::{Change, Failure, RoleChecks, without_advice};
 
 /// A file with lost records, or a directory with the whole data that contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +44,8 @@ impl Node {
         let store = Arc::clone(self.driver.require_store()?);
         let listed = Arc::clone(&store);
         let (files, kept) =
-            blocking(move || Ok((cut_tails(&*listed.env().fs, listed.dir())?, kept_data(&listed)?))).await?;
+            blocking(move || Ok::<_, Failure>((cut_tails(&*listed.env().fs, listed.dir())?, kept_data(&listed)?)))
+                .await?;
         let (tx, rx) = mpsc::channel(1);
         tokio::spawn(async move {
             for (path, ts) in kept {
@@ -73,7 +75,7 @@ impl Node {
         let store = Arc::clone(self.driver.require_store().ok()?);
         let read = blocking(move || {
             let file = cut_tails(&*store.env().fs, store.dir())?.into_iter().find(|f| f.path == path);
-            Ok(file.and_then(|file| summarize(&store, file)))
+            Ok::<_, Failure>(file.and_then(|file| summarize(&store, file)))
         });
         read.await.ok().flatten()
     }
@@ -89,13 +91,13 @@ impl Node {
             let file =
                 cut_tails(fs, store.dir())?.into_iter().find(|f| f.path.file_name().is_some_and(|n| *n == *name));
             let file = file.ok_or_else(|| Failure::bad(format!("there is no file {name:?} with lost writes")))?;
-            Ok(RecordFile::open(fs, &file.path)?)
+            Ok::<_, Failure>(RecordFile::open(fs, &file.path)?)
         })
         .await?;
         let (tx, rx) = mpsc::channel(1);
         tokio::spawn(async move {
             loop {
-                let next = tokio::task::block_in_place(|| match records.next()? {
+                let next = block_in_place(|| match records.next()? {
                     Some(record) => Ok(Some(Change::decode(&record)?)),
                     None => Ok(None),
                 });

@@ -24,6 +24,7 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::size::millis_up;
 use mainstay_status::format::time::now_us;
+use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 use crate::access::suspended_users;
@@ -231,8 +232,7 @@ impl Node {
                 let forced = self.cluster.force(recorded.is_some(), &destroyed, used).await;
                 let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
-                    let _ =
-                        tokio::task::spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
+                    let _ = spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
                 }
                 Ok(Forced { notes, ..forced? })
             }

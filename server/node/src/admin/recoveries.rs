@@ -16,6 +16,7 @@ use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
 use mainstay_proto::v1::DiagnoseRequest;
 use mainstay_status::format::time::now_us;
 use mainstay_status::recovery::Described;
+use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +25,7 @@ use crate::access::suspended_users;
 use crate::archive::unstored_record;
 use crate::events::{Kind, emit};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
-use crate::service::{Failure, blocking, is_client_write};
+use crate::service::{Failure, is_client_write};
 
 const KEY: &[u8] = &[SystemKey::Recoveries as u8];
 /// Maximum number of records in the cluster. The repository keeps all.
@@ -91,7 +92,7 @@ impl Recoveries {
             let ts = loop {
                 let Ok(last) = store.applied().reached(next).await else { return };
                 let log = Arc::clone(store);
-                match blocking(move || Ok(first_write(&log, next, last)?)).await {
+                match blocking(move || first_write(&log, next, last)).await {
                     Ok(Some(ts)) => break ts,
                     Ok(None) => next = last.next(),
                     Err(_) => sleep(INTERVAL).await,
@@ -124,7 +125,7 @@ impl Recoveries {
             stored = all;
             if unstored_record(store).await.is_some() {
                 let own = Arc::clone(store);
-                let _ = tokio::task::spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
+                let _ = spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
             }
         }
     }

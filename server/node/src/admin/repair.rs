@@ -16,11 +16,12 @@ use mainstay_engine::store::{ScrubPass, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::DamagedTable;
 use mainstay_replication::driver::{Driver, SCRATCH_DIR};
+use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::archive::Archive;
-use crate::service::{Class, Code, Failure, blocking};
+use crate::service::{Class, Code, Failure};
 
 /// Number of bytes that one step of a scrub reads.
 const SCRUB_STEP: u64 = 4 << 20;
@@ -128,7 +129,7 @@ impl Repair {
     async fn table(&self, id: u128) -> Result<(Arc<Store>, TableFile), Failure> {
         let store = self.store()?;
         let at = Arc::clone(&store);
-        let tables = blocking(move || Ok(at.tree().pinned_tables().tables)).await?;
+        let tables = blocking(move || Ok::<_, Failure>(at.tree().pinned_tables().tables)).await?;
         let table = tables.into_iter().find(|t| t.id == id).ok_or_else(|| {
             Failure::bad(format!(
                 "this node has no table {id:032x}; a compaction may have removed it, run `mainstay scrub` to check"
@@ -144,7 +145,7 @@ async fn run_scrub(store: Arc<Store>, rate: u64, tx: mpsc::Sender<Result<ScrubPa
     let ended = scrub_all(&store, rate, &tx).await;
     if !matches!(ended, Ok(Some(_))) {
         // This waits for the current step and thus for the disk.
-        let _ = tokio::task::spawn_blocking(move || store.abort_scrub()).await;
+        let _ = spawn_blocking(move || store.abort_scrub()).await;
     }
     if let Some(last) = ended.transpose() {
         let _ = tx.send(last).await;
@@ -166,7 +167,7 @@ async fn scrub_all(
         let begun = clock.monotonic();
         let step = if rate == 0 { SCRUB_STEP } else { SCRUB_STEP.min(rate) };
         let stepping = Arc::clone(store);
-        let stepped = tokio::task::spawn_blocking(move || stepping.scrub_step(step)).await;
+        let stepped = spawn_blocking(move || stepping.scrub_step(step)).await;
         let progress = stepped.map_err(|e| {
             let text = format!(
                 "the scrub stopped before it had read all files ({e}); the node is still running, and its log has the cause"
@@ -258,7 +259,7 @@ where
         }
         let file = Arc::clone(&file);
         let path = path.to_owned();
-        blocking(move || file.write_all_at(&part, at).map_err(|e| Error::io("write", &path, e).into())).await?;
+        blocking(move || file.write_all_at(&part, at).map_err(|e| Error::io("write", &path, e))).await?;
         at = end;
     }
 }
@@ -283,7 +284,7 @@ async fn install(store: &Arc<Store>, table: &TableFile, copy: Scratch, source: S
     let at = Arc::clone(store);
     let id = table.id;
     let path = copy.path.clone();
-    let done = tokio::task::spawn_blocking(move || at.repair_table(id, &path)).await;
+    let done = spawn_blocking(move || at.repair_table(id, &path)).await;
     let done = done.unwrap_or_else(|e| Err(Error::Stopped(format!("the repair ended: {e}"))));
     match done {
         Ok(()) => {
@@ -310,7 +311,7 @@ impl Scratch {
         let path = dir.join(format!("repair-{:016x}.table", store.env().rng.next_u64()));
         let fs = Arc::clone(&store.env().fs);
         let making = Arc::clone(&fs);
-        blocking(move || making.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e).into())).await?;
+        blocking(move || making.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))).await?;
         Ok(Self { path, fs })
     }
 

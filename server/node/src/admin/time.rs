@@ -7,10 +7,11 @@ use mainstay_engine::batch::Batch;
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use mainstay_status::offset_text;
+use mainstay_tasks::blocking;
 
 use super::Node;
 use crate::events::{Kind, emit};
-use crate::service::{Failure, ReadAt, RoleChecks, Service, blocking};
+use crate::service::{Failure, ReadAt, RoleChecks, Service};
 
 /// Maximum number of expiring keys that are counted.
 const COUNT_MAX: usize = 1_000_000;
@@ -32,14 +33,14 @@ impl Node {
         let read = Arc::clone(store);
         let offset_ms = status(&self.driver).ok_or_else(Failure::epoch_ended)?.offset_ms;
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());
-        let expiring = blocking(move || Ok(Service::count_expiring(&read, skipped, COUNT_MAX)?)).await?;
+        let expiring = blocking(move || Service::count_expiring(&read, skipped, COUNT_MAX)).await?;
         if !dry_run {
             let prolonged = self.service.prolong_sessions(store, epoch, skipped).await?;
             self.driver.correct_time();
             drop(prolonged);
             // No later primary goes back behind a committed record.
             let shared = Arc::clone(store);
-            let lsn = blocking(move || Ok(shared.append(epoch, &Batch::new(), &[])?)).await?.lsn;
+            let lsn = blocking(move || shared.append(epoch, &Batch::new(), &[])).await?.lsn;
             tokio::select! {
                 biased;
                 () = self.driver.until_role_ends(epoch) => return Err(Failure::epoch_ended()),

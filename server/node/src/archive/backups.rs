@@ -18,6 +18,7 @@ use mainstay_proto::v1::CreateBackupRequest;
 use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use mainstay_replication::rule::{Member, NodeId};
 use mainstay_status::format::size::bytes;
+use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -133,7 +134,7 @@ impl Archive {
             }
             Err(e) => tracing::warn!(error = %e, "cannot measure how fast a backup is restored"),
         }
-        let _ = tokio::task::spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
+        let _ = spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
     }
 }
 

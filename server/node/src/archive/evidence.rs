@@ -16,6 +16,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::period;
+use mainstay_tasks::spawn_blocking;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -142,7 +143,7 @@ impl Archive {
             loop {
                 sleep(INTERVAL).await;
                 let (this, nodes, log) = (self.clone(), Arc::clone(driver), Arc::clone(store));
-                let exposed = tokio::task::spawn_blocking(move || this.exposed(&nodes, &log, true)).await;
+                let exposed = spawn_blocking(move || this.exposed(&nodes, &log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());
             }
         };

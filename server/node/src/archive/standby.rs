@@ -29,6 +29,7 @@ use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
+use mainstay_tasks::{blocking, spawn_blocking};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -39,7 +40,7 @@ use super::promotion::PROMOTION_TIMEOUT;
 use super::settings::Stored;
 use crate::config::Config;
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, Service, blocking};
+use crate::service::{Class, Code, Failure, Service};
 use crate::{directory, events};
 
 /// Time between two checks for new records in the archive.
@@ -218,7 +219,7 @@ impl Standby {
                 self.catch_up(&mut tail, store).await?;
                 if is_new {
                     let (this, store) = (self.clone(), Arc::clone(store));
-                    tokio::task::spawn_blocking(move || this.remember_caught_up(&store)).await??;
+                    spawn_blocking(move || this.remember_caught_up(&store)).await??;
                     is_new = false;
                     service.refuse_stale_reads(false);
                 }
@@ -256,8 +257,7 @@ impl Standby {
     async fn note_current(&self, store: &Arc<Store>, listed_at: Instant, has_grown: bool) {
         // The release that began to store the settings also began to write while it is idle.
         let data = Arc::clone(store);
-        let settings =
-            tokio::task::spawn_blocking(move || data.get(Keyspace::SYSTEM, &[SystemKey::BackupSettings as u8]));
+        let settings = spawn_blocking(move || data.get(Keyspace::SYSTEM, &[SystemKey::BackupSettings as u8]));
         let shows_life = !matches!(settings.await, Ok(Ok(None)));
         let mut progress = self.progress();
         progress.silent = Some(match progress.current_at.zip(progress.silent) {
@@ -293,7 +293,7 @@ impl Standby {
             }
             unapplied += records.len();
             let to = Arc::clone(store);
-            let appended = tokio::task::spawn_blocking(move || {
+            let appended = spawn_blocking(move || {
                 // Everything in the archive is committed [I2].
                 to.append_replicated(&records).inspect(|last| to.set_committed(last.lsn))
             });
@@ -396,7 +396,7 @@ impl Standby {
         let used = tokio::time::timeout(PROMOTION_TIMEOUT, self.inner.repository.used_lsn()).await;
         let used = used.ok().and_then(Result::ok).unwrap_or_default();
         let last = mainstay_status::format::time::utc(store.log().last().ts.0);
-        let epoch = blocking(move || Ok(this.begin_timeline(&store, is_exercise, used)?)).await?;
+        let epoch = blocking(move || this.begin_timeline(&store, is_exercise, used)).await?;
         let text = if is_exercise {
             "promoted the standby as an exercise; it is a cluster of its own now".to_owned()
         } else {

@@ -13,6 +13,7 @@ use mainstay_backup::supervisor::known_repository::remembers_any;
 use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_tasks::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Archive;
@@ -50,7 +51,7 @@ pub(super) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>
 /// Returns the record that a recovery has left for this node, if its timeline has begun.
 pub(crate) async fn unstored_record(store: &Arc<Store>) -> Option<Recovery> {
     let (identity, store) = (store.identity(), Arc::clone(store));
-    let left = tokio::task::spawn_blocking(move || Recovery::left_in(&*store.env().fs, store.dir())).await.ok()??;
+    let left = spawn_blocking(move || Recovery::left_in(&*store.env().fs, store.dir())).await.ok()??;
     (left.cluster == identity.cluster && left.parent != identity.timeline).then_some(left)
 }
 
@@ -72,8 +73,7 @@ pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
         ..Stored::with_objectives(timeout(PROMOTION_TIMEOUT, Stored::of(store)).await.ok().flatten().as_ref(), recovery)
     };
     let store = Arc::clone(store);
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || recovery.leave_in(&*store.env().fs, store.dir())).await
-    {
+    if let Ok(Err(error)) = spawn_blocking(move || recovery.leave_in(&*store.env().fs, store.dir())).await {
         tracing::warn!(%error, "the promotion leaves no record of what it has cost");
     }
 }

@@ -23,6 +23,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::size::millis_up;
+use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
@@ -364,7 +365,7 @@ async fn remove(store: &Arc<Store>, path: &Path) {
     let fs = Arc::clone(&store.env().fs);
     let path = path.to_owned();
     // The next test and the next start try again.
-    let _ = tokio::task::spawn_blocking(move || fs.remove_dir_all(&path).or_else(|_| fs.remove_file(&path))).await;
+    let _ = spawn_blocking(move || fs.remove_dir_all(&path).or_else(|_| fs.remove_file(&path))).await;
 }
 
 #[cfg(test)]

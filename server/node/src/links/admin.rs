@@ -9,6 +9,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
+use mainstay_tasks::blocking;
 
 use super::seen::{Ranges, Until};
 use super::stored::{self, STATE};
@@ -17,7 +18,7 @@ use crate::service::stamps::encoding::OLD;
 use crate::service::stamps::item::Origin;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Demand, Failure, ReadAt, RoleChecks, blocking};
+use crate::service::{Abort, Class, Code, Demand, Failure, ReadAt, RoleChecks};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -193,7 +194,7 @@ impl Links {
     pub(super) async fn current_links(&self) -> Result<(View, Epoch, StoredLinks), Failure> {
         let (view, epoch) = self.service.system_view(ReadAt::default()).await?;
         let read = view.clone();
-        let known = blocking(move || Ok(StoredLinks::read(&read)?)).await?;
+        let known = blocking(move || StoredLinks::read(&read)).await?;
         let identity = self.driver.require_store()?.identity();
         if known.state.as_ref().is_some_and(|state| stored::is_restored(state, identity)) {
             return Err(just_restored());

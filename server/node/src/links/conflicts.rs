@@ -15,6 +15,7 @@ use mainstay_engine::tree::{Entry, Scan, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, Lsn};
 use mainstay_proto::v1::{Conflict, LinkEntry, LinkState, ListConflictsResponse, StoredConflict};
+use mainstay_tasks::blocking;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,7 +23,7 @@ use super::Links;
 use crate::service::stamps::encoding::{self, Item, ItemReader};
 use crate::service::stamps::item::{Origin, Part, Stamp};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Ack, Class, Code, Failure, Operation, Write, blocking, deadline};
+use crate::service::{Ack, Class, Code, Failure, Operation, Write, deadline};
 
 const KIND: u8 = SystemKey::Conflict as u8;
 /// Length of the key of an entry before the user's key: the kind, the stamp, and whether increments were lost.

@@ -22,6 +22,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
 use mainstay_proto::v1::{LinkState, LinkedCluster};
 use mainstay_replication::driver::RoleName;
+use mainstay_tasks::blocking;
 use tokio::time::{Instant, sleep};
 
 use super::admin::new_origin;
@@ -33,7 +34,7 @@ use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::ItemReader;
 use crate::service::stamps::item::{Origin, Time};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, RoleChecks, blocking};
+use crate::service::{Abort, Failure, RoleChecks};
 
 /// Time between two looks at the calls of the linked clusters.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -90,7 +91,7 @@ impl Links {
         let (store, epoch, start) = self.driver.require_primary()?;
         store.applied().reached(start).await.map_err(|_| Failure::epoch_ended())?;
         let view = store.view();
-        let StoredLinks { state, links } = blocking(move || Ok(StoredLinks::read(&view)?)).await?;
+        let StoredLinks { state, links } = blocking(move || StoredLinks::read(&view)).await?;
         if let Some(state) = state {
             if stored::has_forked(&state, store.identity()) {
                 self.renew_after_restore(store, state).await?;
@@ -131,7 +132,7 @@ impl Links {
             return Ok(());
         }
         let read = Arc::clone(store);
-        let last = blocking(move || Ok(last_write(&read, start.prev())?)).await?;
+        let last = blocking(move || last_write(&read, start.prev())).await?;
         self.store_state(|_, _, known| {
             let mut state = known.state.unwrap_or_default();
             let last = last.0.saturating_add(state.ahead_us);
@@ -165,7 +166,7 @@ impl Links {
     /// A new cluster from the backup of another one also drops its links.
     async fn renew_after_restore(&self, store: &Arc<Store>, state: LinkState) -> Result<(), Failure> {
         let (identity, read) = (store.identity(), Arc::clone(store));
-        let find = move || Ok((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));
+        let find = move || Ok::<_, Failure>((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));
         let (last, has_unstamped) = blocking(find).await?;
         self.store_state(|newest, batch: &mut Batch, known| -> Result<_, Abort> {
             let mut state = known.state.unwrap_or_default();

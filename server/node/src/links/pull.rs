@@ -16,8 +16,8 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::{
     FollowReport, FollowResponse, FollowStart, KeyDigests, LinkComparison, LinkPosition, LinkState,
 };
+use mainstay_tasks::block_in_place;
 use prost::Message;
-use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use super::compare::{self, PendingPage};

@@ -21,8 +21,8 @@ use mainstay_proto::v1::follow_request::Request;
 use mainstay_proto::v1::{
     FollowReport, FollowResponse, FollowStart, KeyDigests, LinkEntry, LinkItem, LinkPosition, LinkSeen, LinkState,
 };
+use mainstay_tasks::block_in_place;
 use tokio::sync::mpsc;
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 
 use super::readers::Reader;

@@ -8,11 +8,12 @@ use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Error, Lsn};
 use mainstay_proto::v1::{FindPrimaryResponse, LinkStatus, LinkedCluster, ListLinksResponse};
+use mainstay_tasks::blocking;
 use tokio::time::Instant;
 
 use super::serve::{Meaning, meaning};
 use super::{Link, Links, Progress};
-use crate::service::{Failure, RoleChecks, blocking};
+use crate::service::{Failure, RoleChecks};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
 const COUNTED_BYTES: usize = 1 << 20;
@@ -111,8 +112,9 @@ impl Links {
             }
             links.push((Lsn(self.report_of(&store, &link).lsn), link, live));
         }
-        let describe =
-            move || Ok(links.into_iter().map(|(lsn, link, live)| status(&store, &link, live, lsn)).collect());
+        let describe = move || {
+            Ok::<_, Failure>(links.into_iter().map(|(lsn, link, live)| status(&store, &link, live, lsn)).collect())
+        };
         let tombstones = self.tombstones.load(Ordering::Relaxed);
         let links = blocking(describe).await?;
         Ok(ListLinksResponse {

@@ -10,13 +10,14 @@ use mainstay_engine::batch::{Batch, Keyspace, Op};
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::LinkState;
+use mainstay_tasks::blocking;
 
 use super::Links;
 use super::record::store_item;
 use super::stored::{self, STATE};
+use crate::service::Failure;
 use crate::service::stamps::encoding::{Item, ItemReader, OLD};
 use crate::service::stamps::item::Stamp;
-use crate::service::{Failure, blocking};
 
 /// One step reads at most this many keys. It ends earlier when its record has this many keys or bytes.
 const STEP_KEYS: usize = 8192;
@@ -47,14 +48,16 @@ impl Links {
         let view = store.view();
         let read = move || {
             let state = stored::get::<LinkState>(&view, &STATE)?.filter(|state| state.unstamped_after != 0);
-            Ok(state.map(|s| ItemReader::new(&view, s.old_origin).map(|items| Arc::new((s, items)))).transpose()?)
+            Ok::<_, Failure>(
+                state.map(|s| ItemReader::new(&view, s.old_origin).map(|items| Arc::new((s, items)))).transpose()?,
+            )
         };
         let Some(job) = blocking(read).await? else { return Ok(()) };
         let mut from = Some(Bytes::new());
         while let Some(start) = from {
             let (shared, job) = (Arc::clone(store), Arc::clone(&job));
             let written;
-            (from, written) = blocking(move || Ok(stamp_some(&shared, epoch, &job.0, &job.1, &start)?)).await?;
+            (from, written) = blocking(move || stamp_some(&shared, epoch, &job.0, &job.1, &start)).await?;
             store.applied().reached(written).await.map_err(|_| Failure::epoch_ended())?;
         }
         self.store_state(|_, _, known| Ok(LinkState { unstamped_after: 0, ..known.state.unwrap_or_default() })).await

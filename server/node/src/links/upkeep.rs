@@ -11,6 +11,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::{FollowReport, LinkPosition, LinkState};
+use mainstay_tasks::blocking;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ use super::seen::{Ranges, Until};
 use super::stored::{self, STATE};
 use super::{Link, Links, Progress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
-use crate::service::{Failure, ReadAt, RoleChecks, blocking};
+use crate::service::{Failure, ReadAt, RoleChecks};
 
 /// Time between two looks at the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -75,7 +76,7 @@ impl Links {
             {
                 let view = store.view();
                 let lsn = view.lsn();
-                if let Ok(mut known) = blocking(move || Ok(StoredLinks::read(&view)?)).await {
+                if let Ok(mut known) = blocking(move || StoredLinks::read(&view)).await {
                     read_at = Some(lsn);
                     // A clone of another cluster must not read in its name.
                     if known.state.as_ref().is_some_and(|state| !stored::is_of(state, store.identity())) {
@@ -173,7 +174,7 @@ impl Links {
         let (view, _) = self.service.system_view(ReadAt::default()).await?;
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
-        for link in blocking(move || Ok(StoredLinks::read(&view)?.links)).await? {
+        for link in blocking(move || Ok::<_, Failure>(StoredLinks::read(&view)?.links)).await? {
             let position = self.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
             links.push((stored::reached(&position), stored::seen_at(&position).writes));
         }
@@ -181,7 +182,7 @@ impl Links {
         let (mut from, mut kept) = (Some(Vec::new()), 0);
         while let Some(start) = from {
             let (shared, links) = (Arc::clone(store), Arc::clone(&links));
-            let step = blocking(move || Ok(remove_some(&shared, epoch, &links, &start)?)).await?;
+            let step = blocking(move || remove_some(&shared, epoch, &links, &start)).await?;
             store.applied().reached(step.written).await.map_err(|_| Failure::epoch_ended())?;
             (from, kept) = (step.next, kept + step.kept);
         }

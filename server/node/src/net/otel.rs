@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_tasks::spawn_blocking;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
 use opentelemetry::trace::{SpanKind, TracerProvider};
 use opentelemetry_otlp::WithExportConfig;
@@ -71,7 +72,7 @@ pub(crate) fn continue_trace(span: &Span, headers: &HeaderMap) {
 pub async fn finish() {
     if let Some(provider) = PROVIDER.get() {
         // This blocks the thread. A failure was logged by the exporter.
-        let _ = tokio::task::spawn_blocking(|| provider.shutdown_with_timeout(LAST_SPANS_TIMEOUT)).await;
+        let _ = spawn_blocking(|| provider.shutdown_with_timeout(LAST_SPANS_TIMEOUT)).await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use jiff::Timestamp;
 use mainstay_client::Tls as ClientTls;
+use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -215,7 +216,7 @@ impl Tls {
         let mut warned: Option<tokio::time::Instant> = None;
         loop {
             let files = self.files.clone();
-            let read = tokio::task::spawn_blocking(move || files.read().map_err(|e| format!("{e:#}"))).await;
+            let read = spawn_blocking(move || files.read().map_err(|e| format!("{e:#}"))).await;
             if let Ok(read) = read {
                 // Rejected files are tried again, because a certificate may not be valid yet by this node's clock.
                 match self.replace(&read) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_replication::driver::Driver;
+use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 /// Time between two looks at the memory of the store.
@@ -25,6 +26,6 @@ pub(super) async fn return_freed_memory(driver: Arc<Driver>, memory_limit: u64, 
             crate::system::trim_memory();
             used
         };
-        peak = tokio::task::spawn_blocking(look).await.unwrap_or(0);
+        peak = spawn_blocking(look).await.unwrap_or(0);
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::HOOK_WAITS;
 use mainstay_status::format::time;
+use mainstay_tasks::spawn_blocking;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
@@ -258,7 +259,7 @@ async fn new_client() -> Result<reqwest::Client, Failed> {
     // A redirect would take the event to an address that the operator has not named.
     let builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
     // Reading the certificates of the system blocks.
-    let built = tokio::task::spawn_blocking(|| {
+    let built = spawn_blocking(|| {
         let _ = rustls::crypto::ring::default_provider().install_default();
         builder.build()
     });

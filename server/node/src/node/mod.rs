@@ -35,6 +35,7 @@ use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, give_up_disk};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{NodeId, Part};
+use mainstay_tasks::spawn_blocking;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -237,7 +238,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
 /// Closes the store after the driver has ended.
 async fn close(driver: &Driver, how: &Ending) -> anyhow::Result<()> {
     if let Some(store) = driver.store().cloned() {
-        tokio::task::spawn_blocking(move || store.close()).await??;
+        spawn_blocking(move || store.close()).await??;
     }
     if let Some(Err(given_up)) = how.handed_over.get() {
         stop::check_left_behind(driver, *given_up)?;

@@ -12,11 +12,12 @@ use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
+use mainstay_tasks::{block_in_place, blocking};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::system_keys::SystemKey;
-use super::{Class, Code, Failure, RoleChecks, Service, blocking};
+use super::{Class, Code, Failure, RoleChecks, Service};
 use crate::events::{Kind, emit};
 
 const KEY: &[u8] = &[SystemKey::DropHistory as u8];
@@ -38,7 +39,7 @@ impl Service {
         let mut batch = Batch::new();
         batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(b"")).map_err(mainstay_engine::Error::from)?;
         // Deletes may have used up their part of the reserve.
-        let appended = tokio::task::block_in_place(|| store.append_urgent(epoch, &batch));
+        let appended = block_in_place(|| store.append_urgent(epoch, &batch));
         let lsn = appended.map_err(|e| self.append_failed(e))?.lsn;
         let is_committed = tokio::select! {
             biased;
@@ -52,7 +53,7 @@ impl Service {
     /// Gives up this node's history before `lsn` if its disk is nearly full, and waits for the space.
     pub(crate) async fn drop_history_if_full(&self, lsn: Lsn) {
         if let Some(store) = self.driver.store()
-            && tokio::task::block_in_place(|| store.space().room) != Room::Enough
+            && block_in_place(|| store.space().room) != Room::Enough
         {
             let _ = timeout(WORK_TIMEOUT, drop_before(store, lsn)).await;
         }
@@ -70,7 +71,7 @@ impl Service {
             let Some(store) = self.driver.store().filter(|store| store.applied().get() > checked) else { continue };
             let (applied, read) = (store.applied().get(), Arc::clone(store));
             // Reads of clients and the scrub report a table that cannot be read.
-            let Ok(request) = blocking(move || Ok(read.get(Keyspace::SYSTEM, KEY)?)).await else { continue };
+            let Ok(request) = blocking(move || read.get(Keyspace::SYSTEM, KEY)).await else { continue };
             checked = applied;
             if let Some(request) = request {
                 drop_before(store, request.lsn).await;

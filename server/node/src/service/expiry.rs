@@ -6,6 +6,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::expiry::{Expiry, INDEX, index_key, indexed_key};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Result};
+use mainstay_tasks::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 use super::stamps::mark_expired;
@@ -60,7 +61,7 @@ impl Service {
 }
 
 async fn delete_all_due(store: &Store, epoch: Epoch, expiry: &mut Expiry) -> Result<()> {
-    while let Some(last) = tokio::task::block_in_place(|| expiry.delete_due(store, epoch, &mark_expired))? {
+    while let Some(last) = block_in_place(|| expiry.delete_due(store, epoch, &mark_expired))? {
         if store.applied().reached(last).await.is_err() {
             // The store is closing.
             break;

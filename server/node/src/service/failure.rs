@@ -102,12 +102,10 @@ pub fn without_advice(text: &str) -> &str {
     text.strip_suffix("; restore this node from a replica or a backup").unwrap_or(text)
 }
 
-/// Runs `work` on a thread that may block. Even a lock may block for long, because it can be held during a sync.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    let ended = |e| Error::Stopped(format!("background work ended: {e}"));
-    tokio::task::spawn_blocking(work).await.map_err(|e| Failure::from(ended(e)))?
+impl From<mainstay_tasks::Aborted> for Failure {
+    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+        Error::from(aborted).into()
+    }
 }
 
 impl From<Error> for Failure {

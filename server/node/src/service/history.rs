@@ -6,6 +6,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, Lsn};
+use mainstay_tasks::block_in_place;
 
 use super::drop_history::dropped_before;
 use super::{Failure, ReadAt, Service};
@@ -67,7 +68,7 @@ impl Service {
     pub async fn history(&self, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Failure> {
         let (view, _) = self.view(ReadAt::default()).await?;
         self.answers.until_few().await;
-        tokio::task::block_in_place(|| read(&view, start, end, selection)).map_err(|e| self.read_failed(e))
+        block_in_place(|| read(&view, start, end, selection)).map_err(|e| self.read_failed(e))
     }
 }
 

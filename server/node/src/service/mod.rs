@@ -33,7 +33,6 @@ use crate::config::Config;
 use crate::metrics::{Metrics, Request};
 use crate::net::{Arrivals, ReplyBudget};
 
-pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
 pub use history::{History, KeyChange, Selection};
 pub use lease::{

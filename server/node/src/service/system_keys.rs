@@ -8,10 +8,11 @@ use mainstay_engine::record::Record;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_tasks::blocking;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Failure, blocking};
+use super::Failure;
 
 /// What a key in the system keyspace belongs to. The number is the first byte of the key, and the compiler rejects a
 /// number that is used twice. So a scan for one kind never finds another one.
@@ -70,7 +71,7 @@ pub(crate) async fn read_json<T: DeserializeOwned>(
     key: &'static [u8],
 ) -> Result<Option<T>, Failure> {
     let store = Arc::clone(store);
-    let found = blocking(move || Ok(store.get(Keyspace::SYSTEM, key)?)).await?;
+    let found = blocking(move || store.get(Keyspace::SYSTEM, key)).await?;
     Ok(found.and_then(|found| serde_json::from_slice(Value::decode(&found.envelope).ok()?.data).ok()))
 }
 

@@ -15,6 +15,7 @@ use mainstay_engine::{CommitTs, Env};
 use mainstay_node::codes::Exit;
 use mainstay_node::service::metadata::Portable;
 use mainstay_status::format::{size, time};
+use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::data::export::write_put;
@@ -39,7 +40,7 @@ pub(crate) fn mark_output_as_incomplete() {
 /// Does that unless the reader takes nothing, or the user presses Ctrl-C once more.
 pub(super) async fn mark_output_in_time() {
     tokio::select! {
-        _ = tokio::time::timeout(MARK_TIMEOUT, tokio::task::spawn_blocking(mark_output_as_incomplete)) => {}
+        _ = tokio::time::timeout(MARK_TIMEOUT, spawn_blocking(mark_output_as_incomplete)) => {}
         _ = tokio::signal::ctrl_c() => {}
     }
 }
@@ -70,7 +71,7 @@ pub(super) async fn restore_and_print(
     let (plan, keys) = restore_keys(repository, plan, data, options).await?;
     announce(&plan);
     let (stop, bytes) = (options.stop.clone(), size::bytes(keys.bytes));
-    let printing = tokio::task::spawn_blocking(move || {
+    let printing = spawn_blocking(move || {
         let printed = print_keys(&keys, &stop);
         keys.remove()?;
         printed

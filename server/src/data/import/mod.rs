@@ -23,6 +23,7 @@ use mainstay_backup::Pace;
 use mainstay_client::{Error, Write, Written};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::size;
+use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -169,7 +170,7 @@ pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exi
     let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
     let reader = Reader { lines, columns: args.columns, size };
     let (tx, rx) = mpsc::channel(1);
-    tokio::task::spawn_blocking(move || reader.run(&tx));
+    spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
     let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
         let pace = pace.clone();

@@ -10,6 +10,7 @@ use mainstay_engine::record::Record;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Lsn, Result, TimelineId};
 use mainstay_replication::driver::kept_data;
+use mainstay_tasks::spawn_blocking;
 
 use crate::service::is_client_write;
 
@@ -24,7 +25,7 @@ impl Counted {
     /// Counts the writes, unless the files are the same as at the last call.
     pub(super) async fn count(&mut self, store: &Arc<Store>, recovery: &Recovery) -> Option<Lost> {
         let (store, recovery, before) = (Arc::clone(store), recovery.clone(), self.clone());
-        let counting = tokio::task::spawn_blocking(move || {
+        let counting = spawn_blocking(move || {
             let fs = &*store.env().fs;
             let (tails, dirs) = (cut_tails(fs, store.dir()).ok()?, kept_data(&store).ok()?);
             let paths = tails.iter().map(|tail| tail.path.clone()).chain(dirs.iter().map(|(dir, _)| dir.clone()));

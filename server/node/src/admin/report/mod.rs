@@ -20,6 +20,7 @@ use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
 use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
+use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
 
 use super::Node;
@@ -49,7 +50,7 @@ impl DiskQuery {
     ) -> Option<T> {
         let result = async {
             let permit = Arc::clone(&self.0).acquire_owned().await.ok()?;
-            let running = tokio::task::spawn_blocking(move || {
+            let running = spawn_blocking(move || {
                 let _permit = permit;
                 query()
             });

@@ -12,6 +12,7 @@ use mainstay_engine::Lsn;
 use mainstay_engine::table::from_memory;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::{RangeRequest, RangeResponse};
+use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -22,7 +23,7 @@ use super::keys::{Span, revision};
 use super::large::{Delivery, Large, Parts, has_parts};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
-use crate::service::{ReadAt, blocking};
+use crate::service::{Failure, ReadAt};
 
 /// Maximum number of keys that a call reads without a thread of its own.
 const SMALL_KEYS: usize = 128;
@@ -234,7 +235,7 @@ impl Etcd {
         blocking(move || {
             // The read continues if the client cancels the call.
             let _place = place;
-            Ok(read(&etcd))
+            Ok::<_, Failure>(read(&etcd))
         })
         .await?
     }

@@ -14,7 +14,7 @@ use mainstay_engine::expiry::SCANS_PER_PASS;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
-use tokio::task::block_in_place;
+use mainstay_tasks::block_in_place;
 
 use super::expiry::SCAN_INTERVAL;
 use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 
 use mainstay_engine::table::NotInMemory;
+use mainstay_tasks::blocking;
 
-use crate::service::{Failure, Service, blocking};
+use crate::service::{Failure, Service};
 
 /// Maximum number of reads that wait for the disk at the same time. Each needs a thread.
 pub(crate) const DISK_READS_MAX: usize = 64;

@@ -19,6 +19,7 @@ use mainstay_engine::table::{NotInMemory, from_memory, parse_table_name};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
+use mainstay_tasks::spawn_blocking;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -371,7 +372,7 @@ impl Service {
         // Keep a place for an error, so that it arrives even if the client takes no pages.
         let last = tx.clone().try_reserve_owned().ok();
         let service = self.clone();
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let _place = place;
             if let (Err(f), Some(last)) = (scan_into(&service, &view, &range, &tx), last) {
                 last.send(Err(f));
@@ -492,7 +493,7 @@ mod tests {
         let (pages, mut client) = mpsc::channel(1);
         let longest = Duration::from_secs(3600);
         let limit = Duration::from_millis(1);
-        let sending = tokio::task::spawn_blocking(move || {
+        let sending = spawn_blocking(move || {
             let first = send(&pages, Vec::new(), longest);
             // The channel is full.
             (first, send(&pages, Vec::new(), limit), pages)
@@ -502,7 +503,7 @@ mod tests {
         assert_eq!(second.unwrap_err().code, Code::Limit);
         client.recv().await.unwrap().unwrap();
         drop(client);
-        let third = tokio::task::spawn_blocking(move || send(&pages, Vec::new(), longest));
+        let third = spawn_blocking(move || send(&pages, Vec::new(), longest));
         assert_eq!(third.await.unwrap(), Ok(false));
     }
 

@@ -13,6 +13,7 @@ use mainstay_engine::record::{Record, TimelineStart};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Error, Lsn};
+use mainstay_tasks::block_in_place;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -255,7 +256,7 @@ pub(crate) fn read_log(
     // `block_in_place` wakes another thread, which takes longer than copying recent records.
     let chunk = match reader.is_in_memory() {
         true => reader.next(upto, bytes_max)?,
-        false => tokio::task::block_in_place(|| reader.next(upto, bytes_max))?,
+        false => block_in_place(|| reader.next(upto, bytes_max))?,
     };
     // The LSNs before the start of a timeline have no records.
     Ok(chunk.unwrap_or(Chunk { first: from, last: upto, bytes: Vec::new() }))

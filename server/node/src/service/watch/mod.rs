@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Error, Lsn, TimelineId};
+use mainstay_tasks::block_in_place;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -169,7 +170,7 @@ fn check_not_undone(store: &Store, from: Lsn) -> Result<(), Failure> {
     }
     // The first record of a timeline has no record right before it.
     let exists = |lsn| log.position_at(lsn).map(|found| found.is_some());
-    match tokio::task::block_in_place(|| Ok::<_, Error>(exists(from)? || exists(from.prev())?)) {
+    match block_in_place(|| Ok::<_, Error>(exists(from)? || exists(from.prev())?)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(undone(Code::LogGone, from.prev())),
         Err(e) => Err(Failure::from(e)),

@@ -8,6 +8,7 @@ use mainstay_engine::log::Log;
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
+use mainstay_tasks::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 use crate::service::{RoleChecks, Service};
@@ -30,7 +31,7 @@ impl Service {
     pub async fn retain_log(self, window: Duration, end: CancellationToken) {
         loop {
             if let Ok(store) = self.driver.require_store() {
-                tokio::task::block_in_place(|| self.retain_window(store, window));
+                block_in_place(|| self.retain_window(store, window));
             }
             if tokio::time::timeout_at(crate::periodic::next(INTERVAL), end.cancelled()).await.is_ok() {
                 return;

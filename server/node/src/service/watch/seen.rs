@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_engine::{Chain, Lsn, Position};
+use mainstay_tasks::block_in_place;
 
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
@@ -57,7 +58,7 @@ impl Service {
             let text = format!("this node has not reached LSN {lsn}, which the watch has seen; try again");
             return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
         }
-        if tokio::task::block_in_place(|| store.log().position_at(lsn))?.is_some_and(|found| found.chain == chain) {
+        if block_in_place(|| store.log().position_at(lsn))?.is_some_and(|found| found.chain == chain) {
             return Ok(());
         }
         let text = format!(

@@ -10,6 +10,7 @@ use std::time::Duration;
 use mainstay_engine::log::Reader;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Error, Lsn};
+use mainstay_tasks::block_in_place;
 use tokio::sync::Notify;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -188,7 +189,7 @@ impl Watcher {
             Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest => {
                 let Some(service) = &self.rebuilds_with else { return Err(gone.into()) };
                 let last = upto.min(oldest.prev());
-                let rebuilt = tokio::task::block_in_place(|| rebuild(&self.store, &range, unread.first, last));
+                let rebuilt = block_in_place(|| rebuild(&self.store, &range, unread.first, last));
                 return Ok((rebuilt.map_err(|e| service.read_failed(e))?.ok_or(gone)?, last));
             }
             chunk => chunk?,

@@ -12,6 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
+use mainstay_tasks::block_in_place;
 use tokio::time::{Instant, Sleep};
 
 use super::admit::Archiving;
@@ -289,7 +290,7 @@ impl Service {
             return true;
         }
         let Ok(store) = self.driver.require_store() else { return false };
-        let found = tokio::task::block_in_place(|| store.log().position_at(write.position.lsn));
+        let found = block_in_place(|| store.log().position_at(write.position.lsn));
         found.is_ok_and(|p| p.is_some_and(|p| p.epoch == write.position.epoch && p.chain == write.position.chain))
     }
 }

@@ -9,6 +9,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error};
+use mainstay_tasks::block_in_place;
 
 use super::execute::results_key;
 use crate::service::{Failure, RoleChecks, Service};
@@ -39,7 +40,7 @@ impl Service {
         let mut next = Some(0).filter(|_| !skipped.is_zero());
         while let Some(first) = next {
             let renew = |newest: &Newest| renew(newest, first, store.session_expiry(newest.time()));
-            let done = tokio::task::block_in_place(|| store.transact(WriteId::default(), epoch, renew));
+            let done = block_in_place(|| store.transact(WriteId::default(), epoch, renew));
             let done = done.map_err(|e| self.append_failed(e))?;
             tokio::select! {
                 biased;
