@@ -135,7 +135,7 @@ impl Shared {
             return Err(Error::BelowCommit { asked: lsn, committed });
         }
         let _leading = Leadership::new(self, self.gate.acquire(&*self.env.clock));
-        self.cut_alone(lsn, acknowledged)
+        self.cut_alone(lsn, committed, acknowledged)
     }
 
     pub(super) fn save_above(self: &Arc<Self>, lsn: Lsn, committed: bool) -> Result<Option<CutTail>> {
@@ -149,7 +149,7 @@ impl Shared {
         self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
     }
 
-    fn cut_alone(self: &Arc<Self>, lsn: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
+    fn cut_alone(self: &Arc<Self>, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
         // The whole log must be on disk first, so that a crash leaves either the old log or the truncated one.
         let mut head = loop {
             self.write_group(true)?;
@@ -164,6 +164,8 @@ impl Shared {
         }
         let (end, segment, offset) = self.find_cut(lsn)?;
         let (tail, first_cut) = self.save_tail(end.lsn, head.last, acknowledged)?;
+        assert!(tail.from > committed || planted(Bug::CutBelowCommit), "committed LSN {} is truncated [I8]", tail.from);
+        assert_eq!(tail.to, self.appended.get(), "records are truncated before they are saved [I8]");
         let intent = Intent { end, first_cut };
         let written = crate::fs::write_atomic(&*self.env.fs, &self.log_dir, INTENT, &intent.encode());
         if let Err(e) = written {

@@ -420,6 +420,8 @@ impl Shared {
                 let took = self.env.clock.monotonic().saturating_sub(start);
                 self.counters.synced(last.0.saturating_sub(self.durable.get().0), took);
             }
+            assert!(last <= self.written(), "LSN {last} counts as durable before it is written [I3]");
+            debug_assert!((self.durable.get()..=self.appended.get()).contains(&last), "LSN {last} is out of order");
             self.durable.raise(last);
         }
         drop(sink);

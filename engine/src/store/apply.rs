@@ -29,20 +29,34 @@ impl Store {
     /// Raises the commit LSN and wakes the applier. The commit LSN never exceeds the end of the log, where another
     /// record may still be appended.
     pub fn set_committed(&self, lsn: Lsn) {
-        self.raise_committed(lsn);
+        self.commit_within_log(lsn);
         self.wake_apply.wake();
     }
 
     /// [`Store::set_committed`] for few records at a time: they are visible when this returns, unless they are not durable or
     /// another thread is applying records.
     pub fn commit(&self, lsn: Lsn) {
-        self.raise_committed(lsn);
+        self.commit_within_log(lsn);
         self.apply_now();
     }
 
-    fn raise_committed(&self, lsn: Lsn) {
+    fn commit_within_log(&self, lsn: Lsn) {
         let _truncating = self.truncating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.committed.raise(lsn.min(self.log.last().lsn));
+        self.raise_committed(lsn.min(self.log.last().lsn));
+    }
+
+    /// Every commit passes here. The caller holds `truncating` or `order`, so the log cannot become shorter.
+    pub(super) fn raise_committed(&self, lsn: Lsn) {
+        assert!(lsn <= self.appended().get(), "LSN {lsn} is committed before it is appended");
+        self.committed.raise(lsn);
+    }
+
+    /// Adds the records up to `last` to the tree with `add`. Every record passes here, before a reader or a table can have it.
+    pub(super) fn raise_applied<T>(&self, last: Lsn, add: impl FnOnce() -> Result<T>) -> Result<T> {
+        let is_committed = last <= self.committed.get() || planted(Bug::VisibleAboveCommit);
+        assert!(is_committed, "LSN {last} is applied before it is committed [I2]");
+        debug_assert!(last > self.applied.get(), "LSN {last} is applied twice");
+        add().inspect(|_| self.applied.raise(last))
     }
 
     /// Applies a few records in this thread, because waking the applier takes longer. The applier does the rest, and it
@@ -68,7 +82,7 @@ impl Store {
     /// caller blocks the log. The writers apply the rest themselves.
     pub(super) fn commit_group(&self, durable: Lsn) {
         let Ok(truncating) = self.truncating.try_lock() else { return };
-        self.committed.raise(durable.min(self.log.last().lsn));
+        self.raise_committed(durable.min(self.log.last().lsn));
         drop(truncating);
         while let Ok(applier) = self.applier.try_lock() {
             // A writer will run into the same error and report it.
@@ -185,10 +199,7 @@ impl Store {
         };
         // On an error the reader is dropped, and the next step creates a new one.
         let Some(chunk) = reader.next(upto, bytes_max)? else { return Ok(Progress::Idle) };
-        for record in chunk.records() {
-            self.tree.apply(&record?)?;
-        }
-        self.applied.raise(chunk.last);
+        self.raise_applied(chunk.last, || chunk.records().try_for_each(|record| self.tree.apply(&record?)))?;
         applier.at = chunk.last;
         applier.reader = Some(reader);
         Ok(Progress::Worked)

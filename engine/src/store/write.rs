@@ -241,7 +241,7 @@ impl Store {
     fn commit_record(&self, position: &Position, cuts: u64) -> Result<()> {
         let truncating = self.truncating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_not_truncated(position, cuts)?;
-        self.committed.raise(position.lsn);
+        self.raise_committed(position.lsn);
         drop(truncating);
         self.wake_apply.wake();
         Ok(())
@@ -275,7 +275,7 @@ impl Store {
         self.log.check_stopped()?;
         let last = order.last;
         if self.applied.get() < last.lsn {
-            self.committed.raise(last.lsn);
+            self.raise_committed(last.lsn);
             self.apply_up_to(last.lsn)?;
         }
         self.check_headroom(batch)?;
@@ -284,9 +284,8 @@ impl Store {
         let fill = |out: &mut Vec<u8>| batch.encode(out);
         let position =
             self.append_with_space(batch, || self.log.append_with(Kind::Batch, last.epoch, order.now, 0, 0, fill))?;
-        self.committed.raise(position.lsn);
-        let waits = self.tree.apply_batch(position, batch)?;
-        self.applied.raise(position.lsn);
+        self.raise_committed(position.lsn);
+        let waits = self.raise_applied(position.lsn, || self.tree.apply_batch(position, batch))?;
         drop(applier);
         if waits {
             self.wake_flush.wake();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
 use mainstay_tasks::{block_in_place, blocking};
+use parking_lot::MutexGuard;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -77,9 +78,20 @@ impl Driver {
         }
     }
 
+    fn accepts(&self, epoch: Epoch, primary: Peer) -> bool {
+        self.inner().core.accepts(epoch, primary.disk)
+    }
+
+    /// Returns the lock under which a primary may change the local log, unless this node has left it.
+    fn lock_log_for(&self, epoch: Epoch, primary: Peer) -> Option<MutexGuard<'_, Epoch>> {
+        let voted = Some(self.append_lock()).filter(|_| self.accepts(epoch, primary))?;
+        assert!(epoch >= *voted, "the primary of epoch {epoch} changes the log after a vote in epoch {voted} [I5]");
+        Some(voted)
+    }
+
     async fn until_not_accepted(&self, epoch: Epoch, primary: Peer) {
         let mut role = self.role();
-        while self.inner().core.accepts(epoch, primary.disk) {
+        while self.accepts(epoch, primary) {
             if role.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -190,9 +202,8 @@ impl Driver {
         let target = Arc::clone(store);
         let acknowledged = self.tail_may_be_acknowledged();
         let cut = blocking(move || {
-            let _append_lock = this.append_lock();
-            let is_same = target.log().last() == hello_last && this.inner().core.accepts(epoch, primary.disk);
-            if is_same { target.cut_above(to, acknowledged) } else { Ok(None) }
+            let Some(_append_lock) = this.lock_log_for(epoch, primary) else { return Ok(None) };
+            if target.log().last() == hello_last { target.cut_above(to, acknowledged) } else { Ok(None) }
         });
         match cut.await {
             Ok(cut) => {
@@ -225,10 +236,7 @@ impl Driver {
     ) -> Result<Option<Lsn>> {
         let must_catch_up = self.inner().core.promise().catch_up_to > Lsn::ZERO;
         let append = || {
-            let _append_lock = self.append_lock();
-            if !self.inner().core.accepts(epoch, primary.disk) {
-                return Ok(None);
-            }
+            let Some(_append_lock) = self.lock_log_for(epoch, primary) else { return Ok(None) };
             let last = match store.append_replicated(records) {
                 Ok(_) if records.is_empty() => matched,
                 Ok(position) => position.lsn,
@@ -283,7 +291,7 @@ impl Driver {
             let is_due = on_disk >= newest.last || Instant::now() >= late_at;
             let is_silent = Instant::now() >= late_at + ACK_INTERVAL;
             if is_new && is_due || newest.messages > 0 && (durable > acked || is_silent) {
-                if !self.inner().core.accepts(epoch, primary.disk) {
+                if !self.accepts(epoch, primary) {
                     // These may be the records of another primary already.
                     return;
                 }

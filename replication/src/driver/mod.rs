@@ -36,7 +36,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{ClusterId, Env, Error, Lsn, Options, Position, Result, TimelineId};
+use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Options, Position, Result, TimelineId};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -99,11 +99,15 @@ struct Inner {
 }
 
 /// One node's part in replication.
+///
+/// Locks are taken in the order of the numbers at their fields, and those of the store last. No other lock is taken while one
+/// without a number is held, or the value of a `watch` channel is borrowed.
 #[derive(Debug)]
 pub struct Driver {
     env: Env,
     settings: Settings,
     transport: Arc<dyn Transport>,
+    /// Lock 3. Held while the effects of an event are carried out, which can include a sync.
     inner: Mutex<Inner>,
     /// Ends a pause of the ticks early.
     needs_tick: tokio::sync::Notify,
@@ -117,10 +121,12 @@ pub struct Driver {
     leadership: watch::Sender<Leadership>,
     early_acks: early_ack::Published,
     peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
+    /// Lock 4, never held together with `retention`.
     clocks: Mutex<Clocks>,
-    /// Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
-    /// covers every record that was accepted before it.
-    append_lock: Mutex<()>,
+    /// Lock 2. Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
+    /// covers every record that was accepted before it. Contains the epoch of the newest such vote.
+    append_lock: Mutex<Epoch>,
+    /// Lock 4. Dropping a slot takes a lock of the store.
     retention: Mutex<Retention>,
     /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
     cluster: watch::Sender<Arc<ClusterView>>,
@@ -128,7 +134,7 @@ pub struct Driver {
     freshness: Mutex<Freshness>,
     /// Transfers of the primary's data that failed since the last success.
     failed_transfers: AtomicU32,
-    /// Held while a transfer of the primary's data is being received.
+    /// Lock 1. Held while a transfer of the primary's data is being received.
     receiving: Arc<tokio::sync::Mutex<()>>,
     long_step: Mutex<Option<LongStep>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
@@ -269,7 +275,7 @@ impl Driver {
         self.store().map_or(none, |s| s.identity())
     }
 
-    fn append_lock(&self) -> MutexGuard<'_, ()> {
+    fn append_lock(&self) -> MutexGuard<'_, Epoch> {
         self.append_lock.lock()
     }
 

@@ -89,15 +89,12 @@ impl Driver {
                     },
                     Effect::Skip { epoch, records } => self.skip(epoch, records, &mut events),
                     Effect::CloseEpoch(last) => self.close_epoch(last, &mut events),
-                    Effect::Commit(lsn) => {
-                        if let Some(store) = self.store() {
-                            store.commit(lsn);
-                        }
-                    }
+                    Effect::Commit(lsn) => self.commit(lsn),
                     Effect::Refused(why) => refused = Err(why),
                 }
             }
         }
+        debug_assert_eq!(inner.core.promise().epoch, inner.file.promise.epoch, "a vote is not stored [I5]");
         self.publish_acknowledged(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
@@ -106,8 +103,20 @@ impl Driver {
         refused
     }
 
+    fn commit(&self, lsn: Lsn) {
+        let Some(store) = self.store() else { return };
+        // Wrong acknowledgements could cause this, so a release build only stops at the end of the log.
+        debug_assert!(lsn <= store.appended().get(), "LSN {lsn} is committed before it is appended");
+        store.commit(lsn);
+    }
+
     /// Stores what the core has promised. If the disk is full, the core goes back to what is stored, and the node goes on.
     fn save(&self, inner: &mut Inner, promise: Promise) -> Result<()> {
+        assert!(
+            promise.epoch >= inner.file.promise.epoch,
+            "a vote in epoch {} replaces a newer one [I5]",
+            promise.epoch
+        );
         let stored = std::mem::replace(&mut inner.file.promise, promise);
         let written = inner.file.write(&self.env, &self.settings.dir);
         inner.signs.note_gap(&inner.core, self.now(), Sign::DiskStuck);
@@ -143,7 +152,8 @@ impl Driver {
     /// Makes everything durable that the log contains, for a vote.
     pub(super) fn sync_log(self: &Arc<Self>, epoch: Epoch) {
         let last = {
-            let _append_lock = self.append_lock();
+            let mut voted = self.append_lock();
+            *voted = epoch.max(*voted);
             self.last()
         };
         let synced = self.store().map_or(Ok(()), |s| s.log().sync_to(last.lsn));
