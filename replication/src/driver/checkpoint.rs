@@ -15,6 +15,7 @@ use mainstay_engine::{Env, Epoch, Error, Lsn, Position, Result, TimelineId};
 use mainstay_tasks::blocking;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
+use super::planted::{Bug, planted};
 use super::staged_transfer::{INCOMING, StagedTransfer, remove_dir};
 use super::transport::{CheckpointPart, TransportError};
 use super::{Driver, LongStep, RETRY, lost};
@@ -259,6 +260,9 @@ impl Incoming {
     fn finish(self) -> FetchResult<()> {
         if self.written != self.bytes || *self.hash.finalize().as_bytes() != self.blake3 {
             return peer_error(format!("{} arrived damaged", self.path.display()));
+        }
+        if planted(Bug::SkipTableSync) {
+            return Ok(());
         }
         Ok(self.file.sync_data().map_err(|e| Error::failed_sync(&self.path, e))?)
     }

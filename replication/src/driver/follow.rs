@@ -11,6 +11,7 @@ use parking_lot::MutexGuard;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::planted::{Bug, planted};
 use super::staged_transfer::StagedTransfer;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{Driver, RETRY, spawn_owned};
@@ -79,7 +80,7 @@ impl Driver {
     }
 
     fn accepts(&self, epoch: Epoch, primary: Peer) -> bool {
-        self.inner().core.accepts(epoch, primary.disk)
+        self.inner().core.accepts(epoch, primary.disk) || planted(Bug::FollowAfterVote)
     }
 
     /// Returns the lock under which a primary may change the local log, unless this node has left it.
@@ -247,7 +248,7 @@ impl Driver {
                 Err(e) => return Err(e),
             };
             // Never beyond the log that is known to be the primary's [I2].
-            store.commit(commit.min(last));
+            store.commit(if planted(Bug::CommitAllReceived) { last } else { commit.min(last) });
             // A commit LSN of an older epoch may be lower than what was committed then.
             if must_catch_up
                 && commit <= last
@@ -284,7 +285,7 @@ impl Driver {
         let mut late_at = Instant::now();
         loop {
             let newest = *received.borrow_and_update();
-            let on_disk = store.durable().get();
+            let on_disk = if planted(Bug::AckBeforeSync) { store.appended() } else { store.durable() }.get();
             let durable = on_disk.min(newest.last);
             // Before the first message, it is not known how much of the log is the primary's.
             let is_new = newest.messages > answered;

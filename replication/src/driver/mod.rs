@@ -16,12 +16,15 @@ mod follow;
 mod freshness;
 mod lost;
 mod outgoing;
+mod planted;
 mod promise_file;
 mod requests;
 mod retention;
 mod run;
 mod ship;
 mod signs;
+#[cfg(test)]
+mod sim;
 mod staged_transfer;
 mod status;
 mod step;

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
 use super::Driver;
+use super::planted::{Bug, planted};
 use super::status::PeerProgress;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use crate::core::{Event, Times};
@@ -240,7 +241,8 @@ impl Driver {
                 return;
             }
             newest.set(self.now(), ack.time, self.acknowledged().get());
-            let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable: ack.durable });
+            let durable = if planted(Bug::CommitBeyondReplica) { self.last().lsn } else { ack.durable };
+            let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable });
             slot.advance(ack.durable);
             self.note_progress(replica.node, stream, |streams| {
                 streams.catches_up_to.take_if(|end| ack.durable >= *end);

@@ -13,6 +13,7 @@ use mainstay_engine::record::TimelineStart;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::spawn_blocking;
 
+use super::planted::{Bug, planted};
 use super::{Driver, Inner, Sender, Sign};
 use crate::core::{Core, Effect, Envelope, Event, Facts, LogEnd, Promise, Refused};
 use crate::rule::DiskId;
@@ -118,7 +119,8 @@ impl Driver {
             promise.epoch
         );
         let stored = std::mem::replace(&mut inner.file.promise, promise);
-        let written = inner.file.write(&self.env, &self.settings.dir);
+        let written =
+            if planted(Bug::SkipPromiseFile) { Ok(()) } else { inner.file.write(&self.env, &self.settings.dir) };
         inner.signs.note_gap(&inner.core, self.now(), Sign::DiskStuck);
         written.inspect_err(|e| {
             if !e.is_shortage() {

@@ -1,0 +1,179 @@
+//! What happens to a cluster in a random story. Each fault ends by itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::fs::sim::{FaultKind, OpClass};
+use mainstay_tasks::sim::{self, below, chance};
+use tokio::time::sleep;
+
+use super::ms;
+use super::world::{DISK_LATENCY, World};
+use crate::core::Change;
+use crate::policy::MaxLag;
+use crate::rule::{Mode, NodeId, Part};
+
+const NODES_MAX: u64 = 6;
+pub(super) const MODES: [Mode; 6] =
+    [Mode::Quorum, Mode::Quorum, Mode::Sync, Mode::Sync, Mode::SemiSync { k: 1 }, Mode::Async];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    Stop,
+    Pause,
+    PowerOff,
+    /// The power fails on all machines at once.
+    Blackout,
+    /// The node crashes in the middle of accesses to its disk.
+    TornWrite,
+    LostDisk,
+    SlowDisk,
+    StuckDisk,
+    FullDisk,
+    CutOff,
+    CutOneWay,
+    Partition,
+    LostMessages,
+    SlowStreams,
+    Switchover,
+    ChangeMode,
+    Join,
+    ChangeMembers,
+}
+
+use Fault::*;
+
+pub(super) const FAULTS: [Fault; 19] = [
+    Kill,
+    Stop,
+    Pause,
+    PowerOff,
+    Blackout,
+    TornWrite,
+    LostDisk,
+    SlowDisk,
+    StuckDisk,
+    FullDisk,
+    CutOff,
+    CutOneWay,
+    Partition,
+    LostMessages,
+    SlowStreams,
+    Switchover,
+    ChangeMode,
+    Join,
+    ChangeMembers,
+];
+
+pub(super) fn one_of<T: Clone>(all: &[T]) -> T {
+    all[below(all.len() as u64) as usize].clone()
+}
+
+/// A random time, more often short than long.
+fn some_time() -> Duration {
+    sim::time_up_to(ms(one_of(&[100, 1500, 4000, 8000])))
+}
+
+fn some_node(w: &World) -> u64 {
+    1 + below(*w.nodes().end())
+}
+
+/// Lets a fault hit a random node, and returns when it has ended.
+pub(super) async fn inject(w: Arc<World>, fault: Fault) {
+    let (n, time) = (w.primary().filter(|_| chance(30)).unwrap_or_else(|| some_node(&w)), some_time());
+    tracing::info!("FAULT {fault:?}, node {n}, {time:?}");
+    let (process, fs) = (w.process(n), w.fs(n));
+    let pairs = || w.nodes().flat_map(|a| w.nodes().map(move |b| (a, b)));
+    let (side, mut cuts) = (below(u64::MAX), Vec::new());
+    match fault {
+        Kill => w.kill(n),
+        Stop => w.machine(n).stop.cancel(),
+        Pause => process.pause(),
+        PowerOff => w.cut_power(n),
+        Blackout => w.nodes().for_each(|n| w.cut_power(n)),
+        TornWrite => return drop(tokio::time::timeout(2 * time, crash_again_and_again(&w, n)).await),
+        LostDisk if has_other_copy(&w, n) => w.lose_disk(n),
+        LostDisk => {}
+        SlowDisk => process.set_disk_latency(ms(one_of(&[50, 400]))),
+        StuckDisk => process.stall_disk(time),
+        FullDisk => fs.set_capacity(fs.allocated() + one_of(&[0, 2 << 10, 40 << 10])),
+        CutOff => cuts.extend(pairs().filter(|(a, b)| (*a == n) != (*b == n))),
+        CutOneWay => cuts.extend(pairs().filter(|(a, b)| n == if side & 1 == 0 { *a } else { *b } && chance(70))),
+        Partition => cuts.extend(pairs().filter(|(a, b)| (side >> a ^ side >> b) & 1 == 1)),
+        LostMessages => {
+            let network = &mut *w.network.lock();
+            (network.loss, network.message_delay) = (below(60), some_time() / 20);
+        }
+        SlowStreams => w.network.lock().stream_delay = some_time() / 10,
+        Switchover | ChangeMode | Join | ChangeMembers => return operate(&w, fault),
+    }
+    w.network.lock().cuts.extend(&cuts);
+    sleep(time).await;
+    tracing::info!("END of {fault:?}, node {n}");
+    match fault {
+        Kill | PowerOff | LostDisk => w.start(n),
+        Blackout => {
+            for n in w.nodes().cycle().skip(n as usize).take(w.nodes().count()) {
+                w.start(n);
+                sleep(some_time() / 4).await;
+            }
+        }
+        Pause => process.resume(),
+        SlowDisk => process.set_disk_latency(DISK_LATENCY),
+        FullDisk => fs.set_capacity(u64::MAX),
+        LostMessages => {
+            let network = &mut *w.network.lock();
+            (network.loss, network.message_delay) = Default::default();
+        }
+        SlowStreams => w.network.lock().stream_delay = Duration::ZERO,
+        _ => w.network.lock().cuts.retain(|cut| !cuts.contains(cut)),
+    }
+}
+
+/// The later crashes also hit the recovery from the earlier ones.
+async fn crash_again_and_again(w: &World, n: u64) {
+    loop {
+        let class = one_of(&[OpClass::Write, OpClass::SyncData, OpClass::SyncData, OpClass::SyncDir, OpClass::Name]);
+        let kind = one_of(&[FaultKind::CrashBefore, FaultKind::CrashBefore, FaultKind::CrashAfter]);
+        w.plan_crash(n, class, 1 + below(one_of(&[3, 40])), kind);
+        sleep(ms(300) + sim::time_up_to(ms(1500))).await;
+    }
+}
+
+/// Whether another voter has data from which the cluster can go on, at worst with an operator.
+fn has_other_copy(w: &World, n: u64) -> bool {
+    w.members().into_iter().flatten().any(|driver| driver.me().0 != n && driver.promise().part() == Some(Part::Voter))
+}
+
+/// An operator asks for something, which may be refused.
+fn operate(w: &Arc<World>, what: Fault) {
+    let (node, other) = (NodeId(some_node(w)), NodeId(some_node(w)));
+    let primary = w.primary().unwrap_or(1);
+    let change = match what {
+        Join if *w.nodes().end() < NODES_MAX => {
+            return w.start(w.add(one_of(&[Part::Voter, Part::Voter, Part::Witness, Part::Learner, Part::Spare])));
+        }
+        Switchover => {
+            let to = chance(50).then_some(node);
+            return drop(w.ask(primary, async move |driver| driver.hand_over(to, ms(2000)).await));
+        }
+        ChangeMode if chance(40) => bounded(w),
+        ChangeMode => Change::Mode { mode: one_of(&MODES), min_in_sync: 1 + u8::from(chance(20)) },
+        _ => one_of(&[
+            Change::Remove(node),
+            Change::AddVoter(node),
+            Change::Replace { old: node, new: other },
+            Change::SpareAfter(*crate::core::SPARE_AFTER_RANGE.start()),
+        ]),
+    };
+    tracing::info!("{change:?}");
+    drop(w.ask(primary, async move |driver| driver.change(change).await));
+}
+
+/// Mode `async` with a random bound.
+pub(super) fn bounded(w: &World) -> Change {
+    let accepts_loss = chance(50);
+    w.ledger.lock().accepts_early_loss |= accepts_loss;
+    Change::Bounded { max_lag: one_of(&[MaxLag::Time(ms(500)), MaxLag::Bytes(8 << 10)]), accepts_loss }
+}

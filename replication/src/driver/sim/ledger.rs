@@ -1,0 +1,172 @@
+//! The one history that a cluster commits, and the checks of each node against it. A violation is a panic.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::fs::sim::SimFs;
+use mainstay_engine::store::Store;
+use mainstay_engine::value::Value;
+use mainstay_engine::{Epoch, Lsn, Position, Result};
+use mainstay_tasks::sim;
+
+use super::client::Acknowledged;
+use crate::driver::{Driver, RoleName};
+use crate::rule::NodeId;
+
+/// What a story has reached, so that a search cannot pass by missing the hard paths.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Seen {
+    pub(super) writes: u64,
+    pub(super) epochs: u64,
+    pub(super) transfers: u64,
+    pub(super) truncations: u64,
+    pub(super) torn: u64,
+    pub(super) forced: u64,
+}
+
+/// A key and its new value. `None` deletes it.
+pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub(super) seen: Seen,
+    /// An operator has accepted that a new timeline may lack committed records.
+    pub(super) accepts_loss: bool,
+    /// A policy has allowed a failover to lose writes that were acknowledged before their commit.
+    pub(super) accepts_early_loss: bool,
+    /// Every record that any node has taken for committed.
+    history: BTreeMap<Lsn, Position>,
+    /// What an accepted loss has removed from the history.
+    given_up: Vec<Position>,
+    primaries: BTreeMap<Epoch, NodeId>,
+    writes: BTreeMap<(Epoch, Lsn), Write>,
+    /// When clients were told that their writes are committed.
+    acknowledged: BTreeMap<Lsn, Duration>,
+    /// The writes that were acknowledged before their commit.
+    early: Vec<Position>,
+}
+
+impl Ledger {
+    fn end(&self) -> Position {
+        self.history.last_key_value().map(|(_, end)| *end).unwrap_or_default()
+    }
+
+    fn has(&self, record: &Position) -> bool {
+        record.lsn == Lsn::ZERO || self.history.get(&record.lsn) == Some(record)
+    }
+
+    /// Checks the present state of a node.
+    pub(super) fn observe(&mut self, driver: &Driver, fs: &SimFs) {
+        let Some(store) = driver.store() else { return };
+        let leads =
+            Some(driver.role.borrow()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
+        let read = leads.map_or(Ok(()), |(epoch, _)| self.note_primary(driver.me(), epoch, store));
+        if let Err(e) = read.and_then(|()| self.note_commits(store)) {
+            return assert!(fs.power_is_off(), "the log cannot be read: {e}");
+        }
+        let applied = store.tree().applied();
+        if self.given_up.contains(&applied) {
+            return;
+        }
+        assert!(
+            self.has(&applied),
+            "LSN {} of epoch {} is applied, but another record is committed",
+            applied.lsn,
+            applied.epoch
+        );
+        assert!(applied.lsn <= store.durable().get(), "LSN {} is applied before it is durable", applied.lsn);
+        let (committed, end) = (store.committed().get(), self.end().lsn);
+        if committed < end && leads.is_some_and(|(_, start)| committed >= start) {
+            assert!(!driver.is_fresh(driver.now()), "a fresh read would see LSN {committed}, but {end} is committed");
+        }
+        if let Some((lsn, at)) = self.acknowledged.range(applied.lsn.next()..).next()
+            && let Some(age) = driver.data_age()
+        {
+            let missing = sim::now() - *at;
+            // The clock of a machine can be some nanoseconds ahead.
+            assert!(
+                missing < age + super::ms(1),
+                "the data counts as {age:?} old, but has lacked LSN {lsn} for {missing:?}"
+            );
+        }
+    }
+
+    /// Checks that an epoch has one primary, which begins with all that older epochs have committed.
+    fn note_primary(&mut self, node: NodeId, epoch: Epoch, store: &Store) -> Result<()> {
+        if let Some(known) = self.primaries.insert(epoch, node) {
+            assert_eq!(known, node, "epoch {epoch} has two primaries");
+            return Ok(());
+        }
+        self.seen.epochs += 1;
+        loop {
+            let end = self.end();
+            let is_applied = end.lsn <= store.applied().get();
+            if end.epoch > epoch || is_applied || store.log().position_at(end.lsn)? == Some(end) {
+                return Ok(());
+            }
+            assert!(self.accepts_loss, "epoch {epoch} begins without the committed LSN {}", end.lsn);
+            self.history.pop_last();
+            self.acknowledged.remove(&end.lsn);
+            self.given_up.push(end);
+        }
+    }
+
+    /// Adds the records that this node is the first to commit.
+    fn note_commits(&mut self, store: &Store) -> Result<()> {
+        let committed = store.committed().get();
+        if committed <= self.end().lsn || self.given_up.iter().any(|record| record.lsn == committed) {
+            return Ok(());
+        }
+        let mut reader = store.log().reader(self.end().lsn.next())?;
+        while let Some(chunk) = reader.next(committed, usize::MAX)? {
+            for record in chunk.records() {
+                let (record, end) = (record?, self.end());
+                assert!(
+                    record.follows(&end).is_ok(),
+                    "LSN {committed} is committed without the committed LSN {}",
+                    end.lsn
+                );
+                self.history.insert(record.header.lsn, record.position());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn appended(&mut self, at: Position, write: Write) {
+        assert!(self.writes.insert((at.epoch, at.lsn), write).is_none(), "two writes have LSN {} in one epoch", at.lsn);
+    }
+
+    pub(super) fn acknowledge(&mut self, at: Position, level: Acknowledged) {
+        self.seen.writes += 1;
+        match level {
+            Acknowledged::Early => self.early.push(at),
+            Acknowledged::Committed => {
+                assert!(self.has(&at), "LSN {} is acknowledged, but not committed", at.lsn);
+                self.acknowledged.insert(at.lsn, sim::now());
+            }
+        }
+    }
+
+    /// Checks a node that has caught up: its keys and values are those that the committed writes leave.
+    pub(super) fn check_data(&self, store: &Store) {
+        assert_eq!(store.tree().applied(), self.end(), "the cluster has lost committed records");
+        let lost = self.early.iter().find(|write| !self.has(write));
+        assert!(
+            lost.is_none() || self.accepts_loss || self.accepts_early_loss,
+            "{lost:?} was acknowledged, and is lost"
+        );
+        let writes = self.history.values().filter_map(|at| self.writes.get(&(at.epoch, at.lsn)));
+        let mut expected: BTreeMap<_, _> = writes.cloned().collect();
+        for entry in store.view().scan_prefix(Keyspace::USER, b"", false) {
+            let entry = entry.unwrap();
+            let value = expected.remove(&entry.key).flatten();
+            assert!(
+                value.as_deref() == Some(Value::decode(&entry.envelope).unwrap().data),
+                "key {:?} is wrong",
+                entry.key
+            );
+        }
+        assert!(expected.values().all(Option::is_none), "keys are missing");
+    }
+}

@@ -1,0 +1,94 @@
+//! A random story: a cluster goes through faults under load. Afterwards it must accept writes, and all members must catch up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
+use mainstay_tasks::sim::{self, chance};
+
+use super::faults::{FAULTS, MODES, bounded, inject, one_of};
+use super::ledger::Seen;
+use super::ms;
+use super::world::World;
+use crate::core::Force;
+use crate::rule::{Member, Mode, Part};
+
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) time: Duration,
+    pub(super) seen: Seen,
+    /// A hash of the trace, and one of each disk.
+    #[expect(dead_code, reason = "another process compares the printed text")]
+    hashes: (u64, Vec<u64>),
+}
+
+/// Plays the story of this seed. Returns the first violation.
+pub(super) fn play(seed: u64) -> Result<Outcome, String> {
+    sim::run(seed, async {
+        let w = create().await;
+        let load = w.outside.spawn(Arc::clone(&w).load(ms(one_of(&[60, 150, 150, 1500]))));
+        go_through_faults(&w).await;
+        load.abort();
+        tracing::info!("the faults have ended");
+        if !w.writes_within(3, ms(30_000)).await {
+            replace_lost_disks(&w).await;
+            w.writes(3).await;
+        }
+        w.settle().await;
+        let disks = w.nodes().map(|n| w.fs(n).hash()).collect();
+        Outcome { time: sim::now(), seen: w.ledger.lock().seen, hashes: (sim::trace(), disks) }
+    })
+}
+
+async fn create() -> Arc<World> {
+    let (voters, witnesses) = one_of(&[(1, 0), (2, 0), (2, 1), (2, 1), (3, 0), (3, 0), (3, 0), (3, 0), (4, 1), (5, 0)]);
+    let parts = [vec![Part::Voter; voters], vec![Part::Witness; witnesses]].concat();
+    let (mode, min_in_sync) = if voters == 1 { (Mode::Quorum, 1) } else { (one_of(&MODES), 1 + u8::from(chance(20))) };
+    tracing::info!("{parts:?} in mode {mode}, with min_in_sync {min_in_sync}");
+    let w = World::new(&parts, mode, min_in_sync);
+    for n in w.nodes() {
+        w.machine(n).settings.read_leases = chance(80);
+        w.start(n);
+    }
+    w.writes(1).await;
+    if chance(20) {
+        let change = bounded(&w);
+        w.ask(w.primary().unwrap(), async move |driver| driver.change(change).await).await;
+    }
+    w
+}
+
+/// Each story has only some kinds of faults, so that those meet each other more often.
+async fn go_through_faults(w: &Arc<World>) {
+    let kinds: Vec<_> = (0..2 + sim::below(8)).map(|_| one_of(&FAULTS)).collect();
+    let longest_gap = ms(one_of(&[600, 2000, 4000]));
+    let end = sim::now() + ms(5000) + sim::time_up_to(ms(20_000));
+    let mut faults = Vec::new();
+    while sim::now() < end {
+        sim::delay(longest_gap).await;
+        faults.push(w.outside.spawn(inject(Arc::clone(w), one_of(&kinds))));
+    }
+    futures::future::join_all(faults).await;
+    w.nodes().for_each(|n| w.cancel_crashes(n));
+}
+
+/// Does what the manual says when lost disks keep a cluster from electing a primary. Nothing else excuses that.
+async fn replace_lost_disks(w: &Arc<World>) {
+    let promises: Vec<_> = w.nodes().filter_map(|n| Some(w.driver(n)?.promise())).collect();
+    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held()).unwrap();
+    let is_lost = |member: &&Member| promises.iter().all(|p| p.disk != member.disk);
+    let destroyed: Vec<_> = newest.everybody().filter(is_lost).map(|member| member.node).collect();
+    assert!(!destroyed.is_empty(), "writes do not succeed after the faults{}", w.describe());
+    w.ledger.lock().accepts_loss = true;
+    w.ledger.lock().seen.forced += 1;
+    destroyed.iter().for_each(|node| w.lose_disk(node.0));
+    for n in w.nodes() {
+        let force = Force { accept_loss: true, destroyed: destroyed.clone() };
+        let promoted = w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await;
+        tracing::info!("promoting node {n} without {destroyed:?}: {promoted:?}");
+        if promoted == Some(Ok(())) {
+            break;
+        }
+    }
+    destroyed.iter().for_each(|node| w.start(node.0));
+}

@@ -1,0 +1,178 @@
+//! Fixed stories. The seed only chooses timings and values, and the ledger checks them like a random one.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mainstay_engine::Lsn;
+use mainstay_engine::fs::Fs;
+use mainstay_engine::inspect::cut_tails;
+use mainstay_tasks::sim;
+use tokio::time::sleep;
+
+use super::client::Acknowledged::Committed;
+use super::world::{DIR, World};
+use super::{ms, number, passed};
+use crate::core::Force;
+use crate::driver::{RequestError, kept_data};
+use crate::rule::{Mode, NodeId, Part};
+
+fn play(story: impl Future<Output = ()>) {
+    let seed = number("MAINSTAY_SEED").unwrap_or(1);
+    passed(seed, sim::run(seed, story));
+}
+
+/// Three voters with some data. Returns them with the primary first.
+async fn three(mode: Mode, min_in_sync: u8) -> (Arc<World>, [u64; 3]) {
+    let w = World::new(&[Part::Voter; 3], mode, min_in_sync);
+    w.nodes().for_each(|n| w.start(n));
+    w.writes(5).await;
+    until_all_vote(&w).await;
+    let primary = w.settle().await;
+    (w, [0, 1, 2].map(|i| (primary + i - 1) % 3 + 1))
+}
+
+/// Waits until all machines are members, and commits count all of them.
+async fn until_all_vote(w: &World) {
+    let all = || w.members().filter(|all| all.len() == w.nodes().count() && !all[0].cluster().is_degraded);
+    w.until("all nodes to vote", all).await;
+}
+
+async fn promote(w: &World, n: u64, accept_loss: bool, destroyed: &[u64]) -> Result<(), RequestError> {
+    let force = Force { accept_loss, destroyed: destroyed.iter().copied().map(NodeId).collect() };
+    w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await.unwrap()
+}
+
+fn applied(w: &World, n: u64) -> Lsn {
+    w.driver(n).unwrap().store().unwrap().applied().get()
+}
+
+#[test]
+fn each_mode_acknowledges_when_its_rule_is_met_and_not_before() {
+    let modes = [
+        (Mode::Quorum, 1, 1),
+        (Mode::Sync, 1, 1),
+        (Mode::Sync, 3, 0),
+        (Mode::SemiSync { k: 1 }, 1, 1),
+        (Mode::Async, 1, 2),
+    ];
+    for (mode, min_in_sync, survives) in modes {
+        play(async {
+            let (w, [primary, a, b]) = three(mode, min_in_sync).await;
+            for (down, replica) in [(1, a), (2, b)] {
+                w.kill(replica);
+                let before = applied(&w, primary);
+                assert_eq!(w.write(primary).await, (down <= survives).then_some(Committed), "{mode}, {down} down");
+                assert_eq!(applied(&w, primary) > before, down <= survives, "{mode}, {down} down");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_returning_replica_catches_up_from_the_log_or_else_by_a_transfer() {
+    for (writes, transfers) in [(5, 0), (300, 1)] {
+        play(async {
+            let (w, [_, _, replica]) = three(Mode::Quorum, 1).await;
+            w.kill(replica);
+            w.writes(writes).await;
+            w.start(replica);
+            w.settle().await;
+            assert_eq!(w.ledger.lock().seen.transfers, transfers);
+            assert_eq!(kept_data(w.driver(replica).unwrap().store().unwrap()).unwrap(), []);
+        });
+    }
+}
+
+#[test]
+fn an_old_primary_removes_uncommitted_records_and_keeps_a_copy() {
+    // It truncates its log, or replaces all its data.
+    for writes in [5, 300] {
+        play(async {
+            let (w, [old, a, b]) = three(Mode::Quorum, 1).await;
+            w.network.lock().cuts = vec![(old, a), (old, b)];
+            assert_eq!(w.write(old).await, None);
+            let uncommitted = w.driver(old).unwrap().last().lsn;
+            w.kill(old);
+            w.network.lock().cuts.clear();
+            w.writes(writes).await;
+            w.start(old);
+            assert_ne!(w.settle().await, old);
+            let saved = cut_tails(&*w.fs(old), Path::new(DIR)).unwrap();
+            let saved: Vec<_> = saved.iter().map(|tail| (tail.from, tail.to, tail.committed)).collect();
+            assert_eq!(saved, [(uncommitted, uncommitted, false)]);
+        });
+    }
+}
+
+#[test]
+fn mode_sync_continues_without_a_lost_node_and_says_that_it_is_degraded() {
+    play(async {
+        let (w, [primary, lost, _]) = three(Mode::Sync, 1).await;
+        w.kill(lost);
+        assert_eq!(w.write(primary).await, Some(Committed));
+        assert!(w.driver(primary).unwrap().cluster().is_degraded);
+        w.start(lost);
+        until_all_vote(&w).await;
+    });
+}
+
+#[test]
+fn the_last_node_continues_when_the_operator_declares_the_others_destroyed() {
+    play(async {
+        let (w, _) = three(Mode::Quorum, 1).await;
+        let timeline = w.driver(2).unwrap().identity().timeline;
+        w.lose_disk(1);
+        w.fs(3).remove_file(&Path::new(DIR).join("IDENTITY")).unwrap();
+        w.kill(3);
+        for (accept_loss, destroyed) in [(false, &[][..]), (true, &[]), (true, &[7])] {
+            let why = promote(&w, 2, accept_loss, destroyed).await.unwrap_err().to_string();
+            assert!(why.contains("a majority of the voters does not answer") && why.contains("1,3"), "{why}");
+        }
+        promote(&w, 2, true, &[1, 3]).await.unwrap();
+        assert_ne!(w.driver(2).unwrap().identity().timeline, timeline);
+        w.nodes().for_each(|n| w.start(n));
+        until_all_vote(&w).await;
+        w.settle().await;
+        // What the third node still had is kept, because it could be the only copy.
+        let kept = kept_data(w.driver(3).unwrap().store().unwrap()).unwrap();
+        assert!(w.fs(3).exists(&kept[0].0.join("log")).unwrap());
+    });
+}
+
+#[test]
+fn no_primary_is_elected_without_the_only_node_with_all_records() {
+    play(async {
+        let (w, [emptied, behind, whole]) = three(Mode::Quorum, 1).await;
+        w.kill(behind);
+        w.writes(20).await;
+        w.kill(whole);
+        w.lose_disk(emptied);
+        w.start(emptied);
+        w.start(behind);
+        assert_eq!(w.within(ms(15_000), || w.primary()).await, None);
+        for n in [emptied, behind] {
+            assert!(matches!(promote(&w, n, false, &[]).await, Err(RequestError::Refused(_))));
+        }
+        w.start(whole);
+        assert_eq!(w.settle().await, whole);
+    });
+}
+
+#[test]
+fn nodes_start_in_any_order_and_continue_after_all_were_moved() {
+    play(async {
+        let w = World::new(&[Part::Voter; 3], Mode::Quorum, 1);
+        for order in [[3, 2, 1], [2, 3, 1]] {
+            for n in order {
+                w.start(n);
+                sleep(ms(2000)).await;
+            }
+            w.writes(5).await;
+            w.settle().await;
+            for n in w.nodes() {
+                w.kill(n);
+                w.machine(n).settings.start.addr += "-moved";
+            }
+        }
+    });
+}

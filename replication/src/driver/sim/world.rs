@@ -1,0 +1,330 @@
+//! The machines of a simulated cluster, and the process that runs a driver on each of them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
+use mainstay_engine::rng::SeededRng;
+use mainstay_engine::{CommitTs, Env, Options, Result};
+use mainstay_tasks::sim::{self, Process};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
+
+use super::ledger::Ledger;
+use super::ms;
+use super::network::{Network, SimTransport};
+use crate::core::Start;
+use crate::driver::{Driver, ExitReason, RoleName, Settings, spawn_owned};
+use crate::policy::Policy;
+use crate::rule::{Mode, NodeId, Part};
+
+pub(super) const DIR: &str = "/data";
+/// The longest time that a healthy disk needs for one piece of work.
+pub(super) const DISK_LATENCY: Duration = ms(3);
+/// How long a cluster without faults may need for anything. Failed transfers are repeated after up to 128 s.
+const TIMEOUT: Duration = ms(200_000);
+const WALL: CommitTs = CommitTs(1_800_000_000_000_000);
+
+/// What a story sees and changes. Nodes are numbered from 1.
+pub(super) struct World {
+    machines: Mutex<BTreeMap<u64, Machine>>,
+    pub(super) network: Mutex<Network>,
+    pub(super) ledger: Mutex<Ledger>,
+    /// Runs what belongs to no node, such as the network.
+    pub(super) outside: Arc<Process>,
+}
+
+pub(super) struct Machine {
+    pub(super) settings: Settings,
+    pub(super) fs: Arc<SimFs>,
+    /// The newest process, which may have ended.
+    pub(super) process: Arc<Process>,
+    driver: Weak<Driver>,
+    /// Ends the process in order.
+    pub(super) stop: CancellationToken,
+    /// Whether the power has failed since the last start.
+    pub(super) is_off: bool,
+    /// A crash for the next process.
+    crash: Option<(OpClass, u64, FaultKind)>,
+}
+
+impl World {
+    /// Prepares the machines of a new cluster. None is started.
+    pub(super) fn new(parts: &[Part], mode: Mode, min_in_sync: u8) -> Arc<Self> {
+        let (machines, network, ledger) = Default::default();
+        let world = Arc::new(Self { machines, network, ledger, outside: Process::new("outside", || ()) });
+        for part in parts {
+            let start = &mut world.machine(world.add(*part)).settings.start;
+            (start.join, start.mode, start.min_in_sync) = (false, Some(mode), min_in_sync);
+        }
+        world
+    }
+
+    /// Prepares a machine that joins the cluster when it is started. Returns its number.
+    pub(super) fn add(&self, part: Part) -> u64 {
+        let n = self.nodes().end() + 1;
+        let start = Start {
+            node: NodeId(n),
+            addr: format!("host-{n}"),
+            client_addr: String::new(),
+            zone: String::new(),
+            contacts: Vec::new(),
+            part,
+            join: true,
+            rejoin: false,
+            mode: None,
+            min_in_sync: 1,
+            policy: Policy::default(),
+            seed: sim::below(u64::MAX),
+        };
+        // Seconds of writes fill a segment, and exceed the log that is retained for a replica.
+        let retained_log_bytes = 4 << (10 + 2 * sim::below(3));
+        let options = Options { retained_log_bytes, memtable_bytes: 8 << 10, table_bytes: 8 << 10, ..Options::tiny() };
+        let settings = Settings { start, dir: DIR.into(), directory: n, moved: false, read_leases: true, options };
+        let process = Process::new("", || ());
+        process.kill();
+        let (driver, stop) = Default::default();
+        self.machines
+            .lock()
+            .insert(n, Machine { settings, fs: new_disk(), process, driver, stop, is_off: false, crash: None });
+        n
+    }
+
+    pub(super) fn nodes(&self) -> std::ops::RangeInclusive<u64> {
+        1..=self.machines.lock().len() as u64
+    }
+
+    pub(super) fn machine(&self, n: u64) -> MappedMutexGuard<'_, Machine> {
+        MutexGuard::map(self.machines.lock(), |all| all.get_mut(&n).unwrap())
+    }
+
+    pub(super) fn process(&self, n: u64) -> Arc<Process> {
+        Arc::clone(&self.machine(n).process)
+    }
+
+    pub(super) fn fs(&self, n: u64) -> Arc<SimFs> {
+        Arc::clone(&self.machine(n).fs)
+    }
+
+    /// The driver of a node whose process runs. Only look at it; [`World::ask`] lets it act.
+    pub(super) fn driver(&self, n: u64) -> Option<Arc<Driver>> {
+        let machine = self.machine(n);
+        machine.driver.upgrade().filter(|_| !machine.process.is_killed() && !machine.fs.power_is_off())
+    }
+
+    /// Starts a request in the process of a node. It has no result if that has ended or ends.
+    pub(super) fn ask<T: Send + 'static, F: Future<Output = T> + Send + 'static, R: FnOnce(Arc<Driver>) -> F>(
+        &self,
+        n: u64,
+        request: R,
+    ) -> impl Future<Output = Option<T>> + use<T, F, R> {
+        let task = self.driver(n).map(|driver| self.process(n).spawn(request(driver)));
+        async { task?.await.ok() }
+    }
+
+    /// Of the nodes that take themselves for the primary, that with the newest epoch.
+    pub(super) fn primary(&self) -> Option<u64> {
+        let roles = self.nodes().filter_map(|n| Some((n, self.driver(n)?.role.borrow().clone())));
+        roles.filter(|(_, r)| r.role == RoleName::Primary).max_by_key(|(_, r)| r.epoch).map(|(n, _)| n)
+    }
+
+    /// Starts the process of a node, unless it runs.
+    pub(super) fn start(self: &Arc<Self>, n: u64) {
+        if !self.process(n).is_killed() {
+            return;
+        }
+        let world = Arc::downgrade(self);
+        let process = Process::new(format!("node {n}"), move || world.upgrade().into_iter().for_each(|w| w.observe(n)));
+        process.set_disk_latency(DISK_LATENCY);
+        let mut machine = self.machine(n);
+        (machine.process, machine.driver, machine.stop) = (Arc::clone(&process), Weak::new(), CancellationToken::new());
+        let world = Arc::clone(self);
+        process.spawn(async move {
+            // By then, the tasks of the last process are dropped.
+            tokio::time::sleep(ms(1)).await;
+            let ended = world.run(n).await;
+            tracing::info!("the process ends with {ended:?}");
+            match ended {
+                Ok(ExitReason::Replaced) => world.ledger.lock().seen.transfers += 1,
+                Ok(ExitReason::Stopped) => {}
+                Err(e) => assert!(e.is_shortage() || world.fs(n).power_is_off(), "the node fails: {e}"),
+            }
+            world.restart(n);
+        });
+    }
+
+    /// Does what the server does with a driver.
+    async fn run(self: &Arc<Self>, n: u64) -> Result<ExitReason> {
+        let mut settings = self.machine(n).settings.clone();
+        settings.start.contacts =
+            self.nodes().map(|n| (NodeId(n), self.machine(n).settings.start.addr.clone())).collect();
+        let transport = Arc::new(SimTransport { world: Arc::clone(self), from: n });
+        let driver = Driver::new(self.boot(n), settings, transport)?;
+        self.machine(n).driver = Arc::downgrade(&driver);
+        let (world, own) = (Arc::clone(self), Arc::clone(&driver));
+        let workers = spawn_owned(async move {
+            own.ready().wait_for(|ready| *ready).await.unwrap();
+            let store = own.store().unwrap();
+            world.ledger.lock().seen.torn += u64::from(store.recovered().torn.is_some());
+            let _workers = store.start_workers().unwrap();
+            std::future::pending().await
+        });
+        let stop = self.machine(n).stop.clone();
+        let ended = Arc::clone(&driver).run(stop).await?;
+        workers.abort();
+        let _ = workers.await;
+        driver.store().map_or(Ok(()), |store| store.close()).map(|()| ended)
+    }
+
+    /// Turns the disk on. After a power failure, any part of what was not synced is lost.
+    fn boot(self: &Arc<Self>, n: u64) -> Env {
+        let fs = self.fs(n);
+        if std::mem::take(&mut self.machine(n).is_off) {
+            fs.crash();
+        } else {
+            fs.kill();
+        }
+        fs.clear_faults();
+        if let Some((class, nth, kind)) = self.machine(n).crash.take() {
+            fs.fail_nth(class, nth, kind);
+        }
+        let disk = Arc::clone(&fs);
+        let fatal = Arc::new(move |why: &str| assert!(disk.power_is_off(), "the node aborts: {why}"));
+        Env { fs, clock: sim::clock(WALL), rng: Arc::new(SeededRng::new(sim::below(u64::MAX))), fatal }
+    }
+
+    /// Runs whenever a task of the node has run.
+    fn observe(self: &Arc<Self>, n: u64) {
+        if let Some(driver) = self.driver(n) {
+            self.ledger.lock().observe(&driver, &self.fs(n));
+        }
+        let has_started = self.machine(n).driver.strong_count() > 0;
+        if has_started && self.fs(n).power_is_off() {
+            self.restart(n);
+        }
+    }
+
+    /// Ends the process, and starts it again as a supervisor would.
+    fn restart(self: &Arc<Self>, n: u64) {
+        if self.process(n).is_killed() {
+            return;
+        }
+        if self.fs(n).power_is_off() && sim::chance(80) {
+            self.cut_power(n);
+        } else {
+            self.kill(n);
+        }
+        let world = Arc::clone(self);
+        self.outside.spawn(async move {
+            sim::delay(ms(500)).await;
+            world.start(n);
+        });
+    }
+
+    /// Ends the process at once. Its port refuses connections, and the disk keeps all that was written.
+    pub(super) fn kill(&self, n: u64) {
+        tracing::info!("node {n} is down");
+        let machine = self.machine(n);
+        machine.process.kill();
+        machine.fs.fail_at_io(machine.fs.io_count() + 1, FaultKind::CrashBefore);
+    }
+
+    /// Turns the machine off, so that nothing answers.
+    pub(super) fn cut_power(&self, n: u64) {
+        self.kill(n);
+        tracing::info!("node {n} has no power");
+        self.machine(n).is_off = true;
+    }
+
+    /// Lets the node crash at its `nth` access of a class, from now or from its next start. It then starts again by itself.
+    pub(super) fn plan_crash(&self, n: u64, class: OpClass, nth: u64, kind: FaultKind) {
+        match self.driver(n) {
+            Some(_) => self.fs(n).fail_nth(class, nth, kind),
+            None => self.machine(n).crash = Some((class, nth, kind)),
+        }
+    }
+
+    pub(super) fn cancel_crashes(&self, n: u64) {
+        self.machine(n).crash = None;
+        if self.driver(n).is_some() {
+            self.fs(n).clear_faults();
+        }
+    }
+
+    /// Ends the process, and gives the machine an empty disk.
+    pub(super) fn lose_disk(&self, n: u64) {
+        self.kill(n);
+        tracing::info!("node {n} has lost its disk");
+        self.machine(n).fs = new_disk();
+    }
+
+    /// Waits until `find` has a result, but only for `time`.
+    pub(super) async fn within<T>(&self, time: Duration, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+        let end = sim::now() + time;
+        loop {
+            let found = find();
+            if found.is_some() || sim::now() >= end {
+                return found;
+            }
+            tokio::time::sleep(ms(20)).await;
+        }
+    }
+
+    /// Waits for something that must happen.
+    pub(super) async fn until<T>(&self, what: &str, find: impl FnMut() -> Option<T>) -> T {
+        self.within(TIMEOUT, find).await.unwrap_or_else(|| panic!("waits in vain for {what}{}", self.describe()))
+    }
+
+    /// The drivers of all members, if there is a primary and all of them follow it with the disks that it knows.
+    pub(super) fn members(&self) -> Option<Vec<Arc<Driver>>> {
+        let primary = self.driver(self.primary()?)?.promise();
+        let configuration = primary.configuration.as_ref().filter(|c| c.confirmed)?;
+        let members = configuration.rule.members.iter().map(|member| {
+            let driver = self.driver(member.node.0)?;
+            let own = driver.promise();
+            let is_ready = member.part != Part::Joining && member.part.has_data() == driver.store().is_some();
+            (is_ready && own.disk == member.disk && own.configuration == primary.configuration).then_some(driver)
+        });
+        members.collect()
+    }
+
+    /// Waits until all members have applied the primary's whole log, and checks their data. Returns the primary.
+    pub(super) async fn settle(&self) -> u64 {
+        let settled = || {
+            let (members, last) = (self.members()?, self.driver(self.primary()?)?.last());
+            let stores: Vec<_> = members.iter().filter_map(|driver| driver.store().cloned()).collect();
+            stores.iter().all(|store| store.tree().applied() == last).then_some(stores)
+        };
+        for store in self.until("all members to catch up", settled).await {
+            self.ledger.lock().check_data(&store);
+        }
+        self.primary().unwrap()
+    }
+
+    /// A line for each node.
+    pub(super) fn describe(&self) -> String {
+        let describe = |driver: Arc<Driver>| {
+            let (role, promise) = (driver.role.borrow().clone(), driver.promise());
+            let marks =
+                driver.store().map(|s| [s.appended(), s.durable(), s.committed(), s.applied()].map(|w| w.get().0));
+            let rules = promise.configuration.iter().flat_map(|c| c.active()).map(|rule| {
+                let members: Vec<_> = rule.members.iter().map(|m| (m.node.0, m.part, m.in_sync)).collect();
+                format!("\n    {} with at least {} of {members:?}", rule.mode, rule.min_in_sync)
+            });
+            let (trouble, rules) = (role.trouble.unwrap_or_default(), rules.collect::<String>());
+            let (name, epoch, needs) = (role.role.as_str(), role.epoch, promise.catch_up_to);
+            format!(
+                "{name} in epoch {epoch}, watermarks {:?}, must reach {needs}. {trouble}{rules}",
+                marks.unwrap_or_default()
+            )
+        };
+        self.nodes().map(|n| format!("\nnode {n}: {}", self.driver(n).map_or("down".into(), describe))).collect()
+    }
+}
+
+fn new_disk() -> Arc<SimFs> {
+    let fs = SimFs::new(sim::below(u64::MAX));
+    fs.set_direct(sim::chance(30));
+    fs
+}
