@@ -8,8 +8,9 @@ use mainstay_tasks::sim::{self, below, chance};
 use tokio::time::sleep;
 
 use super::ms;
-use super::world::{DISK_LATENCY, World};
+use super::world::World;
 use crate::core::Change;
+use crate::driver::{Driver, RoleName};
 use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
 
@@ -79,9 +80,24 @@ fn some_node(w: &World) -> u64 {
     1 + below(*w.nodes().end())
 }
 
+/// Chooses the node for a fault. Elections and transfers are short, so many faults wait for one.
+async fn target(w: &World) -> u64 {
+    let is_changing = |driver: Arc<Driver>| {
+        let is_pending = driver.cluster().configuration.as_ref().is_some_and(|c| !c.confirmed);
+        is_pending || driver.long_step().is_some() || driver.role.borrow().role == RoleName::Candidate
+    };
+    for _ in 0..one_of(&[0, 1000]) {
+        sleep(ms(3)).await;
+        if let Some(n) = w.nodes().find(|n| w.driver(*n).is_some_and(is_changing) && chance(30)) {
+            return if chance(70) { n } else { some_node(w) };
+        }
+    }
+    w.primary().filter(|_| chance(50)).unwrap_or_else(|| some_node(w))
+}
+
 /// Lets a fault hit a random node, and returns when it has ended.
 pub(super) async fn inject(w: Arc<World>, fault: Fault) {
-    let (n, time) = (w.primary().filter(|_| chance(30)).unwrap_or_else(|| some_node(&w)), some_time());
+    let (n, time) = (target(&w).await, some_time());
     tracing::info!("FAULT {fault:?}, node {n}, {time:?}");
     let (process, fs) = (w.process(n), w.fs(n));
     let pairs = || w.nodes().flat_map(|a| w.nodes().map(move |b| (a, b)));
@@ -120,7 +136,7 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
             }
         }
         Pause => process.resume(),
-        SlowDisk => process.set_disk_latency(DISK_LATENCY),
+        SlowDisk => process.set_disk_latency(w.machine(n).disk_latency),
         FullDisk => fs.set_capacity(u64::MAX),
         LostMessages => {
             let network = &mut *w.network.lock();
@@ -151,7 +167,7 @@ fn operate(w: &Arc<World>, what: Fault) {
     let (node, other) = (NodeId(some_node(w)), NodeId(some_node(w)));
     let primary = w.primary().unwrap_or(1);
     let change = match what {
-        Join if *w.nodes().end() < NODES_MAX => {
+        Join if *w.nodes().end() < NODES_MAX && w.primary().is_some() => {
             return w.start(w.add(one_of(&[Part::Voter, Part::Voter, Part::Witness, Part::Learner, Part::Spare])));
         }
         Switchover => {

@@ -12,7 +12,7 @@ use mainstay_tasks::sim;
 
 use super::client::Acknowledged;
 use crate::driver::{Driver, RoleName};
-use crate::rule::NodeId;
+use crate::rule::{DiskId, NodeId, Rule};
 
 /// What a story has reached, so that a search cannot pass by missing the hard paths.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,6 +40,8 @@ pub(super) struct Ledger {
     /// What an accepted loss has removed from the history.
     given_up: Vec<Position>,
     primaries: BTreeMap<Epoch, NodeId>,
+    /// The highest LSN that has ever been durable on each disk.
+    durable: BTreeMap<DiskId, Lsn>,
     writes: BTreeMap<(Epoch, Lsn), Write>,
     /// When clients were told that their writes are committed.
     acknowledged: BTreeMap<Lsn, Duration>,
@@ -61,6 +63,11 @@ impl Ledger {
         let Some(store) = driver.store() else { return };
         let leads =
             Some(driver.role.borrow()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
+        let durable = self.durable.entry(driver.inner().core.me().disk).or_default();
+        *durable = store.durable().get().max(*durable);
+        if leads.is_some() {
+            self.check_copies(driver, store.committed().get());
+        }
         let read = leads.map_or(Ok(()), |(epoch, _)| self.note_primary(driver.me(), epoch, store));
         if let Err(e) = read.and_then(|()| self.note_commits(store)) {
             return assert!(fs.power_is_off(), "the log cannot be read: {e}");
@@ -89,6 +96,15 @@ impl Ledger {
                 missing < age + super::ms(1),
                 "the data counts as {age:?} old, but has lacked LSN {lsn} for {missing:?}"
             );
+        }
+    }
+
+    /// Checks that the disks really hold a new commit. Otherwise, only a crash at the right moment would show that they do not.
+    fn check_copies(&self, primary: &Driver, committed: Lsn) {
+        if committed > self.end().lsn {
+            let holds = |rule: &Rule| rule.commits(rule.set(|disk| self.durable.get(&disk) >= Some(&committed)));
+            let is_safe = primary.inner().core.configuration().unwrap().active().any(holds);
+            assert!(is_safe, "LSN {committed} is committed before it is on enough disks");
         }
     }
 

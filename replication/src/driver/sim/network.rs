@@ -27,6 +27,8 @@ const SERVER_TIMEOUT: Duration = ms(10_000);
 pub(super) struct Network {
     /// Nothing gets from the first node to the second.
     pub(super) cuts: Vec<(u64, u64)>,
+    /// How much longer than a millisecond anything can take, even without a fault.
+    pub(super) latency: Duration,
     /// The percentage of the core's messages that is lost.
     pub(super) loss: u64,
     /// How much longer than usual the core's messages can take.
@@ -45,8 +47,8 @@ impl World {
     }
 
     async fn travel(&self) {
-        let longest = ms(1) + self.network.lock().stream_delay;
-        sim::delay(longest).await;
+        let Network { latency, stream_delay, .. } = *self.network.lock();
+        sim::delay(ms(1) + latency + stream_delay).await;
     }
 }
 
@@ -147,9 +149,9 @@ impl Transport for SimTransport {
         if world.driver(*from).is_none() || sim::chance(world.network.lock().loss) {
             return;
         }
-        let longest = ms(1) + world.network.lock().message_delay;
+        let Network { latency, message_delay, .. } = *world.network.lock();
         drop(world.ask(to, async move |driver| {
-            sim::delay(longest).await;
+            sim::delay(ms(1) + latency + message_delay).await;
             tracing::trace!("from node {}: {:?}", envelope.from.node, envelope.message);
             driver.receive(envelope, sender);
         }));

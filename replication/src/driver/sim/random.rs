@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_engine::Lsn;
 use mainstay_tasks::sim::{self, chance};
 
-use super::faults::{FAULTS, MODES, bounded, inject, one_of};
+use super::faults::{FAULTS, Fault, MODES, bounded, inject, one_of};
 use super::ledger::Seen;
 use super::ms;
 use super::world::World;
@@ -48,10 +48,12 @@ async fn create() -> Arc<World> {
     let w = World::new(&parts, mode, min_in_sync);
     for n in w.nodes() {
         w.machine(n).settings.read_leases = chance(80);
+        w.machine(n).disk_latency = ms(one_of(&[1, 3, 10, 30]));
         w.start(n);
     }
-    w.writes(1).await;
+    w.network.lock().latency = ms(one_of(&[0, 0, 5, 20]));
     if chance(20) {
+        w.writes(1).await;
         let change = bounded(&w);
         w.ask(w.primary().unwrap(), async move |driver| driver.change(change).await).await;
     }
@@ -60,13 +62,14 @@ async fn create() -> Arc<World> {
 
 /// Each story has only some kinds of faults, so that those meet each other more often.
 async fn go_through_faults(w: &Arc<World>) {
-    let kinds: Vec<_> = (0..2 + sim::below(8)).map(|_| one_of(&FAULTS)).collect();
+    let outage = one_of(&[Fault::PowerOff, Fault::TornWrite, Fault::CutOff, Fault::CutOneWay]);
+    let kinds: Vec<_> = (0..2 + sim::below(8)).map(|_| one_of(&FAULTS)).chain([outage]).collect();
     let longest_gap = ms(one_of(&[600, 2000, 4000]));
     let end = sim::now() + ms(5000) + sim::time_up_to(ms(20_000));
     let mut faults = Vec::new();
     while sim::now() < end {
-        sim::delay(longest_gap).await;
         faults.push(w.outside.spawn(inject(Arc::clone(w), one_of(&kinds))));
+        sim::delay(longest_gap).await;
     }
     futures::future::join_all(faults).await;
     w.nodes().for_each(|n| w.cancel_crashes(n));
@@ -75,10 +78,15 @@ async fn go_through_faults(w: &Arc<World>) {
 /// Does what the manual says when lost disks keep a cluster from electing a primary. Nothing else excuses that.
 async fn replace_lost_disks(w: &Arc<World>) {
     let promises: Vec<_> = w.nodes().filter_map(|n| Some(w.driver(n)?.promise())).collect();
-    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held()).unwrap();
+    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held());
     let is_lost = |member: &&Member| promises.iter().all(|p| p.disk != member.disk);
-    let destroyed: Vec<_> = newest.everybody().filter(is_lost).map(|member| member.node).collect();
-    assert!(!destroyed.is_empty(), "writes do not succeed after the faults{}", w.describe());
+    let destroyed: Vec<_> =
+        newest.iter().flat_map(|c| c.everybody()).filter(is_lost).map(|member| member.node).collect();
+    assert!(
+        destroyed.iter().any(|node| w.machine(node.0).has_lost_disk),
+        "writes do not succeed after the faults{}",
+        w.describe()
+    );
     w.ledger.lock().accepts_loss = true;
     w.ledger.lock().seen.forced += 1;
     destroyed.iter().for_each(|node| w.lose_disk(node.0));

@@ -20,8 +20,6 @@ use crate::policy::Policy;
 use crate::rule::{Mode, NodeId, Part};
 
 pub(super) const DIR: &str = "/data";
-/// The longest time that a healthy disk needs for one piece of work.
-pub(super) const DISK_LATENCY: Duration = ms(3);
 /// How long a cluster without faults may need for anything. Failed transfers are repeated after up to 128 s.
 const TIMEOUT: Duration = ms(200_000);
 const WALL: CommitTs = CommitTs(1_800_000_000_000_000);
@@ -45,6 +43,9 @@ pub(super) struct Machine {
     pub(super) stop: CancellationToken,
     /// Whether the power has failed since the last start.
     pub(super) is_off: bool,
+    pub(super) has_lost_disk: bool,
+    /// The longest time that the disk needs for one piece of work, while it is healthy.
+    pub(super) disk_latency: Duration,
     /// A crash for the next process.
     crash: Option<(OpClass, u64, FaultKind)>,
 }
@@ -85,9 +86,20 @@ impl World {
         let process = Process::new("", || ());
         process.kill();
         let (driver, stop) = Default::default();
-        self.machines
-            .lock()
-            .insert(n, Machine { settings, fs: new_disk(), process, driver, stop, is_off: false, crash: None });
+        self.machines.lock().insert(
+            n,
+            Machine {
+                settings,
+                fs: new_disk(),
+                process,
+                driver,
+                stop,
+                is_off: false,
+                has_lost_disk: false,
+                disk_latency: ms(3),
+                crash: None,
+            },
+        );
         n
     }
 
@@ -136,7 +148,7 @@ impl World {
         }
         let world = Arc::downgrade(self);
         let process = Process::new(format!("node {n}"), move || world.upgrade().into_iter().for_each(|w| w.observe(n)));
-        process.set_disk_latency(DISK_LATENCY);
+        process.set_disk_latency(self.machine(n).disk_latency);
         let mut machine = self.machine(n);
         (machine.process, machine.driver, machine.stop) = (Arc::clone(&process), Weak::new(), CancellationToken::new());
         let world = Arc::clone(self);
@@ -257,6 +269,7 @@ impl World {
         self.kill(n);
         tracing::info!("node {n} has lost its disk");
         self.machine(n).fs = new_disk();
+        self.machine(n).has_lost_disk = true;
     }
 
     /// Waits until `find` has a result, but only for `time`.
