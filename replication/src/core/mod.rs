@@ -490,13 +490,6 @@ impl Core {
         self.facts.last.lsn >= self.promise.catch_up_to
     }
 
-    /// The node gets other data and may lose records that it has acknowledged. It cannot vouch for its log before that
-    /// reaches `lsn`. Returns the promise, which must be stored before the data is replaced.
-    pub fn must_catch_up_to(&mut self, lsn: Lsn) -> &Promise {
-        self.promise.catch_up_to = self.promise.catch_up_to.max(lsn);
-        &self.promise
-    }
-
     /// The newest promise could not be stored. This node continues as after a crash just before: with the promise that is on
     /// disk, and without the votes and the role that relied on the newer one.
     pub fn go_back_to(&mut self, stored: Promise) {

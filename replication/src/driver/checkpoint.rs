@@ -81,7 +81,8 @@ impl Driver {
     /// may be open any more, so that nothing is acknowledged that the transfer does not account for.
     pub(super) fn complete_transfer(&self, mut transfer: StagedTransfer) -> Result<StagedTransfer> {
         let _append_lock = self.append_lock();
-        transfer.catch_up_to = transfer.catch_up_to.max(self.last().lsn);
+        // The node answers only for records that it has had. Asking for more could leave too few votes to elect a primary (R4).
+        transfer.catch_up_to = self.last().lsn;
         transfer.declare_complete(&self.env, &self.settings.dir)?;
         Ok(transfer)
     }
@@ -95,7 +96,7 @@ impl Driver {
         let dir = self.settings.dir.join(INCOMING);
         self.env.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
         // A complete transfer without any files.
-        StagedTransfer::new(Lsn::ZERO, true, self.env.clock.wall()).declare_complete(&self.env, &self.settings.dir)
+        StagedTransfer::new(true, self.env.clock.wall()).declare_complete(&self.env, &self.settings.dir)
     }
 
     /// Receives a transfer of the primary's data beside this node's own, and saves the records that only this node has.
@@ -103,7 +104,7 @@ impl Driver {
         // An earlier attempt that was given up may still be writing.
         let lock = Arc::clone(&self.receiving).lock_owned().await;
         let mut parts = self.transport.fetch_checkpoint(addr, self.identity().cluster).await?;
-        let Some(CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes }) =
+        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, total_bytes, .. }) =
             next_part(&mut parts).await?
         else {
             return peer_error("the peer sent no checkpoint");
@@ -122,7 +123,7 @@ impl Driver {
         blocking(move || {
             receiver.build(Identity { cluster, timeline }, position, &manifest)?;
             let keep = receiver.save_old_data(timeline, &epochs)?;
-            Ok(StagedTransfer::new(end, keep, receiver.driver.env.clock.wall()))
+            Ok(StagedTransfer::new(keep, receiver.driver.env.clock.wall()))
         })
         .await
     }

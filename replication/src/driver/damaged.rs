@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use mainstay_engine::fs::create_dir_synced;
-use mainstay_engine::{Env, Error, Lsn, Result};
+use mainstay_engine::{Env, Error, Result};
 
 use super::promise_file::PromiseFile;
 use super::staged_transfer::{INCOMING, REPLACED, StagedTransfer, clean};
@@ -52,7 +52,7 @@ pub fn give_up_disk(env: &Env, dir: &Path) -> Result<()> {
     }
     clean(env, dir)?;
     create_dir_synced(&*env.fs, &dir.join(INCOMING))?;
-    let nothing = StagedTransfer::new(Lsn::ZERO, true, env.clock.wall());
+    let nothing = StagedTransfer::new(true, env.clock.wall());
     nothing.declare_complete(env, dir)?;
     nothing.install(env, dir)?;
     // Only now: data without a promise looks like a restored directory.

@@ -17,7 +17,7 @@ use crate::lineage::shared_end;
 pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[(Epoch, Lsn)], acknowledged: bool) -> Result<bool> {
     let last = store.log().last().lsn;
     let saved = store.epochs().and_then(|ours| {
-        let Some(shared) = shared_end(&ours, last, epochs) else { return Ok(false) };
+        let Some(shared) = shared_end(&ours, last, epochs) else { return Ok(last == Lsn::ZERO) };
         // Within a timeline, a new primary has every committed record.
         let committed = timeline != store.identity().timeline || shared < store.committed().get();
         if let Some(tail) = store.log().save_above(shared, committed || acknowledged)? {
@@ -56,13 +56,17 @@ mod tests {
     const OLD: TimelineId = TimelineId(1);
     const NEW: TimelineId = TimelineId(2);
 
-    /// The old primary: epoch 1 from LSN 1 on, epoch 2 from LSN 11 on, 20 records, of which 12 are known to be committed.
-    fn old_primary() -> Store {
+    fn empty() -> Store {
         let fs = SimFs::new(1);
         fs.prepare_dir(Path::new("/")).unwrap();
         let (env, _) = Env::sim(fs, SimClock::new(CommitTs(1)), 1);
         let identity = Identity { cluster: ClusterId(7), timeline: OLD };
-        let store = Store::create(env, Path::new("/data"), &Options::tiny(), identity).unwrap();
+        Store::create(env, Path::new("/data"), &Options::tiny(), identity).unwrap()
+    }
+
+    /// The old primary: epoch 1 from LSN 1 on, epoch 2 from LSN 11 on, 20 records, of which 12 are known to be committed.
+    fn old_primary() -> Store {
+        let store = empty();
         for epoch in [Epoch(1), Epoch(2)] {
             store.append_epoch_start(epoch).unwrap();
             for n in 0..9 {
@@ -99,6 +103,11 @@ mod tests {
         // An ordinary failover, after which the log no longer reaches back: nothing committed is missing.
         assert_eq!(saved(OLD, &[(1, 1), (2, 11), (3, 16)]), [(16, 20, false)]);
         assert_eq!(saved(OLD, &[(1, 1), (2, 11), (3, 21)]), []);
+    }
+
+    #[test]
+    fn data_without_records_is_not_kept() {
+        assert!(save(&empty(), OLD, &[(Epoch(1), Lsn(2))], false).unwrap());
     }
 
     #[test]

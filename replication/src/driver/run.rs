@@ -143,15 +143,16 @@ impl Driver {
         *self.long_step.lock() = Some(super::LongStep::Opening);
         let this = Arc::clone(self);
         let store = blocking(move || {
+            let store = open(&this)?;
             {
                 let mut inner = this.inner();
                 if !inner.file.had_data {
-                    // From now on an empty directory means that the data was lost.
+                    // From now on an empty directory means that the data was lost. So this comes after the data is on disk, and
+                    // before any of it is acknowledged.
                     inner.file.had_data = true;
                     inner.file.write(&this.env, &this.settings.dir)?;
                 }
             }
-            let store = open(&this)?;
             mainstay_engine::directory::clear(&this.env, &this.settings.dir.join(SCRATCH_DIR))?;
             if let Some(torn) = &store.recovered().torn {
                 tracing::warn!(
@@ -185,13 +186,7 @@ impl Driver {
         match self.fetch_transfer(addr).await {
             Ok(transfer) => {
                 self.open_store(move |this| {
-                    let transfer = this.complete_transfer(transfer)?;
-                    {
-                        let mut inner = this.inner();
-                        inner.file.promise = inner.core.must_catch_up_to(transfer.catch_up_to).clone();
-                        inner.file.write(&this.env, &this.settings.dir)?;
-                    }
-                    transfer.install(&this.env, &this.settings.dir)?;
+                    this.complete_transfer(transfer)?.install(&this.env, &this.settings.dir)?;
                     this.open_existing()
                 })
                 .await

@@ -35,8 +35,8 @@ pub(super) struct StagedTransfer {
 }
 
 impl StagedTransfer {
-    pub(super) const fn new(catch_up_to: Lsn, keep: bool, at: CommitTs) -> Self {
-        Self { catch_up_to, keep, at }
+    pub(super) const fn new(keep: bool, at: CommitTs) -> Self {
+        Self { catch_up_to: Lsn::ZERO, keep, at }
     }
 
     /// Declares the transfer complete. From now on it takes the place of the node's data at the next start.
@@ -179,7 +179,7 @@ mod tests {
                 write_atomic(&*fs, &dir.join(part), "file", content).unwrap();
             }
         }
-        StagedTransfer::new(Lsn(1), keep, CommitTs(7)).declare_complete(&env(&fs), Path::new(DIR)).unwrap();
+        StagedTransfer::new(keep, CommitTs(7)).declare_complete(&env(&fs), Path::new(DIR)).unwrap();
         fs
     }
 

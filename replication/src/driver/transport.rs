@@ -110,7 +110,7 @@ pub enum CheckpointPart {
         timeline: TimelineId,
         /// Where the log continues.
         position: Position,
-        /// End of the primary's log when the transfer began.
+        /// End of the primary's log when the transfer began. Replicas of releases up to 0.6.0 need that.
         end: Lsn,
         /// LSNs of the newest `EpochStart` records of the primary's log, ascending, at most [`EPOCHS_MAX`].
         epochs: Vec<(Epoch, Lsn)>,

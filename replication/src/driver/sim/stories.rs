@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::fs::Fs;
+use mainstay_engine::fs::sim::{FaultKind, OpClass};
 use mainstay_engine::inspect::cut_tails;
 use mainstay_tasks::sim;
 use tokio::time::sleep;
@@ -174,5 +175,55 @@ fn nodes_start_in_any_order_and_continue_after_all_were_moved() {
                 w.machine(n).settings.start.addr += "-moved";
             }
         }
+    });
+}
+
+#[test]
+fn a_new_cluster_works_although_a_node_crashes_while_it_gets_its_first_data() {
+    for (n, nth) in (1..=25).flat_map(|nth| [(1, nth), (2, nth)]) {
+        play(async {
+            let w = World::new(&[Part::Voter; 2], Mode::Quorum, 1);
+            w.plan_crash(n, OpClass::SyncDir, nth, FaultKind::CrashBefore);
+            w.nodes().for_each(|n| w.start(n));
+            w.writes(1).await;
+        });
+    }
+}
+
+#[test]
+fn a_new_cluster_works_although_its_primary_restarts_before_it_has_sent_a_record() {
+    play(async {
+        let w = World::new(&[Part::Voter; 3], Mode::Quorum, 1);
+        w.nodes().for_each(|n| w.start(n));
+        let cut_after_transfer = async |n| {
+            let mut ready = w.until("a start", || w.driver(n)).await.ready();
+            ready.wait_for(|has_data| *has_data).await.unwrap();
+            w.network.lock().cuts.push((1, n));
+        };
+        tokio::join!(cut_after_transfer(2), cut_after_transfer(3));
+        sleep(ms(100)).await;
+        w.kill(1);
+        w.network.lock().cuts.clear();
+        w.start(1);
+        w.writes(1).await;
+    });
+}
+
+#[test]
+fn a_replica_that_has_lost_no_record_by_its_transfer_helps_to_replace_the_primary() {
+    play(async {
+        let (w, [primary, current, returning]) = three(Mode::Quorum, 1).await;
+        w.kill(returning);
+        w.writes(300).await;
+        // As under load, the checkpoint ends before the log.
+        w.process(current).stall_disk(ms(2000));
+        drop(w.write(primary));
+        w.start(returning);
+        let fetching = w.process(returning);
+        while !fetching.is_killed() {
+            sleep(ms(1)).await;
+        }
+        w.cut_power(primary);
+        w.writes(1).await;
     });
 }
