@@ -59,7 +59,7 @@ fn real_drivers_lose_nothing_and_recover() {
         sum(|o| o.seen.epochs),
         sum(|o| o.seen.forced),
     );
-    assert!(all.len() < FIXED_SEEDS as usize || transfers.min(truncations).min(torn) > 0, "the faults miss a path");
+    assert!(all.len() < 500 || transfers.min(truncations).min(torn) > 0, "the faults miss a path");
 }
 
 /// The other process plays the seeds in the opposite order, so a run must not depend on earlier ones either.

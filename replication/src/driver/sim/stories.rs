@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_engine::Lsn;
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::fs::sim::{FaultKind, OpClass};
 use mainstay_engine::inspect::cut_tails;
@@ -14,7 +15,7 @@ use super::client::Acknowledged::Committed;
 use super::world::{DIR, World};
 use super::{ms, number, passed};
 use crate::core::Force;
-use crate::driver::{RequestError, kept_data};
+use crate::driver::{Driver, RequestError, kept_data};
 use crate::rule::{Mode, NodeId, Part};
 
 fn play(story: impl Future<Output = ()>) {
@@ -36,6 +37,15 @@ async fn three(mode: Mode, min_in_sync: u8) -> (Arc<World>, [u64; 3]) {
 async fn until_all_vote(w: &World) {
     let all = || w.members().filter(|all| all.len() == w.nodes().count() && !all[0].cluster().is_degraded);
     w.until("all nodes to vote", all).await;
+}
+
+/// Waits until the present process of a node has ended, and returns before the next one can do anything.
+async fn until_restart(w: &World, n: u64) {
+    let (process, began) = (w.process(n), sim::now());
+    while !process.is_killed() {
+        assert!(sim::now() < began + ms(100_000), "node {n} does not restart{}", w.describe());
+        sleep(ms(1)).await;
+    }
 }
 
 async fn promote(w: &World, n: u64, accept_loss: bool, destroyed: &[u64]) -> Result<(), RequestError> {
@@ -219,11 +229,55 @@ fn a_replica_that_has_lost_no_record_by_its_transfer_helps_to_replace_the_primar
         w.process(current).stall_disk(ms(2000));
         drop(w.write(primary));
         w.start(returning);
-        let fetching = w.process(returning);
-        while !fetching.is_killed() {
-            sleep(ms(1)).await;
-        }
+        until_restart(&w, returning).await;
         w.cut_power(primary);
         w.writes(1).await;
+    });
+}
+
+/// A damaged replica goes on acknowledging writes during its transfer. Its new data lacks them.
+#[test]
+fn a_replica_that_has_lost_records_by_its_transfer_waits_for_the_primary() {
+    play(async {
+        let (w, [primary, damaged, behind]) = three(Mode::Quorum, 1).await;
+        w.kill(behind);
+        w.writes(100).await;
+        let fs = w.fs(damaged);
+        let tables = fs.files().into_iter().filter(|file| file.extension().is_some_and(|e| e == "table"));
+        tables.for_each(|table| drop(fs.flip_bit(&table, 10, 1)));
+        let scan = async |d: Arc<Driver>| {
+            d.store().unwrap().view().scan_prefix(Keyspace::USER, b"", false).any(|e| e.is_err())
+        };
+        assert_eq!(w.ask(damaged, scan).await, Some(true));
+        w.process(damaged).set_disk_latency(ms(200));
+        w.until("the transfer", || w.driver(damaged)?.long_step()).await;
+        // This holds back the transfer, but also the log writer, so the story syncs the log.
+        w.process(damaged).stall_disk(ms(1000));
+        let write = w.write(primary);
+        sleep(ms(100)).await;
+        w.ask(damaged, async |d| d.store().unwrap().log().step().unwrap()).await;
+        assert_eq!(write.await, Some(Committed));
+        until_restart(&w, damaged).await;
+        w.cut_power(primary);
+        w.start(behind);
+        assert_eq!(w.within(ms(5000), || w.primary()).await, None);
+        w.start(primary);
+        w.settle().await;
+    });
+}
+
+#[test]
+fn a_primary_whose_last_write_is_torn_returns_without_a_loss() {
+    play(async {
+        let (w, _) = three(Mode::Quorum, 1).await;
+        for _ in 0..200 {
+            let primary = w.settle().await;
+            if w.ledger.lock().seen.torn > 0 {
+                return;
+            }
+            w.plan_crash(primary, OpClass::SyncData, 1, FaultKind::CrashBefore);
+            w.writes(2).await;
+        }
+        panic!("no crash has torn a write");
     });
 }
