@@ -172,7 +172,7 @@
 //! is on disk before it leaves the node. The server implements the transport; this crate knows neither gRPC nor backups.
 //!
 //! The simulation in `core/sim` takes the place of the driver. It runs whole clusters of cores with crashing disks and an
-//! unreliable network, and repeats any run from its seed.
+//! unreliable network, and repeats any run from its seed. The slower one in `driver/sim` runs the real drivers and stores.
 //!
 //! # Files
 //!
@@ -197,7 +197,7 @@
 //! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
 //! | `driver/ship.rs`, `driver/follow.rs` | the primary's and the replica's end of a stream |
-//! | `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
+//! | `driver/outgoing.rs`, `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
 //! | `driver/promise_file.rs` | the vote and the configuration on disk |
 //! | `driver/requests.rs`, `driver/status.rs` | what the server can request and observe |
 //! | `driver/clocks.rs`, `driver/freshness.rs` | the clock of the cluster, and the age of a replica's data |
