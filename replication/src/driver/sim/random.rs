@@ -11,7 +11,10 @@ use super::ledger::Seen;
 use super::ms;
 use super::world::World;
 use crate::core::Force;
-use crate::rule::{Member, Mode, Part};
+use crate::rule::{Member, Mode, NodeId, Part, Rule};
+
+/// How long a cluster may need after its faults. A new disk waits 10 s before it replaces a lost one.
+const RECOVERY_TIMEOUT: Duration = ms(30_000);
 
 #[derive(Debug)]
 pub(super) struct Outcome {
@@ -30,9 +33,11 @@ pub(super) fn play(seed: u64) -> Result<Outcome, String> {
         go_through_faults(&w).await;
         load.abort();
         tracing::info!("the faults have ended");
-        if !w.writes_within(3, ms(30_000)).await {
-            replace_lost_disks(&w).await;
-            w.writes(3).await;
+        let is_writable = w.writes_within(3, RECOVERY_TIMEOUT).await;
+        let is_whole = is_writable && w.within(RECOVERY_TIMEOUT, || w.members()).await.is_some();
+        match needed_lost_disks(&w).filter(|_| !is_whole) {
+            Some(destroyed) => promote_without(&w, destroyed).await,
+            None => assert!(is_writable, "writes do not succeed after the faults{}", w.describe()),
         }
         w.settle().await;
         let disks = w.nodes().map(|n| w.fs(n).hash()).collect();
@@ -75,18 +80,29 @@ async fn go_through_faults(w: &Arc<World>) {
     w.nodes().for_each(|n| w.cancel_crashes(n));
 }
 
-/// Does what the manual says when lost disks keep a cluster from electing a primary. Nothing else excuses that.
-async fn replace_lost_disks(w: &Arc<World>) {
+/// Returns the members whose disks the story has destroyed, if an election needs their votes (R4, R27).
+fn needed_lost_disks(w: &World) -> Option<Vec<NodeId>> {
     let promises: Vec<_> = w.nodes().filter_map(|n| Some(w.driver(n)?.promise())).collect();
-    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held());
-    let is_lost = |member: &&Member| promises.iter().all(|p| p.disk != member.disk);
-    let destroyed: Vec<_> =
-        newest.iter().flat_map(|c| c.everybody()).filter(is_lost).map(|member| member.node).collect();
-    assert!(
-        destroyed.iter().any(|node| w.machine(node.0).has_lost_disk),
-        "writes do not succeed after the faults{}",
-        w.describe()
-    );
+    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held())?;
+    let is_lost = |m: &&Member| w.machine(m.node.0).has_lost_disk && promises.iter().all(|p| p.disk != m.disk);
+    let lost: Vec<_> = newest.everybody().filter(is_lost).collect();
+    let is_left = |disk| lost.iter().all(|m| m.disk != disk);
+    let can_elect = |rule: &Rule| {
+        let needs_primary = rule.max_lag().is_some() && !rule.policy.accepts_loss;
+        let left = rule.set(is_left);
+        rule.is_majority(left) && rule.is_blocked_by(left) && (is_left(rule.primary) || !needs_primary)
+    };
+    (!newest.active().all(can_elect)).then(|| lost.iter().map(|m| m.node).collect())
+}
+
+/// An operator declares these nodes destroyed, and lets them join again.
+async fn promote_without(w: &Arc<World>, destroyed: Vec<NodeId>) {
+    // A primary can outlast its majority, but cannot change the members then.
+    if let Some(primary) = w.primary() {
+        w.kill(primary);
+        w.start(primary);
+        w.until("a start", || w.driver(primary)).await;
+    }
     w.ledger.lock().accepts_loss = true;
     w.ledger.lock().seen.forced += 1;
     destroyed.iter().for_each(|node| w.lose_disk(node.0));
@@ -99,4 +115,5 @@ async fn replace_lost_disks(w: &Arc<World>) {
         }
     }
     destroyed.iter().for_each(|node| w.start(node.0));
+    w.writes(3).await;
 }

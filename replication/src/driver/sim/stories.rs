@@ -261,6 +261,8 @@ fn a_replica_that_has_lost_records_by_its_transfer_waits_for_the_primary() {
         w.cut_power(primary);
         w.start(behind);
         assert_eq!(w.within(ms(5000), || w.primary()).await, None);
+        let why = promote(&w, damaged, false, &[]).await.unwrap_err().to_string();
+        assert!(why.contains("committed records could be on"), "{why}");
         w.start(primary);
         w.settle().await;
     });
