@@ -1,6 +1,6 @@
 //! Replays the log of a plan, and verifies that it continues the base backup and ends at the target \[I11\].
 
-use futures::TryStreamExt;
+use futures::{Stream, StreamExt, TryStreamExt};
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::record::Record;
 use mainstay_engine::restore::{Builder, Excerpt};
@@ -15,6 +15,9 @@ use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::wal_object::WalObject;
 use crate::restore::plan::RestorePlan;
+
+/// Small objects are replayed in chunks, because each change of the thread takes time.
+const CHUNKS_PER_MEMTABLE: usize = 128;
 
 /// What gets the records.
 pub(super) trait Store: Send + 'static {
@@ -57,17 +60,18 @@ impl Restore<'_> {
             let replayer = Replayer { cluster, last, store: create(manifest.as_deref())?, records };
             replayer.check_start(position).map(|()| replayer)
         });
-        let mut objects = fetch_ahead(self.access.clone(), pieces);
+        let mut objects = fetch_ahead(self.access.clone(), pieces).fuse();
+        let chunk_bytes = self.options.engine.memtable_bytes / CHUNKS_PER_MEMTABLE;
         loop {
             let report =
                 |replayer: &Replayer<S>| (self.options.progress)(Phase::Replay, replayer.records, plan.records);
-            let next = unless_stopped(self.options, self.dir, objects.try_next());
+            let next = unless_stopped(self.options, self.dir, next_chunk(&mut objects, chunk_bytes));
             let (replayed, next) = tokio::join!(async { working.await?.inspect(report) }, next);
             let mut replayer = replayed?;
             working = match next {
-                Ok(Some((piece, object))) => {
-                    spawn_blocking(move || replayer.replay(&piece, &object).map(|()| replayer))
-                }
+                Ok(chunk) if !chunk.is_empty() => spawn_blocking(move || {
+                    chunk.iter().try_for_each(|(piece, object)| replayer.replay(piece, object)).map(|()| replayer)
+                }),
                 end => {
                     let checked = end.and_then(|_| replayer.check_end(plan));
                     // After an error, dropping the store waits for its flush.
@@ -76,6 +80,21 @@ impl Restore<'_> {
             };
         }
     }
+}
+
+/// Returns the next objects, until their records exceed `bytes`. Returns none at the end.
+async fn next_chunk(
+    objects: &mut (impl Stream<Item = Result<(Piece, WalObject)>> + Unpin),
+    bytes: usize,
+) -> Result<Vec<(Piece, WalObject)>> {
+    let (mut chunk, mut size) = (Vec::new(), 0);
+    while size <= bytes
+        && let Some((piece, object)) = objects.try_next().await?
+    {
+        size += object.raw.len();
+        chunk.push((piece, object));
+    }
+    Ok(chunk)
 }
 
 struct Replayer<S> {
