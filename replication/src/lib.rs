@@ -101,8 +101,9 @@
 //! - **Checkpoint.** The primary no longer has the records that the replica needs, or the logs diverge in committed
 //!   records, as after an accepted loss. The replica saves what only it has, and replaces its data with a full transfer.
 //!
-//! A node whose data was replaced may lack records that it once acknowledged. Until its log is as long as before, it cannot
-//! *vouch* for it: its vote counts toward a majority, but does not help to block the rule.
+//! A node whose data was replaced may lack records that it once acknowledged. Until its log is as long as before, or has
+//! all that the present primary has committed, it cannot *vouch* for it: its vote counts toward a majority, but
+//! does not help to block the rule.
 //!
 //! # Read leases
 //!

@@ -11,6 +11,10 @@ pub(super) enum Bug {
     CommitAllReceived,
     /// A replica goes on following its primary after it has voted for another one \[I5\].
     FollowAfterVote,
+    /// A node votes before it has synced its log (R1).
+    VoteBeforeSync,
+    /// The primary relies on read leases that have ended (R22).
+    EndlessReadLease,
     /// Votes and configurations stay in memory (R1, R7).
     SkipPromiseFile,
     /// The tables of a transfer are not synced.
@@ -19,11 +23,13 @@ pub(super) enum Bug {
 
 #[cfg(test)]
 impl Bug {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::AckBeforeSync,
         Self::CommitBeyondReplica,
         Self::CommitAllReceived,
         Self::FollowAfterVote,
+        Self::VoteBeforeSync,
+        Self::EndlessReadLease,
         Self::SkipPromiseFile,
         Self::SkipTableSync,
     ];

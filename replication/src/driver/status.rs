@@ -9,6 +9,7 @@ use mainstay_engine::{Epoch, Lsn};
 use tokio::sync::watch;
 
 use super::freshness::Freshness;
+use super::planted::{Bug, planted};
 use super::{Driver, Inner};
 use crate::configuration::Configuration;
 use crate::core::{Role, Times};
@@ -283,7 +284,7 @@ impl Driver {
 
     /// Whether the other nodes still keep their promise not to vote, which ends at `until`.
     fn has_read_lease(&self, until: Duration) -> bool {
-        self.settings.read_leases && self.env.clock.monotonic() < until
+        self.settings.read_leases && (self.env.clock.monotonic() < until || planted(Bug::EndlessReadLease))
     }
 
     /// Waits until [`Driver::is_fresh`] holds. With read leases that is at once; without them it takes one round of messages.

@@ -158,7 +158,8 @@ impl Driver {
             *voted = epoch.max(*voted);
             self.last()
         };
-        let synced = self.store().map_or(Ok(()), |s| s.log().sync_to(last.lsn));
+        let synced =
+            self.store().filter(|_| !planted(Bug::VoteBeforeSync)).map_or(Ok(()), |s| s.log().sync_to(last.lsn));
         match synced {
             Ok(()) => {
                 let last = LogEnd { epoch: last.epoch, lsn: last.lsn };

@@ -1,3 +1,5 @@
+//! What a simulation does with the tasks and workers of a process, and what it reports as a failure.
+
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use mainstay_engine::exec::{Progress, Wake, Worker, WorkerThread};

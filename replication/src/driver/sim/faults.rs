@@ -80,7 +80,7 @@ fn some_node(w: &World) -> u64 {
     1 + below(*w.nodes().end())
 }
 
-/// Chooses the node for a fault. Elections and transfers are short, so many faults wait for one.
+/// Chooses the node for a fault. Elections and transfers are short, so half of the faults wait for one.
 async fn target(w: &World) -> u64 {
     let is_changing = |driver: Arc<Driver>| {
         let is_pending = driver.cluster().configuration.as_ref().is_some_and(|c| !c.confirmed);
@@ -109,8 +109,10 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
         PowerOff => w.cut_power(n),
         Blackout => w.nodes().for_each(|n| w.cut_power(n)),
         TornWrite => return drop(tokio::time::timeout(2 * time, crash_again_and_again(&w, n)).await),
-        LostDisk if has_other_copy(&w, n) => w.lose_disk(n),
-        LostDisk => {}
+        LostDisk => match w.within(ms(10_000), || has_other_copy(&w, n).then_some(())).await {
+            Some(()) => w.lose_disk(n),
+            None => return tracing::info!("node {n} keeps its disk, which may have the only data"),
+        },
         SlowDisk => process.set_disk_latency(ms(one_of(&[50, 400]))),
         StuckDisk => process.stall_disk(time),
         FullDisk => fs.set_capacity(fs.allocated() + one_of(&[0, 2 << 10, 40 << 10])),
@@ -143,7 +145,8 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
             (network.loss, network.message_delay) = Default::default();
         }
         SlowStreams => w.network.lock().stream_delay = Duration::ZERO,
-        _ => w.network.lock().cuts.retain(|cut| !cuts.contains(cut)),
+        // Another fault may have cut the same line.
+        _ => w.network.lock().cuts.retain(|cut| cuts.extract_if(.., |own| own == cut).next().is_none()),
     }
 }
 
@@ -164,8 +167,10 @@ fn has_other_copy(w: &World, n: u64) -> bool {
 
 /// An operator asks for something, which may be refused.
 fn operate(w: &Arc<World>, what: Fault) {
-    let (node, other) = (NodeId(some_node(w)), NodeId(some_node(w)));
+    let node = NodeId(some_node(w));
     let primary = w.primary().unwrap_or(1);
+    let is_learner = |n: &u64| w.driver(*n).and_then(|d| d.promise().part()).is_some_and(|part| !part.votes());
+    let learner = w.nodes().find(is_learner).map(NodeId);
     let change = match what {
         Join if *w.nodes().end() < NODES_MAX && w.primary().is_some() => {
             return w.start(w.add(one_of(&[Part::Voter, Part::Voter, Part::Witness, Part::Learner, Part::Spare])));
@@ -174,12 +179,12 @@ fn operate(w: &Arc<World>, what: Fault) {
             let to = chance(50).then_some(node);
             return drop(w.ask(primary, async move |driver| driver.hand_over(to, ms(2000)).await));
         }
-        ChangeMode if chance(40) => bounded(w),
+        ChangeMode if chance(40) => bounded(),
         ChangeMode => Change::Mode { mode: one_of(&MODES), min_in_sync: 1 + u8::from(chance(20)) },
         _ => one_of(&[
             Change::Remove(node),
-            Change::AddVoter(node),
-            Change::Replace { old: node, new: other },
+            Change::AddVoter(learner.unwrap_or(node)),
+            Change::Replace { old: node, new: learner.unwrap_or(node) },
             Change::SpareAfter(*crate::core::SPARE_AFTER_RANGE.start()),
         ]),
     };
@@ -188,8 +193,7 @@ fn operate(w: &Arc<World>, what: Fault) {
 }
 
 /// Mode `async` with a random bound.
-pub(super) fn bounded(w: &World) -> Change {
+pub(super) fn bounded() -> Change {
     let accepts_loss = chance(50);
-    w.ledger.lock().accepts_early_loss |= accepts_loss;
     Change::Bounded { max_lag: one_of(&[MaxLag::Time(ms(500)), MaxLag::Bytes(8 << 10)]), accepts_loss }
 }

@@ -33,15 +33,15 @@ pub(super) struct Ledger {
     pub(super) seen: Seen,
     /// An operator has accepted that a new timeline may lack committed records.
     pub(super) accepts_loss: bool,
-    /// A policy has allowed a failover to lose writes that were acknowledged before their commit.
-    pub(super) accepts_early_loss: bool,
+    /// A primary has reported that it may lack writes which were acknowledged before their commit.
+    may_lack_early_writes: bool,
     /// Every record that any node has taken for committed.
     history: BTreeMap<Lsn, Position>,
     /// What an accepted loss has removed from the history.
     given_up: Vec<Position>,
     primaries: BTreeMap<Epoch, NodeId>,
-    /// The highest LSN that has ever been durable on each disk.
-    durable: BTreeMap<DiskId, Lsn>,
+    /// The highest LSN that has been durable on each disk, while its log ended in each epoch.
+    durable: BTreeMap<(DiskId, Epoch), Lsn>,
     writes: BTreeMap<(Epoch, Lsn), Write>,
     /// When clients were told that their writes are committed.
     acknowledged: BTreeMap<Lsn, Duration>,
@@ -50,7 +50,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    fn end(&self) -> Position {
+    pub(super) fn end(&self) -> Position {
         self.history.last_key_value().map(|(_, end)| *end).unwrap_or_default()
     }
 
@@ -63,10 +63,11 @@ impl Ledger {
         let Some(store) = driver.store() else { return };
         let leads =
             Some(driver.role.borrow()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
-        let durable = self.durable.entry(driver.inner().core.me().disk).or_default();
+        let durable = self.durable.entry((driver.inner().core.me().disk, store.log().last().epoch)).or_default();
         *durable = store.durable().get().max(*durable);
-        if leads.is_some() {
-            self.check_copies(driver, store.committed().get());
+        if let Some((epoch, _)) = leads {
+            self.may_lack_early_writes |= driver.failover().is_some();
+            self.check_copies(driver, epoch, store.committed().get());
         }
         let read = leads.map_or(Ok(()), |(epoch, _)| self.note_primary(driver.me(), epoch, store));
         if let Err(e) = read.and_then(|()| self.note_commits(store)) {
@@ -100,9 +101,10 @@ impl Ledger {
     }
 
     /// Checks that the disks really hold a new commit. Otherwise, only a crash at the right moment would show that they do not.
-    fn check_copies(&self, primary: &Driver, committed: Lsn) {
+    fn check_copies(&self, primary: &Driver, epoch: Epoch, committed: Lsn) {
         if committed > self.end().lsn {
-            let holds = |rule: &Rule| rule.commits(rule.set(|disk| self.durable.get(&disk) >= Some(&committed)));
+            let holds =
+                |rule: &Rule| rule.commits(rule.set(|disk| self.durable.get(&(disk, epoch)) >= Some(&committed)));
             let is_safe = primary.inner().core.configuration().unwrap().active().any(holds);
             assert!(is_safe, "LSN {committed} is committed before it is on enough disks");
         }
@@ -169,7 +171,7 @@ impl Ledger {
         assert_eq!(store.tree().applied(), self.end(), "the cluster has lost committed records");
         let lost = self.early.iter().find(|write| !self.has(write));
         assert!(
-            lost.is_none() || self.accepts_loss || self.accepts_early_loss,
+            lost.is_none() || self.accepts_loss || self.may_lack_early_writes,
             "{lost:?} was acknowledged, and is lost"
         );
         let writes = self.history.values().filter_map(|at| self.writes.get(&(at.epoch, at.lsn)));

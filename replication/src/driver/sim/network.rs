@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::ms;
 use super::world::World;
-use crate::core::Envelope;
+use crate::core::{Envelope, Message};
 use crate::driver::{Ack, CheckpointPart, FromPrimary, Hello, Next, Sender, Transport, TransportError};
 
 /// Maximum number of messages in each queue of a stream.
@@ -146,7 +146,11 @@ impl Transport for SimTransport {
     fn send(&self, addr: &str, envelope: Envelope, sender: Sender) {
         let Self { world, from } = self;
         let Some(to) = self.resolve(addr).filter(|to| world.reaches(*from, *to)) else { return };
-        if world.driver(*from).is_none() || sim::chance(world.network.lock().loss) {
+        let Some(own) = world.driver(*from) else { return };
+        if let (Message::Vote { granted: true, report, .. }, Some(store)) = (&envelope.message, own.store()) {
+            assert!(report.last.lsn <= store.durable().get(), "a vote names a record that is not on disk (R1)");
+        }
+        if sim::chance(world.network.lock().loss) {
             return;
         }
         let Network { latency, message_delay, .. } = *world.network.lock();

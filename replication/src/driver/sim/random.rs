@@ -59,8 +59,12 @@ async fn create() -> Arc<World> {
     w.network.lock().latency = ms(one_of(&[0, 0, 5, 20]));
     if chance(20) {
         w.writes(1).await;
-        let change = bounded(&w);
+        let change = bounded();
         w.ask(w.primary().unwrap(), async move |driver| driver.change(change).await).await;
+    }
+    if chance(25) {
+        w.writes(1).await;
+        w.start(w.add(one_of(&[Part::Learner, Part::Spare])));
     }
     w
 }

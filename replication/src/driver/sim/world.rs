@@ -209,7 +209,15 @@ impl World {
     /// Runs whenever a task of the node has run.
     fn observe(self: &Arc<Self>, n: u64) {
         if let Some(driver) = self.driver(n) {
-            self.ledger.lock().observe(&driver, &self.fs(n));
+            let mut ledger = self.ledger.lock();
+            let end = ledger.end();
+            ledger.observe(&driver, &self.fs(n));
+            if ledger.end().epoch != end.epoch {
+                // An old primary could answer a read at this moment, even one that is paused.
+                self.nodes()
+                    .filter_map(|n| Some((self.driver(n)?, self.fs(n))))
+                    .for_each(|(d, fs)| ledger.observe(&d, &fs));
+            }
         }
         let has_started = self.machine(n).driver.strong_count() > 0;
         if has_started && self.fs(n).power_is_off() {
