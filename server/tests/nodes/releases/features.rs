@@ -193,6 +193,7 @@ async fn users_http_and_objectives_keep_their_fields_and_metrics() {
     let predicted =
         ["status.predicted_restore_ms", "GET /v1/cluster.predicted_restore_ms", "mainstay_predicted_rto_seconds"];
     seen.until(&predicted, |seen| seen.monitor(&node)).await;
+    seen.until(&["mainstay_oldest_restorable_timestamp_seconds"], |seen| seen.monitor(&node)).await;
     USER_COMMANDS.iter().for_each(|(name, args)| seen.run(&node.client, name, args));
     REQUESTS.iter().for_each(|(line, body)| seen.request(&http(&node), line, body));
     for line in ["GET /version", "GET /health"] {
