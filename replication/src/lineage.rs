@@ -41,11 +41,12 @@ pub enum Comparison {
     Diverged,
 }
 
-/// Decides how a replica can follow this log. The replica's log ends at `last` and is committed up to `commit`.
+/// Decides how a replica can follow this log. The replica's log ends at `last` and is committed up to `commit`. Its last
+/// epoch begins at `epoch_start`, which is zero if the replica does not say.
 ///
 /// # Errors
 /// The log cannot be read.
-pub fn compare(log: &dyn LogFacts, last: Position, commit: Lsn) -> Result<Comparison> {
+pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn) -> Result<Comparison> {
     if last.lsn == Lsn::ZERO {
         return Ok(if log.oldest() <= Lsn(1) { Comparison::Stream { from: Lsn(1) } } else { Comparison::Checkpoint });
     }
@@ -64,7 +65,11 @@ pub fn compare(log: &dyn LogFacts, last: Position, commit: Lsn) -> Result<Compar
     let epochs = log.epochs();
     // The replica's last epoch ends in this log before the first later epoch.
     let end = epochs.iter().find(|(e, _)| *e > last.epoch).map_or(log.last().lsn, |(_, start)| start.prev());
-    let to = end.min(last.lsn.prev());
+    let mut to = end.min(last.lsn.prev());
+    // If this log is still in an older epoch there, it has no record of the replica's.
+    if (Lsn(1)..=to).contains(&epoch_start) && log.position_at(to)?.is_some_and(|here| here.epoch < last.epoch) {
+        to = epoch_start.prev();
+    }
     Ok(if to < commit { Comparison::Diverged } else { Comparison::Truncate { to } })
 }
 
@@ -146,7 +151,21 @@ mod tests {
             (pos(1, 14), 12, Comparison::Diverged),
         ];
         for (last, commit, expected) in cases {
-            assert_eq!(compare(&log, last, Lsn(commit)).unwrap(), expected, "{last:?} {commit}");
+            assert_eq!(compare(&log, last, Lsn::ZERO, Lsn(commit)).unwrap(), expected, "{last:?} {commit}");
+        }
+    }
+
+    #[test]
+    fn a_whole_epoch_is_cut_only_if_this_log_has_none_of_it() {
+        let log = Fake { runs: vec![(1, 1, 10), (3, 11, 20), (4, 21, 30)], oldest: 1 };
+        for (last, start, to) in
+            [(pos(2, 8), 4, 3), (pos(2, 15), 4, 3), (pos(2, 8), 0, 7), (pos(2, 15), 13, 10), (pos(3, 25), 11, 20)]
+        {
+            assert_eq!(
+                compare(&log, last, Lsn(start), Lsn(2)).unwrap(),
+                Comparison::Truncate { to: Lsn(to) },
+                "{last:?}"
+            );
         }
     }
 
@@ -154,15 +173,15 @@ mod tests {
     fn records_with_equal_numbers_but_different_chain_hashes_diverge() {
         let log = Fake { runs: vec![(1, 1, 10)], oldest: 1 };
         let other = Position { chain: Chain([9; 16]), ..pos(1, 7) };
-        assert_eq!(compare(&log, other, Lsn(0)).unwrap(), Comparison::Diverged);
+        assert_eq!(compare(&log, other, Lsn::ZERO, Lsn(0)).unwrap(), Comparison::Diverged);
     }
 
     #[test]
     fn a_replica_needs_a_checkpoint_if_the_log_no_longer_has_its_next_record() {
         let log = Fake { runs: vec![(1, 1, 100)], oldest: 50 };
-        assert_eq!(compare(&log, pos(1, 20), Lsn(20)).unwrap(), Comparison::Checkpoint);
-        assert_eq!(compare(&log, pos(0, 0), Lsn(0)).unwrap(), Comparison::Checkpoint);
-        assert_eq!(compare(&log, pos(1, 60), Lsn(60)).unwrap(), Comparison::Stream { from: Lsn(61) });
+        assert_eq!(compare(&log, pos(1, 20), Lsn::ZERO, Lsn(20)).unwrap(), Comparison::Checkpoint);
+        assert_eq!(compare(&log, pos(0, 0), Lsn::ZERO, Lsn(0)).unwrap(), Comparison::Checkpoint);
+        assert_eq!(compare(&log, pos(1, 60), Lsn::ZERO, Lsn(60)).unwrap(), Comparison::Stream { from: Lsn(61) });
     }
 
     #[test]

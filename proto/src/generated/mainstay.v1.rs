@@ -6448,6 +6448,9 @@ pub struct Hello {
     /// How often the replica has been started.
     #[prost(uint64, tag = "9")]
     pub starts: u64,
+    /// Where the epoch of `last` begins in the log of the replica, or 0 if it does not say.
+    #[prost(uint64, tag = "10")]
+    pub last_epoch_start: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaAck {

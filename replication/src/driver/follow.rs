@@ -109,6 +109,7 @@ impl Driver {
         let times = self.times();
         let identity = store.identity();
         let last = store.log().last();
+        let last_epoch_start = uncommitted_start(store, last.epoch).await.unwrap_or_default();
         let hello = Hello {
             protocol: PROTOCOL,
             from: self.inner().core.me(),
@@ -118,6 +119,7 @@ impl Driver {
             cluster: identity.cluster,
             timeline: identity.timeline,
             last,
+            last_epoch_start,
             commit: store.committed().get(),
         };
         let opened = tokio::time::timeout(times.timeout, self.transport.replicate(addr, hello)).await;
@@ -267,6 +269,13 @@ impl Driver {
             && store.log().reader(store.applied().get().next()).is_ok_and(|unapplied| unapplied.is_in_memory());
         if stays_in_memory { append() } else { block_in_place(append) }
     }
+}
+
+/// Returns where an epoch begins in the log, unless this node has applied a part of it. Then every primary has that epoch.
+async fn uncommitted_start(store: &Arc<Store>, epoch: Epoch) -> Option<Lsn> {
+    let store = (store.tree().applied().epoch < epoch).then(|| Arc::clone(store))?;
+    let epochs = blocking(move || store.epochs()).await.ok()?;
+    epochs.into_iter().find_map(|(found, start)| (found == epoch).then_some(start))
 }
 
 impl Driver {

@@ -69,7 +69,8 @@ impl LogFacts for StoreLog<'_> {
 /// Decides how a replica can follow the log of `store`. If the records that it needs are damaged, it gets a transfer of the
 /// data, because no other node may be able to take over.
 fn compare_with(store: &Store, hello: &Hello) -> Result<Comparison> {
-    let compared = compare(&StoreLog { store, epochs: store.epochs()? }, hello.last, hello.commit);
+    let compared =
+        compare(&StoreLog { store, epochs: store.epochs()? }, hello.last, hello.last_epoch_start, hello.commit);
     if store.damaged_log().is_empty() || hello.last.lsn >= store.applied().get() {
         return compared;
     }

@@ -110,6 +110,7 @@ async fn hello(primary: &Arc<Driver>, last: Position) -> (Next, mpsc::Sender<Ack
         cluster: identity.cluster,
         timeline: identity.timeline,
         last,
+        last_epoch_start: Lsn::ZERO,
         commit: Lsn::ZERO,
     };
     let (acks, receiver) = mpsc::channel(8);
@@ -346,6 +347,7 @@ async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
         cluster: ClusterId(1),
         timeline: TimelineId(1),
         last: Position::default(),
+        last_epoch_start: Lsn::ZERO,
         commit: Lsn::ZERO,
     };
     ended(node.driver.serve_replica(hello, mpsc::channel(1).1).await).await;

@@ -35,6 +35,8 @@ pub struct Hello {
     pub timeline: TimelineId,
     /// End of the replica's log.
     pub last: Position,
+    /// LSN of the `EpochStart` record of the last epoch in that log; zero if it is not known.
+    pub last_epoch_start: Lsn,
     /// What the replica knows to be committed.
     pub commit: Lsn,
 }

@@ -283,3 +283,27 @@ fn a_primary_whose_last_write_is_torn_returns_without_a_loss() {
         panic!("no crash has torn a write");
     });
 }
+
+#[test]
+fn a_replica_cuts_an_epoch_that_the_primary_never_had_in_one_step() {
+    play(async {
+        let (w, [first, a, b]) = three(Mode::Quorum, 1).await;
+        w.network.lock().cuts = vec![(first, a), (first, b)];
+        // So no record of the next epoch reaches a replica.
+        w.network.lock().stream_delay = ms(1_000_000);
+        (0..20).for_each(|_| drop(w.write(first)));
+        sleep(ms(100)).await;
+        w.kill(first);
+        let second = w.until("a second primary", || w.primary()).await;
+        (0..10).for_each(|_| drop(w.write(second)));
+        sleep(ms(100)).await;
+        w.kill(second);
+        w.network.lock().cuts.clear();
+        w.network.lock().stream_delay = ms(0);
+        w.machine(first).settings.options.retained_log_bytes = 1 << 20;
+        w.start(first);
+        w.writes(1).await;
+        w.start(second);
+        assert_eq!((w.settle().await, w.ledger.lock().seen.truncations), (first, 1));
+    });
+}

@@ -255,6 +255,7 @@ pub(super) fn from_hello(h: &Hello) -> v1::Hello {
         cluster_id: cluster_bytes(h.cluster).into(),
         timeline: h.timeline.0,
         last: Some(from_position(&h.last)),
+        last_epoch_start: h.last_epoch_start.0,
         commit_lsn: h.commit.0,
         starts: h.starts,
     }
@@ -269,6 +270,7 @@ pub(super) fn hello(h: v1::Hello) -> Decoded<Hello> {
         cluster: cluster(&h.cluster_id)?,
         timeline: TimelineId(h.timeline),
         last: position(h.last)?,
+        last_epoch_start: Lsn(h.last_epoch_start),
         commit: Lsn(h.commit_lsn),
         starts: h.starts,
     })
