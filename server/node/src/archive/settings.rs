@@ -232,6 +232,31 @@ fn shown(text: &str) -> String {
     if text.is_empty() { "none".to_owned() } else { format!("{text:?}") }
 }
 
+/// A change that this node has tried to store. Only the data tells whether it took effect, because a write that has failed may still
+/// be committed, for example by the next primary.
+struct Change {
+    old: Stored,
+    new: Stored,
+}
+
+impl Change {
+    /// Emits the event if the data has the new values. Returns the change if its outcome is still unknown.
+    async fn report_if_stored(self, store: &Arc<Store>) -> Option<Self> {
+        let Self { old, new } = &self;
+        let Some(stored) = Stored::of(store).await.filter(|stored| stored.values != old.values) else {
+            return Some(self);
+        };
+        let paths: BTreeSet<_> = old.values.keys().chain(new.values.keys()).collect();
+        let changed = paths.into_iter().filter(|path| old.text(path) != new.text(path));
+        let changes: Vec<_> =
+            changed.map(|path| format!("{path} from {} to {}", shown(old.text(path)), shown(new.text(path)))).collect();
+        if stored.values == new.values && !changes.is_empty() {
+            emit(Kind::BackupSettingsChanged, format!("the settings of this node have changed {}", changes.join(", ")));
+        }
+        None
+    }
+}
+
 /// Writes the record, and waits until it is committed.
 async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Stored) -> Result<(), Failure> {
     let lsn = write_json(store, epoch, KEY, stored).await?;
@@ -298,6 +323,7 @@ impl Archive {
     pub(super) async fn follow_settings(&self, driver: &Driver, store: &Arc<Store>, service: &Service) {
         let (mut role, mut ownership) = (driver.role(), self.inner.ownership.subscribe());
         let mut has_told = false;
+        let mut pending = None;
         loop {
             let view = role.borrow_and_update().clone();
             let is_primary = view.role == RoleName::Primary;
@@ -324,8 +350,11 @@ impl Archive {
                 }
                 // With settings of its own, a restored node would count as the successor after its next start.
                 if is_own || self.is_settled(driver) {
-                    self.store_settings(driver, store, view.epoch, stored, is_own).await;
+                    pending = self.store_settings(driver, store, view.epoch, stored, is_own).await.or(pending);
                 }
+            }
+            if let Some(change) = pending {
+                pending = change.report_if_stored(store).await;
             }
             drop(storing);
             self.inform(driver, service);
@@ -382,6 +411,7 @@ impl Archive {
         Some((record, is_own))
     }
 
+    /// Stores the settings of this node. Returns what that changes, even if it is not committed yet.
     async fn store_settings(
         &self,
         driver: &Driver,
@@ -389,10 +419,10 @@ impl Archive {
         epoch: Epoch,
         old: Option<Stored>,
         is_own: bool,
-    ) {
+    ) -> Option<Change> {
         let values = self.inner.active.borrow().values.clone();
         let kept = old.as_ref().filter(|_| is_own);
-        let Some(url) = values.get(REPOSITORY) else { return };
+        let url = values.get(REPOSITORY)?;
         // A primary that lacks the key must not make the others forget it.
         let known = kept.filter(|old| old.is_at(REPOSITORY, url)).map(|old| old.key_id.clone());
         let key_id = self.inner.own.key.as_ref().map(Key::id).or(known).unwrap_or_default();
@@ -406,17 +436,11 @@ impl Archive {
         let mode = cluster.configuration.as_ref().map(|c| successor::mode_arguments(&c.rule)).unwrap_or_default();
         let timeline = store.identity().timeline.0;
         let new = Stored(Settings { timeline, disks, key_id, copy_key_id, values, unapplied, mode });
-        if Some(&new) == kept || write(driver, store, epoch, &new).await.is_err() {
-            return;
+        if Some(&new) != kept {
+            // After a failure, the next look at the stored settings shows whether they must be written again.
+            let _ = write(driver, store, epoch, &new).await;
         }
-        let Some(old) = old else { return };
-        let paths: BTreeSet<_> = old.values.keys().chain(new.values.keys()).collect();
-        let changed = paths.into_iter().filter(|path| old.text(path) != new.text(path));
-        let changes: Vec<_> =
-            changed.map(|path| format!("{path} from {} to {}", shown(old.text(path)), shown(new.text(path)))).collect();
-        if !changes.is_empty() {
-            emit(Kind::BackupSettingsChanged, format!("the settings of this node have changed {}", changes.join(", ")));
-        }
+        old.filter(|old| old.values != new.values).map(|old| Change { old, new })
     }
 
     /// Makes the cluster forget its settings, so that nodes without their own take no backups.
