@@ -9,6 +9,15 @@ use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+/// The number of threads that can run at once. A simulation has the same number on every machine.
+pub(crate) fn cores() -> usize {
+    #[cfg(feature = "sim")]
+    if sim::START.get().is_some() {
+        return 2;
+    }
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {

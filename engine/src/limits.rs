@@ -131,7 +131,7 @@ impl Options {
             level0_tables: LEVEL0_TABLES,
             level_base_bytes: Self::level_base_of(part(MEMTABLE_PART, 64 << 10, 128 << 20) as u64),
             manifest_bytes: MANIFEST_BYTES,
-            merge_threads: std::thread::available_parallelism().map_or(1, |n| n.get().min(MERGE_THREADS_MOST)),
+            merge_threads: crate::exec::cores().min(MERGE_THREADS_MOST),
             compaction_bytes_per_second: 0,
             scrub_bytes_per_second: 0,
             scrub_interval: SCRUB_INTERVAL,

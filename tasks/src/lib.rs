@@ -7,8 +7,11 @@
 #[cfg(feature = "sim")]
 pub mod sim;
 
+use std::sync::LazyLock;
+
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
+use tokio::time::Instant;
 
 /// Blocking work has panicked, or the runtime has shut down before it began.
 #[derive(Debug)]
@@ -18,6 +21,17 @@ impl From<Aborted> for mainstay_engine::Error {
     fn from(Aborted(e): Aborted) -> Self {
         Self::Stopped(format!("background work ended: {e}"))
     }
+}
+
+/// A moment that is the same for all tasks of a process. Their timers can count from it, to wake up together.
+#[must_use]
+pub fn origin() -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    #[cfg(feature = "sim")]
+    if let Some(process) = sim::Process::current() {
+        return process.started;
+    }
+    *ORIGIN
 }
 
 /// Starts a task. In a simulation, it pauses and ends with the process that has started it.

@@ -25,7 +25,7 @@ use crate::owner::{Claimant, Fence, Role, Verdict, Writer};
 use crate::repository::new_ulid;
 use crate::repository::wal_object::WriterId;
 use crate::supervisor::known_repository::{Known, recall, remember};
-use crate::supervisor::{Host, News, Retained, Source, StoreLog, Supervisor, Upkeep, of_store};
+use crate::supervisor::{Host, Listener, News, Retained, Source, StoreLog, Supervisor, Upkeep, of_store};
 use crate::upkeep::prune::Pruned;
 use crate::upload::archive::ArchiverOptions;
 
@@ -166,7 +166,7 @@ impl Worker {
             keep: self.options.keep.clone(),
             rto: None,
             is_embedded: true,
-            tell: |(News::Damaged(text) | News::Repaired(text))| tracing::warn!("backups: {text}"),
+            listener: Arc::new(LogListener),
         };
         let supervisor = Arc::new(Supervisor::new(self.source.clone(), fence, archived.clone(), upkeep));
         inherited.into_iter().for_each(|base| supervisor.inherit(base));
@@ -297,4 +297,13 @@ fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::
         store.append(epoch, Batch::new().put_with(Keyspace::SYSTEM, KEY, &Value::plain(data))?, &[])?;
     }
     Ok(())
+}
+
+#[derive(Debug)]
+struct LogListener;
+
+impl Listener for LogListener {
+    fn tell(&self, (News::Damaged(text) | News::Repaired(text)): News) {
+        tracing::warn!("backups: {text}");
+    }
 }

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use backon::{BackoffBuilder, ExponentialBuilder, Retryable};
 use bytes::Bytes;
 use futures::{StreamExt, TryFutureExt};
+use mainstay_engine::Env;
 use mainstay_tasks::blocking;
 use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
@@ -105,6 +106,7 @@ pub struct Access {
     store: Arc<dyn ObjectStore>,
     url: Arc<str>,
     pub(super) policy: RetryPolicy,
+    pub(super) env: Arc<Env>,
     /// Replaces `policy` for reads, once the store has answered.
     pub(super) patience: Option<Arc<Patience>>,
     /// Whether the store lists objects in the order of their names. Local directories do not.
@@ -130,6 +132,7 @@ impl Access {
             store,
             url,
             policy,
+            env: Arc::new(Env::real()),
             patience: None,
             lists_in_order,
             directory: None,

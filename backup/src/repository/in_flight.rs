@@ -152,7 +152,7 @@ impl InFlight {
             async move {
                 let slot = limits.reserve(bytes).await;
                 // In a task of its own, a download does not time out while the caller is busy.
-                Some(AbortOnDropHandle::new(tokio::spawn(async move { (slot.run(download).await, slot) })))
+                Some(AbortOnDropHandle::new(mainstay_tasks::spawn(async move { (slot.run(download).await, slot) })))
             }
         };
         // A result keeps its room until its turn, because it needs memory while an earlier download is slow.

@@ -192,15 +192,9 @@ impl Repository {
         &self.inner.warnings
     }
 
-    /// Returns a repository in `store`, which messages call `label`.
-    #[cfg(test)]
-    pub(crate) fn in_store(
-        store: Arc<dyn ObjectStore>,
-        label: &str,
-        env: Env,
-        policy: RetryPolicy,
-        key: Option<Key>,
-    ) -> Self {
+    /// Returns a repository in `store`, which messages call `label`. This is for simulations.
+    #[must_use]
+    pub fn in_store(store: Arc<dyn ObjectStore>, label: &str, env: Env, policy: RetryPolicy, key: Option<Key>) -> Self {
         Self { inner: Arc::new(Inner::new(Location::Store(store), label.into(), label.into(), env, policy, key)) }
     }
 
@@ -316,6 +310,7 @@ impl Repository {
                 Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
             };
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
+            access.env = Arc::new(self.inner.env.clone());
             access.patience.clone_from(&self.inner.patience);
             if let Location::Directory(dir) = &self.inner.location {
                 access.directory = Some(dir.as_path().into());

@@ -10,7 +10,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
-use mainstay_engine::Env;
 use mainstay_tasks::blocking;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
@@ -157,7 +156,7 @@ impl Parts {
             while !rest.is_empty() {
                 let part = rest.split_to(rest.len().min(PART_BYTES));
                 // Each transfer computes a checksum first, so they should not share a thread.
-                let task = AbortOnDropHandle::new(tokio::spawn(self.add(part, rest.is_empty()).await?));
+                let task = AbortOnDropHandle::new(mainstay_tasks::spawn(self.add(part, rest.is_empty()).await?));
                 tasks.push(async { task.await? });
             }
             try_join_all(tasks).await.map(drop)
@@ -217,7 +216,7 @@ impl Access {
             Some((found, at)) if at.elapsed() < TEST_AGAIN_AFTER => return found,
             _ => {}
         }
-        let name = ObjectName::Probe(new_ulid(&Env::real()));
+        let name = ObjectName::Probe(new_ulid(&self.env));
         let mut result = self.race_in_parts(&name).await;
         if result.as_ref().is_err_and(Error::is_unsupported) {
             // If the store has rejected the checksums of the parts, the next ones have none.

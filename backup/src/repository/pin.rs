@@ -162,7 +162,7 @@ impl Repository {
         let held = Arc::new(Held { access, env, doc, attempts: Mutex::new([id].into()), renewed });
         held.create(id).await?;
         let renewed = Arc::clone(&held);
-        let renewing = tokio::spawn(async move {
+        let renewing = mainstay_tasks::spawn(async move {
             // A restore continues after an outage, so its pin must keep later prunes away even if it has lapsed.
             while !deletes || renewed.check().is_ok() {
                 tokio::time::sleep(RENEW_INTERVAL).await;

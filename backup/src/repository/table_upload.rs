@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use mainstay_engine::fs::Fs;
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{CheckpointFiles, TableCopy};
-use mainstay_tasks::{blocking, spawn_blocking};
+use mainstay_tasks::{blocking, spawn, spawn_blocking};
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
@@ -89,7 +91,7 @@ async fn send_parts<F: Future<Output = ()>>(
     parts: &mut Parts,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
-    let mut sending: JoinSet<Result<()>> = JoinSet::new();
+    let mut sending = FuturesUnordered::new();
     while reader.left() > 0 {
         let bytes = reader.left().min(PART_BYTES as u64);
         let slot = access.transfers().uploads.reserve(bytes).await;
@@ -99,13 +101,13 @@ async fn send_parts<F: Future<Output = ()>>(
         if access.is_local() {
             transfer.await?;
         } else {
-            sending.spawn(async move { slot.run(transfer).await });
+            sending.push(AbortOnDropHandle::new(spawn(async move { slot.run(transfer).await })));
         }
-        while let Some(sent) = sending.try_join_next() {
+        while let Some(Some(sent)) = sending.next().now_or_never() {
             sent??;
         }
     }
-    while let Some(sent) = sending.join_next().await {
+    while let Some(sent) = sending.next().await {
         sent??;
     }
     Ok(())

@@ -71,13 +71,19 @@ pub enum News {
     Repaired(String),
 }
 
+/// Gets what audits find.
+pub trait Listener: std::fmt::Debug + Send + Sync {
+    /// Tells the operator. This must not wait.
+    fn tell(&self, news: News);
+}
+
 /// The audits of one repository.
 #[derive(Debug)]
 pub struct Audits {
     /// The repository.
     pub repository: Repository,
     cluster: ClusterId,
-    tell: fn(News),
+    listener: Arc<dyn Listener>,
     auditor: tokio::sync::Mutex<Auditor>,
     checked: Mutex<Checked>,
     schedule: Mutex<Schedule>,
@@ -92,11 +98,16 @@ pub struct Audits {
 impl Audits {
     /// Without a `log`, lost records cannot be written again.
     #[must_use]
-    pub fn new(repository: &Repository, writer: WriterId, log: Option<Arc<dyn RecordSource>>, tell: fn(News)) -> Self {
+    pub fn new(
+        repository: &Repository,
+        writer: WriterId,
+        log: Option<Arc<dyn RecordSource>>,
+        listener: Arc<dyn Listener>,
+    ) -> Self {
         Self {
             repository: repository.clone(),
             cluster: writer.cluster,
-            tell,
+            listener,
             auditor: Auditor::new(repository.clone(), writer, log).into(),
             checked: Mutex::default(),
             schedule: Mutex::default(),
@@ -176,11 +187,12 @@ impl Audits {
         losses.extend(what(&damage).filter(|new| Some(new) != what(&checked.damage).as_ref()));
         if !losses.is_empty() {
             let text = losses.join("; ");
-            (self.tell)(News::Damaged(format!("repository {url}: {text}")));
+            self.listener.tell(News::Damaged(format!("repository {url}: {text}")));
             checked.last_loss = Some((now, text));
         }
         if damage.is_none() && (checked.damage.is_some() || !repaired.is_empty()) {
-            (self.tell)(News::Repaired(format!("the data is protected again: {url} can restore the newest write")));
+            self.listener
+                .tell(News::Repaired(format!("the data is protected again: {url} can restore the newest write")));
             self.repaired.notify_one();
         }
         if checked.damage.is_some() {

@@ -40,7 +40,7 @@ use crate::upkeep::prune::Pruned;
 use crate::upkeep::retention::Policy;
 use crate::upkeep::schedule::Schedule;
 use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
-pub use audits::{Audits, Checked, LossTimes, News};
+pub use audits::{Audits, Checked, Listener, LossTimes, News};
 use duties::Duties;
 pub use failures::Duty;
 use failures::Failures;
@@ -124,7 +124,7 @@ pub struct Upkeep {
     /// closes, and then gives the repository up. A node does none of that.
     pub is_embedded: bool,
     /// Gets what audits find.
-    pub tell: fn(News),
+    pub listener: Arc<dyn Listener>,
 }
 
 /// The work of one owner.
@@ -152,7 +152,7 @@ impl Supervisor {
             &source.repository,
             source.writer,
             Some(StoreLog::new(&source.store, || false)),
-            upkeep.tell,
+            Arc::clone(&upkeep.listener),
         ));
         *audits.base.lock() = fence.base().map(BaseRef::from);
         let audited_us = fence.record().audited_us;
@@ -390,5 +390,5 @@ impl Supervisor {
 
 /// Runs work that holds a pin. It goes on if the future is dropped, or its pin would block others until it expires.
 async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-    tokio::spawn(work).await?
+    mainstay_tasks::spawn(work).await?
 }

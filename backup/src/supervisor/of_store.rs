@@ -1,6 +1,5 @@
 //! What the writer of a repository takes from its running store, whether that is a node or an embedded database.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_engine::batch::Keyspace;
@@ -39,7 +38,7 @@ pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
         Lineage {
             parent: start.parent,
             // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
-            began_us: identity_written_us(store.dir()),
+            began_us: identity_written_us(&store),
             closed_fence: own.and_then(|record| record.closed_fence),
             forks: std::iter::successors(Some(first), before).take(stored.len() + 1).collect(),
         }
@@ -55,8 +54,8 @@ pub(super) fn system_value(store: &Store, key: &[u8]) -> Option<String> {
 
 /// Returns when a store got its cluster and its timeline, in microseconds since the Unix epoch, or the highest number if that
 /// is not known.
-fn identity_written_us(dir: &Path) -> u64 {
-    let modified = std::fs::metadata(dir.join("IDENTITY")).and_then(|file| file.modified()).ok();
+fn identity_written_us(store: &Store) -> u64 {
+    let modified = store.env().fs.modified(&store.dir().join("IDENTITY")).ok();
     let since = modified.and_then(|t| t.duration_since(std::time::UNIX_EPOCH).ok());
     since.map_or(u64::MAX, |t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX))
 }

@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use rustix::io::Errno;
 
@@ -203,6 +204,15 @@ pub trait Fs: Send + Sync + Debug {
     /// `NotFound`, or another error of the operating system.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         Ok(path.to_owned())
+    }
+
+    /// Returns when a file was last written.
+    ///
+    /// # Errors
+    /// `Unsupported` if the file system does not know that, or an error of the operating system.
+    fn modified(&self, path: &Path) -> io::Result<SystemTime> {
+        let _ = path;
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Returns the free space in bytes on the file system of `path`.

@@ -16,8 +16,10 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use super::{DIRECT_BYTES, File, Fs, LockGuard, OpenMode, Window};
+use crate::clock::Clock;
 
 mod content;
 mod dice;
@@ -45,6 +47,7 @@ struct Machine {
     reads: Arc<Gate>,
     /// See [`SimFs::set_room`].
     rooms: Mutex<BTreeMap<PathBuf, u64>>,
+    clock: Option<Arc<dyn Clock>>,
 }
 
 impl Shared {
@@ -71,9 +74,26 @@ impl SimFs {
     /// Creates an empty disk. `seed` determines all random decisions.
     #[must_use]
     pub fn new(seed: u64) -> Arc<Self> {
-        let disk = Mutex::new(Disk::new(seed));
-        let (syncs, reads) = Default::default();
-        Arc::new(Self(Shared(Arc::new(Machine { disk, syncs, reads, rooms: Mutex::default() }))))
+        Self::of(Disk::new(seed), None)
+    }
+
+    /// The same for a disk that knows when its files were written.
+    #[must_use]
+    pub fn with_clock(seed: u64, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Self::of(Disk::new(seed), Some(clock))
+    }
+
+    /// Returns a snapshot of the disk, on which no file is open.
+    #[must_use]
+    pub fn image(&self) -> Arc<Self> {
+        let mut disk = self.0.disk().clone();
+        disk.end_process();
+        Self::of(disk, self.0.0.clock.clone())
+    }
+
+    fn of(disk: Disk, clock: Option<Arc<dyn Clock>>) -> Arc<Self> {
+        let (syncs, reads, rooms) = Default::default();
+        Arc::new(Self(Shared(Arc::new(Machine { disk: Mutex::new(disk), syncs, reads, rooms, clock }))))
     }
 
     /// Simulates a power failure and a restart. Unsynced changes survive at random, as the module documentation
@@ -107,7 +127,7 @@ impl SimFs {
     }
 
     /// Makes the `n`-th call since the disk was created fail. The first one is number 1. All calls of [`Fs`] and
-    /// [`File`] count, except `len`, `exists`, `free_bytes` and calls during a power failure.
+    /// [`File`] count, except `len`, `exists`, `modified`, `free_bytes` and calls during a power failure.
     pub fn fail_at_io(&self, n: u64, kind: FaultKind) {
         self.0.disk().faults.plan(n, kind);
     }
@@ -289,7 +309,10 @@ impl File for SimFile {
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.0.disk(true)?.call(OpClass::Write, |disk, fault| disk.write(self.0.ino, buf, offset, fault))
+        self.0.disk(true)?.call(OpClass::Write, |disk, fault| {
+            disk.set_modified_us(self.0.ino, self.0.shared.0.clock.as_ref().map(|clock| clock.wall().0))?;
+            disk.write(self.0.ino, buf, offset, fault)
+        })
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -429,6 +452,10 @@ impl Fs for SimFs {
         let generation = disk.powered()?;
         let ino = disk.call_whole(OpClass::Open, |disk| disk.lock(path))?;
         Ok(Box::new(SimLock { shared: self.0.clone(), ino, generation }))
+    }
+
+    fn modified(&self, path: &Path) -> io::Result<SystemTime> {
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_micros(self.0.disk().modified_us(path)?))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {

@@ -1,14 +1,12 @@
 //! Lets the periodic checks of a node wake up together. Waking a thread costs more than most of these checks.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 /// Returns when a check with this interval is due next: at most one interval from now, at a multiple of it.
 pub(crate) fn next(interval: Duration) -> Instant {
-    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (origin, now) = (*ORIGIN, Instant::now());
+    let (origin, now) = (mainstay_tasks::origin(), Instant::now());
     let passed = now.saturating_duration_since(origin).as_nanos() % interval.as_nanos();
     now + interval - Duration::from_nanos(passed as u64)
 }

@@ -70,6 +70,8 @@ pub fn run<T>(seed: u64, story: impl Future<Output = T>) -> Result<T, String> {
         }
     });
     let runtime = builder.enable_time().start_paused(true).build().map_err(|e| e.to_string())?;
+    // Libraries take the jitter of their retries from here.
+    fastrand::seed(seed);
     let (failure, failed) = oneshot::channel();
     RUN.set(Some(Run {
         rng: SeededRng::new(seed),

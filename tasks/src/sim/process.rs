@@ -26,6 +26,7 @@ thread_local! {
 /// A group of tasks. Whatever they start through this crate, and each worker of their stores, joins it.
 pub struct Process {
     name: String,
+    pub(crate) started: Instant,
     after_poll: Box<dyn Fn() + Send + Sync>,
     state: Mutex<State>,
 }
@@ -43,7 +44,12 @@ struct State {
 impl Process {
     /// Creates a process without tasks. `after_poll` sees each state that another process could see.
     pub fn new(name: impl Into<String>, after_poll: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { name: name.into(), after_poll: Box::new(after_poll), state: Mutex::default() })
+        Arc::new(Self {
+            name: name.into(),
+            started: Instant::now(),
+            after_poll: Box::new(after_poll),
+            state: Mutex::default(),
+        })
     }
 
     pub(crate) fn current() -> Option<Arc<Self>> {

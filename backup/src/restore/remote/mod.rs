@@ -233,6 +233,10 @@ impl Fs for RemoteTables {
         self.fs().resolve(path)
     }
 
+    fn modified(&self, path: &Path) -> io::Result<std::time::SystemTime> {
+        self.fs().modified(path)
+    }
+
     /// The space for the remaining tables is not free.
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         Ok(self.fs().free_bytes(path)?.saturating_sub(self.left().1))

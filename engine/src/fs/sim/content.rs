@@ -10,13 +10,13 @@ use super::dice::Fate;
 /// Size of a sector in bytes. A write of one sector is atomic, and space is allocated in sectors.
 pub(super) const SECTOR: usize = 512;
 
-#[derive(Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 enum Change {
     Write { offset: usize, bytes: Vec<u8> },
     SetLen(usize),
 }
 
-#[derive(Debug, Default, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Content {
     /// The content that readers see.
     current: Vec<u8>,

@@ -22,13 +22,14 @@ const DIRS_KEPT: usize = 16;
 /// Size of the disk in bytes if a test does not set one.
 const UNSIZED: u64 = 1 << 40;
 
-#[derive(Debug, Default, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 struct Inode {
     content: Content,
     handles: u64,
+    modified_us: Option<u64>,
 }
 
-#[derive(Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 pub(super) struct Disk {
     seed: u64,
     names: Names,
@@ -287,6 +288,14 @@ impl Disk {
 
     pub(super) fn len(&mut self, ino: Ino) -> io::Result<u64> {
         Ok(self.inode(ino)?.content.len() as u64)
+    }
+
+    pub(super) fn set_modified_us(&mut self, ino: Ino, time_us: Option<u64>) -> io::Result<()> {
+        self.inode(ino).map(|inode| inode.modified_us = time_us)
+    }
+
+    pub(super) fn modified_us(&mut self, path: &Path) -> io::Result<u64> {
+        Ok(self.inode(self.names.resolve(path)?)?.modified_us.ok_or(io::ErrorKind::Unsupported)?)
     }
 
     pub(super) fn read(&mut self, ino: Ino, buf: &mut [u8], offset: u64) -> io::Result<usize> {

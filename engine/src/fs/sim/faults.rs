@@ -93,7 +93,7 @@ pub(super) enum Verdict {
 }
 
 /// Counted calls and planned faults.
-#[derive(Debug, Default, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Faults {
     count: u64,
     by_class: BTreeMap<OpClass, u64>,

@@ -16,14 +16,14 @@ pub(super) type Ino = u64;
 /// The root directory.
 pub(super) const ROOT: Ino = 0;
 
-#[derive(Debug, Default, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 struct Dir {
     current: BTreeMap<String, Ino>,
     durable: BTreeMap<String, Ino>,
 }
 
 /// A name that was set or removed in a directory.
-#[derive(Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 struct Edit {
     dir: Ino,
     name: String,
@@ -34,11 +34,11 @@ struct Edit {
 }
 
 /// The changes of one call. Either all of them survive a crash or none.
-#[derive(Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 struct Op(Vec<Edit>);
 
 /// All directories and their names.
-#[derive(Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 pub(super) struct Names {
     dirs: BTreeMap<Ino, Dir>,
     /// Changes that are not durable yet, oldest first.

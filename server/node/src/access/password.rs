@@ -103,7 +103,7 @@ impl Gate {
         }
         let (gate, user, password) = (self.clone(), user.to_owned(), password.to_vec());
         // In a task, so that a caller who hangs up still has to wait for its next turn.
-        let checked = tokio::spawn(async move {
+        let checked = mainstay_tasks::spawn(async move {
             let _turn = turn;
             let computing = gate.0.logins.computing.lock().await;
             let token = derive(password, salt).await?;

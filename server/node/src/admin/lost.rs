@@ -47,7 +47,7 @@ impl Node {
             blocking(move || Ok::<_, Failure>((cut_tails(&*listed.env().fs, listed.dir())?, kept_data(&listed)?)))
                 .await?;
         let (tx, rx) = mpsc::channel(1);
-        tokio::spawn(async move {
+        mainstay_tasks::spawn(async move {
             for (path, ts) in kept {
                 let from = Lsn::ZERO;
                 let to = Lsn::ZERO;
@@ -95,7 +95,7 @@ impl Node {
         })
         .await?;
         let (tx, rx) = mpsc::channel(1);
-        tokio::spawn(async move {
+        mainstay_tasks::spawn(async move {
             loop {
                 let next = block_in_place(|| match records.next()? {
                     Some(record) => Ok(Some(Change::decode(&record)?)),

@@ -116,7 +116,7 @@ impl Repair {
     pub fn scrub(&self, rate: u64) -> Result<mpsc::Receiver<Result<ScrubPass, Failure>>, Failure> {
         let store = self.store()?;
         let (tx, rx) = mpsc::channel(4);
-        tokio::spawn(run_scrub(store, rate, tx));
+        mainstay_tasks::spawn(run_scrub(store, rate, tx));
         Ok(rx)
     }
 

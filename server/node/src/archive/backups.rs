@@ -7,7 +7,7 @@ use anyhow::Context;
 use futures::future::BoxFuture;
 use mainstay_backup::evidence::speed::Size;
 use mainstay_backup::restore::speed::measure;
-use mainstay_backup::supervisor::{Host, News};
+use mainstay_backup::supervisor::{Host, Listener, News};
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::upkeep::prune::Pruned;
 use mainstay_backup::{BaseInfo, Error, Repository, oldest_moment};
@@ -197,10 +197,15 @@ impl Host for Primary<'_> {
 }
 
 /// Emits an event for what an audit has found.
-pub(super) fn report_audit(news: News) {
-    match news {
-        News::Damaged(text) => emit(Kind::RepositoryDamaged, text),
-        News::Repaired(text) => emit(Kind::RepositoryRepaired, text),
+#[derive(Debug)]
+pub(super) struct AuditEvents;
+
+impl Listener for AuditEvents {
+    fn tell(&self, news: News) {
+        match news {
+            News::Damaged(text) => emit(Kind::RepositoryDamaged, text),
+            News::Repaired(text) => emit(Kind::RepositoryRepaired, text),
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Archive;
-use super::backups::{report_audit, report_prune};
+use super::backups::{AuditEvents, report_prune};
 use super::test_restore::Tested;
 use crate::events::{Kind, emit};
 
@@ -85,7 +85,7 @@ struct Repair {
 
 impl Copying {
     pub(super) fn new(copy: &Repository, writer: WriterId) -> Self {
-        let audits = Arc::new(Audits::new(copy, writer, None, report_audit));
+        let audits = Arc::new(Audits::new(copy, writer, None, Arc::new(AuditEvents)));
         Self { writer, progress: CopyProgress::default(), audits, tested: Mutex::default(), errors: Mutex::default() }
     }
 

@@ -373,7 +373,7 @@ impl Archive {
         let writer = self.writer(driver, &store, store.log().last().epoch);
         let (tx, rx) = mpsc::channel(16);
         let (this, driver) = (self.clone(), Arc::clone(driver));
-        tokio::spawn(async move {
+        mainstay_tasks::spawn(async move {
             // The timeout of the client ends with the answer to its call, and this may wait longer.
             if let Err(refusal) = this.check_own(&driver).await {
                 return drop(tx.send(Err(refusal)).await);

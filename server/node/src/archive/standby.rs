@@ -358,7 +358,7 @@ impl Standby {
         })?;
         // The promotion must not stop halfway if the client does not wait for its end.
         let this = self.clone();
-        let promoting = tokio::spawn(async move {
+        let promoting = mainstay_tasks::spawn(async move {
             this.progress().promotions += 1;
             let promoted = this.take_over(store, is_exercise, failed_us).await;
             this.progress().promotions -= 1;

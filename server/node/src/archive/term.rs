@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::Archive;
-use super::backups::{Primary, report_audit};
+use super::backups::{AuditEvents, Primary};
 use super::copy::Copying;
 use super::exposure::Searched;
 use super::test_restore::Tested;
@@ -149,7 +149,7 @@ impl Archive {
             keep: settings.keep,
             rto: settings.rto,
             is_embedded: false,
-            tell: report_audit,
+            listener: Arc::new(AuditEvents),
         };
         let term = Arc::new(Term {
             supervisor: Supervisor::new(source, fence, self.archived().clone(), upkeep),

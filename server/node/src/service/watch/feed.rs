@@ -107,7 +107,7 @@ impl Feed {
         }
         if !std::mem::replace(&mut state.is_running, true) {
             self.position.raise(store.applied().get());
-            tokio::spawn(Arc::clone(self).run(Arc::clone(store)));
+            mainstay_tasks::spawn(Arc::clone(self).run(Arc::clone(store)));
         }
         state.watches_bytes += watch_bytes(&range);
         state.index.insert(&range, key);

@@ -70,7 +70,7 @@ impl Service {
         if epoch.is_some() {
             warn_if_beyond(from, store.appended().get());
         }
-        tokio::spawn(async move {
+        mainstay_tasks::spawn(async move {
             let ended = tokio::select! {
                 ended = service.follow(watcher, from, to, &tx) => ended,
                 () = service.driver.until_role_ends(epoch.unwrap_or_default()), if epoch.is_some() => Err(Failure::epoch_ended()),
