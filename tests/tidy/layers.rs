@@ -1,7 +1,7 @@
 //! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 18] = [
+const NODE: [&str; 19] = [
     "node",
     "console",
     "protocols",
@@ -12,6 +12,7 @@ const NODE: [&str; 18] = [
     "access",
     "service",
     "directory",
+    "host",
     "config",
     "net",
     "metrics",

@@ -1,12 +1,12 @@
 //! The event log of this node.
 //!
-//! [`emit`] logs an event and keeps it, for `mainstay events` and the console. Call it where something changes: nothing
+//! [`Events::emit`] logs an event and keeps it, for `mainstay events` and the console. Call it where something changes: nothing
 //! here removes repetitions. The last `EVENTS_MAX` events of a node survive a restart, in the data directory.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_engine::Env;
@@ -30,7 +30,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Name of the file in the data directory.
 const FILE: &str = "events.jsonl";
 
-/// The events of this process.
+/// The events that are kept.
 #[derive(Debug)]
 struct Journal {
     env: Env,
@@ -40,90 +40,108 @@ struct Journal {
     changed: Notify,
 }
 
-/// A process runs only one node.
-static JOURNAL: OnceLock<Journal> = OnceLock::new();
+/// Where the events of a node go. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Events(Arc<Shared>);
 
-/// The newest events, for the hook. A receiver that is too slow misses the oldest.
-static NEW: LazyLock<broadcast::Sender<Event>> = LazyLock::new(|| broadcast::Sender::new(WAITING_MAX));
-
-/// Returns the events of this node from now on.
-#[must_use]
-pub fn subscribe() -> broadcast::Receiver<Event> {
-    NEW.subscribe()
+#[derive(Debug)]
+struct Shared {
+    journal: OnceLock<Arc<Journal>>,
+    /// The newest events, for the hook. A receiver that is too slow misses the oldest.
+    new: broadcast::Sender<Event>,
+    counts: [AtomicU64; Kind::ALL.len()],
 }
 
-/// How often each kind of event has happened in this process.
-static COUNTS: [AtomicU64; Kind::ALL.len()] = [const { AtomicU64::new(0) }; Kind::ALL.len()];
-
-/// Returns how often each kind of event has happened since the process was started.
-pub fn counts() -> impl Iterator<Item = (Kind, u64)> {
-    Kind::ALL.iter().zip(&COUNTS).map(|(kind, n)| (*kind, n.load(Ordering::Relaxed)))
-}
-
-/// Logs an event and keeps it. `text` is a sentence for the operator; it must not contain keys or values.
-///
-/// This never waits, so it can be called from any code of the server.
-pub fn emit(kind: Kind, text: impl Into<String>) {
-    emit_with(kind, text, Details::default());
-}
-
-/// Does the same as [`emit`] for an event that ends a time in which clients could not write.
-pub fn emit_after(kind: Kind, text: impl Into<String>, interrupted: Duration) {
-    let interrupted_ms = u64::try_from(interrupted.as_micros().div_ceil(1000)).ok();
-    emit_with(kind, text, Details { interrupted_ms, ..Details::default() });
-}
-
-/// Does the same as [`emit`] for an event with fields for programs.
-pub fn emit_with(kind: Kind, text: impl Into<String>, details: Details) {
-    let mut text = mainstay_status::format::escape::line(&text.into());
-    let event = kind.as_str();
-    let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
-    match kind.level() {
-        Level::Info => tracing::info!(event, "{text}"),
-        Level::Warning => tracing::warn!(event, "{text}"),
-        Level::Error => tracing::error!(event, "{text}"),
-    }
-    if let Some(count) = COUNTS.get(kind as usize) {
-        count.fetch_add(1, Ordering::Relaxed);
-    }
-    if let Some(journal) = JOURNAL.get() {
-        journal.add(kind, text, details);
+impl Default for Events {
+    fn default() -> Self {
+        let counts = [const { AtomicU64::new(0) }; Kind::ALL.len()];
+        Self(Arc::new(Shared { journal: OnceLock::new(), new: broadcast::Sender::new(WAITING_MAX), counts }))
     }
 }
 
-/// Returns the events of this node since `since_us`, oldest first.
-#[must_use]
-pub fn since(since_us: u64) -> Vec<Event> {
-    let Some(journal) = JOURNAL.get() else { return Vec::new() };
-    journal.events().iter().filter(|e| e.time_us >= since_us).cloned().collect()
-}
+impl Events {
+    /// Returns the events of this node from now on.
+    #[must_use]
+    pub fn subscribe(&self) -> broadcast::Receiver<Event> {
+        self.0.new.subscribe()
+    }
 
-/// Reads the earlier events of this node. From now on, [`emit`] keeps events.
-pub fn open(env: &Env, dir: &Path, node: u64) {
-    let path = dir.join(FILE);
-    let earlier = read(env, &path);
-    let journal =
-        Journal { env: env.clone(), node, path, events: Mutex::new(VecDeque::from(earlier)), changed: Notify::new() };
-    // Only tests start several nodes in one process. The first one keeps the events.
-    let _ = JOURNAL.set(journal);
-}
+    /// Returns how often each kind of event has happened since the node was started.
+    pub fn counts(&self) -> impl Iterator<Item = (Kind, u64)> {
+        Kind::ALL.iter().zip(&self.0.counts).map(|(kind, n)| (*kind, n.load(Ordering::Relaxed)))
+    }
 
-/// Stores new events in the data directory until `end` is canceled.
-pub async fn store(end: CancellationToken) {
-    let Some(journal) = JOURNAL.get() else { return };
-    loop {
-        let ended = tokio::select! {
-            () = journal.changed.notified() => false,
-            () = end.cancelled() => true,
-        };
-        let written = spawn_blocking(|| journal.write()).await;
-        if let Ok(Err(e)) = written {
-            // The events stay in memory. The next event tries again.
-            tracing::debug!(error = %e, "cannot store events");
+    /// Logs an event and keeps it. `text` is a sentence for the operator; it must not contain keys or values.
+    ///
+    /// This never waits, so it can be called from any code of the server.
+    pub fn emit(&self, kind: Kind, text: impl Into<String>) {
+        self.emit_with(kind, text, Details::default());
+    }
+
+    /// Does the same as [`Self::emit`] for an event that ends a time in which clients could not write.
+    pub fn emit_after(&self, kind: Kind, text: impl Into<String>, interrupted: Duration) {
+        let interrupted_ms = u64::try_from(interrupted.as_micros().div_ceil(1000)).ok();
+        self.emit_with(kind, text, Details { interrupted_ms, ..Details::default() });
+    }
+
+    /// Does the same as [`Self::emit`] for an event with fields for programs.
+    pub fn emit_with(&self, kind: Kind, text: impl Into<String>, details: Details) {
+        let mut text = mainstay_status::format::escape::line(&text.into());
+        let event = kind.as_str();
+        let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+        text.truncate(end.unwrap_or(0));
+        match kind.level() {
+            Level::Info => tracing::info!(event, "{text}"),
+            Level::Warning => tracing::warn!(event, "{text}"),
+            Level::Error => tracing::error!(event, "{text}"),
         }
-        if ended {
-            return;
+        if let Some(count) = self.0.counts.get(kind as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(journal) = self.0.journal.get() {
+            journal.add(kind, text, details, &self.0.new);
+        }
+    }
+
+    /// Returns the events of this node since `since_us`, oldest first.
+    #[must_use]
+    pub fn since(&self, since_us: u64) -> Vec<Event> {
+        let Some(journal) = self.0.journal.get() else { return Vec::new() };
+        journal.events().iter().filter(|e| e.time_us >= since_us).cloned().collect()
+    }
+
+    /// Reads the earlier events of this node. From now on, [`Self::emit`] keeps events.
+    pub fn open(&self, env: &Env, dir: &Path, node: u64) {
+        let path = dir.join(FILE);
+        let earlier = read(env, &path);
+        let journal = Journal {
+            env: env.clone(),
+            node,
+            path,
+            events: Mutex::new(VecDeque::from(earlier)),
+            changed: Notify::new(),
+        };
+        // A node that finds its data damaged opens it a second time.
+        let _ = self.0.journal.set(Arc::new(journal));
+    }
+
+    /// Stores new events in the data directory until `end` is canceled.
+    pub async fn store(self, end: CancellationToken) {
+        let Some(journal) = self.0.journal.get() else { return };
+        loop {
+            let ended = tokio::select! {
+                () = journal.changed.notified() => false,
+                () = end.cancelled() => true,
+            };
+            let journal = Arc::clone(journal);
+            let written = spawn_blocking(move || journal.write()).await;
+            if let Ok(Err(e)) = written {
+                // The events stay in memory. The next event tries again.
+                tracing::debug!(error = %e, "cannot store events");
+            }
+            if ended {
+                return;
+            }
         }
     }
 }
@@ -153,7 +171,7 @@ impl Journal {
         self.events.lock()
     }
 
-    fn add(&self, kind: Kind, text: String, details: Details) {
+    fn add(&self, kind: Kind, text: String, details: Details, new: &broadcast::Sender<Event>) {
         let time_us = self.env.clock.wall().0;
         let event =
             Event { time_us, node: self.node, event: kind.as_str().to_owned(), level: kind.level(), text, details };
@@ -165,7 +183,7 @@ impl Journal {
             events.remove(oldest.unwrap_or(0));
         }
         // Without a hook, nobody receives it.
-        let _ = NEW.send(event.clone());
+        let _ = new.send(event.clone());
         events.push_back(event);
         drop(events);
         self.changed.notify_one();
@@ -204,8 +222,9 @@ mod tests {
             events: Mutex::default(),
             changed: Notify::new(),
         };
+        let new = broadcast::Sender::new(1);
         for n in 0..EVENTS_MAX + 2 {
-            journal.add(Kind::NodeLost, format!("event {n}"), Details::default());
+            journal.add(Kind::NodeLost, format!("event {n}"), Details::default(), &new);
         }
         journal.write().unwrap();
         journal.write().unwrap();
@@ -216,7 +235,7 @@ mod tests {
         file.write_all_at(b"\xff\xff", 0).unwrap();
         assert_eq!(read(&journal.env, &journal.path).len(), EVENTS_MAX - 1);
         assert!(read(&journal.env, &dir.path().join("missing")).is_empty());
-        (0..EVENTS_MAX).for_each(|_| journal.add(Kind::RangeDeleted, String::new(), Details::default()));
+        (0..EVENTS_MAX).for_each(|_| journal.add(Kind::RangeDeleted, String::new(), Details::default(), &new));
         let others = journal.events().iter().filter(|e| e.event == "node_lost").count();
         assert_eq!(others, EVENTS_MAX - RANGE_DELETES_MAX - 1);
     }

@@ -10,6 +10,7 @@ pub mod config;
 pub mod console;
 pub mod directory;
 pub mod events;
+pub mod host;
 pub mod limits;
 pub mod links;
 pub mod metrics;

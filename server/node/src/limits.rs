@@ -1,12 +1,13 @@
 //! The limits that clients can reach. The client gets an error, and the operator a metric and an event that say what helps.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::events;
+use crate::events::{Events, Kind};
 
 /// Minimum time between two events about the same limit.
 const EVENT_INTERVAL: Duration = Duration::from_secs(600);
@@ -53,6 +54,12 @@ limits! {
 
 static COUNTS: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()];
 static REPORTED: Mutex<[Option<Instant>; ALL.len()]> = Mutex::new([None; ALL.len()]);
+static EVENTS: OnceLock<Events> = OnceLock::new();
+
+/// Says where the events go. The limits belong to the process, like its ports.
+pub(crate) fn report_to(events: &Events) {
+    EVENTS.get_or_init(|| events.clone());
+}
 
 impl Limit {
     /// Counts that a client has reached this limit, and tells the operator.
@@ -64,7 +71,7 @@ impl Limit {
             reported[at] = Some(Instant::now());
             drop(reported);
             let (name, text) = ALL[at];
-            events::emit(events::Kind::LimitReached, format!("limit {name}: {text}"));
+            EVENTS.get().inspect(|events| events.emit(Kind::LimitReached, format!("limit {name}: {text}")));
         }
     }
 }

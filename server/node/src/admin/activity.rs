@@ -34,7 +34,9 @@ impl Node {
         }
         Some(match applied.filter(|_| self.driver.cluster().has_live_primary) {
             Some(applied) => format!("catching up with the primary: at LSN {applied}"),
-            None if self.archive.repository().is_some() => "waiting for the other nodes or the repository".to_owned(),
+            None if self.archive.settings.repository().is_some() => {
+                "waiting for the other nodes or the repository".to_owned()
+            }
             None => "waiting for the other nodes".to_owned(),
         })
     }

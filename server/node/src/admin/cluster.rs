@@ -10,12 +10,15 @@ use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
 use crate::config::check_max_lag;
-use crate::events::{self, Details, HandOverCause};
+use crate::events::{Details, Events, HandOverCause, Kind};
 use crate::service::{Class, Code, Failure};
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Cluster(pub(super) Arc<Driver>);
+pub struct Cluster {
+    pub(super) driver: Arc<Driver>,
+    pub(super) events: Events,
+}
 
 /// The result of a forced promotion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,16 +46,16 @@ impl Cluster {
     /// # Errors
     /// The reason why this node cannot become the primary. If the class is `Indeterminate`, it may still become the primary.
     pub async fn force(&self, accept_loss: bool, destroyed: &[u64], used: Lsn) -> Result<Forced, Failure> {
-        let before = self.0.store().map(|s| s.identity().timeline);
+        let before = self.driver.store().map(|s| s.identity().timeline);
         let destroyed = destroyed.iter().map(|id| NodeId(*id)).collect();
-        let done = self.0.force(Force { accept_loss, destroyed }, used).await;
-        let lossy = self.0.store().map(|s| s.identity().timeline) != before;
+        let done = self.driver.force(Force { accept_loss, destroyed }, used).await;
+        let lossy = self.driver.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";
-            events::emit(events::Kind::PromotedWithLoss, text);
+            self.events.emit(Kind::PromotedWithLoss, text);
         }
         done.map_err(|why| Failure { code: Code::Refused, ..failure(why) })?;
-        Ok(Forced { epoch: self.0.role().borrow().epoch, lossy, notes: Vec::new() })
+        Ok(Forced { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
     }
 
     /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary.
@@ -60,9 +63,10 @@ impl Cluster {
     /// # Errors
     /// The reason why no other node has taken over.
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
-        let primary = self.0.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)?;
+        let primary =
+            self.driver.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)?;
         let text = format!("handed over to node {primary}, as an operator requested");
-        events::emit_with(events::Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Switchover));
+        self.events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Switchover));
         Ok(primary)
     }
 
@@ -74,7 +78,7 @@ impl Cluster {
         let mode = mode.parse().map_err(|e: mainstay_replication::rule::UnknownMode| Failure::bad(e.to_string()))?;
         let min_in_sync =
             u8::try_from(min_in_sync).map_err(|_| Failure::bad("the minimum number of in-sync nodes is too high"))?;
-        self.0.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
+        self.driver.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
     }
 
     /// Sets the zones in which the primary should run. Returns when the cluster has stored them.
@@ -85,7 +89,7 @@ impl Cluster {
         if zones.len() > MEMBERS_MAX {
             return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
         }
-        self.0.change(Change::PreferZones(zones)).await.map_err(failure)
+        self.driver.change(Change::PreferZones(zones)).await.map_err(failure)
     }
 
     /// Changes the commit mode to `async` with a bound. Returns when that is in effect.
@@ -96,7 +100,7 @@ impl Cluster {
         let max_lag = mode.max_lag.as_ref().and_then(max_lag_of);
         let max_lag = max_lag.ok_or_else(|| Failure::bad("max_lag must be either a time or a size"))?;
         let max_lag = check_max_lag(max_lag).map_err(Failure::bad)?;
-        self.0.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(failure)
+        self.driver.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(failure)
     }
 
     /// Makes a learner or a spare a voter.
@@ -104,7 +108,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn add_voter(&self, node: u64) -> Result<(), Failure> {
-        self.0.change(Change::AddVoter(NodeId(node))).await.map_err(failure)
+        self.driver.change(Change::AddVoter(NodeId(node))).await.map_err(failure)
     }
 
     /// Gives the vote of node `old` to node `new`. Returns when the old node can be stopped.
@@ -112,7 +116,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn replace(&self, old: u64, new: u64) -> Result<(), Failure> {
-        self.0.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(failure)
+        self.driver.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(failure)
     }
 
     /// Sets how long a voter must be gone before a spare takes its vote.
@@ -120,7 +124,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn set_spare_after(&self, time: std::time::Duration) -> Result<(), Failure> {
-        self.0.change(Change::SpareAfter(time)).await.map_err(failure)
+        self.driver.change(Change::SpareAfter(time)).await.map_err(failure)
     }
 
     /// Removes a member. Returns when the node can be stopped.
@@ -128,6 +132,6 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn remove(&self, node: u64) -> Result<(), Failure> {
-        self.0.change(Change::Remove(NodeId(node))).await.map_err(failure)
+        self.driver.change(Change::Remove(NodeId(node))).await.map_err(failure)
     }
 }

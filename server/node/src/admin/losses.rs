@@ -13,13 +13,13 @@ use mainstay_replication::core::{Failover, LogEnd};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::DiskId;
 use mainstay_status::failover_loss_text;
-use mainstay_status::format::time::now_us;
 use mainstay_status::max_lag::max_lag_message;
 use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::events::{Kind, emit};
+use crate::events::Kind;
+use crate::host::Host;
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 use crate::service::{Failure, RoleChecks};
 
@@ -48,12 +48,12 @@ struct Loss {
 }
 
 impl Loss {
-    fn new(driver: &Driver, epoch: Epoch, Failover { from, max_lag, durable }: Failover) -> Self {
+    fn new(host: &Host, driver: &Driver, epoch: Epoch, Failover { from, max_lag, durable }: Failover) -> Self {
         let v1::MaxLag { ms: max_lag_ms, bytes: max_lag_bytes } = max_lag_message(max_lag);
         Self {
             epoch: epoch.0,
             to_node: driver.me().0,
-            time_us: now_us(),
+            time_us: host.now_us(),
             node: from.node.0,
             disk: from.disk.0,
             durable: durable.0,
@@ -101,20 +101,21 @@ impl Losses {
     }
 
     /// Records and measures failovers whenever this node is the primary.
-    pub async fn follow(&self, driver: &Driver) {
+    pub async fn follow(&self, host: &Host, driver: &Driver) {
         let mut role = driver.role();
         loop {
             let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
             let (Ok((epoch, start)), Some(store)) = (led, driver.store()) else { return };
             let work = async {
-                while let Err(error) = self.follow_epoch(driver, store, epoch, start).await {
+                while let Err(error) = self.follow_epoch(host, driver, store, epoch, start).await {
                     tracing::debug!(%error, "cannot record what a failover has lost");
                     tokio::time::sleep(10 * INTERVAL).await;
                 }
                 std::future::pending().await
             };
-            let own = driver.failover().filter(|(began, _)| *began == epoch).map(|(_, f)| Loss::new(driver, epoch, f));
-            own.iter().for_each(|loss| emit(Kind::FailedOverWithLoss, failover_loss_text(&loss.message())));
+            let own =
+                driver.failover().filter(|(began, _)| *began == epoch).map(|(_, f)| Loss::new(host, driver, epoch, f));
+            own.iter().for_each(|loss| host.events.emit(Kind::FailedOverWithLoss, failover_loss_text(&loss.message())));
             *self.0.lock() = Vec::from_iter(own);
             tokio::select! {
                 () = work => {}
@@ -124,7 +125,14 @@ impl Losses {
     }
 
     /// Returns when no loss can be measured any more.
-    async fn follow_epoch(&self, driver: &Driver, store: &Arc<Store>, epoch: Epoch, start: Lsn) -> Result<(), Failure> {
+    async fn follow_epoch(
+        &self,
+        host: &Host,
+        driver: &Driver,
+        store: &Arc<Store>,
+        epoch: Epoch,
+        start: Lsn,
+    ) -> Result<(), Failure> {
         let _ = store.applied().reached(start).await;
         let mut stored: Vec<Loss> = read_json(store, KEY).await?.unwrap_or_default();
         let mut all = self.0.lock().clone();
@@ -147,7 +155,7 @@ impl Losses {
                 let from = Arc::clone(store);
                 loss.measure(end, &blocking(move || from.epochs()).await?);
                 if !loss.is_open() {
-                    emit(Kind::LossMeasured, failover_loss_text(&loss.message()));
+                    host.events.emit(Kind::LossMeasured, failover_loss_text(&loss.message()));
                 }
             }
             self.0.lock().clone_from(&all);

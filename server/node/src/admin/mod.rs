@@ -23,14 +23,14 @@ use mainstay_engine::store::Store;
 use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::size::millis_up;
-use mainstay_status::format::time::now_us;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 use crate::access::suspended_users;
-use crate::archive::{Archive, leave_record};
+use crate::archive::{Archive, leave_record, promotion};
 use crate::config::Config;
-use crate::events::{self, Details, Kind};
+use crate::events::{Details, Kind};
+use crate::host::Host;
 use crate::links::Links;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Addresses, AdminToken, Channels, Tls};
@@ -51,6 +51,8 @@ const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Node {
     driver: Arc<Driver>,
+    /// What it runs on.
+    pub host: Arc<Host>,
     /// Reads and writes of clients.
     pub service: Service,
     /// The links to other clusters.
@@ -87,6 +89,17 @@ pub struct Node {
     pub admin_token: Option<AdminToken>,
 }
 
+/// Where a node is reached, and how it proves who it is.
+#[derive(Debug, Default)]
+pub struct Endpoints {
+    /// The URLs of its ports.
+    pub addresses: Addresses,
+    /// Its certificate, if it uses TLS.
+    pub tls: Option<Arc<Tls>>,
+    /// The token of `access.admin_token_file`.
+    pub admin_token: Option<AdminToken>,
+}
+
 /// A condition for a node to be ready, and what is wrong with it, if anything.
 pub type Check = (&'static str, Option<&'static str>);
 
@@ -95,12 +108,11 @@ impl Node {
     #[must_use]
     pub fn new(
         config: &Config,
+        host: &Host,
         driver: Arc<Driver>,
         service: Service,
         archive: Archive,
-        addresses: Addresses,
-        tls: Option<Arc<Tls>>,
-        admin_token: Option<AdminToken>,
+        Endpoints { addresses, tls, admin_token }: Endpoints,
     ) -> Self {
         service.refuse_stale_reads(archive.standby().is_some());
         Self {
@@ -114,7 +126,8 @@ impl Node {
             recoveries: Recoveries::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
-            cluster: Cluster(Arc::clone(&driver)),
+            cluster: Cluster { driver: Arc::clone(&driver), events: host.events.clone() },
+            host: Arc::new(host.clone()),
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
             tls,
@@ -167,15 +180,16 @@ impl Node {
         let storage = self.storage_facts().await;
         let expires = self.tls.as_ref().map(|t| t.expires());
         let mut configuration = HashMap::clone(&self.configuration);
-        configuration.extend(self.archive.shared_texts());
-        let store = self.driver.store().filter(|_| since_us != u64::MAX && self.archive.repository().is_some());
-        let waiting = store.map(|store| self.archive.unsent_records(&self.driver, store));
+        configuration.extend(self.archive.settings.shared_texts());
+        let store =
+            self.driver.store().filter(|_| since_us != u64::MAX && self.archive.settings.repository().is_some());
+        let waiting = store.map(|store| self.archive.evidence.unsent_records(&self.driver, store));
         v1::DiagnoseResponse {
             recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
             objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),
             configuration,
-            events: events::since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
-            metrics: self.service.metrics().text(&status, storage.as_ref(), expires),
+            events: self.host.events.since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
+            metrics: self.service.metrics().text(&status, storage.as_ref(), expires, &self.host.events),
             status: Some(status),
         }
     }
@@ -213,7 +227,7 @@ impl Node {
                 Ok(Forced {
                     epoch,
                     lossy: true,
-                    notes: if exercise { Vec::new() } else { self.archive.lacking_settings() },
+                    notes: if exercise { Vec::new() } else { self.archive.settings.lacking(standby.old_settings()) },
                 })
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
@@ -224,11 +238,11 @@ impl Node {
                 let recorded = store.filter(|_| accept_loss);
                 let mut notes = Vec::new();
                 if let Some(store) = recorded {
-                    notes.extend(self.archive.catch_up(&self.driver, store).await);
+                    notes.extend(promotion::catch_up(&self.archive.settings, &self.driver, store).await);
                     leave_record(store, self.begin_recovery(store, failed_us)).await;
                 }
-                let used =
-                    self.archive.prepare_promotion(store.map(|s| s.identity().timeline).unwrap_or_default()).await;
+                self.archive.ownership.expect_promotion(store.map(|s| s.identity().timeline).unwrap_or_default());
+                let used = promotion::used_lsn(&self.archive.settings).await;
                 let forced = self.cluster.force(recorded.is_some(), &destroyed, used).await;
                 let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
@@ -241,7 +255,7 @@ impl Node {
 
     /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
     fn begin_recovery(&self, store: &Store, failed_us: Option<u64>) -> Recovery {
-        let (began_us, time_us) = (now_us(), store.time().0);
+        let (began_us, time_us) = (self.host.now_us(), store.time().0);
         let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
         let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
         Recovery {
@@ -260,7 +274,8 @@ impl Node {
     pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
         let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms, only_listed } = *drill;
         // Release 0.5.0 does not say whether it has restored the first repository.
-        let is_first = self.archive.repository().is_some_and(|own| Place::of(own.url()) == Place::of(repository));
+        let is_first =
+            self.archive.settings.repository().is_some_and(|own| Place::of(own.url()) == Place::of(repository));
         let is_only_listed = only_listed || !is_first;
         let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
         let (kind, text) = match failed {
@@ -270,7 +285,7 @@ impl Node {
                 format!("a drill restored {repository}: RPO {}, RTO {}", figure(rpo_ms), figure(rto_ms)),
             ),
         };
-        events::emit_with(
+        self.host.events.emit_with(
             kind,
             text,
             Details { loss_ms: rpo_ms, took_ms: rto_ms, is_only_listed, ..Details::default() },
@@ -305,7 +320,7 @@ impl Node {
         self.archive.turn_off(&self.driver, &self.service).await
     }
 
-    /// Creates a base backup with every acknowledged write. See [`Archive::create_base`].
+    /// Creates a base backup with every acknowledged write. See [`BaseBackups::create`](crate::archive::BaseBackups::create).
     ///
     /// # Errors
     /// This node has no data, or the archive rejects the request.
@@ -316,7 +331,7 @@ impl Node {
         let no_data = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet");
         let store = self.driver.store().cloned().ok_or_else(no_data)?;
         self.service.until_acknowledged_is_applied().await?;
-        self.archive.create_base(&self.driver, store, request).await
+        self.archive.base_backups.create(&self.driver, store, request).await
     }
 
     /// Whether this node can do its part in the cluster.

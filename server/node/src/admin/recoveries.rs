@@ -13,8 +13,6 @@ use mainstay_backup::evidence::recovery::{Method, Recovery};
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
-use mainstay_proto::v1::DiagnoseRequest;
-use mainstay_status::format::time::now_us;
 use mainstay_status::recovery::Described;
 use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::watch;
@@ -23,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::Node;
 use crate::access::suspended_users;
 use crate::archive::unstored_record;
-use crate::events::{Kind, emit};
+use crate::events::{Events, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 use crate::service::{Failure, is_client_write};
 
@@ -99,12 +97,12 @@ impl Recoveries {
                 }
             };
             let ago = u64::try_from(store.time_since(ts).saturating_sub(COMMIT_TIME).as_micros()).unwrap_or(0);
-            self.learn(Recovery { first_write_us: Some(now_us().saturating_sub(ago)), ..recovery });
+            self.learn(Recovery { first_write_us: Some(store.env().clock.wall().0.saturating_sub(ago)), ..recovery });
         }
     }
 
     /// Stores every change, and then reports it.
-    async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>) {
+    async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>, events: &Events) {
         let mut known = self.0.subscribe();
         while let Ok(all) = known.wait_for(|all| *all != stored).await.map(|all| all.clone()) {
             let Ok(lsn) = write_json(store, epoch, KEY, &all).await else {
@@ -117,8 +115,8 @@ impl Recoveries {
             for recovery in all.iter().filter(|recovery| recovery.successor_us.is_some()) {
                 let text = |recovery: &Recovery| Described::new(recovery.clone()).text;
                 match stored.iter().find(|old| old.timeline == recovery.timeline && old.successor_us.is_some()) {
-                    None => emit(Kind::Recovered, text(recovery)),
-                    Some(old) if text(old) != text(recovery) => emit(Kind::RecoveryMeasured, text(recovery)),
+                    None => events.emit(Kind::Recovered, text(recovery)),
+                    Some(old) if text(old) != text(recovery) => events.emit(Kind::RecoveryMeasured, text(recovery)),
                     Some(_) => {}
                 }
             }
@@ -185,7 +183,7 @@ impl Node {
     }
 
     async fn complete_recoveries(&self, store: Arc<Store>, epoch: Epoch) {
-        let serving_us = now_us();
+        let serving_us = self.host.now_us();
         let stored = loop {
             match self.recoveries.load(&store).await {
                 Ok(stored) => break stored,
@@ -198,7 +196,7 @@ impl Node {
         if let Some((left, start)) = left.zip(start)
             && left.parent == start.parent
         {
-            let own = self.archive.objectives();
+            let own = self.archive.settings.objectives();
             self.recoveries.learn(Recovery {
                 timeline: start.timeline,
                 kept_lsn: start.fork,
@@ -213,8 +211,10 @@ impl Node {
             });
         }
         if !self.recoveries.all().is_empty() {
-            let (first, storing) =
-                (self.recoveries.find_first_writes(&store), self.recoveries.store_changes(&store, epoch, stored));
+            let (first, storing) = (
+                self.recoveries.find_first_writes(&store),
+                self.recoveries.store_changes(&store, epoch, stored, &self.host.events),
+            );
             let counting = async { tokio::join!(self.record_left_behind(), self.count_again(), self.ask_members()) };
             tokio::join!(first, storing, self.succeed(&store), counting, self.upload_recoveries());
         }
@@ -226,12 +226,12 @@ impl Node {
         for recovery in
             self.recoveries.all().into_iter().filter(|r| r.successor_us.is_none() || !r.is_archive_read || is_open(r))
         {
-            while !self.archive.may_announce(&self.driver) {
+            while !self.archive.ownership.may_announce(&self.driver) {
                 sleep(SHORT_INTERVAL).await;
             }
-            let mut decided = Recovery { successor_us: recovery.successor_us.or(Some(now_us())), ..recovery };
+            let mut decided = Recovery { successor_us: recovery.successor_us.or(Some(self.host.now_us())), ..recovery };
             if is_open(&decided) && self.are_users_active(store).await {
-                decided.ready_us = Some(now_us());
+                decided.ready_us = Some(self.host.now_us());
             }
             let counting = async {
                 let mut reading = pin!(self.read_old_archive(decided.clone()));
@@ -243,9 +243,11 @@ impl Node {
             };
             let ending = async {
                 while is_open(&decided) {
-                    let (seen, asked_us) = (store.applied().get(), now_us());
+                    let (seen, asked_us) = (store.applied().get(), self.host.now_us());
                     if self.are_users_active(store).await {
-                        return self.recoveries.learn(Recovery { ready_us: Some(now_us()), ..decided.clone() });
+                        return self
+                            .recoveries
+                            .learn(Recovery { ready_us: Some(self.host.now_us()), ..decided.clone() });
                     }
                     self.recoveries.note_overdue(decided.timeline, asked_us);
                     sleep(SHORT_INTERVAL).await;
@@ -267,17 +269,19 @@ impl Node {
     async fn count_again(&self) {
         let mut seen = None;
         loop {
-            let age_us = self.recoveries.all().last().map_or(0, |last| now_us().saturating_sub(last.serving_us));
-            let is_quiet = self.archive.other_cluster().is_empty();
+            let age_us =
+                self.recoveries.all().last().map_or(0, |last| self.host.now_us().saturating_sub(last.serving_us));
+            let is_quiet = self.archive.ownership.other_cluster().is_empty();
             let mut left = scaled(Duration::from_micros(age_us / RECOUNT_PART).min(RECOUNT_PAUSE_MAX));
             loop {
                 sleep(scaled(RETRY_PAUSE)).await;
                 left = left.saturating_sub(scaled(RETRY_PAUSE));
-                if left.is_zero() || !is_quiet || !self.archive.other_cluster().is_empty() {
+                if left.is_zero() || !is_quiet || !self.archive.ownership.other_cluster().is_empty() {
                     break;
                 }
             }
-            let Some((mut recovery, repository)) = self.recoveries.all().pop().zip(self.archive.repository()) else {
+            let Some((mut recovery, repository)) = self.recoveries.all().pop().zip(self.archive.settings.repository())
+            else {
                 continue;
             };
             recovery.old_end = recovery.old_end.max(seen);
@@ -293,24 +297,16 @@ impl Node {
 
     /// Collects the lost writes that the other members keep.
     async fn ask_members(&self) {
-        let others = self.channels();
         loop {
             sleep(scaled(ASK_INTERVAL)).await;
-            let ask = |addr: String| {
-                let admin = others.admin(&addr);
-                async move {
-                    timeout(ASK_TIMEOUT, admin.ok()?.diagnose(DiagnoseRequest { events_since_us: u64::MAX }))
-                        .await
-                        .ok()?
-                        .ok()
-                }
-            };
+            let ask =
+                |addr: String| async move { timeout(ASK_TIMEOUT, self.host.peers.diagnose(&addr)).await.ok()?.ok() };
             let cluster = self.driver.cluster();
             let members =
                 cluster.configuration.iter().flat_map(|c| &c.rule.members).filter(|m| m.node != self.driver.me());
             let asked: Vec<_> = members.map(|m| ask(m.client_addr.clone())).collect();
             let answers = futures::future::join_all(asked).await.into_iter().flatten();
-            let theirs = answers.flat_map(|answer| answer.into_inner().recoveries);
+            let theirs = answers.flat_map(|answer| answer.recoveries);
             let (known, theirs) =
                 (self.recoveries.all(), theirs.filter_map(|json| serde_json::from_str::<Recovery>(&json).ok()));
             // Another cluster may have got the address.
@@ -323,7 +319,7 @@ impl Node {
     /// Notes what the fence has found to be missing. A promoted node may have counted the lost writes before it.
     async fn record_left_behind(&self) {
         let found = loop {
-            match self.archive.left_behind() {
+            match self.archive.terms.left_behind() {
                 Some(found) => break found,
                 None => sleep(INTERVAL).await,
             }
@@ -340,7 +336,7 @@ impl Node {
     }
 
     async fn read_old_archive(&self, mut recovery: Recovery) {
-        while let Some(repository) = self.archive.repository() {
+        while let Some(repository) = self.archive.settings.repository() {
             match recovery.read_old_archive(&repository, is_client_write).await {
                 Ok(()) => break,
                 Err(mainstay_backup::Error::Store { .. }) => sleep(scaled(RETRY_PAUSE)).await,
@@ -349,7 +345,7 @@ impl Node {
             }
         }
         // With a new first repository, only the copy has the old archive.
-        if let Some(copy) = self.archive.copy() {
+        if let Some(copy) = self.archive.settings.copy() {
             let _ = timeout(COPY_TIMEOUT, recovery.read_old_archive(&copy, is_client_write)).await;
         }
         self.recoveries.learn(Recovery { is_archive_read: true, ..recovery });
@@ -360,7 +356,9 @@ impl Node {
         let mut uploaded = (String::new(), Vec::new());
         loop {
             let mut pause = SHORT_INTERVAL;
-            if let Some(repository) = self.archive.repository().filter(|_| self.archive.archived().get() > Lsn::ZERO) {
+            if let Some(repository) =
+                self.archive.settings.repository().filter(|_| self.archive.terms.archived().get() > Lsn::ZERO)
+            {
                 pause = scaled(RETRY_PAUSE);
                 let mut all = known.borrow_and_update().clone();
                 all.retain(|recovery| recovery.successor_us.is_some());

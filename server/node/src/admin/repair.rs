@@ -79,7 +79,7 @@ impl Repair {
         let _one = self.begin()?;
         let (store, table) = self.table(id).await?;
         let copy = Scratch::new(&store).await?;
-        let why = match self.archive.repository() {
+        let why = match self.archive.settings.repository() {
             None => "no repository is configured".to_owned(),
             Some(repository) => match download(&repository, &store, &table, &copy.path).await? {
                 Ok(()) => return install(&store, &table, copy, repository.url().to_owned()).await,

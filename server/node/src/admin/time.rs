@@ -10,7 +10,7 @@ use mainstay_status::offset_text;
 use mainstay_tasks::blocking;
 
 use super::Node;
-use crate::events::{Kind, emit};
+use crate::events::Kind;
 use crate::service::{Failure, ReadAt, RoleChecks, Service};
 
 /// Maximum number of expiring keys that are counted.
@@ -46,7 +46,7 @@ impl Node {
                 () = self.driver.until_role_ends(epoch) => return Err(Failure::epoch_ended()),
                 _ = store.applied().reached(lsn) => {}
             }
-            emit(
+            self.host.events.emit(
                 Kind::TimeCorrected,
                 format!("an operator corrects the time of the cluster, which was {}", offset_text(offset_ms)),
             );

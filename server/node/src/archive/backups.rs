@@ -1,29 +1,27 @@
 //! What a primary adds to the work of its supervisor: base backups on replicas, events, and the predicted time of a restore.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use mainstay_backup::evidence::speed::Size;
-use mainstay_backup::restore::speed::measure;
-use mainstay_backup::supervisor::{Host, Listener, News};
-use mainstay_backup::upkeep::due::CHECK_INTERVAL;
+use mainstay_backup::supervisor::{self, Listener, News};
 use mainstay_backup::upkeep::prune::Pruned;
-use mainstay_backup::{BaseInfo, Error, Repository, oldest_moment};
+use mainstay_backup::{BaseInfo, Error};
+use mainstay_engine::Lsn;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Lsn, Options};
-use mainstay_proto::v1::CreateBackupRequest;
-use mainstay_replication::driver::{Driver, SCRATCH_DIR};
+use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::{Member, NodeId};
 use mainstay_status::format::size::bytes;
-use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{Archive, Term};
-use crate::events::{Kind, emit};
+use super::base_backups::BaseBackups;
+use super::evidence::Evidence;
+use super::term::Term;
+use crate::events::{Events, Kind};
+use crate::host::Host;
 
 /// A replica with a larger lag does not take base backups.
 const LAG_RECORDS_MAX: u64 = 10_000;
@@ -31,14 +29,6 @@ const LAG_RECORDS_MAX: u64 = 10_000;
 const SMALL_BASE_BYTES: u64 = 64 << 20;
 /// Maximum time without a message from a replica that takes a base backup.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time between two measurements of the speed of a restore.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Pause after a measurement that failed or was too small, unless the backups have doubled since.
-const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
-/// Memory for a measurement, in bytes.
-const MEASURE_MEMORY: u64 = 64 << 20;
-/// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
-const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Chooses the node for the next base backup. `replicas` are the current ones with their applied LSNs. `last` is the node and the
 /// size of the last backup.
@@ -66,81 +56,11 @@ fn replica_for_base(driver: &Driver, committed: Lsn, last: Option<&BaseInfo>) ->
     members.iter().find(|m| m.node == chosen && chosen != driver.me()).map(|m| m.client_addr.clone())
 }
 
-impl Archive {
-    /// The objectives `recovery.rpo` and `recovery.rto` in milliseconds, or 0 if they are not set.
-    #[must_use]
-    pub fn objectives(&self) -> (u64, u64) {
-        let ms = |time: Option<Duration>| time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        (ms(self.settings().rpo), ms(self.settings().rto))
-    }
-
-    /// Returns the predicted time of a restore in milliseconds. `None` if its speed was not measured, or only at a much smaller size.
-    #[must_use]
-    pub fn predicted_ms(&self) -> Option<u64> {
-        let size = self.term()?.supervisor.size()?;
-        (*self.inner.speed.lock())?.predict_ms(size)
-    }
-
-    /// The oldest moment that can be restored, or `None` if it is not known.
-    #[must_use]
-    pub fn oldest_moment(&self) -> Option<CommitTs> {
-        *self.term()?.oldest.lock()
-    }
-
-    /// Finds out regularly how fast and how far back the repository can be restored.
-    pub(super) async fn measure_regularly(self, term: Arc<Term>, store: Arc<Store>, repository: Repository) {
-        let (mut measured, mut next_oldest) = (None, Duration::ZERO);
-        let _ = term.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
-        let _ = self.archived().reached(Lsn(1)).await;
-        loop {
-            let now = store.env().clock.monotonic();
-            let size = term.supervisor.size().unwrap_or_default();
-            let is_outgrown = self.inner.speed.lock().is_none_or(|speed| speed.is_outgrown(size));
-            let is_due = measured.is_none_or(|(at, before): (Duration, Size)| match is_outgrown {
-                true => {
-                    now >= at + MEASURE_RETRY_PAUSE
-                        || size.base_bytes > before.base_bytes * 2
-                        || size.log_bytes > before.log_bytes * 2
-                }
-                false => now >= at + MEASURE_INTERVAL,
-            });
-            if self.settings().rto.is_some() && is_due {
-                measured = Some((now, size));
-                self.measure(&repository, &store).await;
-            }
-            if now >= next_oldest
-                && let Ok(oldest) = oldest_moment(&repository, store.identity().timeline).await
-            {
-                *term.oldest.lock() = oldest;
-                next_oldest = now + OLDEST_INTERVAL;
-            }
-            if timeout(CHECK_INTERVAL, term.pruned.notified()).await.is_ok() {
-                next_oldest = Duration::ZERO;
-            }
-        }
-    }
-
-    /// Measures how fast this node restores a part of the newest backup.
-    async fn measure(&self, repository: &Repository, store: &Store) {
-        let env = store.env().clone();
-        let timeline = store.identity().timeline;
-        // The node empties this directory when it starts.
-        let dir = store.dir().join(SCRATCH_DIR).join(format!("speed-{:016x}", env.rng.next_u64()));
-        match measure(repository, timeline, &dir, &Options::with_memory_limit(MEASURE_MEMORY)).await {
-            Ok(speed) => {
-                tracing::info!(?speed, "measured how fast a part of the newest backup is restored");
-                *self.inner.speed.lock() = Some(speed);
-                self.recorder().set_speed(speed);
-            }
-            Err(e) => tracing::warn!(error = %e, "cannot measure how fast a backup is restored"),
-        }
-        let _ = spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
-    }
-}
-
 /// This node, as its supervisor sees it.
 pub(super) struct Primary<'a> {
-    pub(super) archive: &'a Archive,
+    pub(super) host: &'a Host,
+    pub(super) base_backups: &'a BaseBackups,
+    pub(super) evidence: &'a Evidence,
     pub(super) term: &'a Term,
     pub(super) driver: &'a Driver,
     pub(super) store: &'a Store,
@@ -149,10 +69,8 @@ pub(super) struct Primary<'a> {
 
 impl Primary<'_> {
     async fn take_base_on(&self, addr: &str) -> anyhow::Result<BaseInfo> {
-        let mut replica = self.archive.inner.others.admin(addr)?;
-        let request = replica.create_backup(CreateBackupRequest::default());
-        let mut progress = timeout(REPLICA_TIMEOUT, request).await??.into_inner();
-        while let Some(message) = timeout(REPLICA_TIMEOUT, progress.message()).await?? {
+        let mut progress = timeout(REPLICA_TIMEOUT, self.host.peers.create_backup(addr)).await??;
+        while let Some(message) = timeout(REPLICA_TIMEOUT, progress.try_next()).await?? {
             if !message.base_id.is_empty() {
                 let id = message.base_id.parse().map_err(anyhow::Error::msg)?;
                 let found = self.term.supervisor.audits().repository.base(id).await;
@@ -163,24 +81,24 @@ impl Primary<'_> {
     }
 }
 
-impl Host for Primary<'_> {
+impl supervisor::Host for Primary<'_> {
     fn base_taken(&self, result: Result<&BaseInfo, &Error>) {
-        self.archive.report_backup(result);
+        self.base_backups.report(result);
     }
 
     fn pruned(&self, result: Result<Pruned, Error>) {
-        report_prune(result, &mut self.prune_fails.lock());
+        report_prune(result, &mut self.prune_fails.lock(), &self.host.events);
         self.term.pruned.notify_one();
     }
 
     fn prediction(&self) -> Option<(Duration, Duration)> {
         let size = self.term.supervisor.size()?;
-        (*self.archive.inner.speed.lock())?.predict(size)
+        self.evidence.speed()?.predict(size)
     }
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
         Box::pin(async move {
-            let addr = replica_for_base(self.driver, self.store.committed().get(), self.archive.bases().newest())?;
+            let addr = replica_for_base(self.driver, self.store.committed().get(), self.term.bases().newest())?;
             self.term.supervisor.audit().await;
             if self.term.supervisor.audits().needs_base() {
                 // Only this node knows what has to be replaced.
@@ -196,28 +114,24 @@ impl Host for Primary<'_> {
     }
 }
 
-/// Emits an event for what an audit has found.
-#[derive(Debug)]
-pub(super) struct AuditEvents;
-
-impl Listener for AuditEvents {
+impl Listener for Events {
     fn tell(&self, news: News) {
         match news {
-            News::Damaged(text) => emit(Kind::RepositoryDamaged, text),
-            News::Repaired(text) => emit(Kind::RepositoryRepaired, text),
+            News::Damaged(text) => self.emit(Kind::RepositoryDamaged, text),
+            News::Repaired(text) => self.emit(Kind::RepositoryRepaired, text),
         }
     }
 }
 
 /// Emits an event if backups were deleted. Of several failures in a row, only the first is an event.
-pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool) {
+pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool, events: &Events) {
     let was_failing = std::mem::replace(fails, pruned.is_err());
     match pruned {
         Ok(pruned) => {
             let old = pruned.bases.iter().filter(|b| b.kept_for.is_empty()).count();
             if old > 0 {
                 let bytes = bytes(pruned.tables.bytes + pruned.log.bytes);
-                emit(
+                events.emit(
                     Kind::BackupsDeleted,
                     format!("deleted {old} old base backups, and {bytes} that only they needed"),
                 );
@@ -225,7 +139,7 @@ pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool) {
         }
         Err(Error::InUse { purpose, .. }) => tracing::info!(purpose, "old backups are deleted later"),
         Err(e) if !was_failing => {
-            emit(Kind::PruneFailed, format!("cannot delete old backups, and will try again: {e}"))
+            events.emit(Kind::PruneFailed, format!("cannot delete old backups, and will try again: {e}"))
         }
         Err(_) => {}
     }

@@ -14,28 +14,25 @@ use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
 use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE};
 use mainstay_backup::upkeep::merge::merge_regularly;
 use mainstay_backup::upkeep::prune::prune;
+use mainstay_backup::upkeep::retention::Policy;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Lsn, Position, TimelineId};
+use mainstay_engine::{Lsn, Position};
 use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::Archive;
-use super::backups::{AuditEvents, report_prune};
+use super::backups::report_prune;
+use super::base_backups::BaseBackups;
+use super::term::Term;
 use super::test_restore::Tested;
-use crate::events::{Kind, emit};
+use crate::events::{Events, Kind};
 
 /// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two looks for new restore points, and the same after a failure. A new base backup is copied at once.
 const BASES_INTERVAL: Duration = Duration::from_secs(3600);
 const BASES_RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Time between two looks at the timelines of the copy, and the same after a failure.
-const TIMELINES_INTERVAL: Duration = Duration::from_secs(300);
-const TIMELINES_RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Maximum time that a starting node waits for the copy.
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of the copy.
 #[derive(Clone, Debug, Default)]
@@ -84,8 +81,8 @@ struct Repair {
 }
 
 impl Copying {
-    pub(super) fn new(copy: &Repository, writer: WriterId) -> Self {
-        let audits = Arc::new(Audits::new(copy, writer, None, Arc::new(AuditEvents)));
+    pub(super) fn new(copy: &Repository, writer: WriterId, events: Events) -> Self {
+        let audits = Arc::new(Audits::new(copy, writer, None, Arc::new(events)));
         Self { writer, progress: CopyProgress::default(), audits, tested: Mutex::default(), errors: Mutex::default() }
     }
 
@@ -102,53 +99,48 @@ impl Copying {
             *last = error.map(|e| (e.to_string(), matches!(e, Error::RepositoryGone(_))));
         }
     }
+
+    pub(super) fn status(&self, url: String) -> CopyStatus {
+        let (error, is_gone) = self.errors.lock().iter().flatten().next().cloned().unzip();
+        let (is_gone, tested) = (is_gone == Some(true), self.tested.lock().clone());
+        let end = self.progress.end(self.writer.timeline);
+        CopyStatus { url, end, error, is_gone, gap: self.gap(), checked: self.audits.checked(), tested }
+    }
 }
 
-impl Archive {
-    /// The second repository, if there is one.
-    pub(crate) fn copy(&self) -> Option<Repository> {
-        self.inner.active.borrow().copy.clone()
-    }
+/// What the task works with.
+pub(super) struct CopyTask {
+    pub(super) term: Arc<Term>,
+    pub(super) base_backups: Arc<BaseBackups>,
+    pub(super) events: Events,
+    /// Minimum time between two copies of the log.
+    pub(super) interval: Duration,
+    /// The retention policy of the copy.
+    pub(super) keep: Option<Policy>,
+}
 
-    /// The state of the copy. Only a node that archives knows more than its URL.
-    #[must_use]
-    pub fn copy_status(&self) -> Option<CopyStatus> {
-        let url = self.copy()?.url().to_owned();
-        let Some(copying) = self.term().and_then(|term| term.copying.clone()) else {
-            return Some(CopyStatus { url, ..Default::default() });
-        };
-        let (error, is_gone) = copying.errors.lock().iter().flatten().next().cloned().unzip();
-        let is_gone = is_gone == Some(true);
-        let tested = copying.tested.lock().clone();
-        let end = copying.progress.end(copying.writer.timeline);
-        Some(CopyStatus { url, end, error, is_gone, gap: copying.gap(), checked: copying.audits.checked(), tested })
-    }
-
-    /// Copies until the future is dropped.
-    pub(super) async fn keep_copy(
-        self,
-        driver: Arc<Driver>,
-        store: Arc<Store>,
-        first: Repository,
-        copying: Arc<Copying>,
-    ) {
+impl CopyTask {
+    /// Copies until the future is dropped, if there is a copy.
+    pub(super) async fn run(self, driver: Arc<Driver>, store: Arc<Store>) {
+        let Some(copying) = self.term.copying.clone() else { return };
+        let first = &self.term.supervisor.audits().repository;
         let (copy, writer) = (&copying.audits.repository, copying.writer);
         recall(&store, Known::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, Known::Copy(copy));
         let merging =
             merge_regularly(copy.clone(), writer, None, |error| self.note_in_copy(&copying, Duty::MergeCopy, error));
-        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, &first, &copying));
+        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, first, &copying));
     }
 
     /// Notes the result of an attempt. While copying fails, its error is the news, and another one does not count.
     fn note_in_copy(&self, copying: &Copying, duty: Duty, error: Option<&Error>) {
         if error.is_none() || copying.errors.lock().iter().all(Option::is_none) {
-            self.note(duty, error);
+            self.term.supervisor.note(duty, error);
         }
     }
 
     async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
-        while self.bases().start().is_none() || self.archived().get() == Lsn::ZERO {
+        while self.term.bases().start().is_none() || self.term.archived.get() == Lsn::ZERO {
             sleep(CHECK_INTERVAL / 10).await;
         }
         let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);
@@ -186,13 +178,13 @@ impl Archive {
         copying: &Copying,
         repair: &mut Repair,
     ) {
-        repair.started_over = Some((self.bases().newest().cloned(), Instant::now()));
+        repair.started_over = Some((self.term.bases().newest().cloned(), Instant::now()));
         let copied = async { copier.start_over().await.and(copier.copy_log().await) };
         copying.note(0, copied.await.as_ref().err());
         copying.audits.run(copying.end()).await;
         if copying.audits.needs_base()
             && !std::mem::replace(&mut repair.has_taken_base, true)
-            && let Ok(mut progress) = self.create_base(driver, Arc::clone(store), Default::default()).await
+            && let Ok(mut progress) = self.base_backups.create(driver, Arc::clone(store), Default::default()).await
         {
             while progress.recv().await.is_some() {}
         }
@@ -200,7 +192,7 @@ impl Archive {
 
     async fn copy_log(&self, copier: &Copier, copying: &Copying) -> Interruption {
         loop {
-            let (archived, gap) = (self.archived().get(), copying.gap());
+            let (archived, gap) = (self.term.archived.get(), copying.gap());
             let copied = copier.copy_log().await;
             copying.note(0, copied.as_ref().err());
             if let Some((first, last)) = copying.gap().filter(|new| Some(*new) != gap) {
@@ -208,12 +200,10 @@ impl Archive {
                     "the copy cannot restore a moment in LSN {first}-{last}, because the first repository no longer had these \
                      records; it continues from a base backup"
                 );
-                emit(Kind::CopyGap, text);
+                self.events.emit(Kind::CopyGap, text);
             }
             match copied {
-                Ok(()) => {
-                    _ = tokio::join!(self.archived().reached(archived.next()), sleep(self.inner.options.interval))
-                }
+                Ok(()) => _ = tokio::join!(self.term.archived.reached(archived.next()), sleep(self.interval)),
                 Err(Error::RepositoryGone(_)) => return Interruption::Gone,
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
@@ -226,7 +216,7 @@ impl Archive {
         let (mut copied, mut next_look, mut next_prune) = (None, Instant::now(), Instant::now());
         let mut prune_fails = false;
         loop {
-            let newest = self.bases().newest().cloned();
+            let newest = self.term.bases().newest().cloned();
             let before = copying.progress.copied().bases;
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
@@ -247,47 +237,13 @@ impl Archive {
             {
                 return Interruption::Damaged;
             }
-            if let Some(keep) = self.settings().copy_keep.filter(|_| is_new || Instant::now() >= next_prune) {
-                let pruned = prune(&audits.repository, Some(store.identity()), &keep, false).await;
+            if let Some(keep) = self.keep.as_ref().filter(|_| is_new || Instant::now() >= next_prune) {
+                let pruned = prune(&audits.repository, Some(store.identity()), keep, false).await;
                 next_prune = Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
                 self.note_in_copy(copying, Duty::PruneCopy, pruned.as_ref().err());
-                report_prune(pruned, &mut prune_fails);
+                report_prune(pruned, &mut prune_fails, &self.events);
             }
             sleep(CHECK_INTERVAL).await;
         }
-    }
-
-    /// Lists the timelines of the copy again and again, on every node with data. A cluster that was restored from the copy may write
-    /// only there.
-    pub(super) async fn list_copy_timelines(&self) {
-        let listed = &self.inner.copy_timelines;
-        let Some(copy) = self.copy() else {
-            listed.send_replace(Some(Vec::new()));
-            return;
-        };
-        let give_up = async {
-            sleep(COPY_TIMEOUT).await;
-            listed.send_modify(|timelines| _ = timelines.get_or_insert_default());
-        };
-        let listing = async {
-            loop {
-                let timelines = copy.timelines_by_age().await;
-                let pause = scaled(if timelines.is_ok() { TIMELINES_INTERVAL } else { TIMELINES_RETRY_PAUSE });
-                listed.send_modify(|known| *known = timelines.ok().or(known.take()).or(Some(Vec::new())));
-                sleep(pause).await;
-            }
-        };
-        tokio::join!(give_up, listing);
-    }
-
-    /// Waits for the first look at the timelines of the copy.
-    pub(super) async fn until_copy_is_listed(&self) {
-        let _ = self.inner.copy_timelines.subscribe().wait_for(Option::is_some).await;
-    }
-
-    /// Returns the newest timeline of the copy, if it began after `own`.
-    pub(super) fn newer_in_copy(&self, own: TimelineId) -> Option<TimelineId> {
-        let timelines = self.inner.copy_timelines.borrow();
-        timelines.as_ref().filter(|all| all.contains(&own))?.last().copied().filter(|last| *last != own)
     }
 }

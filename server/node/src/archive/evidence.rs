@@ -8,6 +8,7 @@ use std::time::Duration;
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::History;
 use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::evidence::speed::Speed;
 use mainstay_backup::supervisor::Duty;
 use mainstay_backup::supervisor::LossTimes;
 use mainstay_backup::timers::scaled;
@@ -17,12 +18,13 @@ use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::period;
 use mainstay_tasks::spawn_blocking;
-use parking_lot::{MappedMutexGuard, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
-use super::{Archive, Bases, Exposed};
-use crate::events;
+use super::term::Terms;
+use super::{Bases, Exposed};
+use crate::events::Events;
 use crate::service::is_client_write;
 use crate::service::system_keys::{SystemKey, delete, read_json};
 
@@ -42,13 +44,15 @@ const HAND_OVER_TIME: Duration = Duration::from_secs(15);
 
 /// What this process has recorded about its repository.
 #[derive(Debug, Default)]
-pub(super) struct Evidence {
+struct Recorded {
     address: String,
     recorder: Recorder,
     /// The time of the first event that is not recorded.
     events_from_us: u64,
     /// The last loss that is recorded.
     loss: Option<LossTimes>,
+    /// How fast this node restored a part of a backup.
+    speed: Option<Speed>,
 }
 
 /// The record of release 0.5.0.
@@ -58,18 +62,50 @@ struct OldRecord {
     history: History,
 }
 
-impl Archive {
-    pub(super) fn recorder(&self) -> MappedMutexGuard<'_, Recorder> {
-        MutexGuard::map(self.inner.evidence.lock(), |evidence| &mut evidence.recorder)
+/// The history of the objectives that the repository lacks.
+#[derive(Debug)]
+pub struct Evidence {
+    terms: Arc<Terms>,
+    events: Events,
+    recorded: Mutex<Recorded>,
+}
+
+impl Evidence {
+    pub(super) fn new(terms: Arc<Terms>, events: Events) -> Self {
+        Self { terms, events, recorded: Mutex::default() }
+    }
+
+    pub(super) fn speed(&self) -> Option<Speed> {
+        self.recorded.lock().speed
+    }
+
+    pub(super) fn set_speed(&self, speed: Speed) {
+        self.recorded.lock().speed = Some(speed);
+        self.recorder().set_speed(speed);
+    }
+
+    /// Returns the predicted time of a restore in milliseconds. `None` if its speed was not measured, or only at a much smaller size.
+    #[must_use]
+    pub fn predicted_ms(&self) -> Option<u64> {
+        self.speed()?.predict_ms(self.terms.current()?.supervisor.size()?)
+    }
+
+    /// Records the last moment of a term.
+    pub(super) fn end_term(&self, driver: &Driver, store: &Store) {
+        self.observe(driver, store, self.terms.exposed(driver, store, false));
+        self.recorder().pause();
+    }
+
+    fn recorder(&self) -> MappedMutexGuard<'_, Recorder> {
+        MutexGuard::map(self.recorded.lock(), |evidence| &mut evidence.recorder)
     }
 
     /// Prepares the recorder for the active settings.
-    pub(super) fn begin_records(&self, store: &Store, repository: &Repository) {
-        let ((rpo_ms, rto_ms), address) = (self.objectives(), repository.address().to_owned());
-        let mut evidence = self.inner.evidence.lock();
+    pub(super) fn begin_records(&self, store: &Store, repository: &Repository, (rpo_ms, rto_ms): (u64, u64)) {
+        let address = repository.address().to_owned();
+        let mut evidence = self.recorded.lock();
         if evidence.address != address {
-            *evidence = Evidence { address, recorder: Recorder::new(store.time().0), ..Evidence::default() };
-            self.inner.speed.lock().take();
+            *evidence = Recorded { address, recorder: Recorder::new(store.time().0), ..Recorded::default() };
         }
         evidence.recorder.set_objectives(
             (rpo_ms > 0).then_some(rpo_ms),
@@ -79,8 +115,8 @@ impl Archive {
     }
 
     /// Returns what records the uploads of an archiver.
-    pub(super) fn observer(&self, store: &Arc<Store>) -> Observer {
-        let (this, store) = (self.clone(), Arc::clone(store));
+    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>) -> Observer {
+        let (this, store) = (Arc::clone(self), Arc::clone(store));
         let confirmed = move |upload: Confirmed| {
             let first_write = upload.first_write.map(|ts| CommitTs(unslowed_us(&store, ts)));
             this.recorder().confirm(Confirmed { first_write, ..upload }, store.time().0);
@@ -92,7 +128,7 @@ impl Archive {
     #[must_use]
     pub fn unsent_records(&self, driver: &Driver, store: &Store) -> History {
         let now_us = store.time().0;
-        let exposed = self.exposed(driver, store, false);
+        let exposed = self.terms.exposed(driver, store, false);
         self.observe(driver, store, exposed);
         self.recorder().unsent(exposed.map(|exposed| exposed.ts().map(|ts| unslowed_us(store, ts))), now_us)
     }
@@ -101,7 +137,7 @@ impl Archive {
     pub(crate) fn close_records(&self, driver: &Driver) {
         if let Some(store) = driver.store().filter(|_| driver.role().borrow().role == RoleName::Primary) {
             let now_us = store.time().0;
-            if let Some(exposed) = self.exposed(driver, store, false) {
+            if let Some(exposed) = self.terms.exposed(driver, store, false) {
                 self.recorder().close(exposed.ts().map(|ts| unslowed_us(store, ts)), now_us);
             }
         }
@@ -109,13 +145,13 @@ impl Archive {
 
     /// Records what this node sees, if it archives or has found its repository gone.
     pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<Exposed>) {
-        let status = self.status().map(|(_, status)| status).unwrap_or_default();
+        let status = self.terms.status();
         let (is_gone, is_failing) = (status.state == ArchiverState::NoRepository, status.last_error.is_some());
-        if self.term().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
+        if self.terms.current().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
             return;
         }
-        let checked = self.checked().unwrap_or_default();
-        let backups = match self.bases() {
+        let checked = self.terms.checked().unwrap_or_default();
+        let backups = match self.terms.bases() {
             _ if is_gone || checked.damage.is_some() => Backups::Unrestorable,
             Bases::Newest(base) | Bases::Inherited(base) => Backups::Since(base.created_us),
             _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Backups::AwaitsOwn,
@@ -126,24 +162,29 @@ impl Archive {
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
-        let Evidence { recorder, events_from_us, loss, .. } = &mut *self.inner.evidence.lock();
+        let Recorded { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
         recorder.observe(seen, now_us);
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
             recorder.damaged(in_cluster(times.intact), in_cluster(times.found), in_cluster(times.until));
         }
-        let events = events::since(*events_from_us);
+        let events = self.events.since(*events_from_us);
         *events_from_us = events.iter().map(|event| event.time_us + 1).fold(*events_from_us, u64::max);
         recorder.add(History { entries: events.iter().filter_map(period::entry).collect(), ..History::default() });
     }
 
     /// Observes and uploads until the future is dropped.
-    pub(super) async fn keep_records(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
+    pub(super) async fn keep_records(
+        self: &Arc<Self>,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+    ) {
         let observing = async {
             loop {
                 sleep(INTERVAL).await;
-                let (this, nodes, log) = (self.clone(), Arc::clone(driver), Arc::clone(store));
-                let exposed = spawn_blocking(move || this.exposed(&nodes, &log, true)).await;
+                let (this, nodes, log) = (Arc::clone(self), Arc::clone(driver), Arc::clone(store));
+                let exposed = spawn_blocking(move || this.terms.exposed(&nodes, &log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());
             }
         };
@@ -170,7 +211,7 @@ impl Archive {
     async fn upload_records(&self, store: &Store, repository: &Repository) -> bool {
         let history = self.recorder().take(store.time().0);
         let added = repository.add_history(store.identity().cluster, &history).await;
-        self.note(Duty::History, added.as_ref().err());
+        self.terms.current().inspect(|term| term.supervisor.note(Duty::History, added.as_ref().err()));
         match &added {
             Ok(()) => self.recorder().uploaded(store.time().0),
             Err(error) => tracing::debug!(%error, "cannot upload the history of the objectives"),
@@ -179,8 +220,8 @@ impl Archive {
     }
 
     /// Adds to the history what earlier primaries have not uploaded. The log proves that only until its objects are merged or pruned.
-    pub(super) async fn complete_records(self, store: Arc<Store>, epoch: Epoch, repository: Repository) {
-        let _ = self.archived().reached(Lsn(1)).await;
+    pub(super) async fn complete_records(self: Arc<Self>, store: Arc<Store>, epoch: Epoch, repository: Repository) {
+        let _ = self.terms.archived().reached(Lsn(1)).await;
         while self.move_old_history(&store, epoch, &repository).await.is_none() {
             sleep(scaled(RETRY_PAUSE)).await;
         }

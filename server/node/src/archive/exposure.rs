@@ -4,7 +4,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_replication::driver::Driver;
 
-use super::Archive;
+use super::term::Term;
 use crate::service::is_client_write;
 
 /// One search reads at most this many parts of the log, of this size. The next one continues.
@@ -39,13 +39,11 @@ pub(super) struct Searched {
     write: Option<CommitTs>,
 }
 
-impl Archive {
-    /// Returns the oldest exposed write. Without `may_read`, this does not use the disk. `None` if it is not known.
-    #[must_use]
-    pub fn exposed(&self, driver: &Driver, store: &Store, may_read: bool) -> Option<Exposed> {
-        let (term, acknowledged) = (self.term()?, driver.acknowledged().get().max(store.committed().get()));
-        let archived = Some(self.archived().get()).filter(|lsn| *lsn > Lsn::ZERO)?;
-        let Searched { last, write } = *term.searched.lock();
+impl Term {
+    pub(super) fn exposed(&self, driver: &Driver, store: &Store, may_read: bool) -> Option<Exposed> {
+        let acknowledged = driver.acknowledged().get().max(store.committed().get());
+        let archived = Some(self.archived.get()).filter(|lsn| *lsn > Lsn::ZERO)?;
+        let Searched { last, write } = *self.searched.lock();
         if let Some(ts) = write.filter(|_| last > archived) {
             return Some(Exposed::Write(ts));
         } else if last.max(archived) >= acknowledged {
@@ -58,7 +56,7 @@ impl Archive {
             let header =
                 found.as_ref().map(|record| record.header).or(chunk.records().flatten().last().map(|r| r.header))?;
             let write = found.map(|_| header.ts);
-            *term.searched.lock() = Searched { last: header.lsn, write };
+            *self.searched.lock() = Searched { last: header.lsn, write };
             if write.is_some() || header.lsn >= acknowledged {
                 return Some(write.map_or(Exposed::Nothing, Exposed::Write));
             }

@@ -1,70 +1,61 @@
-//! Claims the repository for this node, and turns each [`Verdict`] into what the node may do, and into words for its operator.
-//!
-//! A node that has seen no primary since its start does not lead before the first verdict, unless the repository does not answer. An
-//! ordinary failover never waits for it, and no election waits for a fence. The copy has no fences, so this module compares it itself.
+//! What this node may do with its repository. The task in `claim.rs` finds that out, and `succession.rs` says what it means after a
+//! restore.
+
+mod claim;
+mod copy_timelines;
+mod succession;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use mainstay_backup::owner::compare::compare_log;
+use mainstay_backup::ArchiveStatus;
+use mainstay_backup::owner::Verdict;
 use mainstay_backup::owner::succession::Wait;
-use mainstay_backup::owner::{Claimant, Fence, Role, Silence, Verdict, Writer};
-use mainstay_backup::supervisor::known_repository::{Known, recall};
-use mainstay_backup::supervisor::{StoreLog, of_store};
-use mainstay_backup::{Error, Repository};
-use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn, TimelineId};
-use mainstay_replication::core::{Claim, LogEnd};
-use mainstay_replication::driver::{Driver, RoleName, RoleView};
-use tokio::join;
-use tokio::time::timeout;
+use mainstay_backup::upload::archive::ArchiverState;
+use mainstay_engine::TimelineId;
+use mainstay_replication::core::Claim;
+use mainstay_replication::driver::Driver;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
-use super::succession::Origin;
-use super::term::Permit;
-use super::{Archive, COPY_TIMEOUT};
-use crate::service::{RoleChecks, is_client_write};
+use super::settings::BackupSettings;
+use crate::host::Host;
+pub(super) use claim::{Claiming, Permit};
+pub(super) use copy_timelines::CopyTimelines;
+use succession::Origin;
+pub(super) use succession::origin_of;
+pub(crate) use succession::{leave_record, unstored_record};
 
 /// How long a node that has seen no primary waits for the repository before it leads.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which a node that stops tries to become the owner.
-const LAST_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the repository has failed, and the same if nothing waits for its answer.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Time between two checks whether this node has another timeline, or has lost its fence.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// The claim of a node that leads without knowing whether another cluster has taken over. An operator can then decide for it by force.
 const UNANSWERED: Claim = Claim::Disputed;
 
-const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
-                        right one, so that restores use it";
-const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with this node by `mainstay cluster \
-                      promote --accept-loss --node ADDRESS`";
-
 /// What this node knows about its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ownership {
+pub(super) struct Found {
     /// `None` until the repository has answered. A node without one is `Current`.
-    pub(super) verdict: Option<Verdict>,
+    verdict: Option<Verdict>,
     /// Why this node archives nothing, unless another cluster explains it.
-    pub(super) obstacle: Option<String>,
+    obstacle: Option<String>,
     /// Another cluster that continues the same data.
     other_cluster: Option<String>,
     /// It leads, although the archive has writes that its log lacks.
-    pub(super) is_behind: bool,
+    is_behind: bool,
     /// An operator has promoted this node while it had this timeline.
-    pub(super) decided_after: Option<TimelineId>,
-    pub(super) origin: Origin,
+    decided_after: Option<TimelineId>,
+    origin: Origin,
 }
 
-impl Ownership {
+impl Found {
     /// Whether the repository has said what this node is.
-    pub(super) const fn is_decided(&self) -> bool {
+    const fn is_decided(&self) -> bool {
         !matches!(self.verdict, None | Some(Verdict::Unreadable(_) | Verdict::Waiting(Wait::Answer)))
     }
 
     /// Whether clients should use this cluster, if that is known. A fenced one goes on until an operator decides.
-    pub(super) fn is_in_service(&self) -> Option<bool> {
+    fn is_in_service(&self) -> Option<bool> {
         match self.verdict.as_ref().filter(|_| self.is_decided())? {
             Verdict::Behind(..) => None,
             Verdict::Foreign(_) | Verdict::Replaced(_) | Verdict::Waiting(_) => Some(false),
@@ -77,345 +68,82 @@ impl Ownership {
     }
 }
 
-/// Says which other cluster continues the same data, and what to do.
-fn other_cluster(verdict: &Verdict) -> Option<String> {
-    const FENCED: &str = "This one is fenced, and confirms nothing as archived";
-    Some(match verdict {
-        Verdict::Replaced(newer) => format!(
-            "another cluster has taken over with timeline {newer}, after this one had stopped. To let this node join it, use --join \
-             HOST:PORT --replace-data {newer}. To continue with this cluster instead, stop the other one, and run `mainstay cluster \
-             promote --accept-loss`"
-        ),
-        Verdict::Fenced(newer, None) => {
-            format!("another cluster continues the same data with timeline {newer}. {FENCED}. {STOP_ONE}")
-        }
-        Verdict::Fenced(_, Some(which)) => {
-            format!("two clusters continue the same data: {which}. {FENCED}. {STOP_ONE}")
-        }
-        Verdict::Disputed(which) => format!("two clusters continue the same data: {which}. {STOP_ONE}"),
-        Verdict::Waiting(Wait::Stop(other)) => format!(
-            "another cluster has written to timeline {other} since this data was restored, so this node archives nothing, even with \
-             --take-over. If this node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes: \
-             archiving begins a minute later"
-        ),
-        _ => return None,
-    })
-}
-
-/// The claim of this node to one repository.
-pub(super) struct Claiming<'a> {
-    archive: &'a Archive,
-    driver: &'a Arc<Driver>,
-    store: &'a Arc<Store>,
-    repository: &'a Repository,
-    claimant: Claimant,
-    in_copy: Silence,
-    /// The timeline that was compared with the copy.
-    compared_with_copy: Option<TimelineId>,
-    /// The last record of the copy, if the log lacks it.
-    lacks_of_copy: Option<(Epoch, Lsn)>,
-    /// The last role in which this node was the primary.
-    led: Option<RoleView>,
-}
-
-impl<'a> Claiming<'a> {
-    pub(super) fn new(
-        archive: &'a Archive,
-        driver: &'a Arc<Driver>,
-        store: &'a Arc<Store>,
-        repository: &'a Repository,
-    ) -> Self {
-        Self {
-            archive,
-            driver,
-            store,
-            repository,
-            claimant: Claimant::new(repository.clone(), archive.inner.process),
-            in_copy: Silence::default(),
-            compared_with_copy: None,
-            lacks_of_copy: None,
-            led: None,
-        }
-    }
-
-    /// Asks for a verdict again and again, on every node with data.
-    pub(super) async fn repeat(&mut self) {
-        let Self { archive, driver, store, .. } = *self;
-        let (mut roles, mut began, mut own) = (driver.role(), driver.now(), store.identity().timeline);
-        loop {
-            if std::mem::replace(&mut own, store.identity().timeline) != own {
-                // What was found about another cluster does not hold for a new timeline.
-                archive.inner.ownership.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
-                began = driver.now();
-            }
-            let (view, in_copy) = (roles.borrow_and_update().clone(), archive.newer_in_copy(own));
-            if view.role == RoleName::Primary {
-                self.led = Some(view.clone());
-            }
-            let claimed = tokio::select! {
-                claimed = self.claim(&view) => claimed,
-                () = until_role_ends(driver, &view) => continue,
-            };
-            let held = self.claimant.fence();
-            let pause = match claimed {
-                _ if store.identity().timeline != own => continue,
-                // The archiver has found the next fence meanwhile.
-                Ok(Verdict::Current | Verdict::Disputed(_))
-                    if view.role == RoleName::Primary && held.is_none() && in_copy.is_none() =>
-                {
-                    RETRY_PAUSE
-                }
-                Ok(verdict) => {
-                    self.publish(&view, verdict.clone(), None);
-                    self.claimant.pause_after(&verdict, driver.now().saturating_sub(began))
-                }
-                Err(error) => self.publish_error(&view, &error),
-            };
-            let next = driver.now() + pause;
-            let is_same = || {
-                store.identity().timeline == own
-                    && archive.newer_in_copy(own) == in_copy
-                    && self.claimant.fence() == held
-            };
-            while driver.now() < next && is_same() {
-                let has_changed = |now: &RoleView| (now.role, now.epoch) != (view.role, view.epoch);
-                if timeout(LOOK_INTERVAL, roles.wait_for(has_changed)).await.is_ok() {
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Completes the claim of a node that stops, if it has led the newest epoch and has not `archived` in it. Its fence may have
-    /// stopped the last uploads of the primary before it, and no other node may follow.
-    pub(super) async fn finish(&mut self, archived: Option<Epoch>) -> Option<(Epoch, Arc<Fence>)> {
-        let now = self.driver.role().borrow().clone();
-        let view = Some(now).filter(|now| now.role == RoleName::Primary).or(self.led.take())?;
-        let is_newest = self.store.committed().get() >= view.epoch_start
-            && self.store.tree().epoch_history().last().is_none_or(|(last, _)| *last <= view.epoch);
-        let is_current = self.archive.inner.ownership.borrow().verdict == Some(Verdict::Current);
-        if archived == Some(view.epoch) || !is_newest || !is_current {
-            return None;
-        }
-        timeout(LAST_CLAIM_TIMEOUT, self.claim(&view)).await.ok()?.ok()?;
-        Some((view.epoch, self.claimant.fence()?))
-    }
-
-    /// Returns the verdict. A primary becomes the owner if it may.
-    async fn claim(&mut self, view: &RoleView) -> Result<Verdict, Error> {
-        let Self { archive, driver, store, repository, .. } = *self;
-        // A new primary must have applied what the old one remembered.
-        let _ = store.applied().reached(view.epoch_start).await;
-        let role = match view.role {
-            RoleName::Primary => Role::Primary,
-            _ if driver.has_seen_primary() => Role::Replica,
-            _ => Role::Starting,
-        };
-        // This node may be the first one of a returning cluster.
-        if role == Role::Starting && store.log().last().lsn > Lsn::ZERO {
-            join!(archive.until_copy_is_listed(), self.compare_with_copy());
-        } else {
-            self.lacks_of_copy = None;
-        }
-        let newer_in_copy = archive.newer_in_copy(store.identity().timeline);
-        match (newer_in_copy, self.lacks_of_copy) {
-            (Some(newer), _) if !self.claimant.was_current() => return Ok(Verdict::Replaced(newer)),
-            (None, Some((epoch, lsn))) => return Ok(Verdict::Behind(epoch, lsn)),
-            _ => {}
-        }
-        recall(store, Known::First(repository)).await;
-        let writer = self.writer(role, view.epoch).await;
-        Ok(match (self.claimant.claim(&writer).await?, newer_in_copy) {
-            (Verdict::Current | Verdict::Gone, Some(newer)) => {
-                Verdict::Disputed(format!("another cluster has begun timeline {newer} in the copy"))
-            }
-            // That says nothing about the cluster whose data this node continues.
-            (Verdict::Gone, _) if !archive.is_settled(driver) => Verdict::Unreadable(self.gone()),
-            (verdict, _) => verdict,
-        })
-    }
-
-    fn gone(&self) -> String {
-        Error::RepositoryGone(self.repository.url().to_owned()).to_string()
-    }
-
-    async fn writer(&mut self, role: Role, epoch: Epoch) -> Writer {
-        let Self { archive, driver, store, .. } = *self;
-        let (own, lineage) = (store.identity(), of_store::lineage(store).await);
-        // The node has waited for the copy once already.
-        let has_others = |all: &Vec<_>| !all.is_empty() && !all.contains(&own.timeline);
-        let is_new =
-            !self.claimant.was_current() && archive.inner.copy_timelines.borrow().as_ref().is_some_and(has_others);
-        let in_copy = async {
-            self.in_copy.last_write_to_copy(&archive.copy().filter(|_| is_new)?, own, lineage.as_ref()?).await.ok()?
-        };
-        Writer {
-            id: archive.writer(driver, store, epoch),
-            copy: timeout(COPY_TIMEOUT, in_copy).await.ok().flatten(),
-            role,
-            log: StoreLog::new(store, || false),
-            lineage,
-            decision: archive.decision(driver),
-            is_embedded: false,
-            is_client_write,
-        }
-    }
-
-    /// Finds what the copy has and the log lacks. A copy that does not answer in time is asked again only if it had more before:
-    /// it must not delay anything, and a primary compares it before it copies.
-    async fn compare_with_copy(&mut self) {
-        let (own, Some(copy)) = (self.store.identity(), self.archive.copy()) else { return };
-        if self.compared_with_copy.replace(own.timeline) != Some(own.timeline) {
-            self.lacks_of_copy = None;
-        } else if self.lacks_of_copy.is_none() {
-            return;
-        }
-        match timeout(COPY_TIMEOUT, compare_log(&copy, own.cluster, own.timeline, StoreLog::new(self.store, || false)))
-            .await
-        {
-            Ok(Ok(())) => self.lacks_of_copy = None,
-            Ok(Err(Error::LogBehind { epoch, archived, .. })) => self.lacks_of_copy = Some((epoch, archived)),
-            _ => {}
-        }
-    }
-
-    /// Returns whether the node may lead, and why it archives nothing.
-    fn consequences(&self, verdict: &Verdict, leads: bool) -> (Claim, Option<String>) {
-        match verdict {
-            Verdict::Current | Verdict::Waiting(Wait::Answer) => (Claim::Undisputed, None),
-            Verdict::Contested => {
-                (Claim::Undisputed, Some("another writer is trying to take over the repository".to_owned()))
-            }
-            // The archiver of an owner says that.
-            Verdict::Gone => (Claim::Undisputed, (leads && self.claimant.fence().is_none()).then(|| self.gone())),
-            Verdict::Foreign(why) => (Claim::Undisputed, Some(why.clone())),
-            Verdict::Unreadable(why) => (UNANSWERED, Some(why.clone())),
-            Verdict::Replaced(_) => (Claim::Denied(other_cluster(verdict).unwrap_or_default()), None),
-            Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Waiting(Wait::Stop(_)) => (Claim::Disputed, None),
-            Verdict::Waiting(Wait::Quiet(other)) => {
-                let why = format!(
-                    "this node archives nothing until the cluster whose data it continues has not written to timeline {other} for a \
-                     minute. If that cluster is gone, --take-over ends the wait. If this node is a clone, restore it with --new-cluster"
-                );
-                (Claim::Disputed, Some(why))
-            }
-            &Verdict::Behind(epoch, archived) => {
-                let copy =
-                    self.lacks_of_copy.and(self.archive.copy()).map(|copy| format!("in the copy {}, ", copy.url()));
-                let what = format!(
-                    "{}{}",
-                    copy.unwrap_or_default(),
-                    Error::LogBehind { timeline: self.store.identity().timeline, epoch, archived }
-                );
-                if self.driver.has_seen_primary() {
-                    let why = format!(
-                        "{what}, so it archives nothing. Its disk was set back, or a copy of it has taken over. {CHOOSE}, which \
-                         leaves the archived writes behind"
-                    );
-                    return (Claim::Disputed, Some(why));
-                }
-                let why = format!(
-                    "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was set \
-                     back to an earlier state. {CHOOSE}, which {}",
-                    if self.lacks_of_copy.is_some() {
-                        "leaves those of the copy behind"
-                    } else {
-                        "first tries to apply them"
-                    }
-                );
-                (Claim::Behind(why), None)
-            }
-        }
-    }
-
-    /// Tells the other parts of the node what a verdict means. `error` says why it has no fence nevertheless.
-    fn publish(&self, view: &RoleView, verdict: Verdict, error: Option<String>) {
-        let leads = view.role == RoleName::Primary;
-        let (claim, obstacle) = self.consequences(&verdict, leads);
-        let permit = match verdict {
-            Verdict::Current | Verdict::Disputed(_) | Verdict::Gone => self.claimant.fence().map(Permit::Owner),
-            Verdict::Fenced(owned, _) => Some(Permit::Split(owned)),
-            _ => None,
-        };
-        if let Verdict::Behind(epoch, lsn) = verdict {
-            // No other node may be elected without this record either.
-            self.driver.set_archived(LogEnd { epoch, lsn });
-        }
-        // A replica may only be about to fetch the newer timeline, so its primary raises the alert. It must not
-        // lead either way: the primary that it remembers may be gone.
-        let is_silent = matches!(verdict, Verdict::Replaced(_) | Verdict::Fenced(_, None))
-            && view.role == RoleName::Replica
-            && view.primary.is_some();
-        self.archive.inner.ownership.send_modify(|s| {
-            s.other_cluster = other_cluster(&verdict).filter(|_| !is_silent);
-            s.is_behind = leads && matches!(verdict, Verdict::Behind(..));
-            (s.verdict, s.obstacle) = (Some(verdict), obstacle.or(error));
-        });
-        self.driver.set_claim(claim);
-        self.archive.inner.permit.send_replace(permit.filter(|_| leads).map(|permit| (view.epoch, permit)));
-    }
-
-    /// Reports that the repository has failed. Returns the time until the next attempt.
-    fn publish_error(&self, view: &RoleView, error: &Error) -> Duration {
-        if self.claimant.fence().is_some() {
-            return LONG_RETRY_PAUSE;
-        }
-        let ownership = &self.archive.inner.ownership;
-        if self.claimant.is_latest() {
-            self.publish(view, Verdict::Current, Some(error.to_string()));
-            return if error.is_transient() { RETRY_PAUSE } else { LONG_RETRY_PAUSE };
-        }
-        if ownership.borrow().verdict == Some(Verdict::Waiting(Wait::Answer)) && view.role == RoleName::Primary {
-            self.driver.set_claim(UNANSWERED);
-        }
-        ownership.send_if_modified(|s| {
-            let is_news = !s.is_behind && s.is_in_service() != Some(false);
-            is_news.then(|| s.obstacle = Some(unanswered(&error.to_string()))).is_some()
-        });
-        if view.role == RoleName::Replica && self.driver.has_seen_primary() { LONG_RETRY_PAUSE } else { RETRY_PAUSE }
-    }
-}
-
 fn unanswered(why: &str) -> String {
     format!(
         "{why}; nothing is archived, and it is not known whether the repository has newer writes or another cluster"
     )
 }
 
-/// Waits until this node is no longer the primary that `role` describes. Waits forever for other roles.
-async fn until_role_ends(driver: &Driver, role: &RoleView) {
-    match role.role {
-        RoleName::Primary => driver.until_role_ends(role.epoch).await,
-        _ => std::future::pending().await,
-    }
+/// Whether this node may lead, archive, and send clients to its cluster.
+#[derive(Debug)]
+pub struct Ownership {
+    settings: Arc<BackupSettings>,
+    /// Identifies this process in its fences. Copies of its directory must not have it.
+    process: u128,
+    /// The operator says that the cluster from which this node was restored is gone.
+    takes_over: bool,
+    found: watch::Sender<Found>,
+    /// Whether the hook holds back the event of a new primary.
+    hook_is_held: AtomicBool,
+    /// Another cluster that continues the same data, as other nodes say it. Empty if there is none.
+    other_peer: Mutex<String>,
 }
 
-impl Archive {
+impl Ownership {
+    pub(super) fn new(settings: Arc<BackupSettings>, takes_over: bool, host: &Host) -> Self {
+        let process = u128::from(host.env.rng.next_u64()) << 64 | u128::from(host.env.rng.next_u64());
+        let (found, hook_is_held, other_peer) = Default::default();
+        Self { settings, process, takes_over, found, hook_is_held, other_peer }
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Found> {
+        self.found.subscribe()
+    }
+
+    /// Adds to the status of the archiver, if there is one, why this node archives nothing.
+    pub(super) fn explain(&self, archiver: Option<ArchiveStatus>) -> ArchiveStatus {
+        let Found { verdict, obstacle, .. } = self.found.borrow().clone();
+        let status = archiver.unwrap_or_else(|| match verdict == Some(Verdict::Gone) && obstacle.is_some() {
+            true => ArchiveStatus { state: ArchiverState::NoRepository, ..Default::default() },
+            false => ArchiveStatus::default(),
+        });
+        ArchiveStatus { last_error: obstacle.or(status.last_error), ..status }
+    }
+
+    /// Notes that an operator is about to promote this node by force, while it has this timeline.
+    pub(crate) fn expect_promotion(&self, timeline: TimelineId) {
+        self.found.send_modify(|s| {
+            // A repeated promotion must not take back the one that has begun this timeline.
+            s.decided_after.get_or_insert(timeline);
+            // If the promotion fails, the next comparison finds this again.
+            if std::mem::take(&mut s.is_behind) {
+                s.obstacle = None;
+            }
+        });
+    }
+
     /// Keeps a node with data from leading until it has compared its log with the archive. Call this before the driver runs.
     /// `was_promoted`: an operator has made this node the primary just before this start.
     pub(crate) fn hold_back(&self, driver: &Arc<Driver>, was_promoted: bool) {
-        if self.standby().is_some() {
-            return;
-        }
-        self.inner.ownership.send_modify(|s| s.origin = Origin::Unknown);
+        self.found.send_modify(|s| s.origin = Origin::Unknown);
         if was_promoted {
-            self.inner.ownership.send_modify(|s| s.decided_after = Some(TimelineId(0)));
+            self.found.send_modify(|s| s.decided_after = Some(TimelineId(0)));
         } else {
             driver.set_claim(Claim::Unchecked);
         }
     }
 
     pub(super) fn lead_without_repository(&self, driver: &Arc<Driver>) {
-        self.inner.ownership.send_modify(|s| s.reset(Some(Verdict::Current)));
+        self.found.send_modify(|s| s.reset(Some(Verdict::Current)));
         driver.set_claim(Claim::Undisputed);
     }
 
     /// Lets the node lead if the repository has not answered in time.
     pub(super) async fn lead_without_answer(&self, driver: &Arc<Driver>) {
         tokio::time::sleep(ANSWER_TIMEOUT).await;
-        if self.inner.ownership.borrow().verdict.is_none() {
+        if self.found.borrow().verdict.is_none() {
             driver.set_claim(UNANSWERED);
-            self.inner.ownership.send_modify(|s| {
+            self.found.send_modify(|s| {
                 s.obstacle = s.obstacle.take().or(Some(unanswered("cannot get an answer from the repository")))
             });
         }
@@ -424,18 +152,18 @@ impl Archive {
     /// Whether the archive has writes that the log of this primary lacks.
     #[must_use]
     pub fn is_ahead_of_log(&self) -> bool {
-        self.inner.ownership.borrow().is_behind
+        self.found.borrow().is_behind
     }
 
     /// Another cluster that continues the same data, and what to do. Empty if there is none.
     #[must_use]
     pub fn other_cluster(&self) -> String {
-        let found = self.inner.ownership.borrow().other_cluster.clone();
-        found.unwrap_or_else(|| self.inner.other_peer.lock().clone())
+        let found = self.found.borrow().other_cluster.clone();
+        found.unwrap_or_else(|| self.other_peer.lock().clone())
     }
 
     /// Remembers what the node has learned about other clusters from the nodes at the addresses of its members.
     pub(crate) fn set_other_peer(&self, found: Option<String>) {
-        *self.inner.other_peer.lock() = found.unwrap_or_default();
+        *self.other_peer.lock() = found.unwrap_or_default();
     }
 }

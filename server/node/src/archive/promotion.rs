@@ -6,63 +6,52 @@ use std::time::Duration;
 use anyhow::Context;
 use mainstay_backup::Repository;
 use mainstay_backup::restore::follow::ArchiveTail;
+use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
-use mainstay_engine::{Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::join;
 use tokio::time::timeout;
 
-use super::Archive;
+use super::settings::BackupSettings;
 
 /// Maximum time that a forced promotion waits for the repository.
 pub(super) const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for each log object, once the repository has answered.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Archive {
-    /// Applies the records that only the repository has, as far as it answers. Returns what the operator should know about that.
-    pub(crate) async fn catch_up(&self, driver: &Arc<Driver>, store: &Store) -> Option<String> {
-        let repository = self.repository().filter(|_| driver.role().borrow().role != RoleName::Primary)?;
-        let (own, before) = (store.identity(), store.log().last().lsn);
-        let mut tail = ArchiveTail::new(repository.clone(), own.cluster, own.timeline).named();
-        let fetching = async {
-            let late = "it did not answer in time";
-            timeout(PROMOTION_TIMEOUT, repository.verify_owner(Some(own.cluster))).await.context(late)??;
-            loop {
-                let records = timeout(OBJECT_TIMEOUT, tail.next(store.log().last().lsn)).await.context(late)??;
-                if records.is_empty() {
-                    return Ok(());
-                }
-                anyhow::ensure!(driver.append_archived(records).await?, "another node was leading");
-                timeout(OBJECT_TIMEOUT, store.applied().reached(store.committed().get()))
-                    .await
-                    .context("the disk is too slow")??;
+/// Applies the records that only the repository has, as far as it answers. Returns what the operator should know about that.
+pub(crate) async fn catch_up(settings: &BackupSettings, driver: &Arc<Driver>, store: &Store) -> Option<String> {
+    let repository = settings.repository().filter(|_| driver.role().borrow().role != RoleName::Primary)?;
+    let (own, before) = (store.identity(), store.log().last().lsn);
+    let mut tail = ArchiveTail::new(repository.clone(), own.cluster, own.timeline).named();
+    let fetching = async {
+        let late = "it did not answer in time";
+        timeout(PROMOTION_TIMEOUT, repository.verify_owner(Some(own.cluster))).await.context(late)??;
+        loop {
+            let records = timeout(OBJECT_TIMEOUT, tail.next(store.log().last().lsn)).await.context(late)??;
+            if records.is_empty() {
+                return Ok(());
             }
-        };
-        match (fetching.await, store.log().last().lsn) {
-            (Ok(()), last) => (last > before)
-                .then(|| format!("it first applied LSN {}-{last}, which only the repository had", before.next())),
-            (Err(error), last) => Some(format!(
-                "it could not get the writes after LSN {last} from the repository ({error}); if that has any, `mainstay status` says so \
-                 when archiving begins"
-            )),
+            anyhow::ensure!(driver.append_archived(records).await?, "another node was leading");
+            timeout(OBJECT_TIMEOUT, store.applied().reached(store.committed().get()))
+                .await
+                .context("the disk is too slow")??;
         }
+    };
+    match (fetching.await, store.log().last().lsn) {
+        (Ok(()), last) => (last > before)
+            .then(|| format!("it first applied LSN {}-{last}, which only the repository had", before.next())),
+        (Err(error), last) => Some(format!(
+            "it could not get the writes after LSN {last} from the repository ({error}); if that has any, `mainstay status` says so \
+                 when archiving begins"
+        )),
     }
+}
 
-    /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
-    /// the repositories say that in time.
-    pub(crate) async fn prepare_promotion(&self, timeline: TimelineId) -> Lsn {
-        self.inner.ownership.send_modify(|s| {
-            // A repeated promotion must not take back the one that has begun this timeline.
-            s.decided_after.get_or_insert(timeline);
-            // If the promotion fails, the next comparison finds this again.
-            if std::mem::take(&mut s.is_behind) {
-                s.obstacle = None;
-            }
-        });
-        let used =
-            async |repository: Option<Repository>| timeout(PROMOTION_TIMEOUT, repository?.used_lsn()).await.ok()?.ok();
-        let (in_first, in_copy) = join!(used(self.repository()), used(self.copy()));
-        in_first.max(in_copy).unwrap_or_default()
-    }
+/// Returns the LSN that a new timeline must stay clear of, as far as the repositories say that in time.
+pub(crate) async fn used_lsn(settings: &BackupSettings) -> Lsn {
+    let used =
+        async |repository: Option<Repository>| timeout(PROMOTION_TIMEOUT, repository?.used_lsn()).await.ok()?.ok();
+    let (in_first, in_copy) = join!(used(settings.repository()), used(settings.copy()));
+    in_first.max(in_copy).unwrap_or_default()
 }

@@ -5,37 +5,65 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::catalog::end::archived_lsn_with;
+use mainstay_backup::supervisor::Retained;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Remembered, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
+use mainstay_engine::watermark::Watermark;
 use mainstay_replication::driver::{Driver, RoleName};
-
-use super::Archive;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// Time between two checks of a replica for what the primary has archived.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a check has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 
-impl Archive {
+/// The log that this node keeps for the archive.
+#[derive(Debug, Default)]
+pub struct Retention {
+    /// An archiver moves it, too.
+    pub(super) retained: Retained,
+    is_started: watch::Sender<bool>,
+    unreachable: Mutex<Option<String>>,
+}
+
+impl Retention {
     /// Retains the whole log until it is known whether the cluster has a repository, and where its archive ends. Call this before the
     /// store's workers start, because they delete old log.
     pub fn retain_log(&self, store: &Store) {
-        if self.standby().is_none() {
-            self.inner.retained.reset(store, Lsn::ZERO);
-            self.inner.is_started.send_replace(true);
-        }
+        self.retained.reset(store, Lsn::ZERO);
+        self.is_started.send_replace(true);
+    }
+
+    pub(super) async fn until_retained(&self) {
+        let _ = self.is_started.subscribe().wait_for(|is_started| *is_started).await;
+    }
+
+    /// On a replica: why it cannot use the repository.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.unreachable.lock().clone()
+    }
+
+    pub(super) fn forget_problem(&self) {
+        *self.unreachable.lock() = None;
     }
 
     /// Releases the log that the primary has archived, whenever this node is not the primary.
-    pub(super) async fn release_log(&self, driver: &Driver, store: &Arc<Store>, repository: &Repository) {
+    pub(super) async fn release_log(
+        &self,
+        driver: &Driver,
+        store: &Arc<Store>,
+        repository: &Repository,
+        archived: &Watermark,
+    ) {
         let (mut at, mut has_failed, documents) = (Lsn::ZERO, false, Remembered::default());
         // The slot may be at the end of another repository's archive.
-        self.inner.retained.reset(store, at);
+        self.retained.reset(store, at);
         loop {
             let (own, leads) = (store.identity(), driver.role().borrow().role == RoleName::Primary);
-            at = at.max(self.inner.archived.get());
+            at = at.max(archived.get());
             let listed = async {
                 if leads {
                     return Ok(());
@@ -54,8 +82,8 @@ impl Archive {
             let error = listed.await.err().map(|e| format!("it cannot use the repository: {e}"));
             // The primary of a new cluster may be about to create the repository.
             let has_failed_before = std::mem::replace(&mut has_failed, error.is_some());
-            *self.inner.unreachable.lock() = error.filter(|_| has_failed_before);
-            self.inner.retained.advance(store, at);
+            *self.unreachable.lock() = error.filter(|_| has_failed_before);
+            self.retained.advance(store, at);
             tokio::time::sleep(if has_failed { RETRY_PAUSE } else { scaled(LIST_INTERVAL) }).await;
         }
     }

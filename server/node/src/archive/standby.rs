@@ -39,9 +39,11 @@ use super::leave_record;
 use super::promotion::PROMOTION_TIMEOUT;
 use super::settings::Stored;
 use crate::config::Config;
+use crate::directory;
+use crate::events::{Events, Kind};
+use crate::host::Host;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, Service};
-use crate::{directory, events};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,6 +72,7 @@ pub struct Standby {
 #[derive(Debug)]
 struct Inner {
     env: Env,
+    events: Events,
     repository: Repository,
     marker: PathBuf,
     /// The timeline that the operator has named.
@@ -119,7 +122,7 @@ impl Standby {
     /// The repository cannot be restored, or the directory belongs to a standby and the node is not started as one.
     pub(super) async fn open(
         config: &Config,
-        env: &Env,
+        Host { env, events, .. }: &Host,
         repository: Option<&Repository>,
         step: &watch::Sender<String>,
     ) -> anyhow::Result<Option<Self>> {
@@ -152,6 +155,7 @@ impl Standby {
         let named = config.timeline;
         let inner = Inner {
             env: env.clone(),
+            events: events.clone(),
             repository,
             marker,
             named,
@@ -170,11 +174,11 @@ impl Standby {
     }
 
     /// The newest settings of the cluster that this standby has replaced, if they could be read.
-    pub(super) fn old_settings(&self) -> Option<Stored> {
+    pub(crate) fn old_settings(&self) -> Option<Stored> {
         self.progress().settings.clone()
     }
 
-    pub(super) fn is_exercise(&self) -> bool {
+    pub(crate) fn is_exercise(&self) -> bool {
         self.inner.is_exercise.load(Ordering::Relaxed)
     }
 
@@ -403,7 +407,7 @@ impl Standby {
             format!("promoted the standby; it has the writes up to {last}, and later ones are missing")
         };
         self.inner.is_exercise.store(is_exercise, Ordering::Relaxed);
-        events::emit(events::Kind::PromotedWithLoss, text);
+        self.inner.events.emit(Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
         self.inner.promoted.send_replace(true);
         Ok(epoch.next())
@@ -545,6 +549,7 @@ mod tests {
         let marker = data.join(STANDBY);
         let inner = Inner {
             env: env.clone(),
+            events: Events::default(),
             repository: Repository::open(&format!("file://{}", root.path().join("bucket").display())).unwrap(),
             marker: marker.clone(),
             named: None,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +29,10 @@ use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use super::Archive;
 use super::copy::Copying;
 use super::term::Term;
-use crate::events::{Details, Kind, emit, emit_with};
+use crate::config::Config;
+use crate::events::{Details, Events, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 
 /// Keys of the last results in the system keyspace.
@@ -131,7 +131,7 @@ struct PrintedFinding {
 
 /// The tests of one repository.
 struct TestRestore {
-    archive: Archive,
+    shared: TestRestores,
     term: Arc<Term>,
     audits: Arc<Audits>,
     /// Set if it is the copy.
@@ -140,18 +140,28 @@ struct TestRestore {
     epoch: Epoch,
 }
 
-impl Archive {
-    /// The last test restore from the first repository.
-    #[must_use]
-    pub fn tested(&self) -> Option<Tested> {
-        self.term()?.tested.lock().clone()
+/// What the task works with.
+#[derive(Clone, Debug)]
+pub(super) struct TestRestores {
+    /// Time between two tests; zero turns them off.
+    interval: Duration,
+    key_file: Option<PathBuf>,
+    copy_key_file: Option<PathBuf>,
+    events: Events,
+}
+
+impl TestRestores {
+    pub(super) fn new(config: &Config, events: Events) -> Self {
+        let key_file = config.key_file.clone();
+        let copy_key_file = config.copy_key_file.clone().or_else(|| key_file.clone());
+        Self { interval: Duration::from_secs(config.test_restore_interval_s), key_file, copy_key_file, events }
     }
 
     /// Tests regularly whether the newest backup can be restored.
-    pub(super) async fn test_restores(self, store: Arc<Store>, epoch: Epoch, term: Arc<Term>) {
+    pub(super) async fn run(self, store: Arc<Store>, epoch: Epoch, term: Arc<Term>) {
         let (audits, copying) = (Arc::clone(term.supervisor.audits()), term.copying.clone());
         let new = |audits, copying| TestRestore {
-            archive: self.clone(),
+            shared: self.clone(),
             term: Arc::clone(&term),
             audits,
             copying,
@@ -165,7 +175,7 @@ impl Archive {
             let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
             test.set_result(last.filter(|last| last.is_about(repository, timeline)));
         }
-        let interval = self.inner.test_interval / tests.len() as u32;
+        let interval = self.interval / tests.len() as u32;
         while !interval.is_zero() {
             let repaired = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_repaired())));
             let repeated = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_pause_ends())));
@@ -177,7 +187,7 @@ impl Archive {
                 (test, ..) = repaired => Some(test),
                 (test, ..) = repeated => Some(test),
             };
-            match next.filter(|_| self.bases().newest().is_some()) {
+            match next.filter(|_| term.bases().newest().is_some()) {
                 Some(test) => test.run().await,
                 None => tokio::time::sleep(CHECK_INTERVAL).await,
             }
@@ -211,13 +221,13 @@ impl TestRestore {
 
     /// The last record that the repository must have.
     fn end(&self) -> Lsn {
-        self.copying.as_ref().map_or(self.archive.archived().get(), |copying| copying.end())
+        self.copying.as_ref().map_or(self.term.archived.get(), |copying| copying.end())
     }
 
     /// Waits until the last test is to be repeated, even if it is the turn of the other repository.
     async fn until_pause_ends(&self) -> &Self {
         let Some(last) = self.result().lock().clone() else { return std::future::pending().await };
-        until_due(&self.store, Some(last.at_us), last.pause(self.archive.inner.test_interval)).await;
+        until_due(&self.store, Some(last.at_us), last.pause(self.shared.interval)).await;
         while self.end() == Lsn::ZERO {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -262,9 +272,11 @@ impl TestRestore {
                 if percent < 100 { format!(", but only verified {percent} % of the data") } else { String::new() };
             let text = format!("the test restore{from} succeeded in {}{part}", millis_up(ms));
             let details = Details { took_ms: (percent == 100).then_some(ms), ..Details::default() };
-            emit_with(Kind::TestRestoreSucceeded, text, details);
+            self.shared.events.emit_with(Kind::TestRestoreSucceeded, text, details);
         } else {
-            emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
+            self.shared
+                .events
+                .emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
             // This reads the objects that the test has found to be unusable.
             self.audits.run(self.end()).await;
         }
@@ -303,9 +315,9 @@ impl TestRestore {
     /// Runs a command of this program with a low priority. The process ends with the future, or with this node.
     async fn command(&self, arguments: &[&str]) -> anyhow::Result<()> {
         let mut command = Command::new(crate::system::own_binary());
-        let mut key_file = &self.archive.inner.key_file;
+        let mut key_file = &self.shared.key_file;
         if self.copying.is_some() {
-            key_file = &self.archive.inner.copy_key_file;
+            key_file = &self.shared.copy_key_file;
             use_credentials_of_copy(&mut command);
         }
         let mut child = command

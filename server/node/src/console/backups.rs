@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use mainstay_backup::Coverage;
 use mainstay_engine::CommitTs;
-use mainstay_status::format::time::now_us;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -92,8 +91,8 @@ fn failed(why: impl ToString) -> Failure {
 }
 
 async fn list(node: &Node) -> Listed {
-    let mut backups = Backups { gaps_since_us: now_us().saturating_sub(DAY_US), ..Backups::default() };
-    let Some(r) = node.archive.repository() else { return Ok(Arc::new(backups)) };
+    let mut backups = Backups { gaps_since_us: node.host.now_us().saturating_sub(DAY_US), ..Backups::default() };
+    let Some(r) = node.archive.settings.repository() else { return Ok(Arc::new(backups)) };
     backups.repository = Some(r.url().to_owned());
     backups.address = Some(r.address().to_owned());
     // The timeline of this node, and not that of a trial in the same repository.

@@ -8,7 +8,6 @@ use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member};
 use mainstay_status::facts::{Archive, Facts, Primary, TestRestore};
 use mainstay_status::format::size::millis;
-use mainstay_status::format::time::now_us;
 use mainstay_status::recovery::{self, Described};
 use mainstay_status::{Loss, Overview, primary};
 use serde::Serialize;
@@ -33,7 +32,7 @@ type Cached<T> = Mutex<Option<(Instant, Arc<T>)>>;
 /// The cluster as this node sees it.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    node: Node,
+    pub(super) node: Node,
     others: Channels,
     view: Cached<View>,
     backups: Listing,
@@ -161,7 +160,7 @@ impl Cluster {
             return Arc::clone(view);
         }
         let (diagnoses, consoles) = tokio::join!(self.ask(u64::MAX), self.consoles());
-        let mut view = View::new(diagnoses);
+        let mut view = View::new(diagnoses, self.node.host.now_us());
         view.members.iter_mut().for_each(|m| m.console = consoles.get(&m.id).cloned());
         let view = Arc::new(view);
         *cached = Some((Instant::now(), Arc::clone(&view)));
@@ -207,12 +206,12 @@ impl Cluster {
 }
 
 impl View {
-    fn new(diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>) -> Self {
+    fn new(diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>, now_us: u64) -> Self {
         let status = |d: &DiagnoseResponse| d.status.clone().unwrap_or_default();
         let answers: Vec<_> =
             diagnoses.iter().map(|(addr, d)| (addr.clone(), d.as_ref().map(status).map_err(Clone::clone))).collect();
         let own = answers.iter().find_map(|(_, a)| a.as_ref().ok()).cloned().unwrap_or_default();
-        let facts = Facts::new(&answers, now_us());
+        let facts = Facts::new(&answers, now_us);
         let lead = facts.primary();
         let best = primary(&answers).map_or(&own, |(_, s)| s);
         let find =

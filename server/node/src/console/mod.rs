@@ -19,7 +19,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use mainstay_proto::v1;
 use mainstay_status::format::json::json_line;
-use mainstay_status::format::time::now_us;
 use serde::Serialize;
 
 use crate::admin::Node;
@@ -110,7 +109,7 @@ async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Respons
         missing: Vec<String>,
     }
     let since = Query::new(&uri, &["since"])?.moment("since")?;
-    let since = since.unwrap_or_else(|| now_us().saturating_sub(DAY_US));
+    let since = since.unwrap_or_else(|| cluster.node.host.now_us().saturating_sub(DAY_US));
     let mut all = Vec::new();
     let mut missing = Vec::new();
     for (addr, answer) in cluster.ask(since).await {

@@ -19,7 +19,6 @@ use mainstay_engine::log::SyncLatency;
 use mainstay_proto::v1::StatusResponse;
 use mainstay_replication::rule::MEMBERS_MAX;
 use mainstay_status::facts::NodeFacts;
-use mainstay_status::format::time::now_us;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -122,7 +121,9 @@ impl Trend {
 
     /// Returns the steps that have ended since a time, oldest first.
     pub(super) fn points(&self, since_us: u64) -> Vec<Point> {
-        self.samples.lock().points(since_us.div_ceil(STEP_US), now_us().saturating_sub(SHOWN_AFTER_US) / STEP_US)
+        self.samples
+            .lock()
+            .points(since_us.div_ceil(STEP_US), self.node.host.now_us().saturating_sub(SHOWN_AFTER_US) / STEP_US)
     }
 
     /// Takes and copies samples until `end` is canceled.
@@ -137,8 +138,8 @@ impl Trend {
         // The step at which each node last answered.
         let mut answered = HashMap::<u64, u64>::new();
         loop {
-            tokio::time::sleep(Duration::from_micros(STEP_US - now_us() % STEP_US)).await;
-            let step = (now_us() + STEP_US / 2) / STEP_US;
+            tokio::time::sleep(Duration::from_micros(STEP_US - self.node.host.now_us() % STEP_US)).await;
+            let step = (self.node.host.now_us() + STEP_US / 2) / STEP_US;
             let now = read();
             let ((from, [old_writes, old_reads]), (to, [writes, reads])) = (&before, &now);
             let (writes, reads) =
@@ -180,7 +181,7 @@ impl Trend {
 async fn share(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Failure> {
     let is_recent = Query::all(&uri).switch("recent")?;
     let (me, cluster) = trend.identity.lock().clone();
-    let first = if is_recent { (now_us() / STEP_US).saturating_sub(RECENT_STEPS) } else { 0 };
+    let first = if is_recent { (trend.node.host.now_us() / STEP_US).saturating_sub(RECENT_STEPS) } else { 0 };
     let samples = {
         let all = trend.samples.lock();
         all.0.range((first, 0)..).map(|(_, s)| s).filter(|s| !is_recent || s.node == me).cloned().collect()

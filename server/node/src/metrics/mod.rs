@@ -31,7 +31,8 @@ pub use storage::{Disk, StorageFacts};
 use timer::Timer;
 
 use crate::codes::Code;
-use crate::{events, limits};
+use crate::events::Events;
+use crate::limits;
 
 /// Pause between two measurements of the commit stages.
 const STAGES_INTERVAL: Duration = Duration::from_millis(100);
@@ -152,6 +153,7 @@ impl Metrics {
         status: &mainstay_proto::v1::StatusResponse,
         storage: Option<&StorageFacts>,
         certificate_expires: Option<Timestamp>,
+        events: &Events,
     ) -> String {
         let mut registry = Registry::with_prefix("mainstay");
         registry.register("requests", "Finished requests by operation and result", self.requests.clone());
@@ -180,7 +182,7 @@ impl Metrics {
         samples.counters(
             "events",
             "Events of this node by name, since it was started",
-            events::counts().map(|(kind, n)| (vec![("event", kind.as_str().to_owned())], n as f64)),
+            events.counts().map(|(kind, n)| (vec![("event", kind.as_str().to_owned())], n as f64)),
         );
         samples.counters(
             "limit_reached",
@@ -256,7 +258,7 @@ mod tests {
         storage.disk_bytes = Some(1);
         let metrics = Metrics::default();
         let _caller = metrics.callers.usage("billing".to_owned());
-        metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH))
+        metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH), &Events::default())
     }
 
     #[test]
@@ -278,7 +280,7 @@ mod tests {
         metrics.finished(Request::Get, Duration::from_micros(100), None);
         metrics.finished(Request::Get, Duration::from_secs(100), None);
         metrics.finished(Request::Write, Duration::ZERO, Some(Code::DiskFull));
-        let text = metrics.text(&StatusResponse::default(), None, None);
+        let text = metrics.text(&StatusResponse::default(), None, None, &Events::default());
         for line in [
             "mainstay_requests_total{operation=\"get\",result=\"ok\"} 2",
             "mainstay_requests_total{operation=\"write\",result=\"DISK_FULL\"} 1",

@@ -28,7 +28,7 @@ use tonic::transport::{Certificate as PemCertificate, ClientTlsConfig, Identity}
 use super::certificate::expiry;
 use super::validity::{Validity, has_passed};
 use super::{Certificate, Kind, Port};
-use crate::events::{self, emit};
+use crate::events::{self, Events};
 
 /// Time between two checks for new certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -211,7 +211,7 @@ impl Tls {
     }
 
     /// Loads changed files, and warns before the certificate expires. Never ends.
-    pub async fn follow_files(&self) {
+    pub async fn follow_files(&self, events: &Events) {
         let mut rejected = None;
         let mut warned: Option<tokio::time::Instant> = None;
         loop {
@@ -219,7 +219,7 @@ impl Tls {
             let read = spawn_blocking(move || files.read().map_err(|e| format!("{e:#}"))).await;
             if let Ok(read) = read {
                 // Rejected files are tried again, because a certificate may not be valid yet by this node's clock.
-                match self.replace(&read) {
+                match self.replace(&read, events) {
                     Ok(is_new) => {
                         rejected = None;
                         warned = warned.filter(|_| !is_new);
@@ -228,7 +228,7 @@ impl Tls {
                     Err(why) => {
                         let file = self.files.cert.display();
                         let text = format!("cannot use the new certificate in {file}; keeping the old one: {why}");
-                        emit(events::Kind::CertificateRejected, text);
+                        events.emit(events::Kind::CertificateRejected, text);
                         rejected = Some(read);
                     }
                 }
@@ -240,14 +240,14 @@ impl Tls {
                 let file = self.files.cert.display();
                 let expires = self.expires();
                 let text = format!("the certificate of this node expires at {expires}; replace {file}");
-                emit(events::Kind::CertificateExpiring, text);
+                events.emit(events::Kind::CertificateExpiring, text);
             }
             tokio::time::sleep(RELOAD_INTERVAL).await;
         }
     }
 
     /// Uses these files from now on. Returns whether they are new.
-    fn replace(&self, read: &Result<Pem, String>) -> Result<bool, String> {
+    fn replace(&self, read: &Result<Pem, String>, events: &Events) -> Result<bool, String> {
         let pem = read.as_ref().map_err(Clone::clone)?;
         let old = Arc::clone(&self.loaded.borrow());
         if old.pem == *pem {
@@ -257,7 +257,7 @@ impl Tls {
         let file = self.files.cert.display();
         let text = format!("using the new certificate in {file}, which expires at {}", loaded.expires);
         self.loaded.send_replace(Arc::new(loaded));
-        emit(events::Kind::CertificateReloaded, text);
+        events.emit(events::Kind::CertificateReloaded, text);
         Ok(true)
     }
 }

@@ -9,12 +9,12 @@ use mainstay_replication::core::Times;
 use mainstay_replication::driver::Driver;
 
 use crate::config::Config;
-use crate::peers::{GrpcTransport, Identified, Unidentified};
+use crate::host::{Identified, Peers, Unidentified};
 
 /// The addresses that a node was started with.
 pub(super) struct Addresses<'a> {
     pub(super) config: &'a Config,
-    pub(super) transport: &'a GrpcTransport,
+    pub(super) peers: &'a dyn Peers,
     /// The address that this node gives to the others.
     pub(super) own: &'a str,
     /// The address that its port for peers is bound to.
@@ -46,7 +46,7 @@ impl Addresses<'_> {
     }
 
     async fn ask(&self, addr: &str) -> Result<Identified, Unidentified> {
-        self.transport.try_identify(addr, 2 * Times::SITE.timeout).await
+        self.peers.identify(addr, 2 * Times::SITE.timeout).await
     }
 
     async fn check_own(&self) -> Option<String> {

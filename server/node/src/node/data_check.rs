@@ -12,7 +12,7 @@ use mainstay_replication::rule::Part;
 use super::addresses::Addresses;
 use crate::archive::Archive;
 use crate::config::Config;
-use crate::peers::{GrpcTransport, Identified};
+use crate::host::{Identified, Peers};
 
 /// Maximum time that a starting node waits for answers of the other nodes. Also the pause before it asks them again.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -120,8 +120,7 @@ pub(super) enum Others {
 pub(super) struct DataCheck<'a> {
     pub(super) config: &'a Config,
     pub(super) driver: &'a Driver,
-    /// Not shared with replication, whose connections must belong to the runtime for peers.
-    pub(super) transport: GrpcTransport,
+    pub(super) peers: &'a dyn Peers,
     pub(super) own_addr: String,
     pub(super) own_port: u16,
     /// Read after the driver was created, because that may replace the data.
@@ -131,7 +130,7 @@ pub(super) struct DataCheck<'a> {
 impl DataCheck<'_> {
     /// Returns the check of the addresses, which shares the connections. `bound` is the address of the port for peers.
     pub(super) fn addresses(&self, bound: SocketAddr) -> Addresses<'_> {
-        Addresses { config: self.config, transport: &self.transport, own: &self.own_addr, bound }
+        Addresses { config: self.config, peers: self.peers, own: &self.own_addr, bound }
     }
 
     /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
@@ -145,7 +144,7 @@ impl DataCheck<'_> {
             }
         }
         loop {
-            archive.set_other_peer(self.other_cluster().await);
+            archive.ownership.set_other_peer(self.other_cluster().await);
             tokio::time::sleep(COMPARE_INTERVAL).await;
         }
     }
@@ -157,7 +156,7 @@ impl DataCheck<'_> {
         let disk = self.driver.promise().disk;
         let configuration = self.driver.cluster().configuration.clone()?;
         let others = configuration.everybody().filter(|m| m.disk != disk);
-        let asked = others.map(|m| async { Some((&m.addr, self.transport.identify(&m.addr, ASK_TIMEOUT).await?)) });
+        let asked = others.map(|m| async { Some((&m.addr, self.peers.identify(&m.addr, ASK_TIMEOUT).await.ok()?)) });
         let answers = futures::future::join_all(asked).await.into_iter().flatten();
         let mut strangers = answers.filter(|(_, s)| {
             let is_other = s.cluster == identity.cluster && s.timeline != identity.timeline;
@@ -190,7 +189,7 @@ impl DataCheck<'_> {
         let restored = answers.iter().find(|answer| is_restored(answer))?;
         let configuration = self.driver.cluster().configuration.clone();
         let members = configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.disk != disk);
-        let asked = members.map(|m| self.transport.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
+        let asked = members.map(|m| self.peers.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
         let members = futures::future::join_all(asked).await;
         let is_old = |s: &Identified| !s.is_self && s.timeline == identity.timeline;
         (!members.iter().flatten().any(is_old)).then_some(restored)
@@ -204,7 +203,7 @@ impl DataCheck<'_> {
         };
         let named = config.peers.values().chain(&config.join).chain(old.everybody().map(|m| &m.addr));
         let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
-        let ask = |addr, timeout| async move { Some((addr, self.transport.identify(addr, timeout).await?)) };
+        let ask = |addr, timeout| async move { Some((addr, self.peers.identify(addr, timeout).await.ok()?)) };
         let is_old = |s: &Identified| old.everybody().any(|m| s.disks.contains(&m.disk));
         let mut stranger = None;
         // A member that is only slow gets a second chance.
@@ -244,7 +243,8 @@ impl DataCheck<'_> {
         let original = original.filter(|addr| !addr.ends_with(&own_port));
         let others = config.peers.values().chain(&config.join).filter(|addr| **addr != self.own_addr);
         let named: Vec<&String> = others.clone().chain(original).collect();
-        let asked = named.iter().map(|addr| async { Some((*addr, self.transport.identify(addr, ASK_TIMEOUT).await?)) });
+        let asked =
+            named.iter().map(|addr| async { Some((*addr, self.peers.identify(addr, ASK_TIMEOUT).await.ok()?)) });
         let answers = futures::future::join_all(asked).await.into_iter().flatten();
         let is_foreign = |s: &Identified| s.cluster != cluster && s.cluster != ClusterId(0);
         // Through a mapped port or a proxy, this node can still reach itself. Another cluster counts only at a configured

@@ -21,9 +21,8 @@ use super::ports::HttpPort;
 use super::progress::before_ports;
 use crate::config::Config;
 use crate::directory;
-use crate::events;
+use crate::host::{Host, Identified, Peers};
 use crate::net::Tls;
-use crate::peers::{GrpcTransport, Identified};
 
 /// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
 const REJOIN: &str = "REJOIN";
@@ -38,14 +37,15 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub(super) async fn after(
     error: anyhow::Error,
     config: &Config,
+    host: &Host,
     stop: CancellationToken,
 ) -> anyhow::Result<ExitReason> {
-    let env = Env::real();
+    let env = &host.env;
     let dir = &config.data;
-    let identity = Identity::read(&env, dir);
+    let identity = Identity::read(env, dir);
     // The magic number or the end of `IDENTITY` is missing.
     let is_unreadable = matches!(identity, Err(Error::Directory { .. } | Error::Malformed(_)));
-    let promise = readable_promise(&env, dir).filter(|p| p.configuration.is_some());
+    let promise = readable_promise(env, dir).filter(|p| p.configuration.is_some());
     if config.standby || !(is_damage(&error) || is_unreadable && promise.is_some()) {
         return Err(error);
     }
@@ -56,12 +56,11 @@ pub(super) async fn after(
         );
     }
     // The store may still be open if the damage was found after the start.
-    let (Ok(_node), Ok(_store)) = (directory::lock(&env, dir), env.fs.lock(&dir.join("LOCK"))) else {
+    let (Ok(_node), Ok(_store)) = (directory::lock(env, dir), env.fs.lock(&dir.join("LOCK"))) else {
         return Err(error);
     };
     tracing::warn!("{error:#}. Waiting for a primary to fetch the data from");
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
-    let transport = GrpcTransport::new(tls.clone());
     let identity = identity.ok().flatten();
     let is_own = |s: &Identified| match &promise {
         Some(promise) => s.disks.contains(&promise.disk),
@@ -70,7 +69,7 @@ pub(super) async fn after(
     let step = watch::Sender::new("the data is damaged; waiting for a primary to fetch it from".to_owned());
     // The node can repair itself without health checks.
     let http = HttpPort::bind(config).await.unwrap_or_default();
-    let waiting = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own));
+    let waiting = tokio::time::timeout(PATIENCE, primary(&*host.peers, &others, is_own));
     let Some(found) = before_ports(waiting, step.subscribe(), http.as_ref(), tls, &stop).await else {
         return Ok(ExitReason::Stopped);
     };
@@ -85,14 +84,14 @@ pub(super) async fn after(
     let lines: Vec<_> = std::iter::once(part.as_str()).chain(others).collect();
     // This comes first, because the empty node must never create a cluster.
     let remembered = write_atomic(&*env.fs, dir, REJOIN, lines.join("\n").as_bytes()).map_err(Error::from);
-    remembered.and_then(|()| give_up_disk(&env, dir)).with_context(|| format!("{error:#}"))?;
-    events::open(&env, dir, config.node_id);
+    remembered.and_then(|()| give_up_disk(env, dir)).with_context(|| format!("{error:#}"))?;
+    host.events.open(env, dir, config.node_id);
     let text = format!(
         "the damaged data moved to a directory replaced-* in {}, and this node fetches that of node {} ({error:#})",
         dir.display(),
         primary.node
     );
-    Ok(super::report_set_aside(text).await)
+    Ok(super::report_set_aside(host, text).await)
 }
 
 /// Whether a file is damaged or missing. An unknown format is not damage, and neither is a denied access.
@@ -114,16 +113,12 @@ fn others<'a>(config: &'a Config, promise: Option<&'a Promise>) -> BTreeSet<&'a 
 }
 
 /// Waits until one of these nodes leads the cluster of this node.
-async fn primary(
-    transport: &GrpcTransport,
-    addrs: &BTreeSet<&str>,
-    is_own: impl Fn(&Identified) -> bool,
-) -> Identified {
+async fn primary(peers: &dyn Peers, addrs: &BTreeSet<&str>, is_own: impl Fn(&Identified) -> bool) -> Identified {
     loop {
         // Also before the first question: the primary must no longer count what this node said before it stopped.
         tokio::time::sleep(Times::SITE.timeout).await;
         let answers =
-            futures::future::join_all(addrs.iter().map(|addr| transport.identify(addr, Times::SITE.timeout))).await;
+            futures::future::join_all(addrs.iter().map(|addr| peers.identify(addr, Times::SITE.timeout))).await;
         if let Some(primary) = answers.into_iter().flatten().find(|s| s.leads && is_own(s)) {
             return primary;
         }
@@ -131,8 +126,7 @@ async fn primary(
 }
 
 /// Lets a node that has set its data aside join its cluster again, also if it was started without `--join` and `--part`.
-pub(super) fn rejoin(config: &mut Config) -> anyhow::Result<()> {
-    let env = Env::real();
+pub(super) fn rejoin(config: &mut Config, env: &Env) -> anyhow::Result<()> {
     let path = config.data.join(REJOIN);
     // Later checks explain what is wrong with a directory that cannot be read.
     if !env.fs.exists(&path).unwrap_or(false) {
@@ -149,8 +143,8 @@ pub(super) fn rejoin(config: &mut Config) -> anyhow::Result<()> {
 }
 
 /// Forgets what [`rejoin`] needs, because the node is a member again.
-pub(super) fn rejoined(config: &Config) {
-    match Env::real().fs.remove_file(&config.data.join(REJOIN)) {
+pub(super) fn rejoined(config: &Config, env: &Env) {
+    match env.fs.remove_file(&config.data.join(REJOIN)) {
         Err(error) if error.kind() != ErrorKind::NotFound => tracing::warn!(%error, "cannot remove the file {REJOIN}"),
         _ => {}
     }

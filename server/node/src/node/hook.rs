@@ -23,6 +23,7 @@ use url::Url;
 use crate::archive::Archive;
 use crate::config::{Config, Hook};
 use crate::events::{self, Event, Kind};
+use crate::host::Host;
 
 /// Maximum duration of an attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,7 +68,7 @@ impl<'a> Notice<'a> {
     fn new(event: &'a Event, driver: &Driver, archive: &Archive) -> Self {
         let role = driver.role().borrow().clone();
         let identity = driver.store().map(|store| store.identity());
-        let names_primary = identity.is_none() || archive.may_announce(driver);
+        let names_primary = identity.is_none() || archive.ownership.may_announce(driver);
         Self {
             event: &event.event,
             level: event.level.as_str(),
@@ -96,8 +97,13 @@ struct Gate<'a> {
 }
 
 impl Gate<'_> {
+    /// Whether this node is a trial of a restore, or a standby that is becoming an exercise.
+    fn is_trial(&self) -> bool {
+        self.archive.ownership.is_trial(self.driver) || self.archive.standby().is_some_and(|s| s.is_exercise())
+    }
+
     fn is_unconfirmed(&self) -> bool {
-        self.driver.role().borrow().role == RoleName::Primary && !self.archive.may_announce(self.driver)
+        self.driver.role().borrow().role == RoleName::Primary && !self.archive.ownership.may_announce(self.driver)
     }
 
     /// Whether the hook gets an event now.
@@ -105,24 +111,24 @@ impl Gate<'_> {
         let is_role = event.event == Kind::RoleChanged.as_str();
         if is_role {
             self.held_back = self.is_unconfirmed().then(|| event.clone());
-            self.archive.set_hook_is_held(self.held_back.is_some());
+            self.archive.ownership.set_hook_is_held(self.held_back.is_some());
         }
         self.warn();
-        !(is_role && self.held_back.is_some()) && self.archive.may_run_hook(self.driver)
+        !(is_role && self.held_back.is_some()) && !self.is_trial() && self.archive.ownership.may_run_hook(self.driver)
     }
 
     /// Returns the event that was held back, if it need not wait any longer.
-    fn release(&mut self) -> Option<Event> {
+    fn release(&mut self, now_us: u64) -> Option<Event> {
         if self.is_unconfirmed() {
             self.warn();
             return None;
         }
-        self.held_back.take().map(|event| Event { time_us: time::now_us(), ..event })
+        self.held_back.take().map(|event| Event { time_us: now_us, ..event })
     }
 
     fn warn(&mut self) {
-        let waits = || self.archive.hook_waits_for_repository(self.driver).then_some(HOOK_WAITS);
-        let why = self.archive.is_trial(self.driver).then_some(TRIAL).or_else(waits);
+        let waits = || self.archive.ownership.hook_waits_for_repository(self.driver).then_some(HOOK_WAITS);
+        let why = self.is_trial().then_some(TRIAL).or_else(waits);
         if let Some(why) = why.filter(|why| self.warned != Some(why)) {
             tracing::warn!("{why}");
         }
@@ -133,22 +139,23 @@ impl Gate<'_> {
 /// Passes the chosen events to the hook, from this call on and until `end` is canceled.
 pub(super) fn call_for_events(
     config: &Config,
+    host: Host,
     driver: Arc<Driver>,
     archive: Archive,
     end: CancellationToken,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let hook = config.hook.clone().map(|hook| (hook, events::subscribe()));
+    let hook = config.hook.clone().map(|hook| (hook, host.events.subscribe()));
     let chosen = config.hook_on.clone();
     async move {
         let Some((hook, mut new)) = hook else { return };
         let client = OnceCell::new();
         let mut gate = Gate { driver: &driver, archive: &archive, held_back: None, warned: None };
         let work = async {
-            end.run_until_cancelled(archive.until_origin_is_known()).await;
+            end.run_until_cancelled(archive.ownership.until_origin_is_known()).await;
             loop {
                 let received = tokio::select! {
                     received = new.recv() => received,
-                    () = sleep(CONFIRM_INTERVAL), if gate.held_back.is_some() => match gate.release() {
+                    () = sleep(CONFIRM_INTERVAL), if gate.held_back.is_some() => match gate.release(host.now_us()) {
                         Some(event) => Ok(event),
                         None => continue,
                     },
@@ -160,7 +167,7 @@ pub(super) fn call_for_events(
                 };
                 let failure = match received {
                     Ok(event) if chosen.contains(&event) && gate.admits(&event) => {
-                        let age = Duration::from_micros(time::now_us().saturating_sub(event.time_us));
+                        let age = Duration::from_micros(host.now_us().saturating_sub(event.time_us));
                         let once = || attempt(&hook, &client, Notice::new(&event, &driver, &archive));
                         let Err(why) = retry(RETRY_FOR.saturating_sub(age), once).await else { continue };
                         format!("the hook failed for the event {}: {why}", event.event)
@@ -170,7 +177,7 @@ pub(super) fn call_for_events(
                     Err(RecvError::Closed) => return,
                 };
                 if new.len() < events::WAITING_MAX / 2 {
-                    events::emit(Kind::HookFailed, failure);
+                    host.events.emit(Kind::HookFailed, failure);
                 } else {
                     // Another event would push a waiting one out of the queue.
                     tracing::warn!("{failure}");

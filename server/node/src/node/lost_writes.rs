@@ -8,12 +8,12 @@ use mainstay_status::format::size;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
-use crate::events::{Kind, emit};
+use crate::events::Kind;
 
 /// Emits events until `end` is canceled.
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
-        () = node.losses.follow(&driver) => {}
+        () = node.losses.follow(&node.host, &driver) => {}
         () = node.record_recoveries() => {}
         () = report_tails(&node, &driver) => {}
         () = end.cancelled() => {}
@@ -34,6 +34,6 @@ async fn report_tails(node: &Node, driver: &Driver) {
             lost.writes,
             size::bytes(bytes)
         );
-        emit(Kind::WritesLost, text);
+        node.host.events.emit(Kind::WritesLost, text);
     }
 }

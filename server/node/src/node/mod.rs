@@ -41,13 +41,14 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::Node;
+use crate::admin::{Endpoints, Node};
 use crate::archive::{ANSWER_TIMEOUT, Archive, Standby};
 use crate::config::Config;
 use crate::directory;
 use crate::events;
-use crate::net::{AdminToken, Channels, Tls};
-use crate::peers::GrpcTransport;
+use crate::host::{Host, RealBuckets};
+use crate::net::{AdminToken, Tls};
+use crate::peers::{GrpcPeers, GrpcTransport};
 use crate::protocols::links::follow_links;
 use crate::service::Service;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part, check_witness};
@@ -100,11 +101,17 @@ async fn run_until_signal(mut config: Config) -> anyhow::Result<()> {
             timers::VARIABLE
         );
     }
-    heal::rejoin(&mut config)?;
+    let env = Env::real();
+    heal::rejoin(&mut config, &env)?;
+    let tls = config.tls.as_ref().map(Tls::load).transpose()?;
+    let token = config.admin_token_file.as_deref().map(AdminToken::read).transpose()?;
+    let peers = Arc::new(GrpcPeers::new(tls.clone(), token.clone()));
+    let host = Host { env, peers, buckets: Arc::new(RealBuckets), events: Default::default() };
+    crate::limits::report_to(&host.events);
     let ending = Ending::default();
-    let ended = match run_once(&config, stop.clone(), &ending).await {
+    let ended = match run_once(&config, &host, tls, token, stop.clone(), &ending).await {
         Ok(ended) => ended,
-        Err(error) => heal::after(error, &config, stop.clone()).await?,
+        Err(error) => heal::after(error, &config, &host, stop.clone()).await?,
     };
     match ended {
         ExitReason::Stopped => Ok(()),
@@ -165,21 +172,25 @@ impl Drop for PeersRuntime {
     }
 }
 
-async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> anyhow::Result<ExitReason> {
-    let env = Env::real();
-    let tls = config.tls.as_ref().map(Tls::load).transpose()?;
-    let token = config.admin_token_file.as_deref().map(AdminToken::read).transpose()?;
-    let archive = Archive::new(config, Channels::to_client_ports(tls.clone(), token.clone()))?;
-    let http = if Standby::needs_seed(config, &env)? { HttpPort::bind(config).await? } else { None };
+async fn run_once(
+    config: &Config,
+    host: &Host,
+    tls: Option<Arc<Tls>>,
+    admin_token: Option<AdminToken>,
+    stop: CancellationToken,
+    how: &Ending,
+) -> anyhow::Result<ExitReason> {
+    let archive = Archive::new(config, host)?;
+    let http = if Standby::needs_seed(config, &host.env)? { HttpPort::bind(config).await? } else { None };
     let step = watch::Sender::new("starting".to_owned());
-    let opening = archive.open_standby(config, &env, &step);
+    let opening = archive.open_standby(config, &step);
     let opened = progress::before_ports(opening, step.subscribe(), http.as_ref(), tls.clone(), &stop).await;
     if opened.transpose()?.is_none() {
         return Ok(ExitReason::Stopped);
     }
-    let (listeners, _lock) = bind_and_lock(config, &env, http).await?;
-    events::open(&env, &config.data, config.node_id);
-    let (env, _fetching) = archive.open_remote_tables(env, &config.data)?;
+    let (listeners, _lock) = bind_and_lock(config, &host.env, http).await?;
+    host.events.open(&host.env, &config.data, config.node_id);
+    let (env, _fetching) = archive.open_remote_tables(config)?;
     let settings = settings(config, replication_start(config, &listeners, &env, archive.standby().is_some()));
     let peers_runtime = PeersRuntime::start().context("cannot start threads")?;
     let transport = Arc::new(GrpcTransport::new(tls.clone()));
@@ -189,27 +200,26 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     let driver = Driver::new(env.clone(), settings, transport)?;
     drop(entered);
     let identity = Identity::read(&env, &config.data)?;
-    let data_check =
-        DataCheck { config, driver: &driver, transport: GrpcTransport::new(tls.clone()), own_addr, own_port, identity };
+    let data_check = DataCheck { config, driver: &driver, peers: &*host.peers, own_addr, own_port, identity };
     if data_check.ask_others().await? == Others::Restored {
-        return set_data_aside(config, &driver).await;
+        return set_data_aside(config, host, &driver).await;
     }
     check_owner(config, &driver)?;
     check_witness(config, &driver, identity.is_some())?;
     check_part(config, &driver);
     let addresses = data_check.addresses(listeners.peer_addr);
     let new_cluster = NewCluster::prepare(config, &driver, &archive, identity.is_some());
-    if identity.is_some() {
-        archive.hold_back(&driver, std::env::var_os(signs::RESTARTED).is_some_and(|why| why == PROMOTED));
+    if identity.is_some() && archive.standby().is_none() {
+        archive.ownership.hold_back(&driver, std::env::var_os(signs::RESTARTED).is_some_and(|why| why == PROMOTED));
     }
-    let service = Service::new(config, Arc::clone(&driver), archive.archived().clone());
-    archive.inform(&driver, &service);
+    let service = Service::new(config, Arc::clone(&driver), archive.terms.archived().clone(), host.events.clone());
+    archive.ownership.inform(&driver, &service);
 
     let end = CancellationToken::new();
     let ending = end.clone().drop_guard();
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
-    let urls = listeners.addresses(config);
-    let node = Node::new(config, Arc::clone(&driver), service, archive.clone(), urls, tls.clone(), token);
+    let endpoints = Endpoints { addresses: listeners.addresses(config), tls: tls.clone(), admin_token };
+    let node = Node::new(config, host, Arc::clone(&driver), service, archive.clone(), endpoints);
     let ready_line = ReadyLine { config, ports: listeners.describe() };
     let servers = Servers::new(config, node.clone(), Arc::clone(&driver), end.clone());
     let ports = servers.serve(listeners, &peers_runtime.handle)?;
@@ -222,7 +232,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
         ended = check_new_cluster(new_cluster) => ended,
         never = progress::report(|| activity(&node, &driver)) => match never {},
         () = until_promoted(archive.standby(), how) => Ok(ExitReason::Replaced),
-        () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
+        () = follow_certificate(tls.as_deref(), host) => Err(anyhow::anyhow!("stopped checking the certificate files")),
     };
     drop(ending);
     until_stopped(driving, tasks.into_iter().chain(ports)).await;
@@ -268,22 +278,28 @@ async fn until_stopped<T>(driving: JoinHandle<T>, tasks: impl Iterator<Item = Jo
 
 /// Starts the work of a node that does not wait for requests. It ends when `end` is canceled.
 fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &CancellationToken) -> Vec<JoinHandle<()>> {
-    let Node { service, archive, .. } = node;
+    let Node { host, service, archive, .. } = node;
     // The hook gets only the events after its start.
-    let hook = tokio::spawn(hook::call_for_events(config, Arc::clone(driver), archive.clone(), end.clone()));
+    let hook = tokio::spawn(hook::call_for_events(
+        config,
+        Host::clone(host),
+        Arc::clone(driver),
+        archive.clone(),
+        end.clone(),
+    ));
     vec![
         hook,
-        tokio::spawn(signs::report(driver.signs(), end.clone())),
+        tokio::spawn(signs::report(driver.signs(), host.events.clone(), end.clone())),
         tokio::spawn(observer::observe(node.clone(), end.clone())),
-        tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
+        tokio::spawn(takeover::measure(Arc::clone(driver), host.events.clone(), end.clone())),
         tokio::spawn(allocator::return_freed_memory(Arc::clone(driver), config.memory_limit, end.clone())),
         tokio::spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
         tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),
-        tokio::spawn(events::store(end.clone())),
+        tokio::spawn(host.events.clone().store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),
         tokio::spawn(service.clone().drop_history_on_request(end.clone())),
-        tokio::spawn(archive.clone().run(Arc::clone(driver), service.clone(), end.clone())),
+        tokio::spawn(crate::archive::run(archive.clone(), Arc::clone(driver), service.clone(), end.clone())),
     ]
 }
 
@@ -301,9 +317,9 @@ async fn until_promoted(standby: Option<&Standby>, how: &Ending) {
     }
 }
 
-async fn follow_certificate(tls: Option<&Tls>) {
+async fn follow_certificate(tls: Option<&Tls>, host: &Host) {
     match tls {
-        Some(tls) => tls.follow_files().await,
+        Some(tls) => tls.follow_files(&host.events).await,
         None => std::future::pending().await,
     }
 }
@@ -348,9 +364,9 @@ fn replication_start(config: &Config, listeners: &Listeners, env: &Env, is_stand
 }
 
 /// Keeps the data of this node aside, because its cluster was restored from a backup. The process must restart then.
-async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<ExitReason> {
+async fn set_data_aside(config: &Config, host: &Host, driver: &Driver) -> anyhow::Result<ExitReason> {
     let what = if driver.promise().part() == Some(Part::Witness) {
-        give_up_disk(&Env::real(), &config.data)?;
+        give_up_disk(&host.env, &config.data)?;
         "the witness forgets its votes".to_owned()
     } else {
         driver.set_data_aside()?;
@@ -359,15 +375,15 @@ async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<Exit
     let text = format!(
         "the cluster was restored from a backup without this node; {what}, and the node joins the restored cluster"
     );
-    Ok(report_set_aside(text).await)
+    Ok(report_set_aside(host, text).await)
 }
 
-async fn report_set_aside(text: String) -> ExitReason {
-    events::emit(events::Kind::DataSetAside, text);
+async fn report_set_aside(host: &Host, text: String) -> ExitReason {
+    host.events.emit(events::Kind::DataSetAside, text);
     // The process restarts, so store the event now.
     let end = CancellationToken::new();
     end.cancel();
-    events::store(end).await;
+    host.events.clone().store(end).await;
     ExitReason::Replaced
 }
 
@@ -415,23 +431,23 @@ async fn run_driver(
             ready_line.print(driver);
             systemd::ready();
             let version = env!("CARGO_PKG_VERSION");
-            signs::report_crash();
-            events::emit(events::Kind::Started, format!("the node has started (version {version})"));
+            signs::report_crash(&node.host.events);
+            node.host.events.emit(events::Kind::Started, format!("the node has started (version {version})"));
             printed = true;
         }
         if !checked && driver.cluster().has_live_primary {
             // Only a live primary knows the current mode: it may have changed while this node was stopped.
             check_mode(ready_line.config, driver)?;
-            heal::rejoined(ready_line.config);
+            heal::rejoined(ready_line.config, &node.host.env);
             checked = true;
         }
         tokio::select! {
             ended = &mut *driving => return Ok(ended.context("replication ended unexpectedly")??),
             () = stop.cancelled() => {
-                events::emit(events::Kind::Stopping, "the node stops, because it received a signal");
+                node.host.events.emit(events::Kind::Stopping, "the node stops, because it received a signal");
                 systemd::stopping();
-                let _ = how.handed_over.set(stop::hand_over(driver).await);
-                node.archive.close_records(driver);
+                let _ = how.handed_over.set(stop::hand_over(driver, &node.host.events).await);
+                node.archive.evidence.close_records(driver);
                 drop(workers);
                 return Ok(ExitReason::Stopped);
             }
@@ -453,8 +469,9 @@ async fn run_driver(
 fn retain_log(config: &Config, driver: &Driver, node: &Node, store: &Store) {
     if node.archive.standby().is_some() {
         driver.release_history();
+    } else {
+        node.archive.retention.retain_log(store);
     }
-    node.archive.retain_log(store);
     node.links.retain_log(store);
     if config.etcd_listen.is_some() {
         node.service.retain_window(store, Duration::from_secs(config.history_window_s));

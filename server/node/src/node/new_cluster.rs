@@ -41,7 +41,7 @@ impl<'a> NewCluster<'a> {
             return None;
         }
         driver.set_claim(Claim::Denied("looking for a cluster that this node belongs to".to_owned()));
-        Some(Self { config, driver, repository: archive.repository(), copy: archive.copy() })
+        Some(Self { config, driver, repository: archive.settings.repository(), copy: archive.settings.copy() })
     }
 
     /// Allows the node to create a cluster if nothing shows that it belongs to one. Never returns then.

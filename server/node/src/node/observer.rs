@@ -16,7 +16,7 @@ use mainstay_status::{self as status, judge_node, spares};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
-use crate::events::{Details, Kind, emit, emit_after, emit_with};
+use crate::events::{Details, Kind};
 use crate::metrics::Disk;
 
 /// Time between two comparisons.
@@ -113,16 +113,16 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
                 // Clients do not write to the other nodes.
                 (Kind::WritesRefused, _) => refuses_since = is_primary.then_some(now),
                 (Kind::WritesAccepted, Some(since)) => {
-                    emit_after(kind, text, now.saturating_sub(since) + INTERVAL);
+                    node.host.events.emit_after(kind, text, now.saturating_sub(since) + INTERVAL);
                     continue;
                 }
                 (Kind::RoleChanged, _) => {
-                    emit_with(kind, text, new_role);
+                    node.host.events.emit_with(kind, text, new_role);
                     continue;
                 }
                 _ => {}
             }
-            emit(kind, text);
+            node.host.events.emit(kind, text);
         }
     }
 }

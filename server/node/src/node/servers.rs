@@ -9,7 +9,6 @@ use axum::middleware::from_fn_with_state;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use mainstay_backup::Pace;
-use mainstay_engine::Env;
 use mainstay_proto::v1::admin_server::AdminServer;
 use mainstay_proto::v1::kv_server::KvServer;
 use mainstay_proto::v1::links_server::LinksServer;
@@ -85,7 +84,7 @@ impl Servers {
     pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
         let service = &node.service;
         let accounts = Accounts::new(service.clone());
-        let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), Env::real());
+        let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), node.host.env.clone());
         let calls = calls_max(config.memory_limit);
         let limits = Limits::new(service.arrivals(), calls, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));

@@ -8,22 +8,22 @@ use mainstay_status::format::size::millis;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{self, Details, HandOverCause, Kind, emit, emit_with};
+use crate::events::{Details, Events, HandOverCause, Kind};
 
 /// The variable that tells a process that it has replaced the one before on purpose.
 pub(super) const RESTARTED: &str = "MAINSTAY_RESTARTED";
 
 /// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
-pub(super) fn report_crash() {
+pub(super) fn report_crash(events: &Events) {
     let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
-    let last = events::since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
+    let last = events.since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
     if last.is_some_and(|e| e.event == Kind::Started.as_str()) && std::env::var_os(RESTARTED).is_none() {
-        emit(Kind::CrashDetected, "the previous process of this node has ended without an orderly stop");
+        events.emit(Kind::CrashDetected, "the previous process of this node has ended without an orderly stop");
     }
 }
 
 /// Emits an event for each sign until `end` is canceled.
-pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, end: CancellationToken) {
+pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, events: Events, end: CancellationToken) {
     loop {
         let received = tokio::select! {
             received = signs.recv() => received,
@@ -34,7 +34,7 @@ pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, end: C
                 let (kind, text) = describe(sign);
                 let cause = matches!(sign, Sign::Returned(_)).then_some(HandOverCause::PreferredZone);
                 let details = Details { epoch: Some(epoch.0), cause, ..Details::default() };
-                emit_with(kind, format!("{text} (epoch {epoch})"), details);
+                events.emit_with(kind, format!("{text} (epoch {epoch})"), details);
             }
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,

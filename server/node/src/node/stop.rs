@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::events::{Details, HandOverCause, Kind, emit_with};
+use crate::events::{Details, Events, HandOverCause, Kind};
 
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ fn at_risk(driver: &Driver) -> u64 {
 }
 
 /// Hands over to another node if this one is the primary. If that fails, returns how many records an election has already put at risk.
-pub(super) async fn hand_over(driver: &Arc<Driver>) -> Result<(), u64> {
+pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(), u64> {
     let role = driver.role().borrow().clone();
     if role.role != RoleName::Primary {
         // A primary that has stepped down keeps its records until another node leads.
@@ -40,7 +40,7 @@ pub(super) async fn hand_over(driver: &Arc<Driver>) -> Result<(), u64> {
             match timeout_at(Instant::now() + patience + HAND_OVER_TIMEOUT, driver.hand_over(None, patience)).await {
                 Ok(Ok(node)) => {
                     let text = format!("handed over to node {node}, because this node stops");
-                    emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
+                    events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
                     return Ok(());
                 }
                 Ok(Err(why)) => why.to_string(),

@@ -11,7 +11,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::size::millis_up;
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{Details, Kind, emit_after, emit_with};
+use crate::events::{Details, Events, Kind};
 
 /// Time between two checks whether the primary works.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -19,14 +19,14 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 
 /// Reports every takeover until `end` is canceled.
-pub(super) async fn measure(driver: Arc<Driver>, end: CancellationToken) {
+pub(super) async fn measure(driver: Arc<Driver>, events: Events, end: CancellationToken) {
     tokio::select! {
-        () = measure_all(&driver) => {}
+        () = measure_all(&driver, &events) => {}
         () = end.cancelled() => {}
     }
 }
 
-async fn measure_all(driver: &Driver) {
+async fn measure_all(driver: &Driver, events: &Events) {
     let mut role = driver.role();
     let mut worked = None;
     let mut epoch = Epoch(0);
@@ -41,7 +41,7 @@ async fn measure_all(driver: &Driver) {
         if let Some(at) = paused_at.take_if(|_| driver.data_age().is_some_and(|age| age < PAUSE_MIN)) {
             let interrupted = driver.now().saturating_sub(at);
             let text = format!("this node did not run; writes had to wait for at most {}", millis_up(ms(interrupted)));
-            emit_after(Kind::Resumed, text, interrupted);
+            events.emit_after(Kind::Resumed, text, interrupted);
         }
         if view.role == RoleName::Primary && view.epoch > epoch {
             let before = worked.max(driver.followed_until());
@@ -59,7 +59,7 @@ async fn measure_all(driver: &Driver) {
                 let ms = ms(driver.now().saturating_sub(before));
                 let text = format!("this node took over; writes had to wait for at most {}", millis_up(ms));
                 let details = Details { interrupted_ms: Some(ms), epoch: Some(epoch.0), ..Details::default() };
-                emit_with(Kind::TookOver, text, details);
+                events.emit_with(Kind::TookOver, text, details);
             }
         }
         worked = worked.max(driver.data_age().map(|age| driver.now().saturating_sub(age)));

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use mainstay_engine::Env;
 
+mod calls;
 mod letter_streams;
 mod serve;
 #[cfg(test)]
@@ -13,8 +14,9 @@ mod tests;
 mod transport;
 mod wire;
 
+pub use calls::GrpcPeers;
 pub use serve::PeerApi;
-pub use transport::{GrpcTransport, Identified, Unidentified};
+pub use transport::GrpcTransport;
 
 /// A random number. If another node has the same one, it is this process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Env::real().rng.next_u64());

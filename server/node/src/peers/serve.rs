@@ -6,8 +6,7 @@ use std::time::Duration;
 use mainstay_backup::Pace;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
-use mainstay_replication::core::Times;
-use mainstay_replication::driver::{CheckpointPart, Driver, RoleName};
+use mainstay_replication::driver::{CheckpointPart, Driver};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::wire;
+use crate::host::Identified;
 
 /// Implements `mainstay.v1.Peer`.
 #[derive(Clone, Debug)]
@@ -64,16 +64,14 @@ impl Peer for PeerApi {
     }
 
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::Identity>, Status> {
-        let identity = self.driver.store().map(|s| s.identity());
-        let configuration = self.driver.cluster().configuration.clone();
-        let is_primary = self.driver.role().borrow().role == RoleName::Primary;
+        let own = Identified::of(&self.driver);
         Ok(Response::new(v1::Identity {
-            node_id: self.driver.me().0,
-            cluster_id: identity.map_or_else(Default::default, |i| wire::cluster_bytes(i.cluster).into()),
+            node_id: own.node.0,
+            cluster_id: if own.cluster.0 == 0 { Default::default() } else { wire::cluster_bytes(own.cluster).into() },
             process: *super::PROCESS,
-            timeline: identity.map_or(0, |i| i.timeline.0),
-            disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
-            leads: is_primary && self.driver.was_followed_within(2 * Times::SITE.read_lease),
+            timeline: own.timeline.0,
+            disks: own.disks.iter().map(|disk| disk.0).collect(),
+            leads: own.leads,
         }))
     }
 

@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 
 use super::letter_streams::{LetterStreams, SEND_TIMEOUT};
 use super::wire;
+use crate::host::{Identified, Unidentified};
 use crate::net::{AddressError, Channels, MESSAGE_BYTES_MAX, Tls};
 
 /// Maximum number of messages in a queue between the network and the driver.
@@ -31,37 +32,6 @@ const WINDOW: usize = 8;
 const IDENTITY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of addresses whose problems are remembered. A cluster has fewer members.
 const NODES_MAX: usize = 64;
-
-/// The identity of the node at an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identified {
-    /// The node's ID.
-    pub node: NodeId,
-    /// The cluster that its data belongs to, or 0 if it has no data.
-    pub cluster: ClusterId,
-    /// Whether it is this process.
-    pub is_self: bool,
-    /// The timeline of its data.
-    pub timeline: TimelineId,
-    /// The disks of all members of its cluster. Empty while the node belongs to none.
-    pub disks: Vec<DiskId>,
-    /// Whether it is the primary, and enough nodes have followed it a moment ago.
-    pub leads: bool,
-}
-
-/// Why the identity of a node is not known. The text continues a sentence that begins with the address.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unidentified {
-    /// Nothing answers there.
-    #[error("does not answer")]
-    Silent,
-    /// A server answers that does not know the peer protocol.
-    #[error("is not the port for peers of a node (--peer-listen, 7401 by default)")]
-    OtherPort,
-    /// TLS failed for this reason.
-    #[error("accepts no secure connection: {0}")]
-    Insecure(String),
-}
 
 /// Connections to the other nodes.
 #[derive(Debug)]
@@ -121,16 +91,11 @@ impl GrpcTransport {
         }
     }
 
-    /// Asks the node at `addr` for its identity. Returns `None` if there is no answer within `timeout`.
-    pub async fn identify(&self, addr: &str, timeout: Duration) -> Option<Identified> {
-        self.try_identify(addr, timeout).await.ok()
-    }
-
     /// Asks the node at `addr` for its identity.
     ///
     /// # Errors
     /// Why there is no answer within `timeout`.
-    pub async fn try_identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
+    pub(super) async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
         let client = self.client(addr).map_err(|_| Unidentified::Silent)?;
         let mut client = client.max_decoding_message_size(IDENTITY_BYTES_MAX);
         let answer = tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await;

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::system_keys::SystemKey;
 use super::{Class, Code, Failure, RoleChecks, Service};
-use crate::events::{Kind, emit};
+use crate::events::{Events, Kind};
 
 const KEY: &[u8] = &[SystemKey::DropHistory as u8];
 /// Time between two checks for a request, or for the end of the work.
@@ -55,7 +55,7 @@ impl Service {
         if let Some(store) = self.driver.store()
             && block_in_place(|| store.space().room) != Room::Enough
         {
-            let _ = timeout(WORK_TIMEOUT, drop_before(store, lsn)).await;
+            let _ = timeout(WORK_TIMEOUT, drop_before(store, lsn, &self.events)).await;
         }
     }
 
@@ -74,7 +74,7 @@ impl Service {
             let Ok(request) = blocking(move || read.get(Keyspace::SYSTEM, KEY)).await else { continue };
             checked = applied;
             if let Some(request) = request {
-                drop_before(store, request.lsn).await;
+                drop_before(store, request.lsn, &self.events).await;
             }
         }
     }
@@ -85,12 +85,15 @@ pub(super) fn dropped_before(view: &View) -> Result<Lsn, mainstay_engine::Error>
     Ok(view.get(Keyspace::SYSTEM, KEY)?.map_or(Lsn::ZERO, |request| request.lsn.min(view.history_floor().0)))
 }
 
-async fn drop_before(store: &Store, lsn: Lsn) {
+async fn drop_before(store: &Store, lsn: Lsn, events: &Events) {
     if store.dropped_history() >= lsn {
         return;
     }
     store.drop_history(lsn);
-    emit(Kind::HistoryDropped, format!("this node gives up the history before LSN {lsn}, as an operator requested"));
+    events.emit(
+        Kind::HistoryDropped,
+        format!("this node gives up the history before LSN {lsn}, as an operator requested"),
+    );
     while store.dropped_history() < lsn {
         sleep(INTERVAL).await;
     }

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::config::Config;
+use crate::events::Events;
 use crate::metrics::{Metrics, Request};
 use crate::net::{Arrivals, ReplyBudget};
 
@@ -92,12 +93,13 @@ pub struct Parts {
     /// Set on a standby that has never had all archived writes.
     refuses_stale_reads: Arc<AtomicBool>,
     metrics: Metrics,
+    events: Events,
 }
 
 impl Service {
     /// Creates the service of a node. `archived` is the archiver's watermark.
     #[must_use]
-    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark) -> Self {
+    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark, events: Events) -> Self {
         let memory_limit = config.memory_limit;
         Self(Arc::new(Parts {
             driver,
@@ -118,6 +120,7 @@ impl Service {
             stamps: Arc::default(),
             refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
+            events,
         }))
     }
 

@@ -18,6 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Demand, Failure, ReadAt, Service, Source, deadline};
 use crate::config::{Config, Layers};
+use crate::host::{BackupProgress, Host, Identified, Peers, RealBuckets, Unidentified};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A key in the memtable.
@@ -66,11 +67,31 @@ impl Transport for NoPeers {
     }
 }
 
+#[async_trait::async_trait]
+impl Peers for NoPeers {
+    async fn identify(&self, _: &str, _: Duration) -> Result<Identified, Unidentified> {
+        Err(Unidentified::Silent)
+    }
+
+    async fn diagnose(&self, _: &str) -> anyhow::Result<mainstay_proto::v1::DiagnoseResponse> {
+        Err(Unidentified::Silent.into())
+    }
+
+    async fn create_backup(&self, _: &str) -> anyhow::Result<BackupProgress> {
+        Err(Unidentified::Silent.into())
+    }
+}
+
+/// A host that reaches no other node.
+pub(crate) fn lone_host(env: Env) -> Host {
+    Host { env, peers: Arc::new(NoPeers), buckets: Arc::new(RealBuckets), events: Default::default() }
+}
+
 pub(crate) struct TestService {
     pub(crate) service: Service,
     pub(crate) driver: Arc<Driver>,
     pub(crate) config: Config,
-    pub(crate) env: Env,
+    pub(crate) host: Host,
     pub(crate) fs: Arc<SimFs>,
     _stop: DropGuard,
     _workers: Workers,
@@ -103,8 +124,9 @@ impl TestService {
         tokio::spawn(Arc::clone(&driver).run(stop.clone()));
         drop(soon("a primary", driver.role().wait_for(|view| view.role == RoleName::Primary)).await.unwrap());
         let _workers = driver.store().unwrap().start_workers().unwrap();
-        let service = Service::new(&config, Arc::clone(&driver), Watermark::default());
-        let this = Self { service, driver, config, env, fs, _stop: stop.drop_guard(), _workers };
+        let host = lone_host(env);
+        let service = Service::new(&config, Arc::clone(&driver), Watermark::default(), host.events.clone());
+        let this = Self { service, driver, config, host, fs, _stop: stop.drop_guard(), _workers };
         this.put(Vec::from_iter((0..COLD_KEYS).map(cold))).await;
         this.driver.store().unwrap().tree().flush_all().unwrap();
         this.put(vec![HOT.to_owned()]).await;

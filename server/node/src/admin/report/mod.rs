@@ -101,10 +101,10 @@ async fn state(node: &Node) -> v1::StatusResponse {
     let mut needed = (0, 0);
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
-        out.archived_lsn = archive.archived().get().0;
+        out.archived_lsn = archive.terms.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
-            needed = needed_log(store, archiver, archive.archived().get());
-            lag_ms = archive_lag_ms(store, archive.archived().get(), archiver, disk_query).await;
+            needed = needed_log(store, archiver, archive.terms.archived().get());
+            lag_ms = archive_lag_ms(store, archive.terms.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
         out.damaged_files = damaged.len() as u64;
@@ -121,7 +121,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         repository,
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
-        no_base: leads && matches!(archive.bases(), Bases::None),
+        no_base: leads && matches!(archive.terms.bases(), Bases::None),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
         ..archive_status(archive, s)
@@ -130,25 +130,25 @@ async fn state(node: &Node) -> v1::StatusResponse {
         repository::add(node, store, status).await;
     }
     set_origin(archive, &mut out);
-    out.hook_waits = archive.hook_waits_for_repository(driver);
+    out.hook_waits = archive.ownership.hook_waits_for_repository(driver);
     out
 }
 
 /// Returns what the archive knows without the log.
 fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
     v1::ArchiveStatus {
-        diverged: archive.is_ahead_of_log(),
-        archived_lsn: archive.archived().get().0,
+        diverged: archive.ownership.is_ahead_of_log(),
+        archived_lsn: archive.terms.archived().get().0,
         last_error: s.last_error.unwrap_or_default(),
-        base_ts_us: archive.bases().ts().0,
+        base_ts_us: archive.terms.bases().ts().0,
         gone: s.state == ArchiverState::NoRepository,
-        test_restore: archive.tested().map(test_restore),
-        rpo_ms: archive.objectives().0,
-        rto_ms: archive.objectives().1,
-        predicted_rto_ms: archive.predicted_ms().unwrap_or(0),
-        oldest_restorable_us: archive.oldest_moment().map_or(0, |ts| ts.0),
+        test_restore: archive.terms.tested().map(test_restore),
+        rpo_ms: archive.settings.objectives().0,
+        rto_ms: archive.settings.objectives().1,
+        predicted_rto_ms: archive.evidence.predicted_ms().unwrap_or(0),
+        oldest_restorable_us: archive.terms.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
-        address: archive.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
+        address: archive.settings.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
         ..Default::default()
     }
 }
@@ -201,7 +201,7 @@ fn clocks(c: ClockDifference) -> v1::ClockDifference {
 
 /// Says where the data of this node comes from, and whether another cluster continues it.
 fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
-    out.other_cluster = archive.other_cluster();
+    out.other_cluster = archive.ownership.other_cluster();
     out.remote_data = archive.remaining().map(remote_data);
     out.standby = archive.standby().map(|standby| standby.status());
     if out.standby.is_some() {

@@ -40,10 +40,13 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
 /// Says what endangers the backups of this node, although they work now.
 pub(super) async fn warnings(node: &Node) -> Vec<String> {
     let archive = &node.archive;
-    let audits = [archive.checked(), archive.copy_status().map(|copy| copy.checked)];
+    let audits = [archive.terms.checked(), archive.copy_status().map(|copy| copy.checked)];
     let mut out: Vec<_> = audits.into_iter().filter_map(|checked| checked?.old_key).collect();
-    let directories: Vec<_> =
-        [archive.repository(), archive.copy()].into_iter().flatten().filter(|r| r.url().starts_with("file:")).collect();
+    let directories: Vec<_> = [archive.settings.repository(), archive.settings.copy()]
+        .into_iter()
+        .flatten()
+        .filter(|r| r.url().starts_with("file:"))
+        .collect();
     if !directories.is_empty() {
         let mounts = move || Some(directories.iter().filter_map(Repository::mount_warning).collect::<Vec<_>>());
         out.extend(node.repository_query.query(mounts).await.iter().flatten().map(ToString::to_string));
@@ -52,10 +55,10 @@ pub(super) async fn warnings(node: &Node) -> Vec<String> {
 }
 
 async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
-    let mut exposed = node.archive.exposed(&node.driver, store, false);
+    let mut exposed = node.archive.terms.exposed(&node.driver, store, false);
     if exposed.is_none() && status.archived_lsn > 0 {
         let (this, log) = (node.clone(), Arc::clone(store));
-        exposed = node.disk_query.query(move || this.archive.exposed(&this.driver, &log, true)).await;
+        exposed = node.disk_query.query(move || this.archive.terms.exposed(&this.driver, &log, true)).await;
     }
     match exposed {
         Some(exposed) => v1::Exposure { age_ms: exposed.ts().map(|ts| age_ms(store, ts)), unknown: false },
@@ -67,10 +70,10 @@ async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -
 pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveStatus) {
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
-    out.check = archive.checked().map(|checked| check(store, checked));
-    out.left_behind = archive.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
-    out.failing = archive.failing();
-    out.notes = archive.notes();
+    out.check = archive.terms.checked().map(|checked| check(store, checked));
+    out.left_behind = archive.terms.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
+    out.failing = archive.terms.failing();
+    out.notes = archive.settings.notes();
     out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };
     let end = copy.end.unwrap_or_default();

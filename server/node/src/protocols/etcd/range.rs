@@ -251,16 +251,15 @@ mod tests {
     use crate::access::{Accounts, Gate, Login};
     use crate::admin::Node;
     use crate::archive::Archive;
-    use crate::net::Channels;
     use crate::protocols::forward::Forwarder;
     use crate::service::testing::{HOT, TestService, cold, soon, until_held};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn ranges_and_transactions_wait_for_the_disk_together_and_hold_up_no_other() {
-        let TestService { service, driver, config, env, fs, .. } = &TestService::start().await;
-        let archive = Archive::new(config, Channels::to_client_ports(None, None)).unwrap();
-        let node = Node::new(config, Arc::clone(driver), service.clone(), archive, Default::default(), None, None);
-        let gate = Gate::new(Accounts::new(service.clone()), config, None, env.clone());
+        let TestService { service, driver, config, host, fs, .. } = &TestService::start().await;
+        let archive = Archive::new(config, host).unwrap();
+        let node = Node::new(config, host, Arc::clone(driver), service.clone(), archive, Default::default());
+        let gate = Gate::new(Accounts::new(service.clone()), config, None, host.env.clone());
         let caller = gate.authenticate(Login::None, None, "test");
         let etcd =
             Etcd::new(node.clone(), gate, Arc::new(Forwarder::new(node)), config.memory_limit, Default::default());

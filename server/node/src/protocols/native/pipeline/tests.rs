@@ -19,7 +19,7 @@ struct Client {
 impl Client {
     /// Also returns the task that serves the stream.
     fn connect(node: &TestService) -> (Self, impl Future<Output = ()> + use<>) {
-        let gate = Gate::new(Accounts::new(node.service.clone()), &node.config, None, node.env.clone());
+        let gate = Gate::new(Accounts::new(node.service.clone()), &node.config, None, node.host.env.clone());
         let ((requests, arrived), (sent, replies)) = (mpsc::channel(1000), mpsc::channel(MESSAGES_MAX));
         let pipeline = Pipeline::new(node.service.clone(), gate.authenticate(Login::None, None, "test"), sent);
         (Self { requests, replies }, pipeline.run(ReceiverStream::new(arrived)))

@@ -16,15 +16,14 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_tasks::spawn_blocking;
 use tokio::time::timeout;
 
-use super::Archive;
-use super::ownership::{ANSWER_TIMEOUT, Ownership};
-use super::promotion::PROMOTION_TIMEOUT;
-use super::settings::{Active, Stored};
+use super::{ANSWER_TIMEOUT, Found, Ownership};
+use crate::archive::promotion::PROMOTION_TIMEOUT;
+use crate::archive::settings::{Active, Stored};
 use crate::service::{Archiving, Class, Code, Failure, Service};
 
 /// Where the data of this node comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(in crate::archive) enum Origin {
     /// Its cluster has written it, or has become the successor.
     #[default]
     Own,
@@ -35,7 +34,7 @@ pub(super) enum Origin {
 }
 
 /// Returns the origin of data whose stored settings are `record`. That is `None` if they cannot be read.
-pub(super) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>>, is_own: bool) -> Origin {
+pub(in crate::archive) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>>, is_own: bool) -> Origin {
     let own = store.identity().timeline;
     let has_parent = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0) || t.timeline != own);
     let was_backed_up = match record {
@@ -78,28 +77,27 @@ pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
     }
 }
 
-impl Archive {
+impl Ownership {
     /// Notes where the data comes from. A failed read does not take back what is known.
-    pub(super) fn set_origin(&self, origin: Origin) {
-        let is_news =
-            |s: &mut Ownership| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
-        self.inner.ownership.send_if_modified(is_news);
+    pub(in crate::archive) fn set_origin(&self, origin: Origin) {
+        let is_news = |s: &mut Found| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
+        self.found.send_if_modified(is_news);
     }
 
     /// What the operator has said about the cluster whose data this node continues.
     pub(super) fn decision(&self, driver: &Driver) -> Decision {
-        let before = self.inner.ownership.borrow().decided_after;
+        let before = self.found.borrow().decided_after;
         match before.zip(driver.store()) {
             Some((before, store)) if before != store.identity().timeline => Decision::Promoted,
-            _ if self.inner.takes_over => Decision::TakeOver,
+            _ if self.takes_over => Decision::TakeOver,
             _ => Decision::None,
         }
     }
 
     /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
     pub(super) fn succession(&self, driver: &Driver) -> Option<Succession> {
-        let (decision, has_repository) = (self.decision(driver), self.repository().is_some());
-        let ownership = self.inner.ownership.borrow();
+        let (decision, has_repository) = (self.decision(driver), self.settings.repository().is_some());
+        let ownership = self.found.borrow();
         let judge = |repository| judge(Facts { repository, copy: None, decision });
         let judged = match ownership.verdict {
             _ if !ownership.is_decided() => judge(Seen::Unanswered),
@@ -121,8 +119,8 @@ impl Archive {
     /// Tells the writes of this node what the archive can do for them.
     pub(crate) fn inform(&self, driver: &Driver, service: &Service) {
         let succession = self.succession(driver);
-        let is_fenced = matches!(self.inner.ownership.borrow().verdict, Some(Verdict::Fenced(..)));
-        let Active { repository, backups, .. } = &**self.inner.active.borrow();
+        let is_fenced = matches!(self.found.borrow().verdict, Some(Verdict::Fenced(..)));
+        let Active { repository, backups, .. } = &*self.settings.active();
         let archiving = match (repository, succession) {
             (None, _) | (_, Some(Succession::Trial)) => Archiving::Off,
             (_, Some(Succession::Undecided(_))) => Archiving::Undecided,
@@ -133,9 +131,9 @@ impl Archive {
     }
 
     /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
-    pub(super) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
-        let mut ownership = self.inner.ownership.subscribe();
-        let is_known = |s: &Ownership| match s.verdict {
+    pub(in crate::archive) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
+        let mut ownership = self.found.subscribe();
+        let is_known = |s: &Found| match s.verdict {
             Some(Verdict::Waiting(Wait::Quiet(_))) => false,
             Some(Verdict::Waiting(Wait::Answer)) => s.obstacle.is_some(),
             Some(_) => true,
@@ -155,25 +153,25 @@ impl Archive {
 
     /// Waits until it is known whether this node is restored. A node that cannot open its data must still report that.
     pub(crate) async fn until_origin_is_known(&self) {
-        let mut ownership = self.inner.ownership.subscribe();
+        let mut ownership = self.found.subscribe();
         let _ = timeout(ANSWER_TIMEOUT, ownership.wait_for(|s| s.origin != Origin::Unknown)).await;
     }
 
-    /// Whether this node is a trial of a restore, or a standby that is becoming an exercise.
+    /// Whether this node is a trial of a restore.
     pub(crate) fn is_trial(&self, driver: &Driver) -> bool {
-        self.succession(driver) == Some(Succession::Trial) || self.standby().is_some_and(|s| s.is_exercise())
+        self.succession(driver) == Some(Succession::Trial)
     }
 
     /// Whether the hook may get any event. A restored node runs it only as the successor.
     pub(crate) fn may_run_hook(&self, driver: &Driver) -> bool {
-        let is_restored = self.inner.ownership.borrow().origin == Origin::Restored;
+        let is_restored = self.found.borrow().origin == Origin::Restored;
         !self.is_trial(driver) && (!is_restored || self.is_settled(driver))
     }
 
     /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
     /// the repository.
     pub(crate) fn may_announce(&self, driver: &Driver) -> bool {
-        let ownership = self.inner.ownership.borrow().clone();
+        let ownership = self.found.borrow().clone();
         let is_confirmed = || self.decision(driver) == Decision::Promoted || driver.followed_until().is_some();
         ownership.is_in_service().unwrap_or_else(is_confirmed)
             && ownership.origin != Origin::Unknown
@@ -182,15 +180,14 @@ impl Archive {
 
     /// Notes whether the hook holds back the event of a new primary.
     pub(crate) fn set_hook_is_held(&self, is_held: bool) {
-        self.inner.hook_is_held.store(is_held, Ordering::Relaxed);
+        self.hook_is_held.store(is_held, Ordering::Relaxed);
     }
 
     /// Whether the hook for a new primary has not run on this node, because the repository fails.
     #[must_use]
     pub fn hook_waits_for_repository(&self, driver: &Driver) -> bool {
-        let is_held =
-            self.inner.hook_is_held.load(Ordering::Relaxed) && driver.role().borrow().role == RoleName::Primary;
-        let ownership = self.inner.ownership.borrow();
+        let is_held = self.hook_is_held.load(Ordering::Relaxed) && driver.role().borrow().role == RoleName::Primary;
+        let ownership = self.found.borrow();
         is_held && !ownership.is_decided() && ownership.obstacle.is_some()
     }
 }

@@ -1,0 +1,76 @@
+//! The task of an owner that finds out how fast and how far back the repository can be restored.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::evidence::speed::Size;
+use mainstay_backup::restore::speed::measure;
+use mainstay_backup::upkeep::due::CHECK_INTERVAL;
+use mainstay_backup::{Repository, oldest_moment};
+use mainstay_engine::store::Store;
+use mainstay_engine::{Lsn, Options};
+use mainstay_replication::driver::SCRATCH_DIR;
+use mainstay_tasks::spawn_blocking;
+use tokio::time::timeout;
+
+use super::evidence::Evidence;
+use super::term::Term;
+
+/// Time between two measurements of the speed of a restore.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Pause after a measurement that failed or was too small, unless the backups have doubled since.
+const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
+/// Memory for a measurement, in bytes.
+const MEASURE_MEMORY: u64 = 64 << 20;
+/// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
+const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Runs until the future is dropped. Only a cluster that has an RTO needs the speed.
+pub(super) async fn repeat(term: Arc<Term>, evidence: Arc<Evidence>, store: Arc<Store>, has_rto: bool) {
+    let repository = &term.supervisor.audits().repository;
+    let (mut measured, mut next_oldest) = (None, Duration::ZERO);
+    let _ = term.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
+    let _ = term.archived.reached(Lsn(1)).await;
+    loop {
+        let now = store.env().clock.monotonic();
+        let size = term.supervisor.size().unwrap_or_default();
+        let is_outgrown = evidence.speed().is_none_or(|speed| speed.is_outgrown(size));
+        let is_due = measured.is_none_or(|(at, before): (Duration, Size)| match is_outgrown {
+            true => {
+                now >= at + MEASURE_RETRY_PAUSE
+                    || size.base_bytes > before.base_bytes * 2
+                    || size.log_bytes > before.log_bytes * 2
+            }
+            false => now >= at + MEASURE_INTERVAL,
+        });
+        if has_rto && is_due {
+            measured = Some((now, size));
+            measure_speed(&evidence, repository, &store).await;
+        }
+        if now >= next_oldest
+            && let Ok(oldest) = oldest_moment(repository, store.identity().timeline).await
+        {
+            *term.oldest.lock() = oldest;
+            next_oldest = now + OLDEST_INTERVAL;
+        }
+        if timeout(CHECK_INTERVAL, term.pruned.notified()).await.is_ok() {
+            next_oldest = Duration::ZERO;
+        }
+    }
+}
+
+/// Measures how fast this node restores a part of the newest backup.
+async fn measure_speed(evidence: &Evidence, repository: &Repository, store: &Store) {
+    let env = store.env().clone();
+    let timeline = store.identity().timeline;
+    // The node empties this directory when it starts.
+    let dir = store.dir().join(SCRATCH_DIR).join(format!("speed-{:016x}", env.rng.next_u64()));
+    match measure(repository, timeline, &dir, &Options::with_memory_limit(MEASURE_MEMORY)).await {
+        Ok(speed) => {
+            tracing::info!(?speed, "measured how fast a part of the newest backup is restored");
+            evidence.set_speed(speed);
+        }
+        Err(e) => tracing::warn!(error = %e, "cannot measure how fast a backup is restored"),
+    }
+    let _ = spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
+}

@@ -1,0 +1,207 @@
+//! The task that follows the stored settings, and stores those of this node while it is the primary.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::catalog::settings::{KEY, Settings};
+use mainstay_backup::{Key, Repository};
+use mainstay_engine::Epoch;
+use mainstay_engine::store::Store;
+use mainstay_replication::driver::{Driver, RoleName};
+
+use super::{BackupSettings, Stored, shown, successor};
+use crate::archive::ownership::{Ownership, origin_of};
+use crate::config::{COPY, REPOSITORY};
+use crate::events::{Events, Kind};
+use crate::service::system_keys::{read_json, write_json};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
+
+/// Time between two looks at the stored settings.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for the commit of new settings.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A change that this node has tried to store. Only the data tells whether it took effect, because a write that has failed may still
+/// be committed, for example by the next primary.
+struct Change {
+    old: Stored,
+    new: Stored,
+}
+
+impl Change {
+    /// Emits the event if the data has the new values. Returns the change if its outcome is still unknown.
+    async fn report_if_stored(self, store: &Arc<Store>, events: &Events) -> Option<Self> {
+        let Self { old, new } = &self;
+        let Some(stored) = Stored::of(store).await.filter(|stored| stored.values != old.values) else {
+            return Some(self);
+        };
+        let paths: BTreeSet<_> = old.values.keys().chain(new.values.keys()).collect();
+        let changed = paths.into_iter().filter(|path| old.text(path) != new.text(path));
+        let changes: Vec<_> =
+            changed.map(|path| format!("{path} from {} to {}", shown(old.text(path)), shown(new.text(path)))).collect();
+        if stored.values == new.values && !changes.is_empty() {
+            events.emit(
+                Kind::BackupSettingsChanged,
+                format!("the settings of this node have changed {}", changes.join(", ")),
+            );
+        }
+        None
+    }
+}
+
+/// Writes the record, and waits until it is committed.
+async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Stored) -> Result<(), Failure> {
+    let lsn = write_json(store, epoch, KEY, stored).await?;
+    tokio::select! {
+        biased;
+        () = driver.until_role_ends(epoch) => {}
+        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => return Ok(()),
+    }
+    Err(Failure::new(Code::Indeterminate, Class::Indeterminate, "the settings may not be stored; try again"))
+}
+
+/// What the task works with.
+pub(in crate::archive) struct Following<'a> {
+    pub settings: &'a BackupSettings,
+    /// It learns from the stored settings whether the data was restored.
+    pub ownership: &'a Ownership,
+    pub driver: &'a Driver,
+    pub service: &'a Service,
+    pub events: &'a Events,
+}
+
+impl Following<'_> {
+    /// Runs until the future is dropped.
+    pub(in crate::archive) async fn run(&self, store: &Arc<Store>) {
+        let Self { driver, service, .. } = *self;
+        let (mut role, mut ownership) = (driver.role(), self.ownership.subscribe());
+        let mut has_told = false;
+        let mut pending = None;
+        loop {
+            let view = role.borrow_and_update().clone();
+            let is_primary = view.role == RoleName::Primary;
+            if is_primary {
+                // The primary before may have stored other settings.
+                tokio::select! {
+                    _ = store.applied().reached(view.epoch_start) => {}
+                    () = driver.until_role_ends(view.epoch) => continue,
+                }
+            }
+            ownership.mark_unchanged();
+            let storing = self.settings.storing.lock().await;
+            if let Some((stored, is_own)) = self.load(store).await.filter(|_| is_primary) {
+                let url = stored.as_ref().and_then(|s| s.values.get(REPOSITORY)).filter(|_| !is_own);
+                if let Some((url, stored)) =
+                    url.zip(stored.as_ref()).filter(|_| self.settings.repository().is_none() && !has_told)
+                {
+                    let text = format!(
+                        "this cluster takes no backups; the one whose data it continues had --repository '{url}'{}",
+                        stored.flags(url)
+                    );
+                    self.events.emit(Kind::BackupSettingsChanged, text);
+                    has_told = true;
+                }
+                // With settings of its own, a restored node would count as the successor after its next start.
+                if is_own || self.ownership.is_settled(driver) {
+                    pending = self.store(store, view.epoch, stored, is_own).await.or(pending);
+                }
+            }
+            if let Some(change) = pending {
+                pending = change.report_if_stored(store, self.events).await;
+            }
+            drop(storing);
+            self.ownership.inform(driver, service);
+            tokio::select! {
+                _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), role.changed()) => {}
+                _ = ownership.changed() => {}
+            }
+        }
+    }
+
+    /// Reads the stored settings and uses them. Returns them, and whether they belong to this cluster, unless they cannot be used.
+    pub(in crate::archive) async fn load(&self, store: &Arc<Store>) -> Option<(Option<Stored>, bool)> {
+        let Self { driver, service, .. } = *self;
+        let own = &self.settings.own;
+        let record = read_json::<Stored>(store, KEY).await.ok();
+        let is_own =
+            |s: &&Stored| s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0);
+        let found = record.as_ref().map(Option::as_ref);
+        self.ownership.set_origin(origin_of(store, found, found.flatten().as_ref().is_some_and(is_own)).await);
+        // After a failed read, the node keeps the settings that it has.
+        let record = record?;
+        let stored = record.as_ref().filter(is_own);
+        *self.settings.difference.lock() = stored.and_then(|stored| own.difference(stored));
+        let is_encrypted =
+            |r: &&Repository| stored.is_some_and(|s| !s.key_id.is_empty() && s.is_at(REPOSITORY, r.address()));
+        if let Some(repository) = own.repository.as_ref().filter(is_encrypted).filter(|_| own.key.is_none()) {
+            // This node would create it without encryption.
+            repository.expect_existing();
+        }
+        let values = own.merge(stored);
+        let old = Arc::clone(&self.settings.active.borrow());
+        if values != old.values {
+            match own.activate(values) {
+                Ok(active) => {
+                    own.warn_if_moved(&old.values, &active.values, self.events);
+                    self.settings.active.send_replace(Arc::new(active))
+                }
+                Err(error) => {
+                    *self.settings.difference.lock() =
+                        Some(format!("it cannot use the settings of the cluster: {error:#}"));
+                    return None;
+                }
+            };
+            self.ownership.inform(driver, service);
+        }
+        if own.copy_key.is_none() && stored.is_some_and(|s| !s.copy_key_id.is_empty()) {
+            self.settings.copy().iter().for_each(Repository::expect_existing);
+        }
+        let is_own = stored.is_some();
+        Some((record, is_own))
+    }
+
+    /// Stores the settings of this node. Returns what that changes, even if it is not committed yet.
+    async fn store(&self, store: &Arc<Store>, epoch: Epoch, old: Option<Stored>, is_own: bool) -> Option<Change> {
+        let values = self.settings.active.borrow().values.clone();
+        let kept = old.as_ref().filter(|_| is_own);
+        let url = values.get(REPOSITORY)?;
+        // A primary that lacks the key must not make the others forget it.
+        let known = kept.filter(|old| old.is_at(REPOSITORY, url)).map(|old| old.key_id.clone());
+        let key_id = self.settings.own.key.as_ref().map(Key::id).or(known).unwrap_or_default();
+        let cluster = self.driver.cluster();
+        let disks = cluster.configuration.iter().flat_map(|c| &c.rule.members).map(|m| m.disk.0).collect();
+        let known = kept.filter(|old| values.get(COPY).is_some_and(|url| old.is_at(COPY, url)));
+        let known = known.map(|old| old.copy_key_id.clone());
+        let copy_key_id = self.settings.own.copy_key.as_ref().map(Key::id).or(known);
+        let copy_key_id = copy_key_id.filter(|_| values.contains_key(COPY)).unwrap_or_default();
+        let unapplied = values.keys().filter(|path| self.settings.own.lacks_policy(path)).cloned().collect();
+        let mode = cluster.configuration.as_ref().map(|c| successor::mode_arguments(&c.rule)).unwrap_or_default();
+        let timeline = store.identity().timeline.0;
+        let new = Stored(Settings { timeline, disks, key_id, copy_key_id, values, unapplied, mode });
+        if Some(&new) != kept {
+            // After a failure, the next look at the stored settings shows whether they must be written again.
+            let _ = write(self.driver, store, epoch, &new).await;
+        }
+        old.filter(|old| old.values != new.values).map(|old| Change { old, new })
+    }
+
+    /// Stores empty settings.
+    pub(in crate::archive) async fn turn_off(&self) -> Result<(), Failure> {
+        let driver = self.driver;
+        let (store, epoch, _) = driver.require_primary()?;
+        if self.settings.own.repository.is_some() {
+            let text = format!(
+                "node {} would go on with its own repository; first restart all nodes without archive.repository (--repository)",
+                driver.me()
+            );
+            return Err(Failure::new(Code::Refused, Class::NotExecuted, text));
+        }
+        let _one = self.settings.storing.lock().await;
+        write(driver, store, epoch, &Stored(Settings { timeline: store.identity().timeline.0, ..Settings::default() }))
+            .await?;
+        self.load(store).await;
+        self.events.emit(Kind::BackupSettingsChanged, "an operator has turned backups off");
+        Ok(())
+    }
+}

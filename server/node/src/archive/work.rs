@@ -1,0 +1,212 @@
+//! Starts and ends the tasks of the archive, and gives each one the parts that it needs.
+//!
+//! Some run as long as the node, some until the settings change, and some only during a term.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::owner::Fence;
+use mainstay_backup::supervisor::known_repository::{Known, remember};
+use mainstay_backup::supervisor::{Source, StoreLog, Supervisor, Upkeep};
+use mainstay_backup::{ArchiverOptions, Repository};
+use mainstay_engine::Epoch;
+use mainstay_engine::store::Store;
+use mainstay_replication::driver::Driver;
+use mainstay_tasks::spawn;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::backups::Primary;
+use super::copy::{CopyTask, Copying};
+use super::ownership::{Claiming, CopyTimelines, Permit};
+use super::{Archive, Parts, measure, writer_id};
+use crate::config::Backups;
+use crate::service::{RoleChecks, Service, is_client_write};
+
+/// Maximum pause of the archiver if writes may be waiting for it.
+const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
+pub(crate) async fn run(archive: Archive, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
+    if let Some(standby) = archive.standby() {
+        return standby.follow_archive(&driver, &service, stop).await;
+    }
+    let following = archive.following(&driver, &service);
+    let started = async {
+        archive.retention.until_retained().await;
+        let store = driver.store()?;
+        // The newest settings may be only in the log.
+        let _ = store.applied().reached(store.committed().get()).await;
+        following.load(store).await;
+        Some(store)
+    };
+    if let Some(Some(store)) = stop.run_until_cancelled(started).await {
+        let settings = stop.run_until_cancelled(following.run(store));
+        let timeout = stop.run_until_cancelled(archive.ownership.lead_without_answer(&driver));
+        let work = Work { archive: &archive, driver: &driver, store, service: &service };
+        tokio::join!(settings, timeout, work.repeat(&stop));
+    }
+    archive.retention.retained.clear();
+}
+
+/// The archive of a node whose data is open.
+struct Work<'a> {
+    archive: &'a Parts,
+    driver: &'a Arc<Driver>,
+    store: &'a Arc<Store>,
+    service: &'a Service,
+}
+
+impl Work<'_> {
+    /// Works with the active settings, and starts again whenever they change.
+    async fn repeat(&self, stop: &CancellationToken) {
+        let Self { archive: Parts { settings, ownership, terms, evidence, retention, .. }, driver, store, service } =
+            *self;
+        let mut changes = settings.subscribe();
+        while !stop.is_cancelled() {
+            let active = Arc::clone(&changes.borrow_and_update());
+            let end = stop.child_token();
+            let changed = async {
+                end.run_until_cancelled(changes.changed()).await;
+                end.cancel();
+            };
+            if let Some(repository) = &active.repository {
+                repository.follow_data_format(driver.format());
+                evidence.begin_records(store, repository, settings.objectives());
+                let recording = end.run_until_cancelled(evidence.keep_records(driver, store, repository));
+                let copy = CopyTimelines::new(active.copy.clone());
+                let mut claiming = Claiming::new(ownership, &copy, driver, store, repository);
+                let archiving = self.supervise(repository, claiming.permits(), &end);
+                let comparing = end.run_until_cancelled(claiming.repeat());
+                let releasing =
+                    end.run_until_cancelled(retention.release_log(driver, store, repository, terms.archived()));
+                let listing = end.run_until_cancelled(copy.repeat());
+                let (.., archived) = tokio::join!(changed, listing, comparing, releasing, recording, archiving);
+                if stop.is_cancelled()
+                    && let Some((epoch, fence)) = claiming.finish(archived).await
+                {
+                    terms.end(service);
+                    self.own(self.source(repository, epoch), fence, stop).await;
+                }
+                evidence.finish_records(store, repository).await;
+            } else {
+                retention.retained.clear();
+                ownership.lead_without_repository(driver);
+                changed.await;
+            }
+            if !stop.is_cancelled() {
+                terms.end(service);
+                retention.forget_problem();
+            }
+        }
+    }
+
+    /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns the last epoch in which it
+    /// did. The caller ends the last term.
+    async fn supervise(
+        &self,
+        repository: &Repository,
+        mut permits: watch::Receiver<Option<(Epoch, Permit)>>,
+        stop: &CancellationToken,
+    ) -> Option<Epoch> {
+        let mut last = None;
+        while !stop.is_cancelled() {
+            let given = permits.borrow_and_update().clone();
+            if let Some((epoch, permit)) = given.clone() {
+                let (source, end) = (self.source(repository, epoch), stop.child_token());
+                let is_allowed = async {
+                    tokio::select! {
+                        _ = permits.wait_for(|now| *now != given) => {}
+                        () = self.driver.until_role_ends(epoch) => {}
+                        () = end.cancelled() => {}
+                    }
+                    end.cancel();
+                };
+                let work = async {
+                    match permit {
+                        Permit::Owner(fence) => self.own(source, fence, &end).await,
+                        Permit::Split(owned) => source.save_split(owned, is_client_write, &end).await,
+                    }
+                    end.cancel();
+                };
+                tokio::join!(is_allowed, work);
+                last = Some(epoch);
+                if !stop.is_cancelled() {
+                    self.archive.terms.end(self.service);
+                }
+            }
+            if *permits.borrow_and_update() == given {
+                stop.run_until_cancelled(permits.changed()).await;
+            }
+        }
+        last
+    }
+
+    fn source(&self, repository: &Repository, epoch: Epoch) -> Source {
+        let Self { archive, driver, store, .. } = *self;
+        let interval_max =
+            if archive.settings.active().backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let members = Arc::clone(driver);
+        let is_only_copy = move || {
+            let cluster = members.cluster();
+            cluster.configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.part.has_data()).count() == 1
+        };
+        Source {
+            store: Arc::clone(store),
+            log: StoreLog::new(store, is_only_copy),
+            committed: store.committed().clone(),
+            retained: archive.retention.retained.clone(),
+            repository: repository.clone(),
+            writer: writer_id(driver, store, epoch),
+            options: ArchiverOptions {
+                interval: archive.options.interval.min(interval_max),
+                observer: Some(archive.evidence.observer(store)),
+                ..archive.options.clone()
+            },
+        }
+    }
+
+    /// Does the work of the owner until `end` is canceled, or this node is fenced.
+    async fn own(&self, mut source: Source, fence: Arc<Fence>, end: &CancellationToken) {
+        let Self { archive, driver, store, service } = *self;
+        let Parts { host, settings, terms, evidence, base_backups, .. } = archive;
+        source.options.hurry = service.upload_now();
+        let (repository, writer) = (source.repository.clone(), source.writer);
+        let Backups { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
+        let upkeep = Upkeep { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
+        let copying = settings.copy().map(|copy| Arc::new(Copying::new(&copy, writer, host.events.clone())));
+        let term = terms.begin(Supervisor::new(source, fence, terms.archived().clone(), upkeep), copying);
+        settings.notes().iter().for_each(|note| tracing::warn!("{note}"));
+        evidence.observe(driver, store, None);
+        let copy = CopyTask {
+            term: Arc::clone(&term),
+            base_backups: Arc::clone(base_backups),
+            events: host.events.clone(),
+            interval: archive.options.interval,
+            keep: copy_keep,
+        };
+        let own = Arc::clone(store);
+        let _tasks = [
+            spawn(Arc::clone(evidence).complete_records(Arc::clone(store), writer.epoch, repository.clone())),
+            spawn(measure::repeat(Arc::clone(&term), Arc::clone(evidence), Arc::clone(store), rto.is_some())),
+            spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&term))),
+            spawn(copy.run(Arc::clone(driver), Arc::clone(store))),
+            spawn(async move { remember(&own, writer.epoch, Known::First(&repository)).await }),
+        ]
+        .map(AbortOnDropHandle::new);
+        let first_base = async {
+            let _ = term.supervisor.bases().wait_for(|bases| bases.start().is_some()).await;
+            service.set_has_base(true);
+            std::future::pending().await
+        };
+        let primary =
+            Primary { host, base_backups, evidence, term: &term, driver, store, prune_fails: Mutex::default() };
+        tokio::select! {
+            ended = term.supervisor.run(&primary, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
+            () = first_base => {}
+        }
+        evidence.end_term(driver, store);
+    }
+}

@@ -1,0 +1,133 @@
+//! The world around a node. The shell gives it the real one, and a simulation one that follows a seed.
+//!
+//! A node takes the wall time and random numbers only from here, which `clippy.toml` enforces. Its timers are those of Tokio.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::stream::BoxStream;
+use mainstay_backup::{Key, Repository};
+use mainstay_engine::{ClusterId, Env, TimelineId};
+use mainstay_proto::v1;
+use mainstay_replication::core::Times;
+use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_replication::rule::{DiskId, NodeId};
+
+use crate::events::Events;
+
+/// What a node runs on. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Host {
+    /// The disk, the clock and the random numbers.
+    pub env: Env,
+    /// The other nodes.
+    pub peers: Arc<dyn Peers>,
+    /// The repositories.
+    pub buckets: Arc<dyn Buckets>,
+    /// Where the events go.
+    pub events: Events,
+}
+
+impl Host {
+    /// The wall time in microseconds since the Unix epoch.
+    #[must_use]
+    pub fn now_us(&self) -> u64 {
+        self.env.clock.wall().0
+    }
+}
+
+/// Opens repositories, without connecting to them.
+pub trait Buckets: Debug + Send + Sync {
+    /// Opens the first repository.
+    ///
+    /// # Errors
+    /// The URL is invalid.
+    fn open(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository>;
+
+    /// Opens the copy, which can have other credentials.
+    ///
+    /// # Errors
+    /// The same.
+    fn open_copy(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
+        self.open(url, key)
+    }
+}
+
+/// Object stores and directories, with the credentials in the environment.
+#[derive(Debug)]
+pub(crate) struct RealBuckets;
+
+impl Buckets for RealBuckets {
+    fn open(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
+        Repository::open_with(url, key)
+    }
+
+    fn open_copy(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
+        Repository::open_copy(url, key)
+    }
+}
+
+/// The progress of a base backup. The last message is its result.
+pub type BackupProgress = BoxStream<'static, anyhow::Result<v1::CreateBackupProgress>>;
+
+/// The calls to other nodes that are not part of replication.
+#[async_trait]
+pub trait Peers: Debug + Send + Sync {
+    /// Asks the node with this peer address for its identity.
+    async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified>;
+
+    /// Asks the node with this client address for its diagnosis, without events.
+    async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse>;
+
+    /// Lets the node with this client address take a base backup.
+    async fn create_backup(&self, addr: &str) -> anyhow::Result<BackupProgress>;
+}
+
+/// The identity of the node at an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identified {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The cluster that its data belongs to, or 0 if it has no data.
+    pub cluster: ClusterId,
+    /// Whether it is this process.
+    pub is_self: bool,
+    /// The timeline of its data.
+    pub timeline: TimelineId,
+    /// The disks of all members of its cluster. Empty while the node belongs to none.
+    pub disks: Vec<DiskId>,
+    /// Whether it is the primary, and enough nodes have followed it a moment ago.
+    pub leads: bool,
+}
+
+impl Identified {
+    /// Returns what a node says about itself to another one.
+    pub(crate) fn of(driver: &Driver) -> Self {
+        let identity = driver.store().map(|store| store.identity());
+        let is_primary = driver.role().borrow().role == RoleName::Primary;
+        Self {
+            node: driver.me(),
+            cluster: identity.map_or(ClusterId(0), |identity| identity.cluster),
+            is_self: false,
+            timeline: identity.map_or(TimelineId(0), |identity| identity.timeline),
+            disks: driver.cluster().configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk).collect(),
+            leads: is_primary && driver.was_followed_within(2 * Times::SITE.read_lease),
+        }
+    }
+}
+
+/// Why the identity of a node is not known. The text continues a sentence that begins with the address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unidentified {
+    /// Nothing answers there.
+    #[error("does not answer")]
+    Silent,
+    /// A server answers that does not know the peer protocol.
+    #[error("is not the port for peers of a node (--peer-listen, 7401 by default)")]
+    OtherPort,
+    /// TLS failed for this reason.
+    #[error("accepts no secure connection: {0}")]
+    Insecure(String),
+}
