@@ -1,8 +1,9 @@
 //! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 19] = [
+const NODE: [&str; 20] = [
     "node",
+    "shell",
     "console",
     "protocols",
     "peers",

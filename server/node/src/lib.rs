@@ -20,6 +20,7 @@ pub mod peers;
 mod periodic;
 pub mod protocols;
 pub mod service;
+mod shell;
 mod system;
 
 pub use node::{PORTS, run};

@@ -17,12 +17,12 @@ use mainstay_replication::rule::Part;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::ports::HttpPort;
-use super::progress::before_ports;
 use crate::config::Config;
 use crate::directory;
 use crate::host::{Host, Identified, Peers};
 use crate::net::Tls;
+use crate::shell::ports::HttpPort;
+use crate::shell::progress::before_ports;
 
 /// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
 const REJOIN: &str = "REJOIN";

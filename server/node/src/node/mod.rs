@@ -4,20 +4,13 @@
 //! other.
 
 mod addresses;
-mod allocator;
 mod data_check;
 mod heal;
-mod hook;
-mod http;
 mod lost_writes;
 mod new_cluster;
 mod observer;
-mod ports;
-mod progress;
-mod servers;
 mod signs;
 mod stop;
-mod systemd;
 mod takeover;
 
 use std::io::Write as _;
@@ -51,6 +44,7 @@ use crate::net::{AdminToken, Tls};
 use crate::peers::{GrpcPeers, GrpcTransport};
 use crate::protocols::links::follow_links;
 use crate::service::Service;
+use crate::shell::{allocator, hook, ports, progress, servers, systemd};
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part, check_witness};
 use new_cluster::NewCluster;
 use ports::{HttpPort, Listeners, bind_and_lock};

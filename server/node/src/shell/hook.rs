@@ -137,7 +137,7 @@ impl Gate<'_> {
 }
 
 /// Passes the chosen events to the hook, from this call on and until `end` is canceled.
-pub(super) fn call_for_events(
+pub(crate) fn call_for_events(
     config: &Config,
     host: Host,
     driver: Arc<Driver>,
