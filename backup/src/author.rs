@@ -41,3 +41,9 @@ impl Author {
         changes_key.then_some(author)
     }
 }
+
+/// Whether a client has written a record. The node itself also changes keys: when they expire, when their lease ends, and for a link.
+#[must_use]
+pub fn is_client_write(record: &Record<'_>) -> bool {
+    Author::of(record) == Some(Author::Client)
+}

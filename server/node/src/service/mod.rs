@@ -39,11 +39,11 @@ pub use history::{History, KeyChange, Selection};
 pub use lease::{
     LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
 };
+pub use mainstay_backup::author::is_client_write;
 pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::{DISK_READS_MAX, not_arrived};
 pub use read::{Entry, Range, ReadAt, SharedMemory};
 pub(crate) use role::RoleChecks;
-pub use system_keys::is_client_write;
 pub use watch::{Change, Changed};
 pub(crate) use write::Archiving;
 pub use write::{

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use mainstay_backup::author::{self, Author};
+use mainstay_backup::author;
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::record::Record;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
@@ -101,10 +100,4 @@ pub(crate) async fn delete(store: &Arc<Store>, epoch: Epoch, key: &'static [u8])
         Ok(store.append(epoch, &batch, &[]).map(drop)?)
     })
     .await
-}
-
-/// Whether a client has written a record. The node itself also changes keys: when they expire, when their lease ends, and for a link.
-#[must_use]
-pub fn is_client_write(record: &Record<'_>) -> bool {
-    Author::of(record) == Some(Author::Client)
 }

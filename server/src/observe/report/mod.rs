@@ -1,5 +1,4 @@
-//! `mainstay report`: collects the history of the recovery objectives from a repository, and the newest records from the nodes.
-//! [`mainstay_status::period`] judges it.
+//! `mainstay report`: asks the nodes, lets [`mainstay_status::period`] collect and judge the evidence, and writes the page.
 
 mod backups;
 mod chart;
@@ -8,19 +7,13 @@ mod page;
 use std::path::PathBuf;
 
 use clap::Args;
-use mainstay_backup::Repository;
-use mainstay_backup::evidence::objectives::{History, Stored};
-use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;
-use mainstay_node::service::is_client_write;
 use mainstay_proto::v1::DiagnoseResponse;
-use mainstay_status::events::Event;
 use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time;
-use mainstay_status::period::{self, Period, Request};
-use mainstay_status::recovery::{self, Described};
+use mainstay_status::period::{Period, Request};
 use serde::Serialize;
 
 use super::events::collect;
@@ -86,15 +79,6 @@ async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
     nodes.into_iter().map(|(_, node)| node).filter(is_member).collect()
 }
 
-/// Returns the newest records of a node. What it has proved is true only for the repository that it uploads to.
-fn records_of(node: &DiagnoseResponse, repository: &Repository) -> History {
-    let archive = node.status.as_ref().and_then(|status| status.archive.as_ref());
-    let is_own = archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address()));
-    let mut history: History = serde_json::from_str(&node.objectives).ok().filter(|_| is_own).unwrap_or_default();
-    history.entries.extend(node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)));
-    history
-}
-
 pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
     let made_us = time::now_us();
     let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
@@ -105,31 +89,11 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     let repo = repository.verify_owner(None).await?;
     let cluster = repo.cluster.to_string();
     create_dir(&args.dir)?;
-    // In this order, nothing is missed that a node uploads meanwhile.
     let nodes = ask_nodes(global, &cluster).await;
-    let (Stored { mut history, unusable: mut problems, .. }, (mut recoveries, more)) =
-        tokio::try_join!(repository.history(from_us), repository.recoveries())?;
-    problems.extend(more);
-    // The old cluster may have gone on after the last count, or after its successor has stopped.
-    for recovery in recoveries.iter_mut().filter(|r| Described::new((*r).clone()).overlaps(from_us, to_us)) {
-        match recovery.count_again(&repository, is_client_write).await {
-            Err(e) if e.is_transient() => return Err(e.into()),
-            counted => problems.extend(counted.err()),
-        }
-    }
-    nodes.iter().for_each(|node| history.extend(records_of(node, &repository)));
-    let (proved, backups) = tokio::join!(
-        repository.prove_from_log(&history, from_us.max(repo.created_us), to_us),
-        Backups::read(&repository, repo.cipher.is_some(), from_us)
-    );
-    match proved {
-        Ok(proved) => history.extend(proved),
-        Err(e) if e.is_transient() => return Err(e.into()),
-        Err(e) => problems.push(e),
-    }
     let ends_now = args.until.is_none_or(|until| until > made_us);
     let request = Request { from_us, to_us, ends_now, created_us: repo.created_us };
-    let period = Period::new(request, history, recovery::collect(recoveries, &nodes));
+    let reading = async { Ok(Backups::read(&repository, repo.cipher.is_some(), from_us).await) };
+    let ((period, problems), backups) = tokio::try_join!(Period::collect(request, &repository, &nodes), reading)?;
     let command = format!(
         "mainstay report audit --since {} --until {} --repository {}{}",
         time::utc(from_us),

@@ -1,8 +1,10 @@
-//! Judges whether a cluster has met its recovery objectives during a period. This is a pure function of its records.
+//! Judges whether a cluster has met its recovery objectives during a period. This is a pure function of the records that `evidence.rs`
+//! collects.
 //!
 //! An objective is met only if that is proved for every moment. Any other time is unknown, and so is a recovery whose bounds leave it
 //! open \[I16\]. `model.rs` compares the result with a ledger.
 
+mod evidence;
 #[cfg(test)]
 mod model;
 
