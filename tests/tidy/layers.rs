@@ -2,11 +2,11 @@
 
 /// The modules of `server/node/src`. Each one may only use those after it.
 const NODE: [&str; 20] = [
-    "node",
     "shell",
     "console",
     "protocols",
     "peers",
+    "node",
     "admin",
     "links",
     "archive",
@@ -105,6 +105,11 @@ fn violations(name: &str, text: &str) -> Vec<String> {
         let found = ["Driver", "store::Store", "RoleChecks"].into_iter().filter(|item| code.contains(item));
         out.extend(found.map(|item| format!("{name}: {module} must ask the service instead of using {item}")));
     }
+    // Clippy can ban neither a unit struct as a value, nor a function for only some modules.
+    if place("node") <= Some(own) && module != "net" && !path.ends_with("testing.rs") {
+        let found = ["OsRng", "OsClock", "tokio::spawn", "JoinSet"].into_iter().filter(|item| code.contains(item));
+        out.extend(found.map(|item| format!("{name}: a simulation cannot control {item}")));
+    }
     let appends = ["store.append(", "store.append_", "store.transact", "store.write", "store.submit"]
         .iter()
         .any(|call| code.contains(call));
@@ -126,6 +131,13 @@ fn modules_of_the_node_use_only_those_below_them() {
     assert_eq!(violations("server/node/src/admin/x.rs", "store.append(epoch, &batch, &[])").len(), 1);
     assert_eq!(violations("server/node/src/other/mod.rs", "").len(), 1);
     assert_eq!(violations("server/node/src/node/mod.rs", "use crate::service::{Code, Failure};"), Vec::<String>::new());
+}
+
+#[test]
+fn the_node_has_all_bans_of_the_workspace() {
+    let own = include_str!("../../server/node/clippy.toml");
+    include_str!("../../clippy.toml").lines().for_each(|line| assert!(own.contains(line), "{line}"));
+    assert_eq!(violations("server/node/src/archive/x.rs", "tokio::spawn(work(OsRng))").len(), 2);
 }
 
 fn violations_in_backup(name: &str, text: &str) -> Vec<String> {

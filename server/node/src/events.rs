@@ -209,6 +209,7 @@ impl Journal {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use super::*;
 

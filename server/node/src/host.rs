@@ -59,6 +59,7 @@ pub trait Buckets: Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct RealBuckets;
 
+#[expect(clippy::disallowed_methods, reason = "this is the host")]
 impl Buckets for RealBuckets {
     fn open(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
         Repository::open_with(url, key)

@@ -15,7 +15,7 @@ pub mod limits;
 pub mod links;
 pub mod metrics;
 pub mod net;
-pub mod node;
+mod node;
 pub mod peers;
 mod periodic;
 pub mod protocols;
@@ -23,5 +23,5 @@ pub mod service;
 mod shell;
 mod system;
 
-pub use node::{PORTS, run};
+pub use shell::{PORTS, PortEntry, run};
 pub use system::limit_retained_memory;

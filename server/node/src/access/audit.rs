@@ -130,6 +130,7 @@ impl Audit {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use mainstay_engine::fs::read_file;
 

@@ -330,6 +330,7 @@ impl Drop for Scratch {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use futures::stream;
     use mainstay_engine::batch::Batch;

@@ -534,6 +534,7 @@ fn is_unreachable(error: &anyhow::Error) -> bool {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use mainstay_engine::Options;
 

@@ -33,6 +33,7 @@ use super::stream::AcceptedStream;
 const READ_BYTES: usize = 16 << 10;
 
 /// Tells this process from others behind the same address.
+#[expect(clippy::disallowed_methods, reason = "sockets belong to the process")]
 static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:016x}", mainstay_engine::Env::real().rng.next_u64()));
 
 impl Connection {

@@ -233,6 +233,7 @@ impl Tls {
                     }
                 }
             }
+            #[expect(clippy::disallowed_methods, reason = "TLS judges certificates by the clock of the system")]
             let left = Timestamp::now().duration_until(self.expires());
             let is_soon = left < jiff::SignedDuration::try_from(WARN_BEFORE).unwrap_or_default();
             if is_soon && warned.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {

@@ -43,6 +43,7 @@ impl Validity {
     /// Waits until the certificate has expired.
     pub(super) async fn expired(&self) {
         while !self.has_expired() {
+            #[expect(clippy::disallowed_methods, reason = "TLS judges certificates by the clock of the system")]
             let left = Timestamp::now().duration_until(self.expires).unsigned_abs();
             tokio::time::sleep(left.clamp(Duration::from_millis(100), CLOCK_INTERVAL)).await;
         }
@@ -50,6 +51,7 @@ impl Validity {
 }
 
 /// Whether the last second of a certificate is over. The handshake also accepts it during this second.
+#[expect(clippy::disallowed_methods, reason = "TLS judges certificates by the clock of the system")]
 pub(super) fn has_passed(expires: Timestamp) -> bool {
     Timestamp::now().as_second() > expires.as_second()
 }

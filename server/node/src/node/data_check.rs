@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::ClusterId;
@@ -117,20 +118,22 @@ pub(super) enum Others {
 }
 
 /// Checks with the other nodes that this node has the right data directory.
+#[derive(Clone)]
 pub(super) struct DataCheck<'a> {
     pub(super) config: &'a Config,
-    pub(super) driver: &'a Driver,
+    pub(super) driver: Arc<Driver>,
     pub(super) peers: &'a dyn Peers,
     pub(super) own_addr: String,
-    pub(super) own_port: u16,
+    /// The address that the port for peers is bound to.
+    pub(super) bound: SocketAddr,
     /// Read after the driver was created, because that may replace the data.
     pub(super) identity: Option<Identity>,
 }
 
 impl DataCheck<'_> {
-    /// Returns the check of the addresses, which shares the connections. `bound` is the address of the port for peers.
-    pub(super) fn addresses(&self, bound: SocketAddr) -> Addresses<'_> {
-        Addresses { config: self.config, peers: self.peers, own: &self.own_addr, bound }
+    /// Returns the check of the addresses.
+    pub(super) fn addresses(&self) -> Addresses<'_> {
+        Addresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
     }
 
     /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
@@ -239,7 +242,7 @@ impl DataCheck<'_> {
         let original =
             cluster_view.configuration.as_ref().and_then(|c| c.rule.by_node(self.driver.me())).map(|m| &m.addr);
         // This node is already listening, so it must not ask itself.
-        let own_port = format!(":{}", self.own_port);
+        let own_port = format!(":{}", self.bound.port());
         let original = original.filter(|addr| !addr.ends_with(&own_port));
         let others = config.peers.values().chain(&config.join).filter(|addr| **addr != self.own_addr);
         let named: Vec<&String> = others.clone().chain(original).collect();

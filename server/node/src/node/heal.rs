@@ -12,17 +12,12 @@ use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
 use mainstay_replication::core::{Promise, Times};
-use mainstay_replication::driver::{ExitReason, give_up_disk, readable_promise};
+use mainstay_replication::driver::{give_up_disk, readable_promise};
 use mainstay_replication::rule::Part;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::directory;
 use crate::host::{Host, Identified, Peers};
-use crate::net::Tls;
-use crate::shell::ports::HttpPort;
-use crate::shell::progress::before_ports;
 
 /// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
 const REJOIN: &str = "REJOIN";
@@ -30,16 +25,16 @@ const REJOIN_BYTES_MAX: u64 = 64 << 10;
 /// Maximum time to wait for a primary. The node then exits, so that its supervisor reports it and `repair` can use the files.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Sets the data aside if `error` means that it is damaged, and the cluster has everything. The process must restart then.
+/// If `error` means that the data is damaged, returns the work that sets it aside once the cluster has everything. The node must
+/// restart after that.
 ///
 /// # Errors
 /// `error`, with advice if it is damage.
-pub(super) async fn after(
+pub(crate) fn after(
     error: anyhow::Error,
     config: &Config,
     host: &Host,
-    stop: CancellationToken,
-) -> anyhow::Result<ExitReason> {
+) -> anyhow::Result<impl Future<Output = anyhow::Result<()>>> {
     let env = &host.env;
     let dir = &config.data;
     let identity = Identity::read(env, dir);
@@ -49,31 +44,35 @@ pub(super) async fn after(
     if config.standby || !(is_damage(&error) || is_unreadable && promise.is_some()) {
         return Err(error);
     }
-    let others = others(config, promise.as_ref());
-    if others.is_empty() {
+    if others(config, promise.as_ref()).is_empty() {
         bail!(
             "{error:#}. This node knows no other one to fetch from; `mainstay restore` brings its data back from a backup"
         );
     }
     // The store may still be open if the damage was found after the start.
-    let (Ok(_node), Ok(_store)) = (directory::lock(env, dir), env.fs.lock(&dir.join("LOCK"))) else {
+    let (Ok(node_lock), Ok(store_lock)) = (directory::lock(env, dir), env.fs.lock(&dir.join("LOCK"))) else {
         return Err(error);
     };
     tracing::warn!("{error:#}. Waiting for a primary to fetch the data from");
-    let tls = config.tls.as_ref().map(Tls::load).transpose()?;
-    let identity = identity.ok().flatten();
+    Ok(async move {
+        let _locks = (node_lock, store_lock);
+        set_aside(&error, config, host, promise, identity.ok().flatten()).await
+    })
+}
+
+async fn set_aside(
+    error: &anyhow::Error,
+    config: &Config,
+    host: &Host,
+    promise: Option<Promise>,
+    identity: Option<Identity>,
+) -> anyhow::Result<()> {
+    let (env, dir, others) = (&host.env, &config.data, others(config, promise.as_ref()));
     let is_own = |s: &Identified| match &promise {
         Some(promise) => s.disks.contains(&promise.disk),
         None => identity == Some(Identity { cluster: s.cluster, timeline: s.timeline }),
     };
-    let step = watch::Sender::new("the data is damaged; waiting for a primary to fetch it from".to_owned());
-    // The node can repair itself without health checks.
-    let http = HttpPort::bind(config).await.unwrap_or_default();
-    let waiting = tokio::time::timeout(PATIENCE, primary(&*host.peers, &others, is_own));
-    let Some(found) = before_ports(waiting, step.subscribe(), http.as_ref(), tls, &stop).await else {
-        return Ok(ExitReason::Stopped);
-    };
-    let Ok(primary) = found else {
+    let Ok(primary) = tokio::time::timeout(PATIENCE, primary(&*host.peers, &others, is_own)).await else {
         bail!(
             "{error:#}. The cluster has no primary without this node; start the other nodes, and then this one again. If \
              their data is lost, use `mainstay restore`. If they do have a primary, and this node was removed or declared \
@@ -91,7 +90,8 @@ pub(super) async fn after(
         dir.display(),
         primary.node
     );
-    Ok(super::report_set_aside(host, text).await)
+    super::report_set_aside(host, text).await;
+    Ok(())
 }
 
 /// Whether a file is damaged or missing. An unknown format is not damage, and neither is a denied access.
@@ -126,7 +126,7 @@ async fn primary(peers: &dyn Peers, addrs: &BTreeSet<&str>, is_own: impl Fn(&Ide
 }
 
 /// Lets a node that has set its data aside join its cluster again, also if it was started without `--join` and `--part`.
-pub(super) fn rejoin(config: &mut Config, env: &Env) -> anyhow::Result<()> {
+pub(crate) fn rejoin(config: &mut Config, env: &Env) -> anyhow::Result<()> {
     let path = config.data.join(REJOIN);
     // Later checks explain what is wrong with a directory that cannot be read.
     if !env.fs.exists(&path).unwrap_or(false) {

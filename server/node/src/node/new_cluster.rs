@@ -14,6 +14,7 @@ use mainstay_status::format::text::shell_word;
 
 use crate::archive::Archive;
 use crate::config::Config;
+use crate::host::Host;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
 const LISTEN_TIME: Duration = Times::SITE.read_lease.saturating_mul(2);
@@ -23,7 +24,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// An empty node that may create a cluster.
 pub(super) struct NewCluster<'a> {
     config: &'a Config,
-    driver: &'a Arc<Driver>,
+    host: &'a Host,
+    driver: Arc<Driver>,
     repository: Option<Repository>,
     copy: Option<Repository>,
 }
@@ -33,7 +35,8 @@ impl<'a> NewCluster<'a> {
     /// Call this before the driver runs.
     pub(super) fn prepare(
         config: &'a Config,
-        driver: &'a Arc<Driver>,
+        host: &'a Host,
+        driver: &Arc<Driver>,
         archive: &Archive,
         has_data: bool,
     ) -> Option<Self> {
@@ -41,7 +44,13 @@ impl<'a> NewCluster<'a> {
             return None;
         }
         driver.set_claim(Claim::Denied("looking for a cluster that this node belongs to".to_owned()));
-        Some(Self { config, driver, repository: archive.settings.repository(), copy: archive.settings.copy() })
+        Some(Self {
+            config,
+            host,
+            driver: Arc::clone(driver),
+            repository: archive.settings.repository(),
+            copy: archive.settings.copy(),
+        })
     }
 
     /// Allows the node to create a cluster if nothing shows that it belongs to one. Never returns then.
@@ -117,7 +126,7 @@ impl<'a> NewCluster<'a> {
 
     fn reason(&self, owned: Option<&Repository>) -> Option<String> {
         let data = self.config.data.display();
-        let has_files = self.config.data.join("manifest").exists();
+        let has_files = self.host.env.fs.exists(&self.config.data.join("manifest")).unwrap_or(false);
         let state = if has_files { "has files of a store without their IDENTITY" } else { "is empty" };
         let target = if has_files { "NEW_DIR".to_owned() } else { data.to_string() };
         if let Some(addr) = self.driver.missed_by() {

@@ -10,14 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::events::{Details, Events, HandOverCause, Kind};
 
-/// The variable that tells a process that it has replaced the one before on purpose.
-pub(super) const RESTARTED: &str = "MAINSTAY_RESTARTED";
-
 /// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
 pub(super) fn report_crash(events: &Events) {
     let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
     let last = events.since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
-    if last.is_some_and(|e| e.event == Kind::Started.as_str()) && std::env::var_os(RESTARTED).is_none() {
+    if last.is_some_and(|e| e.event == Kind::Started.as_str()) {
         events.emit(Kind::CrashDetected, "the previous process of this node has ended without an orderly stop");
     }
 }

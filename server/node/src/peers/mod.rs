@@ -19,4 +19,5 @@ pub use serve::PeerApi;
 pub use transport::GrpcTransport;
 
 /// A random number. If another node has the same one, it is this process.
+#[expect(clippy::disallowed_methods, reason = "sockets belong to the process")]
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Env::real().rng.next_u64());

@@ -103,6 +103,7 @@ impl TestService {
         let (fs, config) = (SimFs::new(1), Config::without_data(&Layers::defaults()).unwrap());
         // When the log switches to direct writes, it reads its last block. A test must not hold back that read.
         fs.set_direct(false);
+        #[expect(clippy::disallowed_methods, reason = "only the disk is simulated")]
         let env = Env { fs: Arc::clone(&fs) as _, ..Env::real() };
         let start = Start {
             node: NodeId(1),

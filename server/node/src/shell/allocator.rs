@@ -14,7 +14,7 @@ const FREED_PART: u64 = 8;
 
 /// Returns free memory to the operating system whenever the store has freed much of it, as when a compaction empties the cache.
 /// An arena shrinks only at its end, so each one would otherwise keep room for a whole cache.
-pub(crate) async fn return_freed_memory(driver: Arc<Driver>, memory_limit: u64, end: CancellationToken) {
+pub(super) async fn return_freed_memory(driver: Arc<Driver>, memory_limit: u64, end: CancellationToken) {
     let mut peak = 0;
     while end.run_until_cancelled(crate::periodic::wait(INTERVAL)).await.is_some() {
         let Some(store) = driver.store().cloned() else { continue };

@@ -114,7 +114,8 @@ impl Gate<'_> {
             self.archive.ownership.set_hook_is_held(self.held_back.is_some());
         }
         self.warn();
-        !(is_role && self.held_back.is_some()) && !self.is_trial() && self.archive.ownership.may_run_hook(self.driver)
+        let is_held = is_role && self.held_back.is_some();
+        !is_held && !self.is_trial() && self.archive.ownership.may_run_hook(self.driver)
     }
 
     /// Returns the event that was held back, if it need not wait any longer.
@@ -137,7 +138,7 @@ impl Gate<'_> {
 }
 
 /// Passes the chosen events to the hook, from this call on and until `end` is canceled.
-pub(crate) fn call_for_events(
+pub(super) fn call_for_events(
     config: &Config,
     host: Host,
     driver: Arc<Driver>,

@@ -18,12 +18,12 @@ use crate::protocols::guard;
 use crate::protocols::http::{self, failure, same_site};
 
 /// Serves requests until `end` is canceled.
-pub(crate) async fn serve(router: Router, listener: Listener, end: CancellationToken) {
+pub(super) async fn serve(router: Router, listener: Listener, end: CancellationToken) {
     net::serve(router.layer(axum::middleware::from_fn(guard::refuse_grpc)), listener, FOR_CLIENTS, end).await;
 }
 
 /// Returns everything that the port serves, with the checks of its callers.
-pub(crate) fn router(forwarder: &Arc<Forwarder>, gate: Gate, trend: Arc<Trend>) -> Router {
+pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate, trend: Arc<Trend>) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));

@@ -28,9 +28,9 @@ pub struct PortEntry {
     fallback: Option<u16>,
     /// The scheme without TLS, if other nodes tell clients the URL of this port.
     scheme: Option<&'static str>,
-    pub(crate) port: Port,
+    pub(super) port: Port,
     /// Returns the work that serves the connections until the node stops.
-    pub(crate) serve: fn(&Servers, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
+    pub(super) serve: fn(&Servers, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
 }
 
 const HTTP: &str = "listen.http";
@@ -76,7 +76,7 @@ pub static PORTS: &[PortEntry] = &[
 ];
 
 impl PortEntry {
-    pub(crate) fn name(&self) -> &'static str {
+    pub(super) fn name(&self) -> &'static str {
         self.setting.trim_start_matches("listen.")
     }
 
@@ -119,20 +119,20 @@ async fn when_free<T, E, F: Future<Output = Result<T, E>>>(
 
 /// The HTTP port alone, for health checks before the node can open the others. Clients are refused meanwhile, so they try
 /// another node at once.
-pub(crate) struct HttpPort {
+pub(super) struct HttpPort {
     entry: &'static PortEntry,
     socket: std::net::TcpListener,
 }
 
 impl HttpPort {
-    pub(crate) async fn bind(config: &Config) -> anyhow::Result<Option<Self>> {
+    pub(super) async fn bind(config: &Config) -> anyhow::Result<Option<Self>> {
         let Some(entry) = PORTS.iter().find(|entry| entry.setting == HTTP) else { return Ok(None) };
         let Some(socket) = entry.bind(config).await? else { return Ok(None) };
         Ok(Some(Self { entry, socket: socket.into_std()? }))
     }
 
     /// Accepts connections. The port stays open when the listener is dropped.
-    pub(crate) fn listen(&self, tls: Option<Arc<Tls>>) -> std::io::Result<Listener> {
+    pub(super) fn listen(&self, tls: Option<Arc<Tls>>) -> std::io::Result<Listener> {
         Listener::new(
             self.entry.port,
             self.socket.try_clone()?,
@@ -143,15 +143,15 @@ impl HttpPort {
 }
 
 /// The open ports of a node, in the order of [`PORTS`].
-pub(crate) struct Listeners {
-    pub(crate) open: Vec<(&'static PortEntry, SocketAddr, std::net::TcpListener)>,
-    pub(crate) client_addr: SocketAddr,
-    pub(crate) peer_addr: SocketAddr,
+pub(super) struct Listeners {
+    pub(super) open: Vec<(&'static PortEntry, SocketAddr, std::net::TcpListener)>,
+    pub(super) client_addr: SocketAddr,
+    pub(super) peer_addr: SocketAddr,
 }
 
 impl Listeners {
     /// Returns the URLs at which clients reach this node.
-    pub(crate) fn addresses(&self, config: &Config) -> Addresses {
+    pub(super) fn addresses(&self, config: &Config) -> Addresses {
         let host = |addr: SocketAddr| match &config.advertise {
             Some(host) if !addr.ip().is_loopback() => format!("{host}:{}", addr.port()),
             _ if addr.ip().is_unspecified() => SocketAddr::new(self.client_addr.ip(), addr.port()).to_string(),
@@ -165,7 +165,7 @@ impl Listeners {
     }
 
     /// Returns the ports for the ready line: those of every node, and the others. Each one starts with a space.
-    pub(crate) fn describe(&self) -> (String, String) {
+    pub(super) fn describe(&self) -> (String, String) {
         let mut ports = self.open.iter().map(|(entry, addr, _)| format!(" {}={addr}", entry.name()));
         (ports.by_ref().take(3).collect(), ports.collect())
     }
@@ -187,7 +187,7 @@ async fn bind(config: &Config, mut http: Option<HttpPort>) -> anyhow::Result<Lis
 }
 
 /// Binds the ports, except `http` if that is open already, and locks the data directory.
-pub(crate) async fn bind_and_lock(
+pub(super) async fn bind_and_lock(
     config: &Config,
     env: &Env,
     http: Option<HttpPort>,

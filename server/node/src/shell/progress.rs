@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports what `activity` returns, until this is dropped. `None` means normal operation.
-pub(crate) async fn report(activity: impl Fn() -> Option<String>) -> Infallible {
+pub(super) async fn report(activity: impl Fn() -> Option<String>) -> Infallible {
     let mut status = None;
     let mut logged = None;
     let mut log_at = Instant::now() + LOG_INTERVAL;
@@ -47,7 +47,7 @@ pub(crate) async fn report(activity: impl Fn() -> Option<String>) -> Infallible 
 
 /// Does `work` while the parts of the node are not running. Meanwhile, reports `step` and answers health checks on `port`.
 /// Returns `None` if `stop` is canceled first, so the work must be safe to abandon at any point.
-pub(crate) async fn before_ports<T>(
+pub(super) async fn before_ports<T>(
     work: impl Future<Output = T>,
     step: watch::Receiver<String>,
     port: Option<&HttpPort>,

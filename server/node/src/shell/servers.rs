@@ -49,7 +49,7 @@ const PEER_CONNECTIONS: usize = 64;
 const FOR_PEERS: Http2 =
     Http2 { streams: 4096, windows: (4 << 20, 16 << 20), pings: (Duration::from_secs(2), Duration::from_secs(4)) };
 
-pub(crate) const FOR_CLIENTS: Http2 = Http2 {
+pub(super) const FOR_CLIENTS: Http2 = Http2 {
     // In addition to the calls for keys. So a client gets an error at their limit, and can still ask for the status.
     streams: 1024,
     // A node has many clients, and each could fill its windows with requests that have to wait.
@@ -59,11 +59,11 @@ pub(crate) const FOR_CLIENTS: Http2 = Http2 {
 };
 
 /// What the ports of a node share.
-pub(crate) struct Servers {
-    pub(crate) node: Node,
-    pub(crate) gate: Gate,
+pub(super) struct Servers {
+    pub(super) node: Node,
+    pub(super) gate: Gate,
     /// Canceled when the node stops.
-    pub(crate) end: CancellationToken,
+    pub(super) end: CancellationToken,
     driver: Arc<Driver>,
     accounts: Accounts,
     forwarder: Arc<Forwarder>,
@@ -81,7 +81,7 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    pub(crate) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
+    pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
         let service = &node.service;
         let accounts = Accounts::new(service.clone());
         let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), node.host.env.clone());
@@ -115,7 +115,7 @@ impl Servers {
     }
 
     /// Serves all ports until the node stops. `peers` is the runtime for other nodes.
-    pub(crate) fn serve(
+    pub(super) fn serve(
         &self,
         listeners: Listeners,
         peers: &tokio::runtime::Handle,
@@ -133,7 +133,7 @@ impl Servers {
         Ok(tasks)
     }
 
-    pub(crate) fn clients(&self, listener: Listener) -> Serving {
+    pub(super) fn clients(&self, listener: Listener) -> Serving {
         let Self { node, limits, end, .. } = self;
         let kv = KvApi { service: node.service.clone(), links: Arc::clone(&node.links), end: end.clone() };
         let kv =
@@ -163,7 +163,7 @@ impl Servers {
         Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
     }
 
-    pub(crate) fn peers(&self, listener: Listener) -> Serving {
+    pub(super) fn peers(&self, listener: Listener) -> Serving {
         let pace = Pace::new(self.transfer_limit);
         let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), pace, end: self.end.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -173,13 +173,13 @@ impl Servers {
         Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
     }
 
-    pub(crate) fn http(&self, listener: Listener) -> Serving {
+    pub(super) fn http(&self, listener: Listener) -> Serving {
         let serving = http::serve(self.web.clone(), listener, self.end.clone());
         let recording = Arc::clone(&self.trend).record(self.end.clone());
         Ok(futures::future::join(serving, recording).map(drop).boxed())
     }
 
-    pub(crate) fn etcd(&self, listener: Listener) -> Serving {
+    pub(super) fn etcd(&self, listener: Listener) -> Serving {
         let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?
             .route("/metrics", axum::routing::get_service(self.web.clone()));
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.

@@ -19,32 +19,32 @@ fn notify(state: NotifyState<'_>) {
 }
 
 /// Sets the line that `systemctl status` shows.
-pub(crate) fn status(text: &str) {
+pub(super) fn status(text: &str) {
     notify(NotifyState::Status(&text.replace(char::is_control, " ")));
 }
 
 /// Asks for more time to start. Does nothing after the start, because the request would then also delay the watchdog.
-pub(crate) fn extend_start() {
+pub(super) fn extend_start() {
     if IS_STARTING.load(Ordering::Relaxed) {
         notify(NotifyState::ExtendTimeoutUsec(EXTENSION_US));
     }
 }
 
 /// Reports that the node has started.
-pub(crate) fn ready() {
+pub(super) fn ready() {
     IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Ready);
 }
 
 /// Reports that the node is about to end.
-pub(crate) fn stopping() {
+pub(super) fn stopping() {
     IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Stopping);
 }
 
 /// Reports at regular times that the node is alive, if the unit has a `WatchdogSec`. This task belongs to the runtime for
 /// peers, and asks the one for clients. If either no longer runs its tasks, systemd restarts the node.
-pub(crate) async fn watchdog(clients: Handle) {
+pub(super) async fn watchdog(clients: Handle) {
     let Some(every) = sd_notify::watchdog_enabled().map(|limit| limit / 3).filter(|every| *every > Duration::ZERO)
     else {
         return;

@@ -68,6 +68,7 @@ fn linked_clusters_converge_and_lose_nothing_silently() {
     if let Some(seed) = variable("MAINSTAY_SEED") {
         return check(seed, variable("MAINSTAY_TRACE").is_some());
     }
+    #[expect(clippy::disallowed_methods, reason = "a search takes new seeds for a real time")]
     let env = Env::real();
     let first = env.rng.next_u64() >> 1;
     println!("the first seed is {first}");

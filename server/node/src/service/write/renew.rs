@@ -72,6 +72,7 @@ fn renew(newest: &Newest, first: u64, expiry: CommitTs) -> Result<(Option<Batch>
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use mainstay_engine::limits::SESSION_IDLE_US;
     use mainstay_engine::store::Identity;

@@ -106,6 +106,7 @@ pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> 
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "these tests use real files")]
 mod tests {
     use mainstay_engine::store::Identity;
     use mainstay_engine::{ClusterId, Env, Options, TimelineId};
