@@ -7,6 +7,7 @@
 //! A seed repeats its run only with `--cfg tokio_unstable`, because `select!` and `watch` make random choices.
 
 mod process;
+pub mod seeds;
 #[cfg(test)]
 mod tests;
 

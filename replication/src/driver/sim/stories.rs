@@ -13,13 +13,13 @@ use tokio::time::sleep;
 
 use super::client::Acknowledged::Committed;
 use super::world::{DIR, World};
-use super::{ms, number, passed};
+use super::{ms, passed};
 use crate::core::Force;
 use crate::driver::{Driver, RequestError, kept_data};
 use crate::rule::{Mode, NodeId, Part};
 
 fn play(story: impl Future<Output = ()>) {
-    let seed = number("MAINSTAY_SEED").unwrap_or(1);
+    let seed = sim::seeds::given().unwrap_or(1);
     passed(seed, sim::run(seed, story));
 }
 
