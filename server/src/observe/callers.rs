@@ -80,7 +80,11 @@ mod tests {
         });
         let _held: Vec<_> = held.collect();
         let status = StatusResponse { node_id, ..StatusResponse::default() };
-        DiagnoseResponse { metrics: metrics.text(&status, None, None), status: Some(status), ..Default::default() }
+        DiagnoseResponse {
+            metrics: metrics.text(&status, None, None, &Default::default()),
+            status: Some(status),
+            ..Default::default()
+        }
     }
 
     #[test]

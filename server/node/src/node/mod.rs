@@ -274,7 +274,7 @@ impl<'a> Running<'a> {
                     drop(workers);
                     return Ok(ExitReason::Stopped);
                 }
-                is_ready = ready.wait_for(|r| *r), if workers.is_none() => {
+                is_ready = async { ready.wait_for(|r| *r).await.map(drop) }, if workers.is_none() => {
                     is_ready.context("replication ended unexpectedly")?;
                     if let Some(store) = driver.store() {
                         retain_log(config, driver, node, store);

@@ -97,11 +97,9 @@ impl<'a> NewCluster<'a> {
         tokio::select! {
             // All nodes in `--peers` are empty, too.
             _ = role.wait_for(|r| r.trouble.as_ref() == Some(&why)) => bail!(why),
-            _ = ready.wait_for(|ready| *ready) => {
-                self.driver.set_claim(Claim::Undisputed);
-                std::future::pending().await
-            }
+            _ = ready.wait_for(|ready| *ready) => self.driver.set_claim(Claim::Undisputed),
         }
+        std::future::pending().await
     }
 
     /// Whether the repository belongs to a cluster. Waits until it has answered.
