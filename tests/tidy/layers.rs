@@ -1,7 +1,8 @@
 //! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 20] = [
+const NODE: [&str; 21] = [
+    "sim",
     "shell",
     "console",
     "protocols",

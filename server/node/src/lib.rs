@@ -21,6 +21,8 @@ mod periodic;
 pub mod protocols;
 pub mod service;
 mod shell;
+#[cfg(test)]
+mod sim;
 mod system;
 
 pub use shell::{PORTS, PortEntry, run};

@@ -1,0 +1,165 @@
+//! What takes an operator several commands, as the manual describes it.
+
+use std::sync::Arc;
+
+use mainstay_engine::fs::sim::SimFs;
+use mainstay_status::period::Period;
+use mainstay_status::{Kind, Level, Overview};
+use mainstay_tasks::sim;
+use tokio::time::sleep;
+
+use super::bucket::FIRST;
+use super::commands::{LATEST, Restore, has};
+use super::secs;
+use super::world::{EAST, TIMEOUT, WEST, World, new_disk, now_us, peer_addr};
+use crate::admin::Forced;
+
+impl World {
+    /// Gives all machines a repository, objectives and further settings. Starts a new cluster, and does [`World::until_healthy`].
+    pub(super) async fn create(self: &Arc<Self>, nodes: &[u64], settings: &[&str]) -> Vec<u64> {
+        self.configure(settings);
+        self.form(nodes);
+        self.archived(nodes).await;
+        self.until_healthy(nodes).await
+    }
+
+    pub(super) fn configure(&self, settings: &[&str]) {
+        let usual = [&format!("archive.repository={FIRST}"), "recovery.rpo=30s", "recovery.rto=3m"];
+        self.tell(format!("settings: {}", [&usual, settings].concat().join(" ")));
+        self.set(&[EAST, WEST].concat(), &[&usual, settings].concat());
+    }
+
+    /// Starts nodes that name each other as peers.
+    pub(super) fn form(self: &Arc<Self>, nodes: &[u64]) {
+        let peers: Vec<_> =
+            nodes.iter().filter(|_| nodes.len() > 1).map(|n| format!("{n}={}", peer_addr(*n))).collect();
+        self.set(nodes, &[&format!("node.peers={}", peers.join(","))]);
+        self.start(nodes);
+    }
+
+    /// Notes that the outage of the cluster begins now, and returns that time.
+    pub(super) fn fail(&self) -> Option<u64> {
+        Some(*self.ledger.lock().failed_us.get_or_insert_with(now_us))
+    }
+
+    /// Stops a whole cluster in this order. Unless a node complains, its repository must then have all acknowledged writes.
+    pub(super) async fn stop_cluster(self: &Arc<Self>, nodes: &[u64]) {
+        if self.stop(nodes).await {
+            let url = &self.config(nodes[0]).repository.unwrap();
+            self.ledger.lock().stop_in_order(url);
+            self.check_restore(url).await;
+        }
+    }
+
+    /// Restores a cluster on other machines, starts it with or without `--take-over`, and waits until it archives.
+    pub(super) async fn replace(self: &Arc<Self>, nodes: &[u64], args: Restore<'_>, takes_over: bool) {
+        nodes.iter().for_each(|n| self.replace_disk(*n, new_disk()));
+        self.restore(nodes[0], args).await;
+        self.set(nodes, &[&format!("node.take_over={takes_over}")]);
+        self.form(nodes);
+        self.archived(nodes).await;
+        self.tell(format!("{nodes:?} archive, {} --take-over", if takes_over { "with" } else { "without" }));
+        self.set(nodes, &["node.take_over="]);
+    }
+
+    /// Repeats `cluster promote --accept-loss` on these nodes until one accepts it.
+    pub(super) async fn promote(&self, nodes: &[u64], destroyed: &[u64], failed_us: Option<u64>) -> Forced {
+        let flag = if failed_us.is_some() { " --failed-at" } else { "" };
+        self.tell(format!("promote {nodes:?} --destroyed {destroyed:?}{flag}"));
+        let mut refusal = String::new();
+        for n in nodes.iter().cycle().take(30) {
+            match self.try_promote(self.primary(nodes).unwrap_or(*n), destroyed, failed_us).await {
+                Ok(forced) => return forced,
+                Err(why) => refusal = why,
+            }
+            sleep(secs(1)).await;
+        }
+        panic!("progress: promote: {refusal}")
+    }
+
+    pub(super) fn image(&self, n: u64) -> Arc<SimFs> {
+        self.tell(format!("take an image of the disk of {n}"));
+        self.machine(n).fs.image()
+    }
+
+    pub(super) fn set_back(&self, n: u64, image: Arc<SimFs>) {
+        self.tell(format!("set the disk of {n} back"));
+        self.replace_disk(n, image);
+    }
+
+    /// Asks for the status until it is as expected. Otherwise fails with `complaint`.
+    pub(super) async fn until_status(
+        &self,
+        nodes: &[u64],
+        complaint: &str,
+        is_expected: impl Fn(&Overview) -> bool,
+    ) -> Overview {
+        let end = sim::now() + TIMEOUT;
+        loop {
+            let status = self.status(nodes).await;
+            if is_expected(&status) {
+                return status;
+            }
+            assert!(sim::now() < end, "{complaint}: {}", status.attention.join("\n"));
+            sleep(secs(1)).await;
+        }
+    }
+
+    /// Waits until the warnings of `status` contain all these texts.
+    pub(super) async fn until_warned(&self, nodes: &[u64], texts: &[&str]) -> Overview {
+        let is_said =
+            |status: &Overview| texts.iter().all(|text| status.attention.iter().any(|line| line.contains(text)));
+        self.until_status(nodes, &format!("false comfort: status lacks {texts:?}"), is_said).await
+    }
+
+    /// Waits until `status` exits with 0. Only writes that were left behind are a warning for a day. Returns the nodes, the primary first.
+    pub(super) async fn until_healthy(&self, nodes: &[u64]) -> Vec<u64> {
+        let is_expected = |kind: Kind| {
+            kind.level() == Level::Note || kind == Kind::WritesLeftBehind && self.ledger.lock().has_losses()
+        };
+        let is_healthy = |status: &Overview| {
+            status.findings.iter().all(|f| is_expected(f.kind))
+                && status.survives_node_failures == Some((nodes.len() as u32 - 1) / 2)
+        };
+        let status = self.until_status(nodes, "false alarm: status", is_healthy).await;
+        let primary = self.until("a primary", || self.primary(nodes)).await;
+        if has(&status, Kind::WritesLeftBehind) {
+            self.ledger.lock().known_losses.extend(self.timeline(primary));
+        }
+        [primary].into_iter().chain(nodes.iter().copied().filter(|n| *n != primary)).collect()
+    }
+
+    async fn check_restore(self: &Arc<Self>, url: &str) {
+        self.try_restore(Restore { url, ..LATEST }).await.unwrap_or_else(|why| panic!("false alarm: restore: {why}"));
+    }
+
+    /// Checks all that must hold once one cluster is left, and nothing hinders it. Returns the report since a time.
+    pub(super) async fn check(self: &Arc<Self>, nodes: &[u64], since_us: u64) -> Period {
+        let config = self.config(nodes[0]);
+        let url = config.repository.as_ref().unwrap();
+        self.archived(nodes).await;
+        let period = self.report(url, nodes, since_us).await;
+        self.until_healthy(nodes).await;
+        self.check_status(nodes).await;
+        for url in [url].into_iter().chain(&config.copy) {
+            self.check_restore(url).await;
+            self.verify(url).await;
+        }
+        period
+    }
+
+    /// Checks a period in which no evidence was lost. Only a recovery may leave its verdict open.
+    pub(super) async fn check_evidence(self: &Arc<Self>, nodes: &[u64], since_us: u64) {
+        // A new primary completes the records of the one before.
+        sleep(secs(30)).await;
+        let period = self.report(&self.config(nodes[0]).repository.unwrap(), nodes, since_us).await;
+        let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
+        for (name, outcome) in [("RPO", period.rpo), ("RTO", period.rto)] {
+            assert!(
+                outcome.is_met.is_some() || is_open,
+                "false alarm: report: the {name} is unknown: {}",
+                outcome.reasons[0]
+            );
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The archive continues through restarts, failovers and outages.
+
+use std::sync::Arc;
+
+use mainstay_backup::Target;
+use mainstay_engine::Lsn;
+
+use crate::service::Ack::{Archived, Committed};
+use crate::sim::bucket::FIRST;
+use crate::sim::commands::{LATEST, Restore};
+use crate::sim::world::{EAST, World};
+use crate::sim::{play, secs};
+
+/// Denies uploads of the log, and writes enough for several segments and tables. Returns the first of these writes.
+async fn fall_behind(w: &Arc<World>, nodes: &[u64]) -> usize {
+    w.bucket(FIRST).behavior.lock().denies = Some("wal/");
+    let first = w.put(nodes, Committed).await;
+    for _ in 0..700 {
+        w.put(nodes, Committed).await;
+    }
+    first
+}
+
+#[test]
+fn it_has_no_gap_after_a_failover_or_a_crash_of_all_nodes() {
+    play(async |w| {
+        w.create(&EAST, &[]).await;
+        for killed in [1, 3] {
+            fall_behind(w, &EAST).await;
+            w.kill(&if killed == 1 { vec![w.primary(&EAST).unwrap()] } else { EAST.to_vec() });
+            w.bucket(FIRST).behavior.lock().denies = None;
+            w.within(secs(5), || w.primary(&EAST)).await;
+            w.start(&EAST);
+            w.check(&EAST, 0).await;
+            assert!(w.verify(FIRST).await.accepted_gaps.is_empty());
+        }
+    });
+}
+
+#[test]
+fn it_continues_after_a_gap_if_the_log_was_not_retained() {
+    play(async |w| {
+        w.create(&[1], &["storage.retained_log_bytes=1KiB"]).await;
+        let before = w.archived(&[1]).await;
+        let first = fall_behind(w, &[1]).await;
+        let lsn = w.ledger.lock().writes[first].at.lsn;
+        w.until("the release of the log", || (w.store(1).log().oldest() > lsn).then_some(())).await;
+        w.check_status(&[1]).await;
+        for _ in 0..2 {
+            w.kill(&[1]);
+            w.bucket(FIRST).behavior.lock().denies = None;
+            w.start(&[1]);
+            w.check(&[1], 0).await;
+        }
+        let gap = w.verify(FIRST).await.accepted_gaps.remove(0);
+        assert_eq!(gap.first_lsn, lsn);
+        for inside in [lsn, gap.last_lsn.prev()] {
+            let refused = w.try_restore(Restore { target: Target::Lsn(inside), ..LATEST }).await.unwrap_err();
+            assert!(refused.contains("the archive lacks LSN"), "{refused}");
+        }
+        for last in [before, w.archived(&[1]).await] {
+            assert!(w.try_restore(w.up_to(last)).await.unwrap().writes.into_iter().eq(0..=last));
+        }
+    });
+}
+
+#[test]
+fn nothing_counts_as_archived_before_the_first_base_backup() {
+    play(async |w| {
+        w.bucket(FIRST).behavior.lock().denies = Some("manifest/");
+        w.configure(&[]);
+        w.form(&[1]);
+        w.put(&[1], Committed).await;
+        assert!(w.try_put(1, Archived).await.unwrap_err().contains("first base backup"));
+        assert!(w.status(&[1]).await.sentences[1].contains("everything would be lost: there is no base backup"));
+        w.bucket(FIRST).behavior.lock().denies = None;
+        w.archived(&[1]).await;
+        assert!(w.status(&[1]).await.sentences[1].contains("nothing acknowledged would be lost"));
+        w.check_status(&[1]).await;
+    });
+}
+
+#[test]
+fn a_primary_that_returns_does_not_report_its_old_end_of_the_archive() {
+    play(async |w| {
+        let nodes = w.create(&EAST, &[]).await;
+        let end = || w.live(nodes[0]).unwrap().node.archive.terms.archived().get();
+        w.switch_over(nodes[0], nodes[1]).await.unwrap();
+        let write = w.archived(&EAST).await;
+        w.until("the replica to forget the end", || (end() == Lsn::ZERO).then_some(())).await;
+        w.until_healthy(&EAST).await;
+        w.switch_over(nodes[1], nodes[0]).await.unwrap();
+        let found = w.until("the end of the archive", || Some(end()).filter(|end| *end > Lsn::ZERO)).await;
+        assert!(found >= w.ledger.lock().writes[write].at.lsn);
+    });
+}
+
+#[test]
+fn new_settings_have_their_event_even_if_the_primary_steps_down_before_the_commit() {
+    play(async |w| {
+        let nodes = w.create(&[1, 2], &[]).await;
+        w.kill(&nodes);
+        w.set(&nodes, &["recovery.rto=15m"]);
+        w.start(&nodes);
+        nodes.iter().for_each(|n| w.process(*n).set_disk_latency(secs(1) / 20));
+        let primary = w.until("a primary", || w.primary(&nodes)).await;
+        let (store, start) = (w.store(primary), w.live(primary).unwrap().driver.role().borrow().epoch_start);
+        let lsn = store.appended().reached(start.next()).await.unwrap();
+        w.set_cut_off(&[primary], true);
+        w.until("no primary", || w.primary(&nodes).is_none().then_some(())).await;
+        assert!(store.committed().get() < lsn);
+        w.set_cut_off(&[primary], false);
+        let events = || w.live(primary).unwrap().node.host.events.since(0).into_iter();
+        w.until("the event", || {
+            events().find(|event| event.text.contains(r#"changed recovery.rto from "3m" to "15m""#))
+        })
+        .await;
+    });
+}

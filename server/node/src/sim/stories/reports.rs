@@ -1,0 +1,70 @@
+//! What a cluster has proved about its objectives is in the repository, and nothing takes it back.
+
+use tokio::time::sleep;
+
+use crate::service::Ack::Committed;
+use crate::sim::bucket::FIRST;
+use crate::sim::commands::{LATEST, Restore};
+use crate::sim::{play, secs};
+
+#[test]
+fn a_miss_outlives_a_restart_and_a_rollback() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        let before = w.archived(&[1]).await;
+        w.set_down(FIRST, true);
+        w.put(&[1], Committed).await;
+        sleep(secs(40)).await;
+        // Only the next process can upload the write, and so only that one can record how late it was.
+        w.kill(&[1]);
+        w.set_down(FIRST, false);
+        w.start(&[1]);
+        w.archived(&[1]).await;
+        w.stop_cluster(&[1]).await;
+        w.replace(&[4], w.up_to(before), true).await;
+        assert!(w.check(&[4], 0).await.rpo.reasons[0].contains("reached the repository too late"));
+    });
+}
+
+#[test]
+fn damage_is_found_repaired_and_reported() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.lose_objects(FIRST, "manifest").await;
+        assert!(!w.verify(FIRST).await.findings.is_empty());
+        w.create_backup(1).await.unwrap();
+        sleep(secs(2)).await;
+        assert_eq!(w.check(&[1], 0).await.is_met(), Some(false));
+    });
+}
+
+#[test]
+fn a_try_that_is_given_up_belongs_to_the_same_outage() {
+    // The second try keeps less than the first one, or continues it.
+    for continues in [false, true] {
+        play(async |w| {
+            w.create(&[1], &["node.take_over=true"]).await;
+            let writes = [w.archived(&[1]).await, w.archived(&[1]).await, w.archived(&[1]).await];
+            let tries = [
+                Restore { failed_us: w.fail(), ..w.up_to(writes[1]) },
+                if continues { LATEST } else { w.up_to(writes[0]) },
+            ];
+            let mut found = Vec::new();
+            for (n, args) in [2, 3].into_iter().zip(tries) {
+                w.stop(&[n - 1]).await;
+                w.restore(n, args).await;
+                w.start(&[n]);
+                sleep(secs(10)).await;
+                found.extend(w.report(FIRST, &[], 0).await.recoveries);
+            }
+            let [first, whole] = &found[..] else { panic!("{found:#?}") };
+            assert_eq!(
+                (whole.record.failed_us, whole.record.began_us),
+                (first.record.failed_us, first.record.began_us)
+            );
+            assert!(whole.rto.ms > first.rto.ms && whole.lost_writes_at_least == Some(if continues { 1 } else { 2 }));
+            let later = w.check(&[3], whole.record.ready_us.unwrap() + 1).await;
+            assert!(later.is_met() == Some(true) && later.recoveries.is_empty());
+        });
+    }
+}

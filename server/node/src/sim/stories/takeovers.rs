@@ -1,0 +1,89 @@
+//! A repository changes its owner, and nothing that was archived is lost silently.
+
+use std::sync::Arc;
+
+use mainstay_tasks::sim;
+
+use crate::service::Ack::Committed;
+use crate::sim::bucket::{COPY, FIRST};
+use crate::sim::commands::{LATEST, Restore};
+use crate::sim::world::{EAST, World, now_us};
+use crate::sim::{play, secs};
+
+/// Leaves only node 3. Returns an archived write that it lacks.
+async fn leave_a_survivor(w: &Arc<World>) -> usize {
+    w.create(&EAST, &[]).await;
+    w.kill(&[3]);
+    let late = w.archived(&EAST).await;
+    w.lose_disks(&[1, 2]);
+    w.start(&[3]);
+    late
+}
+
+#[test]
+fn a_promotion_first_applies_what_only_the_repository_has() {
+    play(async |w| {
+        let late = leave_a_survivor(w).await;
+        w.promote(&[3], &[1, 2], w.fail()).await;
+        w.check(&[3], 0).await;
+        assert!(w.has_write(3, late));
+    });
+}
+
+#[test]
+fn a_promotion_without_the_repository_reports_its_writes_when_it_is_back() {
+    play(async |w| {
+        leave_a_survivor(w).await;
+        w.set_down(FIRST, true);
+        assert!(w.promote(&[3], &[1, 2], w.fail()).await.notes[0].contains("could not get the writes"));
+        w.set_down(FIRST, false);
+        w.until_warned(&[3], &["left behind", "mainstay restore"]).await;
+    });
+}
+
+#[test]
+fn no_node_of_a_lost_region_leads_when_all_of_them_return() {
+    play(async |w| {
+        w.create(&EAST, &[]).await;
+        w.cut_power(&EAST);
+        w.replace(&[4], LATEST, true).await;
+        w.start(&EAST);
+        w.check_no_primary(&EAST).await;
+        w.until_warned(&EAST, &["node 1: another cluster", "node 2: another cluster", "node 3: another cluster"]).await;
+        w.kill(&[4]);
+        w.promote(&EAST, &[], None).await;
+        w.check(&EAST, now_us()).await;
+    });
+}
+
+#[test]
+fn a_base_backup_after_a_restore_waits_until_the_old_cluster_counts_as_gone() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.cut_power(&[1]);
+        w.restore(4, LATEST).await;
+        w.start(&[4]);
+        w.put(&[4], Committed).await;
+        w.create_backup(4).await.unwrap();
+        assert!(sim::now() >= secs(60));
+        w.check(&[4], 0).await;
+    });
+}
+
+#[test]
+fn a_node_with_a_new_repository_is_undecided_while_the_old_cluster_writes_to_its_copy() {
+    play(async |w| {
+        w.create(&[1], &[&format!("copy.repository={COPY}")]).await;
+        w.kill(&[1]);
+        w.restore(4, Restore { url: COPY, ..LATEST }).await;
+        w.set(&[4], &["archive.repository=s3://new/db"]);
+        w.start(&[4]);
+        w.until_warned(&[4], &["archives nothing", "--take-over"]).await;
+        assert!(w.bucket("s3://new/db").names("").await.is_empty());
+        w.kill(&[4]);
+        w.set(&[4], &["node.take_over=true"]);
+        w.start(&[4]);
+        w.archived(&[4]).await;
+        assert!(sim::now() < secs(30));
+    });
+}
