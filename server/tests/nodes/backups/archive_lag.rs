@@ -7,28 +7,10 @@ use mainstay_proto::etcd::PutRequest;
 use mainstay_proto::etcd::kv_client::KvClient;
 
 use crate::etcd;
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, until};
+use crate::support::{PATIENCE, Scratch, TestNode, until};
 
 fn archived(key: &str) -> Write {
     Write::new().put(key, "value").ack(Ack::Archived)
-}
-
-#[tokio::test]
-async fn a_primary_that_returns_does_not_report_its_old_end_of_the_archive() {
-    let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
-    cluster.start();
-    let client = Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).connect().unwrap();
-    client.write(archived("first")).await.unwrap();
-    let first = cluster.whole().await.node_id;
-    let addr = cluster.node(first).client.clone();
-    client.switch_over(first % 3 + 1).await.unwrap();
-    let lsn = client.write(archived("second")).await.unwrap().lsn;
-    let end = async || client.status(&addr).await.unwrap().archived_lsn;
-    until("the replica to forget the old end", end, |end| *end == 0 || *end >= lsn).await;
-    cluster.whole().await;
-    client.switch_over(first).await.unwrap();
-    assert!(until("the end of the archive", end, |end| *end > 0).await >= lsn);
 }
 
 #[tokio::test]

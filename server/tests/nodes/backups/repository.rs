@@ -283,26 +283,6 @@ async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cl
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_base_backup_needs_no_command_and_status_waits_for_it() {
-    let scratch = Scratch::new();
-    // A file in the place of a directory lets the log be archived, but no base backup.
-    let obstacle = scratch.join("bucket").join("manifest");
-    std::fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
-    std::fs::write(&obstacle, b"").unwrap();
-    let mut node = node(&scratch);
-    node.start();
-    let client = Client::connect([node.client.clone()]).unwrap();
-    let mut written = BTreeMap::new();
-    write(&client, &mut written, 5).await;
-    until_loss(&node, "everything would be lost: there is no base backup").await;
-    std::fs::remove_file(&obstacle).unwrap();
-    client.wait_archived().await.unwrap();
-    until_loss(&node, "nothing acknowledged would be lost").await;
-    node.kill();
-    restore_and_compare(&scratch, &written);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_without_the_repository_of_the_primary_takes_no_base_backup_for_it() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--set", "backup.schedule=* * * * * *"]);

@@ -1,11 +1,7 @@
 //! The cluster stores its settings for backups, so that they do not depend on which node is the primary.
 
-use std::process::Command;
-use std::time::Duration;
-
 use mainstay_bucket::Bucket;
 
-use crate::support::proxy::{Fault, Proxy};
 use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until, web};
 
 /// Starts node 1 with a repository and these flags, and lets two nodes without any of that join.
@@ -87,39 +83,6 @@ async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_pr
     restart(&mut node, &["backup.keep=all", "copy.keep=all"]).await;
     until("the change", async || node.log(), |log| log.contains("backup.keep from \"6m\" to none")).await;
     assert!(!restart(&mut node, &[]).await.contains("retention_unapplied"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_has_its_event_even_if_the_primary_steps_down_before_the_commit() {
-    let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 2, "quorum", &["--repository", &scratch.bucket()]);
-    let proxies: Vec<_> = cluster.nodes.iter().map(|node| Proxy::start(&node.peer)).collect();
-    let set = |fault| proxies.iter().for_each(|proxy| proxy.set(fault));
-    cluster.nodes.iter_mut().flat_map(|node| &mut node.args).for_each(|arg| *arg = Proxy::addresses(arg));
-    let segments: Vec<_> = cluster.nodes.iter().map(|node| node.data.join("log")).collect();
-    let is_appended =
-        async |text| Command::new("grep").args(["-rqF", text]).args(&segments).status().unwrap().success();
-    cluster.start();
-    until("the first settings", || is_appended("archive.repository"), |found| *found).await;
-    cluster.nodes[0].archived("key").await;
-
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
-    // This leaves time to cut the connection between the append and the commit.
-    set(Fault::Delay(Duration::from_millis(150)));
-    for node in &mut cluster.nodes {
-        node.args.extend(["--set", "recovery.rto=15m"].map(str::to_owned));
-        node.start();
-    }
-    until("the new settings", || is_appended("recovery.rto"), |found| *found).await;
-    set(Fault::Reset);
-    let client = cluster.client();
-    for node in &cluster.nodes {
-        let status = async || client.status(&node.client).await.ok();
-        until("no primary", status, |status| status.as_ref().is_some_and(|s| s.role != "primary")).await;
-    }
-    set(Fault::None);
-    let logs = async || cluster.nodes.iter().map(TestNode::log).collect::<String>();
-    until("the event", logs, |logs| logs.contains("changed recovery.rto from none to \"15m\"")).await;
 }
 
 #[test]

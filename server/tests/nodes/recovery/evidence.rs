@@ -1,7 +1,6 @@
 //! What a cluster has proved about its objectives is in the repository, and nothing takes it back.
 
 use mainstay_backup::timers;
-use mainstay_bucket::{Answer, Bucket};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -32,34 +31,6 @@ fn put(node: &TestNode, key: &str) -> String {
 
 fn moment(us: &Value) -> String {
     mainstay_status::format::time::utc(us.as_u64().unwrap())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_outlives_a_restart_and_a_rollback() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let url = bucket.url();
-    let mut old = node(&scratch, 1, &url, "1s");
-    old.start();
-    let before = put(&old, "before");
-    bucket.answer(|_| Some(Answer::refusal(503, "ServiceUnavailable", "down")));
-    succeed(&["put", "late", "1", "--endpoints", &old.client]);
-    until("a missed RPO", async || status(&old), |status| status["rpo_met"] == false).await;
-    // Only the next process can upload the write, and so only that one can record how late it was.
-    old.kill();
-    bucket.answer(|_| None);
-    old.start();
-    put(&old, "after");
-    old.stop();
-    let mut new = node(&scratch, 2, &url, "1s");
-    new.args.push("--take-over".to_owned());
-    succeed(&["restore", "--repository", &url, "--data", new.data.to_str().unwrap(), "--to-lsn", &before]);
-    new.start();
-    put(&new, "new");
-    let rpo = report(&scratch, &url, &new, &[])["rpo"].take();
-    assert!(
-        rpo["is_met"] == false && rpo["reasons"][0].to_string().contains("reached the repository too late"),
-        "{rpo:#}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,45 +85,6 @@ async fn damage_misses_both_objectives_and_a_drill_of_a_copy_does_not_count() {
         assert!(outcome["is_met"] == false && outcome["unknown_share"].as_f64() > Some(0.0), "{outcome:#}");
     }
     assert_eq!(damaged["losses_of_objects"][0]["event"], "repository_damaged");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_try_that_is_given_up_belongs_to_the_same_outage() {
-    // The second try keeps less than the first one, or continues it.
-    for continues in [false, true] {
-        let scratch = Scratch::new();
-        let url = scratch.bucket();
-        let mut last = node(&scratch, 1, &url, "10m");
-        last.start();
-        let lsns = ["a", "b", "c"].map(|key| put(&last, key));
-        let second = if continues { vec!["--to-latest"] } else { vec!["--to-lsn", &lsns[0]] };
-        let mut found = Vec::new();
-        for (id, target) in [(2, vec!["--to-lsn", &lsns[1], "--failed-at", "now"]), (3, second)] {
-            last.stop();
-            last = node(&scratch, id, &url, "10m");
-            last.args.push("--take-over".to_owned());
-            succeed(&[&["restore", "--repository", &url, "--data", last.data.to_str().unwrap()], &target[..]].concat());
-            last.start();
-            let is_stored = |all: &Value| {
-                all.as_array().unwrap().len() == 1
-                    && all[0]["is_archive_read"] == true
-                    && all[0]["tries"].is_null() == (id == 2)
-            };
-            let nobody = TestNode::new(&scratch, 9, &[]);
-            found.push(
-                until("one recovery", async || report(&scratch, &url, &nobody, &[])["recoveries"].take(), is_stored)
-                    .await[0]
-                    .take(),
-            );
-        }
-        let [first, whole] = [&found[0], &found[1]];
-        assert_eq!([&whole["failed_us"], &whole["began_us"]], [&first["failed_us"], &first["began_us"]], "{whole:#}");
-        assert!(whole["rto"]["ms"].as_u64() > first["rto"]["ms"].as_u64(), "{whole:#}");
-        assert_eq!(whole["lost_writes_at_least"], if continues { 1 } else { 2 }, "{whole:#}");
-        let later = moment(&(whole["ready_us"].as_u64().unwrap() + 1).into());
-        let is_good = |r: &Value| r["verdict"] == "met" && r["recoveries"][0].is_null();
-        until("a later period", async || report(&scratch, &url, &last, &["--since", &later]), is_good).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

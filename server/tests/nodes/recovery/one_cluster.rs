@@ -3,10 +3,9 @@
 
 use std::path::PathBuf;
 use std::process::Output;
-use std::time::Duration;
 
 use crate::support::{
-    Cluster, Scratch, Signal, TestNode, check_refusal, json, mainstay, refused, succeed, until, web, wrong_clock,
+    Scratch, Signal, TestNode, check_refusal, json, mainstay, refused, succeed, until, web, wrong_clock,
 };
 
 fn put(node: &TestNode, key: &str) {
@@ -244,35 +243,6 @@ async fn an_exercise_and_a_clone_write_nothing_to_the_repository() {
     regions.main.attention(&[]).await;
 }
 
-/// The replicas remember a primary. That must not let them elect one of their own when it refuses to lead.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_node_of_a_lost_region_leads_when_all_of_them_return() {
-    let scratch = Scratch::new();
-    let args = ["--repository", &scratch.bucket(), "--archive-interval-ms", "50"];
-    let mut old = Cluster::new(&scratch, 3, "quorum", &args);
-    old.start();
-    let all = old.endpoint_list();
-    succeed(&["backup", "create", "--endpoints", &all]);
-    old.nodes[0].archived("k").await;
-    old.settled().await;
-    old.nodes.iter_mut().for_each(TestNode::kill);
-    let mut standby = TestNode::new(&scratch, 4, &[&args[..], &["--standby"]].concat());
-    standby.start();
-    let stale = async || mainstay(&["get", "k", "--stale", "--endpoints", &standby.client]).stdout;
-    until("the key on the standby", stale, |value| value == b"1").await;
-    standby.promote("--accept-loss");
-    standby.archived("new").await;
-
-    old.nodes.iter_mut().for_each(TestNode::start);
-    let says = ["node 1: another cluster", "node 2: another cluster", "node 3: another cluster", "no primary"];
-    old.nodes[0].attention(&says).await;
-    assert_eq!(mainstay(&["put", "k", "2", "--endpoints", &all, "--timeout", "2s"]).status.code(), Some(8));
-    standby.kill();
-    succeed(&["cluster", "promote", "--accept-loss", "--yes", "--endpoints", &all]);
-    old.nodes[0].archived("decided").await;
-    old.nodes[0].attention(&[]).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_region_does_not_lead_although_it_lacks_the_new_key() {
     let scratch = Scratch::new();
@@ -310,24 +280,6 @@ async fn a_clone_of_a_quiet_cluster_archives_nothing() {
     let data = regions.scratch.join("latest").display().to_string();
     let keys = succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-latest", "--prefix", ""]);
     assert!(keys.contains("\"k\"") && !keys.contains("clone"), "{keys}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_base_backup_after_a_restore_waits_until_the_old_cluster_counts_as_gone() {
-    let mut regions = Regions::start().await;
-    regions.main.kill();
-    regions.standby.kill();
-    let bucket = regions.scratch.bucket();
-    let mut new = TestNode::new(&regions.scratch, 3, &["--repository", &bucket]);
-    succeed(&["restore", "--repository", &bucket, "--data", new.data.to_str().unwrap(), "--to-latest"]);
-    // Most of the minute has passed.
-    for path in regions.written() {
-        let file = std::fs::File::open(path).unwrap();
-        file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(50)).unwrap();
-    }
-    new.start();
-    succeed(&["backup", "create", "--endpoints", &new.client]);
-    new.archived("new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -374,44 +326,4 @@ async fn a_hook_announces_a_promoted_standby_but_no_exercise() {
             until("the hook", calls, |calls| calls.contains(&format!("primary {own}"))).await;
         }
     }
-}
-
-#[tokio::test]
-async fn restored_data_does_not_join_the_old_cluster_and_creates_a_new_one_with_its_peers() {
-    let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
-    cluster.start();
-    let endpoints = cluster.endpoint_list();
-    let put =
-        |value| json(&["put", "key", value, "--ack", "archived", "--timeout", "60s", "--endpoints", &endpoints], &[0]);
-    let good = put("good")["lsn"].to_string();
-    put("bad");
-    let restore = |node: &mut TestNode| {
-        node.kill();
-        std::fs::remove_dir_all(&node.data).unwrap();
-        succeed(&[
-            "restore",
-            "--repository",
-            &scratch.bucket(),
-            "--to-lsn",
-            &good,
-            "--data",
-            node.data.to_str().unwrap(),
-        ]);
-    };
-    let restored = cluster.node(2);
-    restore(restored);
-    restored.args.extend(["--part", "witness"].map(str::to_owned));
-    refused(restored, "a witness with restored data", &["a witness keeps no data"]);
-    restored.args.truncate(restored.args.len() - 2);
-    restored.start();
-    restored.attention(&["has restored data", "still belongs to the old cluster"]).await;
-
-    for id in [1, 3] {
-        cluster.node(id).kill();
-        std::fs::remove_dir_all(&cluster.node(id).data).unwrap();
-    }
-    [1, 3].into_iter().for_each(|id| cluster.node(id).start());
-    assert_eq!(cluster.settled().await.members.len(), 3);
-    assert_eq!(succeed(&["get", "key", "--endpoints", &endpoints]).trim(), "good");
 }

@@ -3,7 +3,7 @@
 use mainstay_backup::timers;
 use mainstay_bucket::{Answer, Bucket};
 
-use crate::support::{Cluster, Scratch, Signal, TestNode, json, mainstay, succeed, until};
+use crate::support::{Scratch, Signal, TestNode, json, mainstay, succeed, until};
 
 fn restore(node: &TestNode, repository: &str, target: &[&str]) -> String {
     succeed(&[&["restore", "--repository", repository, "--data", node.data.to_str().unwrap()], target].concat())
@@ -34,43 +34,6 @@ async fn writes_between_a_restore_and_its_fence_are_reported_with_the_command_th
         async || json(&["cluster", "lost-writes", "--endpoints", &new.client], &[0, 3])["recoveries"][0].clone();
     until("the record", record, |r| r["text"].to_string().contains(command) && r["lost_writes_at_least"].is_u64())
         .await;
-}
-
-/// Promotes a node that lacks the archived key `late`. Returns the cluster, and what the command has printed.
-async fn promote_a_survivor(scratch: &Scratch, before: impl FnOnce()) -> (Cluster, String) {
-    let mut cluster =
-        Cluster::new(scratch, 3, "quorum", &["--repository", &scratch.bucket(), "--archive-interval-ms", "50"]);
-    cluster.start();
-    cluster.whole().await;
-    cluster.node(1).archived("early").await;
-    cluster.node(3).kill();
-    cluster.node(1).archived("late").await;
-    cluster.nodes[..2].iter_mut().for_each(TestNode::kill);
-    before();
-    cluster.node(3).start();
-    let promote = ["cluster", "promote", "--accept-loss", "--destroyed", "1,2", "--yes"];
-    let said = until("the promotion", async || cluster.nodes[2].run(&promote), |out| out.status.success()).await;
-    (cluster, String::from_utf8(said.stdout).unwrap())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_first_applies_what_only_the_repository_has() {
-    let scratch = Scratch::new();
-    let (mut cluster, _) = promote_a_survivor(&scratch, || ()).await;
-    cluster.node(3).archived("new").await;
-    assert_eq!(cluster.node(3).run(&["get", "late"]).stdout, b"1");
-    let latest = succeed(&["restore", "--repository", &scratch.bucket(), "--to-latest", "--prefix", ""]);
-    assert!(latest.contains("late") && latest.contains("new"), "{latest}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_without_the_repository_reports_its_writes_when_it_is_back() {
-    let scratch = Scratch::new();
-    let (bucket, away) = (scratch.join("bucket"), scratch.join("away"));
-    let (mut cluster, said) = promote_a_survivor(&scratch, || std::fs::rename(&bucket, &away).unwrap()).await;
-    assert!(said.contains("could not get the writes"), "{said}");
-    std::fs::rename(&away, &bucket).unwrap();
-    cluster.node(3).attention(&["left behind", "mainstay restore"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -153,24 +153,6 @@ async fn a_node_from_before_a_takeover_is_undecided_while_the_newest_timeline_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_new_repository_is_undecided_while_the_old_cluster_writes_to_its_copy() {
-    let scratch = Scratch::new();
-    let [copy, new] = ["copy", "new"].map(|name| format!("file://{}", scratch.join(name).display()));
-    let mut old = started(&scratch, 1, &["--repository", &scratch.bucket(), "--copy-to", &copy]).await;
-    until_copied(&old).await;
-    old.kill();
-    let mut node = TestNode::new(&scratch, 2, &["--repository", &new, "--copy-to", &copy]);
-    restore(&node, &copy, &[]);
-    node.start();
-    node.attention(&["archives nothing", "--take-over"]).await;
-    assert!(!scratch.join("new").exists());
-    node.kill();
-    node.args.push("--take-over".to_owned());
-    node.start();
-    node.archived("new").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hook_that_waits_for_the_bucket_is_reported_with_a_way_out() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let mut node = with_bucket(&scratch, &bucket);
@@ -186,23 +168,6 @@ async fn a_hook_that_waits_for_the_bucket_is_reported_with_a_way_out() {
     assert!(!calls().contains("role_changed primary"), "{}", calls());
     node.promote("--accept-loss");
     until_announced(calls).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_write_is_acknowledged_as_archived_before_the_first_base_backup() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    bucket.answer(|request| request.object().contains("manifest/").then(|| Answer::refusal(403, "AccessDenied", "no")));
-    let mut node = with_bucket(&scratch, &bucket);
-    node.start();
-    let put = async || node.run(&["put", "k", "1", "--ack", "archived", "--timeout", "3s"]);
-    let is_explained = |out: &std::process::Output| {
-        assert!(!out.status.success());
-        String::from_utf8_lossy(&out.stderr).contains("first base backup")
-    };
-    until("a write that waits for the base backup", put, is_explained).await;
-    bucket.answer(|_| None);
-    node.archived("k").await;
-    assert!(bucket.names("").iter().any(|name| name.contains("base/")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

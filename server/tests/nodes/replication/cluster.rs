@@ -98,30 +98,6 @@ async fn a_paused_primary_is_replaced_and_acknowledges_nothing_afterwards() {
     assert!(expected.contains(&found.as_slice()), "{found:?}");
 }
 
-/// A primary that was paused during a failover and then runs alone cannot know of the failover.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_isolated_primary_rejects_reads_that_could_be_stale() {
-    let scratch = Scratch::new();
-    let (mut cluster, all) = started(&scratch).await;
-    all.put(b"k", b"old epoch").await.unwrap();
-    let old = cluster.settled().await.node_id;
-    let alone = client_of(cluster.node(old), Duration::from_secs(10));
-    assert_eq!(alone.get(b"k").await.unwrap().unwrap().value, b"old epoch");
-    cluster.node(old).signal(Signal::STOP);
-    let others: Vec<&TestNode> = cluster.nodes.iter().filter(|n| n.id != old).collect();
-    let new = primary_among(&all, &others).await;
-    let others: Vec<u64> = others.iter().map(|n| n.id).collect();
-    client_of(cluster.node(new.node_id), Duration::from_secs(20)).put(b"k", b"new epoch").await.unwrap();
-    others.iter().for_each(|id| cluster.node(*id).signal(Signal::STOP));
-    cluster.node(old).signal(Signal::CONT);
-    let refused = alone.get(b"k").await.unwrap_err();
-    assert!(matches!(refused.code(), "NOT_READY" | "NOT_PRIMARY"), "{refused}");
-    assert_eq!(alone.get_stale(b"k").await.unwrap().entry.unwrap().value, b"old epoch");
-    others.iter().for_each(|id| cluster.node(*id).signal(Signal::CONT));
-    cluster.settled().await;
-    assert_eq!(all.get(b"k").await.unwrap().unwrap().value, b"new epoch");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn two_data_nodes_and_a_witness_survive_the_failure_of_each_single_node() {

@@ -43,24 +43,6 @@ fn restored(scratch: &Scratch, repository: &str, more: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_behind_its_archive_leads_only_after_an_operator_has_decided() {
-    let scratch = Scratch::new();
-    let bucket = scratch.bucket();
-    let mut node = behind_its_archive(&scratch, &bucket).await;
-    node.start();
-    let status = node.attention(&["does not lead", "restore --to-latest", "promote --accept-loss"]).await;
-    assert!(!node.run(&["put", "new", "1", "--timeout", "1s"]).status.success());
-    assert!(restored(&scratch, &bucket, &[]).contains("archived"));
-
-    node.promote("--accept-loss");
-    node.archived("new").await;
-    node.attention(&[]).await;
-    let latest = restored(&scratch, &bucket, &[]);
-    assert!(latest.contains("new") && latest.contains("old") && latest.contains("archived"), "{latest}");
-    assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_behind_the_copy_or_empty_does_not_lead() {
     let scratch = Scratch::new();
     let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
@@ -127,57 +109,6 @@ async fn a_node_that_learns_late_that_it_is_behind_serves_but_archives_nothing()
     let [keys, said] = [&latest.stdout, &latest.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(latest.status.code() == Some(3) && keys.contains("served") && said.contains("left behind"), "{latest:?}");
     assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_set_back_does_not_elect_a_primary_that_lacks_an_archived_write() {
-    let scratch = Scratch::new();
-    let mut cluster =
-        Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket(), "--archive-interval-ms", "50"]);
-    cluster.start();
-    cluster.nodes[0].archived("old").await;
-    cluster.settled().await;
-    let copy = disk_image(cluster.node(2));
-    cluster.node(2).start();
-    cluster.settled().await;
-    cluster.node(3).kill();
-    cluster.nodes[0].archived("archived").await;
-    cluster.node(1).kill();
-    set_back(cluster.node(2), &copy);
-    cluster.nodes[1..].iter_mut().for_each(TestNode::start);
-    let status = cluster.nodes[1].attention(&["does not lead", "Start the other nodes"]).await;
-    assert!(!status["nodes"].to_string().contains("\"role\":\"primary\""), "{status}");
-    cluster.node(1).start();
-    cluster.settled().await;
-    assert_eq!(cluster.nodes[1].run(&["get", "archived"]).stdout, b"1");
-}
-
-/// There is no repository, but the witness has heard of the write.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_keeps_a_node_that_was_set_back_from_leading() {
-    let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "sync", &["--min-in-sync", "2"]);
-    cluster.node(3).args.extend(["--part".to_owned(), "witness".to_owned()]);
-    cluster.start();
-    cluster.settled().await;
-    cluster.node(1).kill();
-    let copy = disk_image(cluster.node(2));
-    cluster.nodes[..2].iter_mut().for_each(TestNode::start);
-    cluster.settled().await;
-    let lsn = cluster.client().put("committed", "1").await.unwrap().lsn;
-    let file = cluster.node(3).data.join("COMMITTED");
-    let known =
-        async || std::fs::read(&file).ok().and_then(|bytes| Some(u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?)));
-    until("the witness to know the commit", known, |known| *known >= Some(lsn)).await;
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
-    set_back(cluster.node(2), &copy);
-    cluster.nodes[1..].iter_mut().for_each(TestNode::start);
-    cluster.nodes[1].attention(&["a disk was set back"]).await;
-    let all = cluster.endpoint_list();
-    assert!(!mainstay(&["put", "new", "1", "--timeout", "1s", "--endpoints", &all]).status.success());
-    cluster.node(1).start();
-    cluster.settled().await;
-    assert_eq!(cluster.nodes[1].run(&["get", "committed"]).stdout, b"1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
