@@ -33,6 +33,7 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("a_promotion_that_catches_up_does_not_fail", "set the disk", "promote: there is a primary"),
     ("a_copy_at_the_start_of_a_timeline_has_its_true_lag", "promote", "status: s3://second … but a restore lacks"),
     ("a_copy_at_the_start_of_a_timeline_has_its_true_lag", "--take-over", "status: s3://second … but a restore lacks"),
+    ("a_prune_does_not_make_verify_fail", "backup.keep", "false alarm: verify … cannot read … not found"),
 ];
 
 /// Returns the story for the failure of a random one, if it has one.
@@ -62,7 +63,7 @@ async fn let_a_region_return(w: &Arc<World>) -> u64 {
     w.create(&[1], &[]).await;
     w.set_cut_off(&[1], true);
     w.put(&[1], Committed).await;
-    let failed_us = w.fail();
+    let failed_us = w.begin_outage();
     sleep(secs(10)).await;
     w.replace(&[4], Restore { failed_us, ..LATEST }, true).await;
     let taken_over_us = now_us();
@@ -78,7 +79,7 @@ async fn let_a_region_return(w: &Arc<World>) -> u64 {
 fn writes_from_before_a_takeover_make_no_split() {
     play(async |w| {
         let_a_region_return(w).await;
-        w.try_restore(LATEST).await.unwrap();
+        w.try_restore(LATEST).await.expect("false alarm: restore");
         w.until_healthy(&[4]).await;
     });
 }
@@ -109,7 +110,7 @@ async fn promote_the_last(w: &Arc<World>, nodes: &[u64]) {
     w.lose_disks(&nodes[1..2]);
     w.put(nodes, Committed).await;
     w.lose_disks(&nodes[..1]);
-    w.promote(&nodes[2..], &nodes[..2], w.fail()).await;
+    w.promote(&nodes[2..], &nodes[..2], w.begin_outage()).await;
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn a_good_promotion_leaves_no_unknown_time() {
         let nodes = w.create(&EAST, &[]).await;
         sleep(secs(5)).await;
         w.lose_disks(&nodes[..2]);
-        w.promote(&nodes[2..], &nodes[..2], w.fail()).await;
+        w.promote(&nodes[2..], &nodes[..2], w.begin_outage()).await;
         w.check_evidence(&nodes[2..], 0).await;
     });
 }
@@ -172,7 +173,7 @@ async fn diverge(w: &Arc<World>) {
 fn a_disk_that_was_set_back_leaves_the_repository_intact() {
     play_seeds(8, async |w| {
         diverge(w).await;
-        w.promote(&[1], &[], w.fail()).await;
+        w.promote(&[1], &[], w.begin_outage()).await;
         w.check(&[1], 0).await;
     });
 }
@@ -185,7 +186,7 @@ fn a_promotion_that_succeeds_begins_a_timeline() {
         diverge(w).await;
         w.bucket(FIRST).behavior.lock().latency = ms(0);
         w.process(1).set_disk_latency(ms(100));
-        w.promote(&[1], &[], w.fail()).await;
+        w.promote(&[1], &[], w.begin_outage()).await;
     });
 }
 
@@ -202,7 +203,7 @@ fn a_promotion_that_catches_up_does_not_fail() {
         w.start(&[1]);
         w.until_warned(&[1], &["set back"]).await;
         sim::delay(secs(10)).await;
-        w.promote(&[1], &[], w.fail()).await;
+        w.promote(&[1], &[], w.begin_outage()).await;
     });
 }
 
@@ -220,5 +221,41 @@ fn a_copy_at_the_start_of_a_timeline_has_its_true_lag() {
         w.set_load(&[4], ms(50));
         sleep(secs(30)).await;
         w.check_status(&[4]).await;
+    });
+}
+
+#[test]
+#[ignore = "a known fault"]
+fn a_prune_does_not_make_verify_fail() {
+    play_seeds(40, async |w| {
+        w.create(&[1], &[]).await;
+        for _ in 0..6 {
+            w.archived(&[1]).await;
+            w.create_backup(1).await.unwrap();
+        }
+        w.stop_cluster(&[1]).await;
+        sleep(secs(2 * 86_400)).await;
+        let verifying = async {
+            sim::delay(ms(400)).await;
+            w.verify(FIRST).await
+        };
+        tokio::join!(w.prune(FIRST, "1h"), verifying).0.unwrap();
+    });
+}
+
+/// Without any evidence, the report takes the RTO for not set.
+#[test]
+#[ignore = "a known fault"]
+fn a_period_without_evidence_for_the_rto_is_not_met() {
+    play_seeds(8, async |w| {
+        w.configure(&[]);
+        w.form(&[1]);
+        w.archived(&[1]).await;
+        let period = w.report(FIRST, &[1], 0).await;
+        assert!(
+            period.is_met() <= period.rto.is_met,
+            "false comfort: report: it is met, but {}",
+            period.rto.reasons[0]
+        );
     });
 }

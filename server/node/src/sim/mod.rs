@@ -91,7 +91,8 @@ fn random_disasters_are_survived_and_judged_truly() {
     for seed in seeds::chosen(FIXED_SEEDS) {
         let outcome = run(seed, random::story);
         (count, time) = (count + 1, time + outcome.time);
-        match findings::known(&outcome).filter(|_| !is_single) {
+        let finding = findings::known(&outcome).inspect(|name| println!("seed {seed}: that is the known fault {name}"));
+        match finding.filter(|_| !is_single) {
             Some(finding) => known.entry(finding).or_default().push(seed),
             None => seeds::passed(seed, outcome.result()),
         }

@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Notes that the outage of the cluster begins now, and returns that time.
-    pub(super) fn fail(&self) -> Option<u64> {
+    pub(super) fn begin_outage(&self) -> Option<u64> {
         Some(*self.ledger.lock().failed_us.get_or_insert_with(now_us))
     }
 

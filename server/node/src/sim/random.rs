@@ -100,7 +100,7 @@ impl Story<'_> {
 
     /// Restores in the other region. Returns the old nodes.
     async fn replace(&mut self, target: Target<'_>) -> Vec<u64> {
-        let (new, failed_us) = (self.other_region(), self.w.fail().filter(|_| chance(70)));
+        let (new, failed_us) = (self.other_region(), self.w.begin_outage().filter(|_| chance(70)));
         self.w.rest();
         self.w.replace(&new, Restore { url: &self.url, target, failed_us, ..LATEST }, chance(70)).await;
         self.recent_us = now_us();
@@ -109,7 +109,7 @@ impl Story<'_> {
 
     async fn lose_region(&mut self) {
         let (w, goes_on) = (self.w, chance(50));
-        w.fail();
+        w.begin_outage();
         if goes_on {
             w.set_cut_off(&self.nodes, true)
         } else {
@@ -133,7 +133,7 @@ impl Story<'_> {
         if chance(20) {
             w.tell("the operator prefers the old region");
             w.rest();
-            w.fail();
+            w.begin_outage();
             w.stop(&std::mem::replace(&mut self.nodes, old)).await;
             w.promote(&self.nodes, &[], None).await;
             return self.resume().await;
@@ -210,7 +210,7 @@ impl Story<'_> {
         let good = self.w.archived(&self.nodes).await;
         let at = self.w.ledger.lock().writes[good].at;
         self.work().await;
-        self.w.fail();
+        self.w.begin_outage();
         self.w.kill(&self.nodes);
         self.replace(pick(&[Target::Lsn(at.lsn), Target::Time(at.ts)])).await;
     }
@@ -248,7 +248,7 @@ impl Story<'_> {
         let image = w.image(nodes[0]);
         self.work().await;
         w.archived(nodes).await;
-        w.fail();
+        w.begin_outage();
         w.set_back(nodes[0], image);
         w.start(nodes);
         if chance(70) {
@@ -266,7 +266,7 @@ impl Story<'_> {
     async fn lose_majority(&mut self) {
         let (w, nodes) = (self.w, self.shuffled());
         let (lost, survivor) = nodes.split_at(2);
-        let failed_us = w.fail().filter(|_| chance(70));
+        let failed_us = w.begin_outage().filter(|_| chance(70));
         w.lose_disks(lost);
         sleep(secs(2) + sim::time_up_to(secs(20))).await;
         if !w.promote(survivor, lost, failed_us).await.lossy {

@@ -117,3 +117,15 @@ fn new_settings_have_their_event_even_if_the_primary_steps_down_before_the_commi
         .await;
     });
 }
+
+#[test]
+fn a_single_node_archives_the_rest_when_it_stops() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.archived(&[1]).await;
+        let last = w.put(&[1], Committed).await;
+        assert!(!w.try_restore(LATEST).await.unwrap().writes.contains(&last));
+        assert!(w.stop(&[1]).await);
+        assert!(w.try_restore(LATEST).await.unwrap().writes.contains(&last));
+    });
+}

@@ -46,7 +46,7 @@ fn a_try_that_is_given_up_belongs_to_the_same_outage() {
             w.create(&[1], &["node.take_over=true"]).await;
             let writes = [w.archived(&[1]).await, w.archived(&[1]).await, w.archived(&[1]).await];
             let tries = [
-                Restore { failed_us: w.fail(), ..w.up_to(writes[1]) },
+                Restore { failed_us: w.begin_outage(), ..w.up_to(writes[1]) },
                 if continues { LATEST } else { w.up_to(writes[0]) },
             ];
             let mut found = Vec::new();

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_tasks::sim;
 
 use crate::service::Ack::Committed;
 use crate::sim::bucket::{COPY, FIRST};
 use crate::sim::commands::{LATEST, Restore};
-use crate::sim::world::{EAST, World, now_us};
+use crate::sim::world::{EAST, WEST, World, now_us};
 use crate::sim::{play, secs};
 
 /// Leaves only node 3. Returns an archived write that it lacks.
@@ -24,7 +25,7 @@ async fn leave_a_survivor(w: &Arc<World>) -> usize {
 fn a_promotion_first_applies_what_only_the_repository_has() {
     play(async |w| {
         let late = leave_a_survivor(w).await;
-        w.promote(&[3], &[1, 2], w.fail()).await;
+        w.promote(&[3], &[1, 2], w.begin_outage()).await;
         w.check(&[3], 0).await;
         assert!(w.has_write(3, late));
     });
@@ -35,7 +36,7 @@ fn a_promotion_without_the_repository_reports_its_writes_when_it_is_back() {
     play(async |w| {
         leave_a_survivor(w).await;
         w.set_down(FIRST, true);
-        assert!(w.promote(&[3], &[1, 2], w.fail()).await.notes[0].contains("could not get the writes"));
+        assert!(w.promote(&[3], &[1, 2], w.begin_outage()).await.notes[0].contains("could not get the writes"));
         w.set_down(FIRST, false);
         w.until_warned(&[3], &["left behind", "mainstay restore"]).await;
     });
@@ -50,8 +51,11 @@ fn no_node_of_a_lost_region_leads_when_all_of_them_return() {
         w.start(&EAST);
         w.check_no_primary(&EAST).await;
         w.until_warned(&EAST, &["node 1: another cluster", "node 2: another cluster", "node 3: another cluster"]).await;
+        let range = |n| w.store(n).log().last().lsn.0 / TIMELINE_LSN_JUMP;
+        let used = range(4);
         w.kill(&[4]);
         w.promote(&EAST, &[], None).await;
+        assert!(range(w.primary(&EAST).unwrap()) > used, "the two regions share LSNs");
         w.check(&EAST, now_us()).await;
     });
 }
@@ -85,5 +89,15 @@ fn a_node_with_a_new_repository_is_undecided_while_the_old_cluster_writes_to_its
         w.start(&[4]);
         w.archived(&[4]).await;
         assert!(sim::now() < secs(30));
+    });
+}
+
+#[test]
+fn the_other_region_takes_over() {
+    play(async |w| {
+        w.create(&EAST, &[]).await;
+        w.cut_power(&EAST);
+        w.replace(&WEST, Restore { failed_us: w.begin_outage(), ..LATEST }, true).await;
+        assert_eq!(w.check(&WEST, 0).await.recoveries.len(), 1);
     });
 }
