@@ -206,13 +206,12 @@ pub trait Fs: Send + Sync + Debug {
         Ok(path.to_owned())
     }
 
-    /// Returns when a file was last written.
+    /// Returns when a file was last written. The default asks the operating system, which suits a wrapper around real files.
     ///
     /// # Errors
     /// `Unsupported` if the file system does not know that, or an error of the operating system.
     fn modified(&self, path: &Path) -> io::Result<SystemTime> {
-        let _ = path;
-        Err(io::ErrorKind::Unsupported.into())
+        os::OsFs::default().modified(path)
     }
 
     /// Returns the free space in bytes on the file system of `path`.

@@ -106,6 +106,15 @@ impl Fs for CountingFs {
     }
 }
 
+/// Backups need this time to see that another database has written since a restore.
+#[test]
+fn a_wrapper_with_only_the_required_methods_knows_when_a_file_was_written() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let written = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000_000);
+    file.as_file().set_modified(written).unwrap();
+    assert_eq!(CountingFs::default().modified(file.path()).unwrap(), written);
+}
+
 #[test]
 fn readers_return_the_same_from_memory_and_from_files() {
     let dir = tempfile::tempdir().unwrap();
