@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::remembered::Remembered;
+use crate::repository::wal_object::WriterId;
 
 impl Catalog {
     /// Returns all timelines, oldest first.
@@ -32,7 +33,8 @@ impl Catalog {
     }
 
     fn ends_with(&self, timeline: TimelineId, epoch: Epoch) -> bool {
-        epoch > Epoch(0) && self.archive(timeline).epochs.keys().next_back() <= Some(&epoch)
+        let mut later = self.archive(timeline).epochs.range(epoch.next()..);
+        epoch > Epoch(0) && later.all(|(_, doc)| (doc.node, doc.incarnation) == WriterId::FENCED)
     }
 
     /// Whether the last writer of an older timeline obeys fences. Then nothing that it has uploaded late was confirmed.

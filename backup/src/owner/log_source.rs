@@ -6,8 +6,12 @@
 use std::sync::Arc;
 
 use mainstay_engine::log::{Chunk, Log, Reader};
+use mainstay_engine::record::Record;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, Result};
 use parking_lot::Mutex;
+
+/// Bytes of the log to search at once.
+const SEARCH_BYTES: usize = 1 << 20;
 
 /// The log that an archiver reads. Calls may block, so the archiver makes them outside of the async threads.
 pub trait RecordSource: Send + Sync + 'static {
@@ -81,6 +85,29 @@ pub(crate) fn position_at(log: &dyn RecordSource, lsn: Lsn) -> Result<Option<Pos
         Ok(None) | Err(mainstay_engine::Error::LogGone { .. }) => Ok(None),
         Err(e) => Err(e),
     }
+}
+
+/// Returns the first record after `after` and up to `upto` that is wanted.
+///
+/// # Errors
+/// `LogGone` if the log has released any of these records, and those of the log.
+pub fn find_record(
+    log: &dyn RecordSource,
+    mut after: Lsn,
+    upto: Lsn,
+    mut is_wanted: impl FnMut(&Record<'_>) -> bool,
+) -> Result<Option<Position>> {
+    while after < upto
+        && let Some(chunk) = log.read(after.next(), upto, SEARCH_BYTES)?
+    {
+        for record in chunk.records() {
+            if let Some(found) = Some(record?).filter(&mut is_wanted) {
+                return Ok(Some(found.position()));
+            }
+        }
+        after = chunk.last;
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

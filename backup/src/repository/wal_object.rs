@@ -63,6 +63,14 @@ pub struct WriterId {
 }
 
 impl WriterId {
+    /// The node and the incarnation in what a writer uploads after it was fenced.
+    pub(crate) const FENCED: (u64, u64) = (0, u64::MAX);
+
+    /// Returns the identity for such uploads. It tells them from those of a release that knows no fences.
+    pub(crate) const fn fenced(self) -> Self {
+        Self { node: Self::FENCED.0, incarnation: Self::FENCED.1, ..self }
+    }
+
     /// Fails with `NewerEpoch` if `epoch` is newer than the writer's epoch.
     pub(crate) fn check_epoch(&self, epoch: Epoch) -> crate::error::Result<()> {
         if epoch > self.epoch {

@@ -1,7 +1,9 @@
-//! Saves the writes of a fenced cluster whose clients go on writing. That is a split brain, which only an operator can end.
+//! Saves the writes of a fenced cluster on its own timeline. Nothing is confirmed.
 //!
-//! Nothing is uploaded before a client has written, so that an idle cluster makes no restore ambiguous. Nothing is confirmed.
+//! Writes from before the takeover are what the recovery has lost. A later one makes a split brain, which only an operator can end.
+//! The mark of a split comes before that write, so no restore can overlook it.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -9,68 +11,144 @@ use mainstay_engine::record::Record;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_tasks::blocking;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{RESTART_PAUSE, Source};
+use crate::catalog::Catalog;
 use crate::catalog::end::archived_lsn;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::owner::log_source::RecordSource;
+use crate::owner::log_source::{RecordSource, find_record};
 use crate::repository::wal_object::WriterId;
+use crate::upload::archive::Step;
 
-/// Bytes of the log to search at once.
-const SEARCH_BYTES: usize = 1 << 20;
+/// S3 states only whole seconds.
+const SECOND_US: u64 = 1_000_000;
 
 impl Source {
-    /// Saves the log on its own timeline until `stop` is canceled, while the timeline `owned` has the owner.
-    pub fn save_split<'a>(
+    /// Saves the writes of clients until `stop` is canceled, and then once more. The timeline `owned` has the owner.
+    pub fn save_fenced<'a>(
         &'a self,
         owned: TimelineId,
         is_client_write: fn(&Record<'_>) -> bool,
         stop: &'a CancellationToken,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let saved = Watermark::default();
-            let save = || async {
-                let WriterId { cluster, timeline, .. } = self.writer;
-                let marked = stop.run_until_cancelled(async {
-                    let end = archived_lsn(&self.repository, cluster, timeline, Lsn::ZERO).await?;
-                    self.until_write_after(end.unwrap_or_default(), is_client_write).await?;
-                    self.repository.check_present(cluster).await?;
-                    self.repository.access().await?.create(&ObjectName::Split(owned, timeline), "split".into()).await
-                });
-                match marked.await.transpose()? {
-                    Some(_) => self.archiver(&saved, None, None).await.run(stop.clone()).await,
-                    None => Ok(()),
+            let (saved, fenced_us) = (Watermark::default(), self.store.time().0);
+            let saving = async {
+                while let Err(error) = self.save(owned, fenced_us, is_client_write, &saved, stop).await {
+                    tracing::warn!(%error, "cannot save the writes of this fenced cluster");
+                    if stop.is_cancelled() {
+                        break;
+                    }
+                    stop.run_until_cancelled(sleep(RESTART_PAUSE)).await;
                 }
             };
-            let saving = async {
-                while let Err(error) = save().await {
-                    tracing::warn!(%error, "cannot save the writes of this fenced cluster");
-                    stop.run_until_cancelled(tokio::time::sleep(RESTART_PAUSE)).await;
-                }
+            let too_late = async {
+                stop.cancelled().await;
+                sleep(self.options.stop_timeout).await;
             };
             tokio::select! {
                 () = saving => {}
+                () = too_late => {}
                 () = self.retained.follow(&self.store, &saved) => {}
             }
         })
     }
 
-    /// Waits until a write of a client is committed after the record `at`.
-    async fn until_write_after(&self, mut at: Lsn, is_client_write: fn(&Record<'_>) -> bool) -> Result<()> {
+    /// `fenced_us` is the time at which this cluster has learned of the takeover.
+    async fn save(
+        &self,
+        owned: TimelineId,
+        fenced_us: u64,
+        is_client_write: fn(&Record<'_>) -> bool,
+        saved: &Watermark,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let WriterId { cluster, timeline, .. } = self.writer;
+        let (end, takeover_us) =
+            tokio::try_join!(archived_lsn(&self.repository, cluster, timeline, Lsn::ZERO), self.takeover_us())?;
+        // It ends with the last write, so an idle cluster uploads nothing.
+        let writes = Self { committed: Watermark::default(), writer: self.writer.fenced(), ..self.clone() };
+        let mut archiver = writes.archiver(saved, None, None).await;
+        let (mut searched, mut is_split) = (end.unwrap_or_default(), false);
         loop {
-            let committed =
-                self.committed.reached(at.next()).await.map_err(|_| Error::Task("the store has closed".to_owned()))?;
-            let log = Arc::clone(&self.log);
+            let is_last =
+                !matches!(stop.run_until_cancelled(self.committed.reached(searched.next())).await, Some(Ok(_)));
+            let (log, committed, mut last) = (Arc::clone(&self.log), self.committed.get(), None);
             let search = move || {
-                let Some(chunk) = log.read(at.max(log.start()?.lsn).next(), committed, SEARCH_BYTES)? else {
-                    return Ok::<_, Error>(Some(committed));
-                };
-                Ok((!chunk.records().flatten().any(|record| is_client_write(&record))).then_some(chunk.last))
+                find_record(&*log, searched.max(log.start()?.lsn), committed, |record| {
+                    last = is_client_write(record).then_some(record.header).or(last);
+                    false
+                })?;
+                Ok::<_, Error>(last)
             };
-            let Some(searched) = blocking(search).await? else { return Ok(()) };
-            at = searched;
+            if let Some(write) = blocking(search).await? {
+                if !is_split && write.ts.0 >= takeover_us.min(fenced_us) {
+                    self.repository.check_present(cluster).await?;
+                    self.repository.access().await?.create(&ObjectName::Split(owned, timeline), "split".into()).await?;
+                    is_split = true;
+                }
+                writes.committed.raise(write.lsn);
+                while archiver.step().await? != Step::CaughtUp {}
+            }
+            if is_last {
+                return Ok(());
+            }
+            searched = committed;
+            stop.run_until_cancelled(sleep(self.options.interval)).await;
+        }
+    }
+
+    /// Returns the time of this cluster at which the next timeline began to archive: 0 if that is not known, and the highest number if
+    /// it is still to come.
+    async fn takeover_us(&self) -> Result<u64> {
+        let catalog = Catalog::salvage(&self.repository).await?;
+        let mut since_own = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline);
+        let next = match (since_own.next(), since_own.next()) {
+            (None, _) => return Ok(0),
+            (_, None) => return Ok(u64::MAX),
+            (_, Some(next)) => next,
+        };
+        let Some((doc, written_us)) = catalog.timelines.get(&next).zip(catalog.written_on(next).min()) else {
+            return Ok(0);
+        };
+        let asked_us = self.store.time().0;
+        let store_us = self.repository.store_time_us().await?;
+        Ok(own_time_us(written_us, doc.created_us, store_us, asked_us..=self.store.time().0))
+    }
+}
+
+/// Converts the store's time of an object to the own clock. The store had the time `store_us` at some moment in `own_us`.
+///
+/// That gives a range, and the result is its start. The time that the writer has `stated_us` counts only if it is in that range.
+fn own_time_us(written_us: u64, stated_us: u64, store_us: u64, own_us: RangeInclusive<u64>) -> u64 {
+    let rounding_us = if store_us.is_multiple_of(SECOND_US) { SECOND_US } else { 0 };
+    let Some(age_us) = store_us.checked_sub(written_us) else { return 0 };
+    let range =
+        own_us.start().saturating_sub(age_us + rounding_us)..=(own_us.end() + rounding_us).saturating_sub(age_us);
+    if range.contains(&stated_us) { stated_us } else { *range.start() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_clock_moves_the_takeover_beyond_what_the_store_shows() {
+        // In milliseconds. The own clock is at 100 s when the store is asked.
+        for (written, stated, store, expected) in [
+            (10_000, 90_400, 20_000, 90_400),
+            (10_000, 95_000, 20_000, 89_000),
+            (10_000, 50_000, 20_000, 89_000),
+            (510_001, 90_400, 520_001, 90_000),
+            (30_000, 90_400, 20_000, 0),
+        ] {
+            assert_eq!(
+                own_time_us(written * 1000, stated * 1000, store * 1000, 100_000_000..=100_100_000),
+                expected * 1000
+            );
         }
     }
 }

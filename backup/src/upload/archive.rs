@@ -45,8 +45,6 @@ use object::{PendingObject, read_object};
 
 /// Time between two checks of the repository while there is nothing to archive.
 const IDLE_CHECK: Duration = Duration::from_secs(10);
-/// Maximum time to archive the remaining records when the archiver is asked to stop.
-const LAST_DRAIN: Duration = Duration::from_secs(10);
 /// Objects grow only while an upload is faster than this. Their records are not safe until it has ended.
 const UPLOAD_TIME: Duration = Duration::from_secs(1);
 /// Factor by which objects grow at most in a local directory. The sync of a large file delays the log of a node on that disk.
@@ -72,6 +70,8 @@ pub struct ArchiverOptions {
     pub object_bytes_max: usize,
     /// Time between two checks for newer epochs.
     pub epoch_check: Duration,
+    /// Maximum time to archive the remaining records when the archiver is asked to stop.
+    pub stop_timeout: Duration,
     /// How the timeline began. If `None`, the archiver looks for its first record in the log.
     pub origin: Option<Origin>,
     /// The position before this epoch's `EpochStart` record. With it, the archiver writes the epoch's document as soon as
@@ -123,6 +123,7 @@ impl Default for ArchiverOptions {
             object_bytes: 4 << 20,
             object_bytes_max: 0,
             epoch_check: Duration::from_secs(5),
+            stop_timeout: Duration::from_secs(10),
             origin: None,
             epoch_start: None,
             accept_gap: None,
@@ -268,9 +269,10 @@ impl Archiver {
     /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
     pub fn run(mut self, shutdown: CancellationToken) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
+            let stop_timeout = self.options.stop_timeout;
             let too_late = async {
                 shutdown.cancelled().await;
-                tokio::time::sleep(LAST_DRAIN).await;
+                tokio::time::sleep(stop_timeout).await;
             };
             // The log still has what is left, and the next archiver uploads it.
             let result = tokio::select! {

@@ -127,7 +127,7 @@ impl Work<'_> {
                 let work = async {
                     match permit {
                         Permit::Owner(fence) => self.own(source, fence, &end).await,
-                        Permit::Split(owned) => source.save_split(owned, is_client_write, &end).await,
+                        Permit::Fenced(owned) => source.save_fenced(owned, is_client_write, &end).await,
                     }
                     end.cancel();
                 };

@@ -44,7 +44,7 @@ pub(in crate::archive) enum Permit {
     /// Everything.
     Owner(Arc<Fence>),
     /// Only the writes of its clients, because this timeline has fenced it.
-    Split(TimelineId),
+    Fenced(TimelineId),
 }
 
 /// Says which other cluster continues the same data, and what to do.
@@ -309,7 +309,7 @@ impl<'a> Claiming<'a> {
         let (claim, obstacle) = self.consequences(&verdict, leads);
         let permit = match verdict {
             Verdict::Current | Verdict::Disputed(_) | Verdict::Gone => self.claimant.fence().map(Permit::Owner),
-            Verdict::Fenced(owned, _) => Some(Permit::Split(owned)),
+            Verdict::Fenced(owned, _) => Some(Permit::Fenced(owned)),
             _ => None,
         };
         if let Verdict::Behind(epoch, lsn) = verdict {
