@@ -90,6 +90,8 @@ pub struct Parts {
     remote: OnceLock<RemoteTables>,
     /// Set if this node is a standby.
     standby: OnceLock<Standby>,
+    /// Set if a signal stops this node: when its last uploads must end.
+    pub(crate) deadline: OnceLock<tokio::time::Instant>,
 }
 
 impl Archive {
@@ -123,6 +125,7 @@ impl Archive {
             test_restores: TestRestores::new(config, host.events.clone()),
             remote: OnceLock::new(),
             standby: OnceLock::new(),
+            deadline: OnceLock::new(),
         })))
     }
 

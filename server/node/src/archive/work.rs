@@ -2,6 +2,8 @@
 //!
 //! Some run as long as the node, some until the settings change, and some only during a term.
 
+mod stop;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +11,8 @@ use mainstay_backup::owner::Fence;
 use mainstay_backup::supervisor::known_repository::{Known, remember};
 use mainstay_backup::supervisor::{Source, StoreLog, Supervisor, Upkeep};
 use mainstay_backup::{ArchiverOptions, Repository};
-use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::Driver;
 use mainstay_tasks::spawn;
 use parking_lot::Mutex;
@@ -29,9 +31,18 @@ use crate::service::{RoleChecks, Service, is_client_write};
 const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
-pub(crate) async fn run(archive: Archive, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
+///
+/// # Errors
+/// The node stops with acknowledged writes that nobody archives.
+pub(crate) async fn run(
+    archive: Archive,
+    driver: Arc<Driver>,
+    service: Service,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
     if let Some(standby) = archive.standby() {
-        return standby.follow_archive(&driver, &service, stop).await;
+        standby.follow_archive(&driver, &service, stop).await;
+        return Ok(());
     }
     let following = archive.following(&driver, &service);
     let started = async {
@@ -42,13 +53,15 @@ pub(crate) async fn run(archive: Archive, driver: Arc<Driver>, service: Service,
         following.load(store).await;
         Some(store)
     };
+    let mut ended = Ok(());
     if let Some(Some(store)) = stop.run_until_cancelled(started).await {
         let settings = stop.run_until_cancelled(following.run(store));
         let timeout = stop.run_until_cancelled(archive.ownership.lead_without_answer(&driver));
-        let work = Work { archive: &archive, driver: &driver, store, service: &service };
-        tokio::join!(settings, timeout, work.repeat(&stop));
+        let work = Work { archive: &archive, driver: &driver, store, service: &service, led: &stop::Led::default() };
+        (.., ended) = tokio::join!(settings, timeout, stop.run_until_cancelled(work.note_epochs()), work.repeat(&stop));
     }
     archive.retention.retained.clear();
+    ended
 }
 
 /// The archive of a node whose data is open.
@@ -57,15 +70,17 @@ struct Work<'a> {
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     service: &'a Service,
+    led: &'a stop::Led,
 }
 
 impl Work<'_> {
     /// Works with the active settings, and starts again whenever they change.
-    async fn repeat(&self, stop: &CancellationToken) {
-        let Self { archive: Parts { settings, ownership, terms, evidence, retention, .. }, driver, store, service } =
-            *self;
+    async fn repeat(&self, stop: &CancellationToken) -> anyhow::Result<()> {
+        let Self {
+            archive: Parts { settings, ownership, terms, evidence, retention, .. }, driver, store, service, ..
+        } = *self;
         let mut changes = settings.subscribe();
-        while !stop.is_cancelled() {
+        loop {
             let active = Arc::clone(&changes.borrow_and_update());
             let end = stop.child_token();
             let changed = async {
@@ -84,34 +99,37 @@ impl Work<'_> {
                     end.run_until_cancelled(retention.release_log(driver, store, repository, terms.archived()));
                 let listing = end.run_until_cancelled(copy.repeat());
                 let (.., archived) = tokio::join!(changed, listing, comparing, releasing, recording, archiving);
-                if stop.is_cancelled()
-                    && let Some((epoch, fence)) = claiming.finish(archived).await
-                {
-                    terms.end(service);
-                    self.own(self.source(repository, epoch), fence, stop).await;
-                }
+                let ended = if stop.is_cancelled() {
+                    Some(self.archive_rest(&mut claiming, repository, archived, stop).await)
+                } else {
+                    None
+                };
                 evidence.finish_records(store, repository).await;
+                if let Some(ended) = ended {
+                    return ended;
+                }
             } else {
                 retention.retained.clear();
                 ownership.lead_without_repository(driver);
                 changed.await;
+                if stop.is_cancelled() {
+                    return Ok(());
+                }
             }
-            if !stop.is_cancelled() {
-                terms.end(service);
-                retention.forget_problem();
-            }
+            terms.end(service);
+            retention.forget_problem();
         }
     }
 
     /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns the last epoch in which it
-    /// did. The caller ends the last term.
+    /// did, and how far. The caller ends the last term.
     async fn supervise(
         &self,
         repository: &Repository,
         mut permits: watch::Receiver<Option<(Epoch, Permit)>>,
         stop: &CancellationToken,
-    ) -> Option<Epoch> {
-        let mut last = None;
+    ) -> (Epoch, Lsn) {
+        let mut last = (Epoch(0), Lsn::ZERO);
         while !stop.is_cancelled() {
             let given = permits.borrow_and_update().clone();
             if let Some((epoch, permit)) = given.clone() {
@@ -132,7 +150,7 @@ impl Work<'_> {
                     end.cancel();
                 };
                 tokio::join!(is_allowed, work);
-                last = Some(epoch);
+                last = (epoch, last.1.max(self.archive.terms.archived().get()));
                 if !stop.is_cancelled() {
                     self.archive.terms.end(self.service);
                 }
@@ -170,7 +188,7 @@ impl Work<'_> {
 
     /// Does the work of the owner until `end` is canceled, or this node is fenced.
     async fn own(&self, mut source: Source, fence: Arc<Fence>, end: &CancellationToken) {
-        let Self { archive, driver, store, service } = *self;
+        let Self { archive, driver, store, service, .. } = *self;
         let Parts { host, settings, terms, evidence, base_backups, .. } = archive;
         source.options.hurry = service.upload_now();
         let (repository, writer) = (source.repository.clone(), source.writer);

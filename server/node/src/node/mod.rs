@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_backup::restore::remote::Fetching;
-use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Store, Workers};
+use mainstay_engine::{Env, Epoch};
 use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, Transport, give_up_disk};
 use mainstay_replication::policy::Policy;
@@ -27,7 +27,7 @@ use mainstay_replication::rule::{NodeId, Part};
 use mainstay_tasks::{spawn, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Endpoints, Node};
@@ -40,7 +40,10 @@ use crate::service::Service;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part, check_witness};
 use new_cluster::NewCluster;
 
-/// Maximum time for an orderly stop. After that, the process ends anyway.
+/// Times from a signal until the last uploads are given up, and until the archive must have ended. The shipped services allow 60 s.
+const UPLOADS_TIMEOUT: Duration = Duration::from_secs(50);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(56);
+/// Maximum time for the other tasks to end. After that, the process ends anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that the only voter waits to become the primary before it reports that it has started. It may be waiting for
 /// an operator, and systemd must not kill it then.
@@ -109,6 +112,8 @@ pub(crate) struct Running<'a> {
     new_cluster: Option<NewCluster<'a>>,
     /// The result of [`stop::hand_over`].
     handed_over: Result<(), u64>,
+    /// The result of the last uploads.
+    archived: anyhow::Result<()>,
     _fetching: Option<Fetching>,
 }
 
@@ -164,6 +169,7 @@ impl<'a> Running<'a> {
             data_check,
             new_cluster,
             handed_over: Ok(()),
+            archived: Ok(()),
             _fetching,
         }))
     }
@@ -178,6 +184,8 @@ impl<'a> Running<'a> {
         tasks.extend(self.start_tasks());
         let (data_check, new_cluster, archive) =
             (self.data_check.clone(), self.new_cluster.take(), self.node.archive.clone());
+        let archiving =
+            spawn(archive::run(archive.clone(), Arc::clone(&self.driver), self.node.service.clone(), self.end.clone()));
         let addresses = data_check.addresses();
         let ended = tokio::select! {
             ended = self.run_driver(stop, announce) => ended.map(Exit::from),
@@ -194,14 +202,24 @@ impl<'a> Running<'a> {
             }
             futures::future::join_all(tasks).await;
         };
-        if tokio::time::timeout(STOP_TIMEOUT, stopping).await.is_err() {
+        let (end, deadline) =
+            (Instant::now() + STOP_TIMEOUT, archive.deadline.get().filter(|_| archive.settings.repository().is_some()));
+        if timeout_at(end, stopping).await.is_err() {
             tracing::warn!("stopping takes too long; ending the process now");
         }
+        self.archived =
+            match timeout_at(deadline.map_or(end, |at| *at + (ARCHIVE_TIMEOUT - UPLOADS_TIMEOUT)), archiving).await {
+                Ok(Ok(archived)) => archived,
+                _ if deadline.is_none() => Ok(()),
+                _ => Err(anyhow::anyhow!(
+                    "the archive did not stop in time, so the repository may lack acknowledged writes"
+                )),
+            };
         ended
     }
 
     /// Closes the store. `ended` is the result of [`Self::run`].
-    pub(crate) async fn close(self, ended: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
+    pub(crate) async fn close(mut self, ended: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
         let driver = &self.driver;
         if ended.is_err() && driver.store().is_none() && driver.cluster().configuration.is_none() {
             directory::clear(&self.node.host.env, &self.config.data);
@@ -211,11 +229,11 @@ impl<'a> Running<'a> {
             spawn_blocking(move || store.close()).await??;
         }
         self.handed_over.or_else(|given_up| stop::check_left_behind(driver, given_up))?;
-        Ok(exit)
+        std::mem::replace(&mut self.archived, Ok(())).map(|()| exit)
     }
 
     /// Starts the work that does not wait for requests.
-    fn start_tasks(&self) -> [JoinHandle<()>; 9] {
+    fn start_tasks(&self) -> [JoinHandle<()>; 8] {
         let Self { node, driver, end, .. } = self;
         let (service, events) = (&node.service, &node.host.events);
         [
@@ -227,7 +245,6 @@ impl<'a> Running<'a> {
             spawn(events.clone().store(end.clone())),
             spawn(service.clone().delete_expired_keys(end.clone())),
             spawn(service.clone().drop_history_on_request(end.clone())),
-            spawn(archive::run(node.archive.clone(), Arc::clone(driver), service.clone(), end.clone())),
         ]
     }
 
@@ -269,7 +286,9 @@ impl<'a> Running<'a> {
                 () = stop.cancelled() => {
                     events.emit(Kind::Stopping, "the node stops, because it received a signal");
                     announce(Stage::Stopping);
+                    let _ = node.archive.deadline.set(Instant::now() + UPLOADS_TIMEOUT);
                     self.handed_over = stop::hand_over(driver, events).await;
+                    stop::until_applied(driver, Epoch(0)).await;
                     node.archive.evidence.close_records(driver);
                     drop(workers);
                     return Ok(ExitReason::Stopped);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_engine::Epoch;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -12,6 +13,7 @@ use crate::events::{Details, Events, HandOverCause, Kind};
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much longer it waits for the replicas if a failover would lose acknowledged writes. The shipped services allow 60 s for a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(35);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Number of records that the other nodes may give up by themselves, although they may be acknowledged.
@@ -41,6 +43,8 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(
                 Ok(Ok(node)) => {
                     let text = format!("handed over to node {node}, because this node stops");
                     events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
+                    // The successor may need this node for its first commit, without which it cannot archive.
+                    until_applied(driver, role.epoch.next()).await;
                     return Ok(());
                 }
                 Ok(Err(why)) => why.to_string(),
@@ -54,6 +58,17 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(
             return Err(if driver.role().borrow().primary.is_some() && !leads { before } else { 0 });
         }
         sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Waits briefly until this node has applied what is committed now, and has reached `epoch`. That decides who archives the rest.
+pub(super) async fn until_applied(driver: &Driver, epoch: Epoch) {
+    let Some(store) = driver.store() else { return };
+    let (end, mut next) = (Instant::now() + APPLY_TIMEOUT, store.committed().get());
+    while let Ok(Ok(applied)) = timeout_at(end, store.applied().reached(next)).await
+        && store.tree().applied().epoch < epoch
+    {
+        next = applied.next();
     }
 }
 

@@ -58,7 +58,9 @@ async fn a_cluster_backs_up_and_restores_with_a_key_that_can_be_changed() {
     node.stop();
     node.start();
     until("the error of the archive", status, |s| s["attention"].to_string().contains("needs key")).await;
-    node.stop();
+    // It cannot tell whether its log is archived.
+    node.signal(rustix::process::Signal::TERM);
+    assert!(node.ended().code() == Some(1) && node.log().contains("may lack acknowledged writes"));
     std::fs::copy(&new, &old).unwrap();
     node.start();
     assert!(put("third").status.success());

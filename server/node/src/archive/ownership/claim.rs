@@ -25,8 +25,6 @@ use super::{CopyTimelines, Ownership, UNANSWERED, unanswered};
 use crate::archive::writer_id;
 use crate::service::{RoleChecks, is_client_write};
 
-/// Maximum time for which a node that stops tries to become the owner.
-const LAST_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the repository has failed, and the same if nothing waits for its answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -87,8 +85,6 @@ pub(in crate::archive) struct Claiming<'a> {
     compared_with_copy: Option<TimelineId>,
     /// The last record of the copy, if the log lacks it.
     lacks_of_copy: Option<(Epoch, Lsn)>,
-    /// The last role in which this node was the primary.
-    led: Option<RoleView>,
 }
 
 impl<'a> Claiming<'a> {
@@ -110,7 +106,6 @@ impl<'a> Claiming<'a> {
             in_copy: Silence::default(),
             compared_with_copy: None,
             lacks_of_copy: None,
-            led: None,
         }
     }
 
@@ -129,9 +124,6 @@ impl<'a> Claiming<'a> {
                 began = driver.now();
             }
             let (view, in_copy) = (roles.borrow_and_update().clone(), copy.newer_than(own));
-            if view.role == RoleName::Primary {
-                self.led = Some(view.clone());
-            }
             let claimed = tokio::select! {
                 claimed = self.claim(&view) => claimed,
                 () = until_role_ends(driver, &view) => continue,
@@ -163,19 +155,24 @@ impl<'a> Claiming<'a> {
         }
     }
 
-    /// Completes the claim of a node that stops, if it has led the newest epoch and has not `archived` in it. Its fence may have
-    /// stopped the last uploads of the primary before it, and no other node may follow.
-    pub(in crate::archive) async fn finish(&mut self, archived: Option<Epoch>) -> Option<(Epoch, Arc<Fence>)> {
-        let now = self.driver.role().borrow().clone();
-        let view = Some(now).filter(|now| now.role == RoleName::Primary).or(self.led.take())?;
-        let is_newest = self.store.committed().get() >= view.epoch_start
-            && self.store.tree().epoch_history().last().is_none_or(|(last, _)| *last <= view.epoch);
-        let is_current = self.ownership.found.borrow().verdict == Some(Verdict::Current);
-        if archived == Some(view.epoch) || !is_newest || !is_current {
-            return None;
+    /// Claims the repository for an epoch that this node has led, although it stops. Returns `None` if a later primary or another
+    /// cluster is responsible for the archive.
+    ///
+    /// # Errors
+    /// Why this node cannot archive.
+    pub(in crate::archive) async fn claim_last(&mut self, led: &RoleView) -> Result<Option<Permit>, String> {
+        loop {
+            match (self.claim(led).await.map_err(|e| e.to_string())?, self.claimant.fence()) {
+                (Verdict::Current | Verdict::Disputed(_), Some(fence)) => return Ok(Some(Permit::Owner(fence))),
+                (Verdict::Fenced(owned, _), _) => return Ok(Some(Permit::Fenced(owned))),
+                (Verdict::Contested | Verdict::Waiting(Wait::Answer), _) => tokio::time::sleep(RETRY_PAUSE).await,
+                (Verdict::Replaced(_) | Verdict::Foreign(_) | Verdict::Waiting(_), _) => return Ok(None),
+                (Verdict::Behind(epoch, _), _) if epoch > led.epoch && !self.ownership.is_ahead_of_log() => {
+                    return Ok(None);
+                }
+                (verdict, _) => return Err(self.consequences(&verdict, true).1.unwrap_or_else(|| self.gone())),
+            }
         }
-        timeout(LAST_CLAIM_TIMEOUT, self.claim(&view)).await.ok()?.ok()?;
-        Some((view.epoch, self.claimant.fence()?))
     }
 
     /// Returns the verdict. A primary becomes the owner if it may.
