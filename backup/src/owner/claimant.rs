@@ -475,6 +475,14 @@ impl Claimant {
         let Some(&fork) = forks.iter().find(|fork| look.timelines.contains(&fork.parent)).or(forks.first()) else {
             return Ok(());
         };
+        // The archiver completes the parent, whose last epochs may have had no fence.
+        let log = Arc::clone(&writer.log);
+        let forked = blocking(move || position_at(&*log, fork.lsn)).await.ok().flatten().unwrap_or_default();
+        if let Some(parent) =
+            doc.earlier.iter_mut().find(|known| known.timeline == fork.parent && known.epoch > Epoch(0))
+        {
+            parent.epoch = parent.epoch.max(forked.epoch);
+        }
         // An operator has gone back to the writes that were left behind.
         doc.left_behind.retain(|left| {
             left.timeline != fork.parent

@@ -19,7 +19,7 @@ use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::catalog::end::archive_end;
+use crate::catalog::end::{archive_end, archived_lsn};
 use crate::catalog::history::{bases, history};
 use crate::catalog::inference::{Beginning, rank};
 use crate::catalog::latest::choose_timeline;
@@ -327,6 +327,7 @@ impl Copier {
         if log.is_none() && self.has_fork(doc).await? {
             log = Some(Position { lsn: doc.start_lsn.prev(), ..Position::default() });
         }
+        self.accept_gap_before(copy, doc).await?;
         let log = log.or(base);
         self.progress.update(timeline, |has, _| *has = Has { log, base, epochs: BTreeSet::new() });
         let bases = bases_of(source, timeline)?;
@@ -345,6 +346,21 @@ impl Copier {
             if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
                 self.progress.update(timeline, |has, _| has.log = Some(Position::default()));
             }
+        }
+        Ok(())
+    }
+
+    /// Records a gap if the log of the parent ends before a timeline that is new in the copy, or if the source has the same gap.
+    async fn accept_gap_before(&self, copy: &Catalog, doc: &TimelineDoc) -> Result<()> {
+        let TimelineDoc { cluster, parent, fork_lsn, .. } = *doc;
+        if parent != TimelineId(0)
+            && let Ok(Some(end)) = apart(archived_lsn(&self.to, cluster, parent, fork_lsn).await)?
+            && end < fork_lsn
+            && (!copy.timelines.contains_key(&doc.timeline)
+                || self.source.size(&ObjectName::Gap(parent, end.next(), fork_lsn)).await?.is_some())
+        {
+            let gap = Missing { timeline: parent, first: end.next(), last: fork_lsn };
+            record_gap(&self.to, &self.target, &writer(doc, Epoch(0)), gap).await?;
         }
         Ok(())
     }

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::catalog::end::{Tail, archived_lsn};
 use crate::catalog::log_transfer::upload;
+use crate::catalog::owners::Earlier;
 use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -541,7 +542,7 @@ impl Archiver {
         self.repository.prepare_for(self.writer.cluster).await?;
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
-        let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };
+        let Some(timeline) = self.write_timeline(&access).await? else { return Ok(None) };
         // Before the document of this epoch, which would cut off archived records that the log lacks.
         let end = self.compare(&access).await?;
         let mut documented = BTreeSet::new();
@@ -602,7 +603,7 @@ impl Archiver {
     }
 
     /// Returns the timeline's document, and creates it if it does not exist.
-    async fn write_timeline(&self, access: &Access, now: CommitTs) -> Result<Option<TimelineDoc>> {
+    async fn write_timeline(&self, access: &Access) -> Result<Option<TimelineDoc>> {
         match read_timeline(access, self.writer.cluster, self.writer.timeline).await {
             Ok(doc) => return Ok(Some(doc)),
             Err(e) if e.is_not_found() => {}
@@ -616,18 +617,52 @@ impl Archiver {
             None => blocking(move || origin_from_log(&*source, &writer, committed)).await?,
         };
         let Some(origin) = origin else { return Ok(None) };
-        // After a forced promotion, nobody archives the last records of the parent.
         if origin.parent != TimelineId(0) {
-            match archived_lsn(&self.repository, writer.cluster, origin.parent, origin.fork_lsn).await {
-                Ok(Some(end)) if end < origin.fork_lsn => {
-                    self.record_gap(access, origin.parent, end.next(), origin.fork_lsn).await?;
-                }
+            self.complete_parent(access, origin).await?;
+        }
+        ensure_timeline(access, &self.writer, &origin, self.repository.env().clock.wall()).await.map(Some)
+    }
+
+    /// Archives the parent up to the fork, as after a forced promotion. What does not continue its archive becomes a gap \[I14\].
+    ///
+    /// This comes before the document of the timeline, so that readers find its history whole.
+    fn complete_parent<'a>(
+        &'a self,
+        access: &'a Access,
+        Origin { parent, fork_lsn, .. }: Origin,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let end = match archived_lsn(&self.repository, self.writer.cluster, parent, fork_lsn).await {
+                Ok(Some(end)) => Watermark::new(end),
                 Err(e @ Error::Store { .. }) => return Err(e),
                 // Damage in the archive of the parent must not stop this one.
-                _ => {}
+                _ => return Ok(()),
+            };
+            // Late uploads to a timeline that no fence has ended would make restores ambiguous.
+            let is_fenced = |earlier: &Earlier| earlier.timeline == parent && earlier.epoch > Epoch(0);
+            let may_upload =
+                self.options.fence.as_ref().is_some_and(|fence| fence.record().earlier.iter().any(is_fenced));
+            let mut archiver = Self::new(
+                self.repository.clone(),
+                WriterId { timeline: parent, ..self.writer },
+                Arc::clone(&self.source),
+                Watermark::new(fork_lsn),
+                end.clone(),
+                ArchiverOptions { object_bytes_max: self.options.object_bytes_max, ..ArchiverOptions::default() },
+            );
+            while may_upload && end.get() < fork_lsn {
+                self.check_owner().await?;
+                match archiver.step().await {
+                    Ok(Step::Archived(_)) => {}
+                    Err(e @ (Error::Store { .. } | Error::RepositoryGone(_))) if !e.is_unusable() => return Err(e),
+                    Ok(Step::CaughtUp) | Err(_) => break,
+                }
             }
-        }
-        ensure_timeline(access, &self.writer, &origin, now).await.map(Some)
+            if end.get() < fork_lsn {
+                self.record_gap(access, parent, end.get().next(), fork_lsn).await?;
+            }
+            Ok(())
+        })
     }
 }
 
