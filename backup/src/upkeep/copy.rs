@@ -324,8 +324,10 @@ impl Copier {
         }
         // The log counts only if it continues a base backup.
         let mut log = end.filter(|_| !copy.bases.is_empty());
-        if log.is_none() && self.has_fork(doc).await? {
-            log = Some(Position { lsn: doc.start_lsn.prev(), ..Position::default() });
+        if log.is_none()
+            && let Some(fork) = self.fork_of(doc).await?
+        {
+            log = Some(Position { lsn: doc.start_lsn.prev(), ..fork });
         }
         self.accept_gap_before(copy, doc).await?;
         let log = log.or(base);
@@ -384,18 +386,18 @@ impl Copier {
         if is_same { Ok(()) } else { Err(Error::Diverged { timeline, after: last.lsn, what }) }
     }
 
-    /// Whether the copy can restore the record after which a timeline begins.
-    async fn has_fork(&self, doc: &TimelineDoc) -> Result<bool> {
+    /// Returns the record after which a timeline begins, if the copy can restore it.
+    async fn fork_of(&self, doc: &TimelineDoc) -> Result<Option<Position>> {
         let plan = match plan(&self.to, Target::Lsn(doc.fork_lsn), Some(doc.parent)).await {
             Err(e @ Error::Store { .. }) => return Err(e),
-            Err(_) => return Ok(false),
+            Err(_) => return Ok(None),
             Ok(plan) => plan,
         };
-        let chain = match plan.pieces.last() {
-            Some(piece) => apart(fetch_end(&self.target, doc.cluster, piece).await)?.ok().map(|end| end.chain),
-            None => Some(plan.base.at.chain),
+        let fork = match plan.pieces.last() {
+            Some(piece) => apart(fetch_end(&self.target, doc.cluster, piece).await)?.ok(),
+            None => Some(plan.base.at.into()),
         };
-        Ok(doc.fork_chain.is_none_or(|expected| chain == Some(expected)))
+        Ok(fork.filter(|fork| doc.fork_chain.is_none_or(|expected| fork.chain == expected)))
     }
 
     /// Copies a base backup, and lets the log continue after it.

@@ -21,7 +21,7 @@ const OBJECT_BYTES: usize = 16 << 20;
 
 /// Packs consecutive records into objects.
 struct Packer {
-    /// The last record in the copy. At the start of a timeline, only its LSN is known.
+    /// The last record in the copy. Before the first record of a cluster, it has no timestamp.
     after: Position,
     next: Option<WalObjectBuilder>,
     full: Vec<WalObjectBuilder>,
