@@ -446,6 +446,8 @@ async fn read_bases(
         match result {
             Ok(doc) if doc.cluster == cluster && ObjectName::Base(doc.id) == name => bases.push(doc),
             Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
+            // A prune has deleted it since the listing.
+            Err(e) if e.is_not_found() => {}
             // A damaged base backup must not prevent a restore from another one.
             Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
                 problems.push(format!("{e}; it is ignored"))

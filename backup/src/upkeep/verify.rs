@@ -355,19 +355,21 @@ impl Verifier {
     async fn read_log(&mut self, objects: Vec<(WalName, u64)>, progress: &(impl Fn(u64) + Send + Sync)) -> Result<()> {
         let whole = |&(name, bytes): &(WalName, u64)| Piece { name, bytes, from: name.first, to: name.last };
         let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
-        let mut before = Position::default();
+        let (mut timeline, mut before) = (TimelineId(0), Position::default());
         while let Some((result, (name, bytes))) = read.next().await {
             self.out.bytes_read += bytes;
             progress(self.out.bytes_read);
             match result {
                 Ok((_, WalObject { header, .. })) => {
-                    let continues = header.prev_lsn != before.lsn || header.prev_chain == before.chain;
+                    // A timeline can fork at an LSN at which the archive of its parent has another record.
+                    let continues =
+                        name.timeline != timeline || header.prev_lsn != before.lsn || header.prev_chain == before.chain;
                     if header.cluster != self.cluster {
                         self.report(name, "belongs to another cluster");
                     } else if !continues {
                         self.report(name, "does not continue the log object before it");
                     }
-                    before = header.end();
+                    (timeline, before) = (name.timeline, header.end());
                 }
                 Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
                 Err(e) if e.is_frozen() => self.report(name, FROZEN),
@@ -397,6 +399,7 @@ impl Verifier {
             match result {
                 Ok(()) => {}
                 Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
+                Err(e) if e.is_not_found() => self.report_content(&c, "it is missing").await?,
                 Err(e) if e.is_frozen() => self.report(c.name, FROZEN),
                 Err(e) => return Err(e),
             }
