@@ -217,10 +217,13 @@ impl Recovery {
         }
     }
 
-    /// Whether `earlier` may have been a try of this recovery, as far as its record shows.
+    /// Whether `earlier` may have been a try of this recovery, as far as its record shows. It was none if its outage has ended, and
+    /// this one `continues` its timeline.
     #[must_use]
-    pub fn may_repeat(&self, earlier: &Self) -> bool {
-        earlier.first_write_us.is_none() && self.began_us.saturating_sub(earlier.serving_us) <= TRY_US_MAX
+    pub fn may_repeat(&self, earlier: &Self, continues: bool) -> bool {
+        !(continues && earlier.outage_to_us().is_some())
+            && earlier.first_write_us.is_none()
+            && self.began_us.saturating_sub(earlier.serving_us) <= TRY_US_MAX
     }
 
     /// Adds a recovery that came before all tries that are known, and in which no client wrote.

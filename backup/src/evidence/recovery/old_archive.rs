@@ -32,9 +32,13 @@ impl Recovery {
         let (access, (records, _)) = (repository.access().await?, repository.recoveries().await?);
         let mut earlier = catalog.ordered_timelines();
         earlier.truncate(earlier.iter().position(|timeline| *timeline == self.timeline).unwrap_or(earlier.len()));
+        let kept = history(&catalog, self.parent)?;
         let old = loop {
             let Some(old) = earlier.pop() else { return Ok(()) };
-            let Some(record) = records.iter().find(|r| r.timeline == old && self.may_repeat(r)) else { break old };
+            let continues = kept.iter().any(|range| range.timeline == old);
+            let Some(record) = records.iter().find(|r| r.timeline == old && self.may_repeat(r, continues)) else {
+                break old;
+            };
             if !self.has_try(record) {
                 // Its record may have been lost before it learned of a write.
                 let own = history(&catalog, old)?.pop().map(|range| (range.timeline, range.from, range.to));
@@ -50,7 +54,6 @@ impl Recovery {
             self.add_sign(end.ts.0);
             self.old_end = self.old_end.max(Some(OldEnd { lsn: end.lsn, timeline: old }));
         }
-        let kept = history(&catalog, self.parent)?;
         let not_kept = history(&catalog, old)?.into_iter().map(|range| {
             let shared = kept.iter().find(|own| own.timeline == range.timeline).map(|own| own.to.min(self.kept_lsn));
             (range.timeline, shared.map_or(range.from, |last| last.next().max(range.from)), range.to)

@@ -312,7 +312,7 @@ impl World {
             self.pass(S);
             recovery.successor_us = Some(self.now);
             for earlier in self.recoveries.iter().rev() {
-                if !recovery.may_repeat(earlier) {
+                if !recovery.may_repeat(earlier, earlier.timeline == recovery.parent) {
                     break;
                 }
                 recovery.add_try(earlier);
