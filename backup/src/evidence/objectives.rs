@@ -10,6 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::ClusterId;
 use serde::{Deserialize, Serialize};
 
+use super::recovery::Recovery;
 use super::speed::Speed;
 use crate::catalog::{PARALLEL_READS, apart};
 use crate::error::{Error, Result};
@@ -98,6 +99,28 @@ impl History {
         self.summaries.extend(other.summaries);
     }
 
+    /// Returns what counts of the records that one node has handed over at once. Only the owner of a moment can judge it.
+    ///
+    /// If a recovery had replaced their cluster by then, they end with its failure, or else with the takeover. The record of the
+    /// recovery accounts for the writes that it had not archived.
+    #[must_use]
+    pub fn while_owner(mut self, recoveries: &[Recovery]) -> Self {
+        let Some(&Summary { time_us, archived_us: Some(archived_us), .. }) = self.summaries.last() else { return self };
+        let ends = recoveries.iter().filter_map(|r| {
+            let successor_us = r.successor_us.filter(|us| us.saturating_add(r.ahead_us) < time_us)?;
+            // A successor has archived a later record before it hands over anything.
+            let is_replaced = archived_us <= r.kept_until_us.max(r.last_sign_us.min(successor_us));
+            is_replaced.then(|| r.failed_us.unwrap_or(successor_us).saturating_add(r.ahead_us).max(archived_us))
+        });
+        let Some(end_us) = ends.min() else { return self };
+        for all in [&mut self.exposure, &mut self.restore] {
+            *all = all.iter().filter_map(|interval| interval.within(0, end_us)).collect();
+        }
+        self.entries.retain(|entry| entry.time_us <= end_us);
+        self.summaries.iter_mut().for_each(|summary| (summary.time_us, summary.written_us) = (end_us, None));
+        self
+    }
+
     /// Returns what counts for the RPO and for the RTO, in order and without overlap.
     #[must_use]
     pub fn proved(&self) -> [Vec<Interval>; 2] {
@@ -169,11 +192,11 @@ impl Repository {
         Ok(())
     }
 
-    /// Returns at least the history since a time.
+    /// Returns at least the history since a time. Each object counts only for the time [of its owner](History::while_owner).
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn history(&self, since_us: u64) -> Result<Stored> {
+    pub async fn history(&self, since_us: u64, recoveries: &[Recovery]) -> Result<Stored> {
         let access = &self.access().await?;
         let (mut listed, _) = access.list(Listing::Objectives).await?;
         let before = listed.partition_point(|listed| listed.name < ObjectName::Objectives(since_us));
@@ -192,7 +215,7 @@ impl Repository {
             match doc {
                 Ok(ObjectivesDoc { mut history, .. }) => {
                     history.summaries.iter_mut().for_each(|summary| summary.written_us = Some(written_us));
-                    stored.history.extend(history);
+                    stored.history.extend(history.while_owner(recoveries));
                 }
                 Err(e) => stored.unusable.push(e),
             }

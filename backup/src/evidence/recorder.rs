@@ -117,15 +117,30 @@ impl Recorder {
         bound(&mut self.waiting);
     }
 
+    /// Notes since when the cluster has used this repository. Earlier writes were not late if they reach it only now.
+    pub fn set_used_since(&mut self, time_us: u64) {
+        self.exposed_from_us = self.exposed_from_us.max(time_us);
+    }
+
+    /// Records the time from the last archived record of the old timeline until `to_us`, for which a promoted node has all writes.
+    /// `oldest_us` is the first of them.
+    pub fn inherit(&mut self, archived_us: u64, oldest_us: Option<u64>, to_us: u64) {
+        let proved = Proved { until_us: archived_us.max(self.exposed_from_us), doubt: None };
+        self.good(proved, to_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
+        oldest_us.inspect(|us| _ = self.miss(*us, to_us));
+        (self.proved, self.predicted_us, self.has_news) = (None, Some(proved.until_us), true);
+    }
+
     /// Records an upload that was confirmed at `now_us`.
     pub fn confirm(&mut self, upload: Confirmed, now_us: u64) {
         let Confirmed { prev, first, last, first_write } = upload;
         let mut proved = match (self.proved, prev) {
             (Some(proved), Some(prev)) if self.summary.archived_us == Some(prev.0) => proved,
+            (_, Some(prev)) if prev.0 < self.exposed_from_us => Proved { until_us: self.exposed_from_us, doubt: None },
             (_, Some(prev)) => Proved { until_us: prev.0, doubt: Some((prev.0, now_us)) },
             // A cluster may be older than its repository. No objective applied to that time.
             (_, None) => {
-                self.exposed_from_us = self.began_us;
+                self.set_used_since(self.began_us);
                 Proved { until_us: first.0.max(self.began_us), doubt: None }
             }
         };

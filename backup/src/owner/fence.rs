@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstay_engine::{CommitTs, Position};
+use mainstay_engine::{CommitTs, Position, TimelineId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::catalog::base::BaseInfo;
@@ -77,6 +77,13 @@ impl Fence {
     #[must_use]
     pub fn left_behind(&self, now: CommitTs) -> Vec<LeftBehind> {
         self.first.left_behind.iter().filter(|left| left.is_recent(now)).copied().collect()
+    }
+
+    /// Returns the timeline of the owner before, and where its archive ended, if this one has archived nothing before its fence.
+    #[must_use]
+    pub fn taken_over_at(&self) -> Option<(TimelineId, Position)> {
+        let previous = self.first.earlier.last().filter(|_| self.first.end.is_none())?;
+        Some((previous.timeline, previous.end?.into()))
     }
 
     /// Whether another timeline has had the owner before.

@@ -26,12 +26,9 @@ pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
     let start = store.tree().timeline().filter(|t| t.timeline == store.identity().timeline)?;
     let store = Arc::clone(store);
     let read = move || {
-        // A node removes the file only after it has stored the record.
-        let left = Recovery::left_in(&*store.env().fs, store.dir()).filter(|left| left.parent == start.parent);
-        let stored = (start.parent != TimelineId(0)).then(|| system_value(&store, recovery::KEY)).flatten();
-        let stored: Vec<Recovery> = stored.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default();
-        let of = |timeline| stored.iter().find(|record| record.timeline == timeline);
-        let own = left.as_ref().or(of(start.timeline));
+        let records = recoveries(&store);
+        let of = |timeline| records.iter().find(|record| record.timeline == timeline);
+        let own = of(start.timeline);
         let first = Fork { parent: start.parent, lsn: start.fork, keeps: own.map_or(Keeps::All, Recovery::keeps) };
         let before =
             |fork: &Fork| of(fork.parent).map(|r| Fork { parent: r.parent, lsn: r.kept_lsn, keeps: r.keeps() });
@@ -40,10 +37,30 @@ pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
             // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
             began_us: identity_written_us(&store),
             closed_fence: own.and_then(|record| record.closed_fence),
-            forks: std::iter::successors(Some(first), before).take(stored.len() + 1).collect(),
+            forks: std::iter::successors(Some(first), before).take(records.len() + 1).collect(),
         }
     };
     spawn_blocking(read).await.ok()
+}
+
+/// Returns the recoveries that a store knows. That of its own timeline may only have begun. May read from the disk.
+#[must_use]
+pub fn recoveries(store: &Store) -> Vec<Recovery> {
+    if store.tree().timeline().is_none_or(|start| start.parent == TimelineId(0)) {
+        return Vec::new();
+    }
+    // A node removes the file only after it has stored the record.
+    let begun = begun_recovery(store);
+    let stored = system_value(store, recovery::KEY).and_then(|json| serde_json::from_str::<Vec<_>>(&json).ok());
+    begun.into_iter().chain(stored.unwrap_or_default()).collect()
+}
+
+/// Returns the record with which a restore or a promotion has begun the timeline of a store. May read from the disk.
+#[must_use]
+pub fn begun_recovery(store: &Store) -> Option<Recovery> {
+    let start = store.tree().timeline().filter(|start| start.timeline == store.identity().timeline)?;
+    let left = Recovery::left_in(&*store.env().fs, store.dir())?;
+    (left.parent == start.parent).then_some(Recovery { timeline: start.timeline, kept_lsn: start.fork, ..left })
 }
 
 /// Returns a value of the system keyspace, if it can be read. May read from the disk.

@@ -73,11 +73,11 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
         .copy_bases()
         .await
         .unwrap();
-    assert_eq!(second.history(0).await.unwrap().history, part(1));
+    assert_eq!(second.history(0, &[]).await.unwrap().history, part(1));
     assert_eq!(second.recoveries().await.unwrap().0, std::slice::from_ref(&found));
 
     damage(&copy, &names(&copy, "objectives").await[0], 30).await;
-    let Stored { history, unusable, .. } = second.history(0).await.unwrap();
+    let Stored { history, unusable, .. } = second.history(0, &[]).await.unwrap();
     assert_eq!((history.exposure.len(), unusable.len()), (0, 1));
 
     for (days, objects) in [(399, 1), (2, 0)] {

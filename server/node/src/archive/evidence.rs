@@ -8,9 +8,12 @@ use std::time::Duration;
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::History;
 use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::evidence::recovery::Method;
 use mainstay_backup::evidence::speed::Speed;
-use mainstay_backup::supervisor::Duty;
+use mainstay_backup::owner::Fence;
+use mainstay_backup::owner::log_source::find_record;
 use mainstay_backup::supervisor::LossTimes;
+use mainstay_backup::supervisor::{Duty, Source, of_store};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upload::archive::{ArchiverState, Confirmed, Observer};
 use mainstay_engine::store::Store;
@@ -22,6 +25,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
+use super::settings::Stored;
 use super::term::Terms;
 use super::{Bases, Exposed};
 use crate::events::Events;
@@ -88,6 +92,26 @@ impl Evidence {
     #[must_use]
     pub fn predicted_ms(&self) -> Option<u64> {
         self.speed()?.predict_ms(self.terms.current()?.supervisor.size()?)
+    }
+
+    /// Tells the recorder what has come before a term: a move to this repository, or the end of another timeline.
+    pub(super) async fn begin_term(&self, Source { store, log, repository, .. }: &Source, fence: &Fence) {
+        // Restored data has no earlier repository: its own writes are exposed from the start.
+        let stored = Stored::of(store).await.filter(|stored| stored.timeline == store.identity().timeline.0);
+        let moved_us = stored.and_then(|stored| stored.moved_to(repository.address(), store));
+        self.recorder().set_used_since(moved_us.unwrap_or(0));
+        let Some((previous, end)) = fence.taken_over_at() else { return };
+        let (store, log) = (Arc::clone(store), Arc::clone(log));
+        let find = move || {
+            let own = of_store::recoveries(&store).into_iter().find(|r| r.timeline == store.identity().timeline)?;
+            let is_survivor = (own.method, own.parent) == (Method::Promotion, previous);
+            store.log().position_at(end.lsn).ok()?.filter(|at| is_survivor && at.chain == end.chain)?;
+            let write = find_record(&*log, end.lsn, own.kept_lsn, is_client_write).ok()?;
+            Some((write.map(|write| write.ts.0), own.kept_until_us))
+        };
+        if let Ok(Some((oldest_us, until_us))) = spawn_blocking(find).await {
+            self.recorder().inherit(end.ts.0, oldest_us, until_us);
+        }
     }
 
     /// Records the last moment of a term.
@@ -227,7 +251,7 @@ impl Evidence {
         }
         let began_us = store.time().0;
         let prove = || async {
-            let mut stored = repository.history(began_us).await?;
+            let mut stored = repository.history(began_us, &repository.recoveries().await?.0).await?;
             stored.history.extend(self.recorder().unsent(None, store.time().0));
             // Before the first record, there may have been no repository at all.
             let first_us = stored.history.proved().iter().filter_map(|all| Some(all.first()?.from_us)).min();

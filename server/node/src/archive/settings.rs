@@ -76,6 +76,11 @@ impl Stored {
         Place::of(self.text(path)) == Place::of(url)
     }
 
+    /// Returns when the cluster has moved to the repository `url`, if it had another one before. That is now, unless it is stored.
+    pub(super) fn moved_to(&self, url: &str, store: &Store) -> Option<u64> {
+        if self.is_at(REPOSITORY, url) { self.moved_us } else { Some(store.time().0) }
+    }
+
     pub(super) fn has_repository(&self) -> bool {
         self.values.contains_key(REPOSITORY)
     }

@@ -190,6 +190,7 @@ impl Work<'_> {
     async fn own(&self, mut source: Source, fence: Arc<Fence>, end: &CancellationToken) {
         let Self { archive, driver, store, service, .. } = *self;
         let Parts { host, settings, terms, evidence, base_backups, .. } = archive;
+        evidence.begin_term(&source, &fence).await;
         source.options.hurry = service.upload_now();
         let (repository, writer) = (source.repository.clone(), source.writer);
         let Backups { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();

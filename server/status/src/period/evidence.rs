@@ -23,9 +23,7 @@ impl Period {
         nodes: &[DiagnoseResponse],
     ) -> Result<(Self, Vec<Error>), Error> {
         let Request { from_us, to_us, created_us, .. } = request;
-        let (Stored { mut history, unusable: mut problems, .. }, (mut recoveries, more)) =
-            tokio::try_join!(repository.history(from_us), repository.recoveries())?;
-        problems.extend(more);
+        let (mut recoveries, mut problems) = repository.recoveries().await?;
         // The old cluster may have gone on after the last count, or after its successor has stopped.
         for recovery in recoveries.iter_mut().filter(|r| Described::new((*r).clone()).overlaps(from_us, to_us)) {
             match recovery.count_again(repository, is_client_write).await {
@@ -33,7 +31,9 @@ impl Period {
                 counted => problems.extend(counted.err()),
             }
         }
-        nodes.iter().for_each(|node| history.extend(records_of(node, repository)));
+        let Stored { mut history, unusable, .. } = repository.history(from_us, &recoveries).await?;
+        problems.extend(unusable);
+        nodes.iter().for_each(|node| history.extend(records_of(node, repository).while_owner(&recoveries)));
         match repository.prove_from_log(&history, from_us.max(created_us), to_us).await {
             Ok(proved) => history.extend(proved),
             Err(e) if e.is_transient() => return Err(e),
