@@ -156,6 +156,8 @@ impl Period {
         recoveries.retain(|r| ends.next().is_some_and(|end_us| from_us <= end_us) && r.start_us() <= to_us);
 
         let audited_us = history.summaries.iter().filter_map(|summary| summary.audited_us).max();
+        let (rpo_ms, rto_ms) =
+            history.known_at(to_us, |summary| Some((summary.rpo_ms, summary.rto_ms))).unwrap_or_default();
         let mut entries = history.entries;
         entries.retain(|entry| (from_us..=to_us).contains(&entry.time_us));
         entries.sort();
@@ -165,16 +167,18 @@ impl Period {
         let mut failovers = of(&FAILOVERS);
         failovers.retain(|e| !is(e, &[Kind::RoleChanged]) || e.epoch.is_none_or(|epoch| !explained.contains(&epoch)));
         let tests = of(&TESTS);
-        let judge = |figures: &Figures, proved: &[Interval], whole: &[Interval]| {
+        let judge = |figures: &Figures, proved: &[Interval], whole: &[Interval], set_ms: Option<u64>| {
             let [proved, whole] = [proved, whole].map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
-            figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries)
+            let outcome = figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries);
+            // An objective without any evidence is still set.
+            Outcome { objective_ms: outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty())), ..outcome }
         };
         Self {
             from_us,
             to_us,
             begins_with_backups: from_us > request.from_us,
-            rpo: judge(&RPO, &rpo, &whole[0]),
-            rto: judge(&RTO, &rto, &whole[1]),
+            rpo: judge(&RPO, &rpo, &whole[0], rpo_ms),
+            rto: judge(&RTO, &rto, &whole[1], rto_ms),
             audited_us,
             recoveries,
             failovers,
