@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{PARALLEL_READS, apart};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, Listing, ObjectName};
+use crate::owner::Keeps;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, create_document, read_document};
@@ -24,6 +25,8 @@ use crate::repository::{Repository, create_document, read_document};
 pub(crate) const FILE: &str = "RECOVERY";
 /// The key in the system keyspace under which a cluster keeps its last records.
 pub const KEY: &[u8] = b"x";
+/// The key under which it replicates the file, together with the first epoch of the new timeline.
+pub const DECISION_KEY: &[u8] = b"d";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;
@@ -167,6 +170,9 @@ pub struct Recovery {
     /// How much of the old archive `lost` covers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_end: Option<OldEnd>,
+    /// Which archived writes the operator meant to keep. The repository does not get this, because release 0.6.0 would reject it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeps: Option<Keeps>,
 }
 
 /// An achieved RPO or RTO in milliseconds.
@@ -385,7 +391,7 @@ impl Repository {
     /// Those of [`Repository::check_present`], or an error of the store.
     pub async fn add_recovery(&self, recovery: &Recovery) -> Result<()> {
         self.check_present(recovery.cluster).await?;
-        let doc = RecoveryDoc { format: FORMAT, recovery: recovery.clone() };
+        let doc = RecoveryDoc { format: FORMAT, recovery: Recovery { keeps: None, ..recovery.clone() } };
         let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
         create_document(&self.access().await?, &name, &doc).await.map(drop)
     }

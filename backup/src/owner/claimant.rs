@@ -60,6 +60,8 @@ pub struct Lineage {
     pub parent: TimelineId,
     /// When it began, in microseconds since the Unix epoch by the clock of this machine.
     pub began_us: u64,
+    /// Whether an operator has begun it with a promotion, on whichever node.
+    pub is_promoted: bool,
     /// The fence of the database that had closed when the restore looked.
     pub closed_fence: Option<u64>,
     /// Its fork, and then those of its ancestors. The first one whose parent is in the repository counts.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::TryStreamExt;
 use mainstay_engine::{Lsn, Position, TimelineId};
 use mainstay_tasks::blocking;
+use serde::{Deserialize, Serialize};
 
 use super::Writer;
 use super::compare::has;
@@ -23,7 +24,8 @@ const TIMELINES_MAX: usize = 16;
 const OBJECTS_MAX: usize = 10_000;
 
 /// Which archived writes a restore or a promotion was meant to keep.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Keeps {
     /// All: it was a restore to the latest state.
     All,

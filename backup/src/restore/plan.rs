@@ -71,6 +71,18 @@ impl fmt::Display for Target<'_> {
     }
 }
 
+/// What kind of [`Target`] a plan has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TargetKind {
+    /// [`Target::Latest`].
+    Latest,
+    /// [`Target::Before`].
+    Before,
+    /// Any other.
+    #[default]
+    Moment,
+}
+
 /// How the last restored record relates to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -98,6 +110,9 @@ pub struct RestorePlan {
     pub cluster: ClusterId,
     /// The requested target, written for users.
     pub target: String,
+    /// Its kind.
+    #[serde(skip)]
+    pub target_kind: TargetKind,
     /// The timeline whose history is restored.
     #[serde(with = "text")]
     pub timeline: TimelineId,
@@ -278,6 +293,7 @@ impl RestorePlan {
                 Ok(mut plan) => {
                     plan.unusable.extend(self.unusable.clone());
                     return Ok(Self {
+                        target_kind: self.target_kind,
                         prefix: self.prefix.clone(),
                         time_offset_us: self.time_offset_us,
                         closed_fence: self.closed_fence,

@@ -7,7 +7,7 @@ use mainstay_engine::Env;
 use mainstay_tasks::blocking;
 
 use super::Restored;
-use super::plan::{RestorePlan, Target};
+use super::plan::{RestorePlan, TargetKind};
 use crate::evidence::recovery::{Method, Recovery};
 use crate::owner::Keeps;
 
@@ -15,18 +15,19 @@ impl Recovery {
     /// Returns what a restore that has just ended knows about the recovery.
     #[must_use]
     pub fn of_restore(plan: &RestorePlan, restored: &Restored, ended_us: u64) -> Self {
+        let (target, keeps) = match (plan.target_kind, plan.newer_timeline) {
+            (TargetKind::Latest, None) => (plan.target.clone(), Keeps::All),
+            (TargetKind::Latest, Some(_)) => (format!("the end of timeline {}", plan.timeline), Keeps::Target),
+            // The record is public, but the key of `--before` is not.
+            (TargetKind::Before, _) => ("the moment before a change".to_owned(), Keeps::Target),
+            (TargetKind::Moment, _) => (plan.target.clone(), Keeps::Target),
+        };
         Self {
             cluster: plan.cluster,
             parent: plan.landing_timeline,
             source: plan.url.clone(),
-            // The record is public, but the key of `--before` is not.
-            target: if plan.target.starts_with("before ") {
-                "the moment before a change".to_owned()
-            } else if plan.target == Target::Latest.to_string() && plan.newer_timeline.is_some() {
-                format!("the end of timeline {}", plan.timeline)
-            } else {
-                plan.target.clone()
-            },
+            target,
+            keeps: Some(keeps),
             kept_epoch: restored.epoch,
             kept_until_us: restored.ts.0,
             last_sign_us: restored.ts.0,
@@ -36,13 +37,13 @@ impl Recovery {
         }
     }
 
-    /// Which archived writes the recovery was meant to keep.
+    /// Which archived writes the recovery was meant to keep. A record of a release before 0.7.0 says that only in its text.
     pub(crate) fn keeps(&self) -> Keeps {
-        match self.method {
-            Method::Restore if self.target == Target::Latest.to_string() => Keeps::All,
+        self.keeps.unwrap_or(match self.method {
+            Method::Restore if self.target == "latest" => Keeps::All,
             Method::Restore => Keeps::Target,
             Method::Standby | Method::Promotion => Keeps::Parent,
-        }
+        })
     }
 }
 

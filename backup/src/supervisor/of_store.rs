@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstay_engine::batch::Keyspace;
+use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::directory::SCRATCH_DIR;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -36,6 +36,7 @@ pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
             parent: start.parent,
             // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
             began_us: identity_written_us(&store),
+            is_promoted: own.is_some_and(|record| record.method != recovery::Method::Restore),
             closed_fence: own.and_then(|record| record.closed_fence),
             forks: std::iter::successors(Some(first), before).take(records.len() + 1).collect(),
         }
@@ -59,8 +60,25 @@ pub fn recoveries(store: &Store) -> Vec<Recovery> {
 #[must_use]
 pub fn begun_recovery(store: &Store) -> Option<Recovery> {
     let start = store.tree().timeline().filter(|start| start.timeline == store.identity().timeline)?;
-    let left = Recovery::left_in(&*store.env().fs, store.dir())?;
+    let in_file = Recovery::left_in(&*store.env().fs, store.dir());
+    let left = replicated_decision(store).or(in_file)?;
     (left.parent == start.parent).then_some(Recovery { timeline: start.timeline, kept_lsn: start.fork, ..left })
+}
+
+fn replicated_decision(store: &Store) -> Option<Recovery> {
+    let record: Recovery = serde_json::from_str(&system_value(store, recovery::DECISION_KEY)?).ok()?;
+    (record.timeline == store.identity().timeline).then_some(record)
+}
+
+/// Returns the write with which a new primary replicates that record, if only its directory has it. Any node can then complete it.
+#[must_use]
+pub fn decision_record(store: &Store) -> Option<Batch> {
+    let (own, mut batch) = (store.identity(), Batch::new());
+    let left = Recovery::left_in(&*store.env().fs, store.dir())
+        .filter(|left| left.cluster == own.cluster && left.parent != own.timeline)?;
+    let json = serde_json::to_vec(&Recovery { timeline: own.timeline, ..left }).ok()?;
+    batch.put_with(Keyspace::SYSTEM, recovery::DECISION_KEY, &Value::plain(&json)).ok()?;
+    Some(batch)
 }
 
 /// Returns a value of the system keyspace, if it can be read. May read from the disk.

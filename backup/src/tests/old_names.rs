@@ -59,7 +59,10 @@ async fn log_objects_of_the_first_release_are_restored_to_any_record() {
     let latest = plan(&repository(&store), Target::Latest, None).await.unwrap();
     assert_eq!(latest.landing_lsn, Lsn(70));
     let text = serde_json::to_string(&latest).unwrap();
-    assert_eq!(serde_json::from_str::<crate::RestorePlan>(&text).unwrap(), latest);
+    assert_eq!(
+        serde_json::from_str::<crate::RestorePlan>(&text).unwrap(),
+        crate::RestorePlan { target_kind: Default::default(), ..latest }
+    );
 }
 
 #[tokio::test]

@@ -49,6 +49,11 @@ impl Core {
         matches!(self.role, Role::Following) && !self.primary_is_alive()
     }
 
+    /// Whether the archive or another cluster is known to speak against the data of this node, or may do so.
+    pub(crate) const fn is_disputed(&self) -> bool {
+        !matches!(self.claim, Claim::Undisputed | Claim::Unchecked)
+    }
+
     /// Notes that there is a primary. From now on, no failover waits for the archive.
     pub(super) fn note_primary(&mut self) {
         self.has_seen_primary = true;
@@ -124,8 +129,8 @@ mod tests {
             let epoch = Epoch(before + 1);
             let decision = Force { accept_loss: true, ..Force::default() };
             assert!(step(Event::Force(decision), Some(before)).contains(&Effect::SyncLog { epoch }));
-            // The server repeats what it knows.
-            step(denied(), Some(before));
+            // What the server finds meanwhile changes nothing.
+            step(if before == 0 { denied() } else { Event::Claim(Claim::Undisputed) }, Some(before));
             let last = LogEnd { epoch: Epoch(before), lsn: Lsn(before) };
             let effects = step(Event::LogSynced { epoch, last }, Some(before));
             assert!(effects.contains(&Effect::StartEpoch { epoch, lossy: true }), "{effects:?}");

@@ -25,6 +25,9 @@ pub struct Force {
     pub accept_loss: bool,
     /// Voters that are gone forever, with their disks. They count as having voted and leave the configuration.
     pub destroyed: Vec<NodeId>,
+    /// The operator has decided for this data against an archive or another cluster. That begins a timeline, even if the claim
+    /// changes before the votes arrive.
+    pub decides: bool,
 }
 
 /// A node that collects votes.
@@ -358,9 +361,10 @@ impl Core {
 
     /// An operator wants this node to lead although the votes do not prove that nothing is lost. If that is not enough
     /// either, nothing changes.
-    pub(super) fn on_force(&mut self, force: Force) {
+    pub(super) fn on_force(&mut self, mut force: Force) {
+        force.decides = force.accept_loss && (force.decides || self.is_disputed());
         let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(Refused(why)));
-        if matches!(self.role, Role::Primary(_)) && self.claim == Claim::Disputed && force.accept_loss {
+        if matches!(self.role, Role::Primary(_)) && force.decides {
             // The operator decides for this cluster. This node gives up its read leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
         }
@@ -503,7 +507,7 @@ impl Core {
         match self.tally_votes(own, &votes, &candidate.force) {
             VoteResult::Leads { lossy } => {
                 // The operator's decision between two clusters begins a timeline.
-                let decides = candidate.force.accept_loss && self.claim != Claim::Undisputed;
+                let decides = candidate.force.decides || candidate.force.accept_loss && self.claim != Claim::Undisputed;
                 if decides {
                     self.claim = Claim::Undisputed;
                 }

@@ -86,6 +86,8 @@ pub struct Settings {
     pub read_leases: bool,
     /// Engine sizes.
     pub options: Options,
+    /// Returns a record that follows the first one of an epoch that this node leads, so that replicas get both together.
+    pub with_epoch: fn(&Store) -> Option<mainstay_engine::batch::Batch>,
 }
 
 /// The core, and when the local disk last made progress.

@@ -69,6 +69,12 @@ impl Driver {
         self.inner().core.has_seen_primary()
     }
 
+    /// Whether a promotion would [decide](Force::decides) for the data of this node.
+    #[must_use]
+    pub fn is_disputed(&self) -> bool {
+        self.inner().core.is_disputed()
+    }
+
     /// Changes the configuration. Returns when a majority has stored that the change is in force.
     ///
     /// # Errors

@@ -190,6 +190,9 @@ impl Driver {
             }
         }
         let start = store.append_epoch_start(epoch)?.lsn;
+        if let Some(Err(error)) = (self.settings.with_epoch)(store).map(|batch| store.append_urgent(epoch, &batch)) {
+            tracing::warn!(%error, "the epoch begins without the record that belongs to it");
+        }
         // Any member may need the whole log, until it says what it lacks.
         for disk in members {
             let _ = self.retain_log_for(store, *disk, store.log().oldest());

@@ -86,7 +86,15 @@ fn node(peers: &[u64]) -> Running {
     };
     // More than the log keeps in memory.
     let options = Options { retained_log_bytes: 128 << 10, ..Options::tiny() };
-    let settings = Settings { start, dir: DIR.into(), directory: 7, moved: false, read_leases: true, options };
+    let settings = Settings {
+        start,
+        dir: DIR.into(),
+        directory: 7,
+        moved: false,
+        read_leases: true,
+        options,
+        with_epoch: |_| None,
+    };
     let (tx, sent) = mpsc::channel(1 << 16);
     let driver = Driver::new(env, settings, Arc::new(Sent(tx))).unwrap();
     let stop = CancellationToken::new();

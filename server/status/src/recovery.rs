@@ -63,7 +63,8 @@ impl Described {
     /// Judges a record.
     #[must_use]
     pub fn new(record: Recovery) -> Self {
-        let record = record.whole();
+        // Only nodes know `keeps`, and a report must be the same without them.
+        let record = Recovery { keeps: None, ..record.whole() };
         let lost_writes_at_least = record.lost.map(|lost| lost.writes);
         let mut this = Self { rpo: record.rpo(), rto: record.rto(), lost_writes_at_least, text: String::new(), record };
         let open =

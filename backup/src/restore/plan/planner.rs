@@ -203,6 +203,7 @@ impl Planner {
             url: self.catalog.url.clone(),
             cluster: self.catalog.repo.cluster,
             target: landing.target.clone(),
+            target_kind: Default::default(),
             timeline,
             landing_timeline: pieces.last().map_or(base.timeline, |p| p.name.timeline),
             landing_lsn: lsn,

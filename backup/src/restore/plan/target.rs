@@ -6,7 +6,7 @@
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::{History, Landing, Planner};
-use super::{RestorePlan, Target};
+use super::{RestorePlan, Target, TargetKind};
 use crate::catalog::history::TimelineRange;
 use crate::catalog::inference::choices;
 use crate::catalog::latest::choose_timeline;
@@ -58,8 +58,11 @@ impl Planner {
             landing.warnings.extend(left.map(|left| left.describe(&self.repository)));
         }
         let mut plan = self.route(&landing).await?;
-        if matches!(target, Target::Time(_)) {
-            plan.time_offset_us = self.wrong_time(&plan).await?;
+        match target {
+            Target::Latest => plan.target_kind = TargetKind::Latest,
+            Target::Before(_) => plan.target_kind = TargetKind::Before,
+            Target::Time(_) => plan.time_offset_us = self.wrong_time(&plan).await?,
+            Target::Lsn(_) | Target::Point(_) => {}
         }
         Ok(plan)
     }

@@ -141,10 +141,12 @@ fn event(words: &[&str]) -> Event {
         ["prefer-zone", zone] => Event::Change(Change::PreferZones(vec![zone.to_owned()])),
         ["switchover", to] => Event::HandOver { to: Some(id(to)), patience: Duration::ZERO },
         ["promote"] => Event::Force(Force::default()),
-        ["promote", "accept-loss"] => Event::Force(Force { accept_loss: true, destroyed: Vec::new() }),
-        ["promote", "accept-loss", "destroyed", ref nodes @ ..] => {
-            Event::Force(Force { accept_loss: true, destroyed: nodes.iter().map(|node| id(node)).collect() })
-        }
+        ["promote", "accept-loss"] => Event::Force(Force { accept_loss: true, destroyed: Vec::new(), decides: false }),
+        ["promote", "accept-loss", "destroyed", ref nodes @ ..] => Event::Force(Force {
+            accept_loss: true,
+            destroyed: nodes.iter().map(|node| id(node)).collect(),
+            decides: false,
+        }),
         ["archive-has-more"] => Event::Claim(Claim::Behind("the archive has records that this log lacks".into())),
         _ => panic!("unknown request {words:?}"),
     }

@@ -241,7 +241,7 @@ fn a_learner_leads_when_all_voters_are_declared_destroyed() {
     let epochs = w.ledger.epochs();
     let mut promote = |accept_loss, destroyed: &[u64]| {
         let destroyed = destroyed.iter().map(|n| NodeId(*n)).collect();
-        w.event(3, Event::Force(Force { accept_loss, destroyed }));
+        w.event(3, Event::Force(Force { accept_loss, destroyed, decides: false }));
         w.run(ms(1000), |w| w.ledger.epochs() > epochs)
     };
     assert_eq!(promote(false, &[1, 2, 3]), Ok(false));
@@ -263,7 +263,7 @@ fn the_last_node_leads_when_the_others_are_declared_destroyed() {
     let epoch = w.ledger.last_epoch();
     assert_eq!(w.run(ms(5000), |w| w.ledger.last_epoch() > epoch), Ok(false), "one of three voters is no majority");
     let destroyed = [primary, 2].iter().map(|i| w.nodes[*i].start.node).collect::<Vec<NodeId>>();
-    w.event(last, Event::Force(Force { accept_loss: false, destroyed }));
+    w.event(last, Event::Force(Force { accept_loss: false, destroyed, decides: false }));
     time_to_commit(&mut w, ms(1000));
     assert_eq!(w.core(last).and_then(Core::rule).map(|r| r.members.len()), Some(1));
 }

@@ -111,7 +111,7 @@ async fn promote_without(w: &Arc<World>, destroyed: Vec<NodeId>) {
     w.ledger.lock().seen.forced += 1;
     destroyed.iter().for_each(|node| w.lose_disk(node.0));
     for n in w.nodes() {
-        let force = Force { accept_loss: true, destroyed: destroyed.clone() };
+        let force = Force { accept_loss: true, destroyed: destroyed.clone(), decides: false };
         let promoted = w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await;
         tracing::info!("promoting node {n} without {destroyed:?}: {promoted:?}");
         if promoted == Some(Ok(())) {

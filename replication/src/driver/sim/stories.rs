@@ -49,7 +49,7 @@ async fn until_restart(w: &World, n: u64) {
 }
 
 async fn promote(w: &World, n: u64, accept_loss: bool, destroyed: &[u64]) -> Result<(), RequestError> {
-    let force = Force { accept_loss, destroyed: destroyed.iter().copied().map(NodeId).collect() };
+    let force = Force { accept_loss, destroyed: destroyed.iter().copied().map(NodeId).collect(), decides: false };
     w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await.unwrap()
 }
 

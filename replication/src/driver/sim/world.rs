@@ -82,7 +82,15 @@ impl World {
         // Seconds of writes fill a segment, and exceed the log that is retained for a replica.
         let retained_log_bytes = 4 << (10 + 2 * sim::below(3));
         let options = Options { retained_log_bytes, memtable_bytes: 8 << 10, table_bytes: 8 << 10, ..Options::tiny() };
-        let settings = Settings { start, dir: DIR.into(), directory: n, moved: false, read_leases: true, options };
+        let settings = Settings {
+            start,
+            dir: DIR.into(),
+            directory: n,
+            moved: false,
+            read_leases: true,
+            options,
+            with_epoch: |_| None,
+        };
         let process = Process::new("", || ());
         process.kill();
         let (driver, stop) = Default::default();

@@ -40,21 +40,24 @@ fn failure(why: RequestError) -> Failure {
 }
 
 impl Cluster {
-    /// Makes this node the primary. With `accept_loss`, it also becomes the primary if committed records may be
-    /// missing. `destroyed` lists nodes that will never return. A new timeline stays clear of the LSNs up to `used`.
+    /// Makes this node the primary. A new timeline stays clear of the LSNs up to `used`.
     ///
     /// # Errors
     /// The reason why this node cannot become the primary. If the class is `Indeterminate`, it may still become the primary.
-    pub async fn force(&self, accept_loss: bool, destroyed: &[u64], used: Lsn) -> Result<Forced, Failure> {
+    pub async fn force(&self, force: Force, used: Lsn) -> Result<Forced, Failure> {
         let before = self.driver.store().map(|s| s.identity().timeline);
-        let destroyed = destroyed.iter().map(|id| NodeId(*id)).collect();
-        let done = self.driver.force(Force { accept_loss, destroyed }, used).await;
+        let Force { accept_loss, decides, .. } = force;
+        let done = self.driver.force(force, used).await;
         let lossy = self.driver.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";
             self.events.emit(Kind::PromotedWithLoss, text);
         }
         done.map_err(|why| Failure { code: Code::Refused, ..failure(why) })?;
+        if decides && !lossy {
+            let why = "another election came between, so no new timeline has begun; promote this node again";
+            return Err(Failure::new(Code::Refused, Class::NotExecuted, why));
+        }
         Ok(Forced { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
     }
 

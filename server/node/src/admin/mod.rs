@@ -21,7 +21,9 @@ use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;
+use mainstay_replication::core::Force;
 use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_replication::rule::NodeId;
 use mainstay_status::format::size::millis_up;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
@@ -236,14 +238,21 @@ impl Node {
                 let store = self.driver.store();
                 // If the data opens only later, the promotion would leave no record. So it must not accept a loss then.
                 let recorded = store.filter(|_| accept_loss);
+                // The operator has decided on what the node knows now. Catching up changes that.
+                let force = Force {
+                    accept_loss: recorded.is_some(),
+                    destroyed: destroyed.into_iter().map(NodeId).collect(),
+                    decides: recorded.is_some() && self.driver.is_disputed(),
+                };
                 let mut notes = Vec::new();
                 if let Some(store) = recorded {
+                    let begun = self.begin_recovery(store, failed_us);
                     notes.extend(promotion::catch_up(&self.archive.settings, &self.driver, store).await);
-                    leave_record(store, self.begin_recovery(store, failed_us)).await;
+                    leave_record(store, begun).await;
                 }
                 self.archive.ownership.expect_promotion(store.map(|s| s.identity().timeline).unwrap_or_default());
                 let used = promotion::used_lsn(&self.archive.settings).await;
-                let forced = self.cluster.force(recorded.is_some(), &destroyed, used).await;
+                let forced = self.cluster.force(force, used).await;
                 let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
                     let _ = spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
@@ -80,6 +81,7 @@ impl Recoveries {
         let mut stored: Vec<Recovery> = read_json(store, KEY).await?.unwrap_or_default();
         stored.retain(|recovery| recovery.cluster == store.identity().cluster);
         stored.iter().cloned().for_each(|recovery| self.learn(recovery));
+        remove_file_if_stored(store, &stored).await;
         Ok(stored)
     }
 
@@ -121,11 +123,18 @@ impl Recoveries {
                 }
             }
             stored = all;
-            if unstored_record(store).await.is_some() {
-                let own = Arc::clone(store);
-                let _ = spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
-            }
+            remove_file_if_stored(store, &stored).await;
         }
+    }
+}
+
+/// Removes the file with the beginning of a record, once any primary has stored the record of this timeline.
+async fn remove_file_if_stored(store: &Arc<Store>, stored: &[Recovery]) {
+    let is_stored = || stored.iter().any(|recovery| recovery.timeline == store.identity().timeline);
+    // A promotion can begin the next timeline while the file is read.
+    if is_stored() && unstored_record(store).await.is_some() && is_stored() {
+        let own = Arc::clone(store);
+        let _ = spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
     }
 }
 
@@ -190,19 +199,16 @@ impl Node {
                 Err(_) => sleep(INTERVAL).await,
             }
         };
-        let left = unstored_record(&store).await;
-        let identity = store.identity();
-        let start = store.tree().timeline().filter(|start| start.timeline == identity.timeline);
-        if let Some((left, start)) = left.zip(start)
-            && left.parent == start.parent
+        let data = Arc::clone(&store);
+        if let Ok(Some(left)) = spawn_blocking(move || begun_recovery(&data)).await
+            && left.cluster == store.identity().cluster
+            && stored.iter().all(|known| known.timeline != left.timeline)
         {
             let own = self.archive.settings.objectives();
             self.recoveries.learn(Recovery {
-                timeline: start.timeline,
-                kept_lsn: start.fork,
                 ended_us: if left.method == Method::Restore { left.ended_us } else { serving_us },
                 epoch,
-                first_lsn: store.tree().first_lsn_after(start.fork),
+                first_lsn: store.tree().first_lsn_after(left.kept_lsn),
                 serving_us,
                 notes_ready: true,
                 rpo_objective_ms: left.rpo_objective_ms.or(Some(own.0).filter(|ms| *ms > 0)),

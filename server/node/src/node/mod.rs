@@ -140,6 +140,7 @@ impl<'a> Running<'a> {
             moved: config.moved,
             read_leases: config.read_leases,
             options: config.engine_options(),
+            with_epoch: mainstay_backup::supervisor::of_store::decision_record,
         };
         let own_addr = settings.start.addr.clone();
         let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;

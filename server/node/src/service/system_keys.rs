@@ -24,6 +24,8 @@ pub enum SystemKey {
     BackupSettings = mainstay_backup::catalog::settings::KEY[0],
     /// A value that lost against a write in a linked cluster.
     Conflict = b'c',
+    /// The restore or the promotion that has begun the timeline.
+    Decision = mainstay_backup::evidence::recovery::DECISION_KEY[0],
     /// A key that expires.
     Expiry = mainstay_engine::expiry::INDEX,
     /// What the last failovers in mode `async` have lost.

@@ -120,7 +120,15 @@ impl TestService {
             seed: 1,
         };
         let options = Options { segment_bytes: 1 << 20, block_bytes: 256, ..Options::with_memory_limit(16 << 20) };
-        let settings = Settings { start, dir: "/data".into(), directory: 0, moved: false, read_leases: true, options };
+        let settings = Settings {
+            start,
+            dir: "/data".into(),
+            directory: 0,
+            moved: false,
+            read_leases: true,
+            options,
+            with_epoch: |_| None,
+        };
         let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());
         tokio::spawn(Arc::clone(&driver).run(stop.clone()));
         drop(soon("a primary", driver.role().wait_for(|view| view.role == RoleName::Primary)).await.unwrap());

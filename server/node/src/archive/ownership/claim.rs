@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::owner::compare::compare_log;
-use mainstay_backup::owner::succession::Wait;
+use mainstay_backup::owner::succession::{Decision, Wait};
 use mainstay_backup::owner::{Claimant, Fence, Role, Silence, Verdict, Writer};
 use mainstay_backup::supervisor::known_repository::{Known, recall};
 use mainstay_backup::supervisor::{StoreLog, of_store};
@@ -226,8 +226,12 @@ impl<'a> Claiming<'a> {
             copy: timeout(COPY_TIMEOUT, in_copy).await.ok().flatten(),
             role,
             log: StoreLog::new(store, || false),
+            decision: if lineage.as_ref().is_some_and(|l| l.is_promoted) {
+                Decision::Promoted
+            } else {
+                ownership.decision(driver)
+            },
             lineage,
-            decision: ownership.decision(driver),
             is_embedded: false,
             is_client_write,
         }
