@@ -461,14 +461,17 @@ impl Claimant {
             return Ok(());
         };
         let (timeline, documents) = (previous.timeline, &self.documents);
-        let end = async {
-            Tail::open(access, writer.id.cluster, timeline, look.owners.on(timeline), documents)
-                .await?
-                .end(Lsn::ZERO)
-                .await
+        let end_of = |timeline| async move {
+            let end = async {
+                Tail::open(access, writer.id.cluster, timeline, look.owners.on(timeline), documents)
+                    .await?
+                    .end(Lsn::ZERO)
+                    .await
+            };
+            // The restore has reported the damage.
+            Ok::<_, Error>(apart(end.await)?.ok().flatten())
         };
-        // The restore has reported the damage.
-        let end = apart(end.await)?.ok().flatten();
+        let end = end_of(timeline).await?;
         previous.end = end.map(Into::into);
         if end.is_some_and(|end| end.epoch > previous.epoch) {
             previous.epoch = Epoch(0);
@@ -491,6 +494,10 @@ impl Claimant {
                 || left.last_lsn > fork.lsn
                 || fork.keeps == Keeps::All && timeline != fork.parent
         });
+        let (timeline, end) = match fork.keeps {
+            Keeps::Parent if timeline != fork.parent => (fork.parent, end_of(fork.parent).await?),
+            _ => (timeline, end),
+        };
         if (Takeover { access, documents, writer, fork }).leaves_writes(timeline, end).await? {
             let (last_lsn, at_us) = (end.unwrap_or_default().lsn, self.repository.env().clock.wall().0);
             doc.left_behind.retain(|left| left.timeline != timeline);

@@ -27,9 +27,9 @@ const OBJECTS_MAX: usize = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeps {
-    /// All: it was a restore to the latest state.
+    /// All, unless an operator has knowingly given some up.
     All,
-    /// Those of its own cluster: it was a promotion, with which an operator may also decide against another cluster.
+    /// Those of its own cluster: an operator has promoted a node that warned of another one.
     Parent,
     /// None after its target: it was a rollback.
     Target,
@@ -58,7 +58,7 @@ impl Takeover<'_> {
     /// Whether the history of `previous`, whose own archive ends at `end`, has writes that the new timeline should have and lacks.
     pub(super) async fn leaves_writes(&self, previous: TimelineId, end: Option<Position>) -> Result<bool> {
         let Fork { parent, lsn, keeps } = self.fork;
-        if keeps == Keeps::Target || keeps == Keeps::Parent && previous != parent || omits(Rule::ReportLeftBehind) {
+        if keeps == Keeps::Target || omits(Rule::ReportLeftBehind) {
             return Ok(false);
         }
         let last = end.map_or(Lsn::ZERO, |end| end.lsn);

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::owner::Keeps;
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
@@ -269,6 +270,7 @@ impl Node {
         let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
         Recovery {
             method: Method::Promotion,
+            keeps: Some(if self.archive.ownership.other_cluster().is_empty() { Keeps::All } else { Keeps::Parent }),
             source: format!("node {}", self.driver.me()),
             kept_until_us: followed_us,
             last_sign_us: followed_us,

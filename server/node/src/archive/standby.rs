@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::owner::Keeps;
 use mainstay_backup::owner::succession::QUIET_TIME;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::restore::destination::is_unfinished;
@@ -392,7 +393,14 @@ impl Standby {
             let source = self.inner.repository.url().to_owned();
             leave_record(
                 &store,
-                Recovery { method: Method::Standby, source, failed_us, began_us, ..Recovery::default() },
+                Recovery {
+                    method: Method::Standby,
+                    keeps: Some(Keeps::All),
+                    source,
+                    failed_us,
+                    began_us,
+                    ..Recovery::default()
+                },
             )
             .await;
         }
