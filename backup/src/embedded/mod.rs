@@ -161,7 +161,10 @@ impl Builder {
     /// new database only if the repository is empty, too.
     ///
     /// Before a restore, it waits until the previous database has closed or has been silent for a minute; see
-    /// [`Builder::take_over`]. The result has every write that [`Backups::flush`] has confirmed. Once the database knows that
+    /// [`Builder::take_over`]. After a crash, it also takes at least 15 s, so that an outage of the repository cannot oust a healthy
+    /// database.
+    ///
+    /// The result has every write that [`Backups::flush`] has confirmed. Once the database knows that
     /// another one has taken over, its writes fail with [`Fenced`](mainstay_engine::Error::Fenced).
     ///
     /// A directory with data also opens while the repository is out of reach.

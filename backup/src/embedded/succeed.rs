@@ -55,13 +55,15 @@ pub(super) struct Succession<'a> {
 }
 
 impl Succession<'_> {
-    /// Waits until the owner has closed or is silent. Returns the number of the next fence.
-    async fn wait(&mut self, cluster: ClusterId) -> Result<u64> {
+    /// Waits until the owner has closed or has been silent for `enough`. Returns the number of the next fence, if it may be
+    /// created already.
+    async fn wait(&mut self, cluster: ClusterId, enough: Duration) -> Result<Option<u64>> {
         let (began, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
             let waited = began.elapsed();
             match self.claimant.turn(cluster, self.decision).await? {
-                Turn::Now(number) => return Ok(number),
+                Turn::Now(number) => return Ok(Some(number)),
+                Turn::Later { quiet, .. } if quiet >= enough => return Ok(None),
                 Turn::Later { quiet, .. } if waited.saturating_sub(quiet) >= scaled(QUIET_TIME) => {
                     return Err(Error::Owned(self.repository.url().to_owned()));
                 }
@@ -73,8 +75,9 @@ impl Succession<'_> {
 
     /// Waits for the owner, and fences it.
     pub(super) async fn fence(mut self, own: Identity) -> Result<()> {
-        let number = self.wait(own.cluster).await?;
-        if self.claimant.fence_early(own, number).await? {
+        if let Some(number) = self.wait(own.cluster, Duration::MAX).await?
+            && self.claimant.fence_early(own, number).await?
+        {
             Ok(())
         } else {
             Err(Error::Fenced(self.repository.url().to_owned()))
@@ -91,7 +94,8 @@ impl Succession<'_> {
             Err(Error::NoRepository(_)) => repository.prepare_for(own.cluster).await?,
             found => own.cluster = found?.cluster,
         }
-        self.wait(own.cluster).await?;
+        // The time in which the store must work overlaps the download.
+        self.wait(own.cluster, scaled(QUIET_TIME)).await?;
         let mut round = Instant::now();
         let Some(plan) = latest(repository).await? else {
             self.fence(own).await?;

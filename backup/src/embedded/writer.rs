@@ -242,8 +242,8 @@ impl Worker {
                  trial, give it no repository or another one. If not, restore again, or wait until the other one has been stopped \
                  for a minute, which leaves its last writes behind"
                 .to_owned(),
-            Verdict::Waiting(Wait::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet. \
-                 If it is gone, `take_over` ends the wait"
+            Verdict::Waiting(Wait::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet, \
+                 or this run has not seen the repository work for 15 s. If it is gone, `take_over` ends the wait"
                 .to_owned(),
         })
     }

@@ -179,44 +179,52 @@ impl Claimant {
     /// An error of the store, or one of [`Repository::prepare_for`]. An owner stays the owner then.
     pub fn claim<'a>(&'a mut self, writer: &'a Writer) -> BoxFuture<'a, Result<Verdict>> {
         Box::pin(async move {
-            let leads = (writer.role == Role::Primary).then_some(writer.id.epoch);
-            // The fence of an epoch that has ended is not lost: its archiver uploads the rest, in case no other primary does.
-            self.fence.take_if(|fence| Some(fence.record().fence.epoch) != leads);
-            let mut action = self.machine.start(writer.id.timeline, leads);
-            self.drop_lost_fence();
-            self.is_latest = false;
-            if let Some(verdict) = self.open(writer).await? {
-                return Ok(verdict);
+            let verdict = self.attempt(writer).await;
+            if matches!(verdict, Err(_) | Ok(Verdict::Gone | Verdict::Unreadable(_))) {
+                self.silence.interrupt();
             }
-            let (mut look, mut recorded) = (Look::default(), None);
-            for _ in 0..ACTIONS_MAX {
-                let event = match action {
-                    Action::Look => Event::Looked(self.look(writer, &mut look).await?),
-                    Action::Fence(number) => {
-                        let doc = self.describe_fence(writer, number).await?;
-                        Event::Fenced(number, self.create_fence(doc).await?)
-                    }
-                    Action::Record(number) => {
-                        recorded = Some(Arc::new(self.record(writer, &look).await?));
-                        Event::Recorded(number)
-                    }
-                    Action::Check(number) => {
-                        Event::Checked(number, is_newest(&self.repository.access().await?, number).await?)
-                    }
-                    Action::Withdraw(number, verdict) => {
-                        self.withdraw(number).await;
-                        return Ok(verdict);
-                    }
-                    Action::Report(verdict) => return Ok(verdict),
-                };
-                action = self.machine.step(event);
-                self.drop_lost_fence();
-                if self.machine.owned().is_some() && recorded.is_some() {
-                    self.fence = recorded.take();
-                }
-            }
-            Err(Error::Fenced(self.repository.url().to_owned()))
+            verdict
         })
+    }
+
+    async fn attempt(&mut self, writer: &Writer) -> Result<Verdict> {
+        let leads = (writer.role == Role::Primary).then_some(writer.id.epoch);
+        // The fence of an epoch that has ended is not lost: its archiver uploads the rest, in case no other primary does.
+        self.fence.take_if(|fence| Some(fence.record().fence.epoch) != leads);
+        let mut action = self.machine.start(writer.id.timeline, leads);
+        self.drop_lost_fence();
+        self.is_latest = false;
+        if let Some(verdict) = self.open(writer).await? {
+            return Ok(verdict);
+        }
+        let (mut look, mut recorded) = (Look::default(), None);
+        for _ in 0..ACTIONS_MAX {
+            let event = match action {
+                Action::Look => Event::Looked(self.look(writer, &mut look).await?),
+                Action::Fence(number) => {
+                    let doc = self.describe_fence(writer, number).await?;
+                    Event::Fenced(number, self.create_fence(doc).await?)
+                }
+                Action::Record(number) => {
+                    recorded = Some(Arc::new(self.record(writer, &look).await?));
+                    Event::Recorded(number)
+                }
+                Action::Check(number) => {
+                    Event::Checked(number, is_newest(&self.repository.access().await?, number).await?)
+                }
+                Action::Withdraw(number, verdict) => {
+                    self.withdraw(number).await;
+                    return Ok(verdict);
+                }
+                Action::Report(verdict) => return Ok(verdict),
+            };
+            action = self.machine.step(event);
+            self.drop_lost_fence();
+            if self.machine.owned().is_some() && recorded.is_some() {
+                self.fence = recorded.take();
+            }
+        }
+        Err(Error::Fenced(self.repository.url().to_owned()))
     }
 
     /// Returns the verdict if the repository cannot be used.
@@ -365,19 +373,20 @@ impl Claimant {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent =
             Some(&lineage.parent).filter(|parent| look.timelines.contains(parent) && look.order.last() != Some(parent));
-        let mut last = fenced;
+        let (mut last, mut is_closed) = (fenced, false);
         for &timeline in [look.order.last(), parent].iter().flatten().copied() {
             let sign = last_sign(access, writer.id.cluster, timeline, &look.owners, &self.documents).await?;
             let Some((written_us, epoch)) = sign else { continue };
-            let has_left = |owner: &OwnerDoc| {
-                lineage.closed_fence == Some(owner.fence.number) && owner.is_closed && epoch <= owner.fence.epoch
-            };
-            if look.owners.on(timeline).is_some_and(has_left) {
+            let closed = look.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
+            is_closed |= closed.is_some();
+            if closed.is_some_and(|owner| lineage.closed_fence == Some(owner.fence.number)) {
                 break;
             }
             last = last.max(Some((written_us, timeline)));
         }
-        self.silence.last_write(&self.repository, last, lineage, look.began).await
+        self.silence
+            .last_write(&self.repository, last, lineage, writer.decision == Decision::None && !is_closed, look.began)
+            .await
     }
 
     async fn describe_fence(&self, writer: &Writer, number: u64) -> Result<FenceDoc> {

@@ -1,7 +1,9 @@
-//! Measures for how long other writers have been silent. It uses the clock of the store, so the time adds up across short runs.
+//! Measures for how long other writers have been silent. It uses the clock of the store.
 //!
 //! The newest timeline counts, because restored data may come from before an earlier takeover. Its parent counts, too, because
 //! the newest one may be an abandoned trial.
+//!
+//! An outage of the store also silences a healthy owner. So unless an operator has decided, a writer must see the store work itself.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, Epoch, TimelineId};
 
 use super::Lineage;
-use super::succession::LastWrite;
+use super::succession::{Decision, IDLE_MAX, LastWrite, QUIET_TIME};
 use crate::catalog::apart;
 use crate::catalog::end::Tail;
 use crate::catalog::owners::Owners;
@@ -19,9 +21,15 @@ use crate::names::{Listing, ObjectName};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::remembered::Remembered;
+use crate::timers::scaled;
 
 /// A smaller difference to the clock of the object store may only be its rounding and its delay.
 const CLOCK_NOISE_US: i64 = 5_000_000;
+
+/// After this silence, an owner that still runs is repeating a failed upload.
+const OVERDUE: Duration = IDLE_MAX.saturating_add(Duration::from_secs(5));
+/// For how long the store must work from then on. That is the longest pause of an owner, and the time for its upload.
+const RETURN_TIME: Duration = Duration::from_secs(15);
 
 /// One reading of the store's clock, and of the clocks of this machine just after it.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +46,8 @@ pub struct Silence {
     reading: Option<Reading>,
     /// The store's times of the last few objects, each with the monotonic time at which it was first seen.
     seen: VecDeque<(u64, Duration)>,
+    /// The last sign of an overdue owner, and the monotonic time since which the store has worked.
+    works_since: Option<(u64, Duration)>,
 }
 
 impl Silence {
@@ -50,6 +60,7 @@ impl Silence {
         copy: &Repository,
         own: Identity,
         lineage: &Lineage,
+        decision: Decision,
     ) -> Result<Option<LastWrite>> {
         let looked_at = copy.env().clock.monotonic();
         copy.verify_owner(Some(own.cluster)).await?;
@@ -60,21 +71,50 @@ impl Silence {
             let sign = last_sign(&access, own.cluster, timeline, &Owners::default(), &documents).await?;
             last = last.max(sign.map(|(us, _)| (us, timeline)));
         }
-        self.last_write(copy, last, lineage, looked_at).await
+        self.last_write(copy, last, lineage, decision == Decision::None, looked_at).await
     }
 
-    /// Describes the last sign of life that a look has found, which began at the monotonic time `looked_at`.
+    /// Describes the last sign of life that a look has found, which began at the monotonic time `looked_at`. If its writer `may_return`,
+    /// the quiet time does not end before that was possible.
     pub(super) async fn last_write(
         &mut self,
         repository: &Repository,
         sign: Option<(u64, TimelineId)>,
         lineage: &Lineage,
+        may_return: bool,
         looked_at: Duration,
     ) -> Result<Option<LastWrite>> {
         let Some((written_us, timeline)) = sign else { return Ok(None) };
         let is_after_restore =
             written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
-        Ok(Some(LastWrite { timeline, is_after_restore, quiet: self.age(repository, written_us, looked_at).await? }))
+        let mut quiet = self.age(repository, written_us, looked_at).await?;
+        if may_return {
+            quiet = scaled(QUIET_TIME).saturating_sub(self.time_left(repository, written_us, looked_at).await?);
+        }
+        Ok(Some(LastWrite { timeline, is_after_restore, quiet }))
+    }
+
+    /// Returns how long it takes until an owner with this last sign counts as gone. Call it regularly until then.
+    pub(super) async fn time_left(
+        &mut self,
+        repository: &Repository,
+        written_us: u64,
+        looked_at: Duration,
+    ) -> Result<Duration> {
+        let age = self.age(repository, written_us, looked_at).await?;
+        self.works_since.take_if(|(sign_us, _)| *sign_us != written_us);
+        if self.works_since.is_none() && age >= scaled(OVERDUE) {
+            // A new reading of the clock shows that the store accepts writes.
+            self.reading.take_if(|reading| reading.monotonic < looked_at);
+            self.works_since = Some((written_us, self.read(repository).await?.monotonic));
+        }
+        let worked = self.works_since.map_or(Duration::ZERO, |(_, since)| looked_at.saturating_sub(since));
+        Ok(scaled(QUIET_TIME).saturating_sub(age).max(scaled(RETURN_TIME).saturating_sub(worked)))
+    }
+
+    /// Notes that the store has failed.
+    pub(super) const fn interrupt(&mut self) {
+        self.works_since = None;
     }
 
     /// Returns how old an object was at least when a look began. Later objects may have appeared since then.

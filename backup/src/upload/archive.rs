@@ -54,10 +54,8 @@ const LOCAL_GROWTH: usize = 4;
 const SCAN_BYTES: usize = 1 << 20;
 /// Shortest pause between two attempts after a failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest pause between two attempts after a failure that should pass by itself.
+/// Longest pause after any failure. Once the store works again, the owner must be back before its silence lets another writer in.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Longest pause after other failures, such as missing permissions. Somebody has to correct them.
-const LONG_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Options of an archiver.
 #[derive(Clone, Debug)]
@@ -316,8 +314,7 @@ impl Archiver {
                         tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
                         reported = error;
                     }
-                    let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
-                    pause = (pause.max(PAUSE_MIN) * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
+                    pause = (pause.max(PAUSE_MIN) * 2).min(scaled(PAUSE_MAX));
                     paused_from = Instant::now();
                 }
             }

@@ -13,7 +13,7 @@ use crate::catalog::owners::FenceDoc;
 use crate::error::Result;
 use crate::owner::machine::RECORD_TIMEOUT;
 use crate::owner::silence::last_sign;
-use crate::owner::succession::{self, Decision, LastWrite, QUIET_TIME, Seen, Succession};
+use crate::owner::succession::Decision;
 use crate::repository::documents::FORMAT;
 use crate::timers::scaled;
 
@@ -29,6 +29,10 @@ pub(crate) enum Turn {
 impl Claimant {
     /// Finds out whether the owner has closed or is silent. Changes nothing.
     pub(crate) async fn turn(&mut self, cluster: ClusterId, decision: Decision) -> Result<Turn> {
+        self.look_for_turn(cluster, decision).await.inspect_err(|_| self.silence.interrupt())
+    }
+
+    async fn look_for_turn(&mut self, cluster: ClusterId, decision: Decision) -> Result<Turn> {
         let access = self.repository.access().await?;
         let mut look = Look { began: self.repository.env().clock.monotonic(), ..Look::default() };
         self.read_owners(&access, cluster, &mut look).await?;
@@ -39,21 +43,22 @@ impl Claimant {
                 return Ok(Turn::Later { quiet, left });
             }
         }
-        let mut write = None;
         if let Some(&timeline) = look.order.last().filter(|_| decision == Decision::None)
             && let Some((written_us, epoch)) =
                 last_sign(&access, cluster, timeline, &look.owners, &self.documents).await?
             && !look.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
         {
             // A fence counts as a write, because its time is lost to the owner.
-            let quiet = self.silence.age(&self.repository, fenced_us.unwrap_or(0).max(written_us), look.began).await?;
-            write = Some(LastWrite { timeline, is_after_restore: false, quiet });
+            let written_us = fenced_us.unwrap_or(0).max(written_us);
+            let left = self.silence.time_left(&self.repository, written_us, look.began).await?;
+            if !left.is_zero() {
+                return Ok(Turn::Later {
+                    quiet: self.silence.age(&self.repository, written_us, look.began).await?,
+                    left,
+                });
+            }
         }
-        let facts = succession::Facts { repository: Seen::Answered(write), copy: None, decision };
-        Ok(match write.filter(|_| succession::judge(facts) != Succession::Successor) {
-            Some(LastWrite { quiet, .. }) => Turn::Later { quiet, left: scaled(QUIET_TIME).saturating_sub(quiet) },
-            None => Turn::Now(look.owners.newest.saturating_add(1)),
-        })
+        Ok(Turn::Now(look.owners.newest.saturating_add(1)))
     }
 
     /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.

@@ -216,21 +216,22 @@ impl<'a> Claiming<'a> {
     async fn writer(&mut self, role: Role, epoch: Epoch) -> Writer {
         let Self { ownership, copy, driver, store, .. } = *self;
         let (own, lineage) = (store.identity(), of_store::lineage(store).await);
+        let is_promoted = lineage.as_ref().is_some_and(|lineage| lineage.is_promoted);
+        let decision = if is_promoted { Decision::Promoted } else { ownership.decision(driver) };
         // The node has waited for the copy once already.
         let is_new = !self.claimant.was_current() && copy.has_only_others(own.timeline);
         let in_copy = async {
-            self.in_copy.last_write_to_copy(copy.repository().filter(|_| is_new)?, own, lineage.as_ref()?).await.ok()?
+            self.in_copy
+                .last_write_to_copy(copy.repository().filter(|_| is_new)?, own, lineage.as_ref()?, decision)
+                .await
+                .ok()?
         };
         Writer {
             id: writer_id(driver, store, epoch),
             copy: timeout(COPY_TIMEOUT, in_copy).await.ok().flatten(),
             role,
             log: StoreLog::new(store, || false),
-            decision: if lineage.as_ref().is_some_and(|l| l.is_promoted) {
-                Decision::Promoted
-            } else {
-                ownership.decision(driver)
-            },
+            decision,
             lineage,
             is_embedded: false,
             is_client_write,
@@ -271,7 +272,8 @@ impl<'a> Claiming<'a> {
             Verdict::Waiting(Wait::Quiet(other)) => {
                 let why = format!(
                     "this node archives nothing until the cluster whose data it continues has not written to timeline {other} for a \
-                     minute. If that cluster is gone, --take-over ends the wait. If this node is a clone, restore it with --new-cluster"
+                     minute, and this node has seen the repository work for 15 s. If that cluster is gone, --take-over ends the wait. If \
+                     this node is a clone, restore it with --new-cluster"
                 );
                 (Claim::Disputed, Some(why))
             }
