@@ -116,7 +116,7 @@ impl Repository {
         Box::pin(async move {
             let pin = self.create_pin(purpose, false).await?;
             let mut has_told = false;
-            while let Some(other) = pin.other(|doc| doc.deletes).await? {
+            while let Some(other) = pin.prune().await? {
                 if !std::mem::replace(&mut has_told, true) {
                     tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
                 }
@@ -211,6 +211,11 @@ impl Pin {
         {
             tracing::debug!(error = %e, "cannot end a pin; it expires");
         }
+    }
+
+    /// Returns the pin of a prune that runs, or has died in the last minutes.
+    pub(crate) async fn prune(&self) -> Result<Option<PinDoc>> {
+        self.other(|doc| doc.deletes).await
     }
 
     /// Returns another pin that `matters` and has not expired. Only a prune sees all pins.

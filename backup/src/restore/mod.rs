@@ -75,7 +75,7 @@ pub struct RestoreOptions {
     /// The engine's options while it builds the store.
     pub engine: Options,
     /// Leave the tables in the repository. The node that opens the directory reads them there and fetches them; see
-    /// [`crate::restore::remote`].
+    /// [`crate::restore::remote`]. While a prune has a pin, the restore downloads them all the same.
     pub instant: bool,
     /// Create a standby, which continues on the same timeline. It then follows the archive; see [`crate::restore::follow`].
     pub standby: bool,
@@ -198,16 +198,18 @@ pub fn execute<'a>(
     dir: &'a Path,
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<Restored>> {
-    Box::pin(with_pin(repository, plan, dir, options, move |access| build(repository, access, plan, dir, options)))
+    Box::pin(with_pin(repository, plan, dir, options, move |access, instant| async move {
+        build(repository, access, plan, dir, &RestoreOptions { instant, ..options.clone() }).await
+    }))
 }
 
-/// Keeps prunes from deleting objects while `build` runs.
+/// Keeps prunes from deleting objects while `build` runs. That learns whether the restore can be an instant one.
 async fn with_pin<T, F: Future<Output = Result<T>>>(
     repository: &Repository,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
-    build: impl FnOnce(Access) -> F,
+    build: impl FnOnce(Access, bool) -> F,
 ) -> Result<T> {
     let connect = async {
         repository.verify_owner(Some(plan.cluster)).await?;
@@ -219,7 +221,18 @@ async fn with_pin<T, F: Future<Output = Result<T>>>(
     if let Some(Err(e)) = &pin {
         tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
     }
-    let restored = Box::pin(build(access)).await;
+    // Its restore point would have to wait for the prune, which may have died with the cluster.
+    let mut instant = options.instant;
+    if instant
+        && let Some(Ok(pin)) = &pin
+        && let Ok(Some(_)) = unless_stopped(options, dir, pin.prune()).await
+    {
+        tracing::warn!(
+            "a prune of the repository is running or has just died, so this restore is not instant: it downloads all tables"
+        );
+        instant = false;
+    }
+    let restored = Box::pin(build(access, instant)).await;
     if let Some(Ok(pin)) = pin {
         let patience = async {
             options.stop.cancelled().await;

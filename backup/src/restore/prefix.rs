@@ -72,7 +72,7 @@ pub fn restore_keys<'a>(
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<(RestorePlan, RestoredKeys)>> {
     Box::pin(with_fallback(repository, plan, dir, options, |repository, plan, dir, options| {
-        let build = move |access| build(repository, access, plan, dir, options);
+        let build = move |access, _| build(repository, access, plan, dir, options);
         Box::pin(with_pin(repository, plan, dir, options, build))
     }))
 }

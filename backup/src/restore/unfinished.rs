@@ -76,7 +76,7 @@ fn download<'a>(
     dir: &'a Path,
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<(Builder, Destination)>> {
-    Box::pin(with_pin(repository, plan, dir, options, move |access| async move {
+    Box::pin(with_pin(repository, plan, dir, options, move |access, _| async move {
         let destination = destination_for(repository, plan, dir, options).await?;
         let restore = Restore::new(repository, &access, plan, dir, &destination, options);
         let (env, start) = restore.prepare(None, destination.has_replay).await?;
