@@ -75,8 +75,8 @@ impl Catalog {
     }
 
     /// Reads all timelines and base backups, but only the epochs that decide about them: the first two and the last one of each
-    /// timeline, and those in and after which a base backup was taken. `written` has all epochs.
-    pub(crate) async fn load_outline(repository: &Repository) -> Result<Self> {
+    /// timeline in `logs`, and those in and after which a base backup was taken. `written` has all epochs.
+    pub(crate) async fn load_outline(repository: &Repository, logs: &BTreeSet<TimelineId>) -> Result<Self> {
         let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
         let (cluster, documents) = (repo.cluster, Remembered::default());
         let mut listings = Listings::all(&access).await?;
@@ -84,10 +84,7 @@ impl Catalog {
         let mut catalog = Self::load_listed(&access, repo, listings).await?;
         catalog.written.extend(epochs.iter().map(|listed| (listed.name, listed.written_us)));
         let place = |timeline, epoch| epochs.partition_point(|listed| listed.name < ObjectName::Epoch(timeline, epoch));
-        let ends = catalog
-            .known_timelines()
-            .into_iter()
-            .flat_map(|t| [place(t, Epoch(0)), place(t, Epoch(u64::MAX)).saturating_sub(1)]);
+        let ends = logs.iter().flat_map(|&t| [place(t, Epoch(0)), place(t, Epoch(u64::MAX)).saturating_sub(1)]);
         let places = ends.chain(catalog.bases.iter().map(|base| place(base.timeline, base.at.epoch)));
         let wanted: BTreeSet<_> = places.flat_map(|place| epochs.iter().skip(place).take(2)).copied().collect();
         for epoch in read_epochs(&access, cluster, Vec::from_iter(wanted), &documents).await? {

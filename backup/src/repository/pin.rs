@@ -35,7 +35,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(20);
 const RENEWALS_KEPT: usize = 12;
 /// Number of objects to delete before looking whether a backup or restore waits. A slow store must delete them within
 /// [`DELETE_TIMEOUT`].
-const BATCH: usize = 1_000;
+pub(crate) const BATCH: usize = 1_000;
 /// Time between two checks whether a running prune has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest time in the name of a prune's pin. No number of seconds reaches it.

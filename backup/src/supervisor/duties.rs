@@ -16,13 +16,19 @@ use crate::restore::plan::{Target, plan};
 use crate::timers::scaled;
 use crate::upkeep::audit::AUDIT_INTERVAL;
 use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
-use crate::upkeep::prune::prune;
+use crate::upkeep::prune::prune_until;
 use crate::upload::archive::ArchiverState;
+
+/// Maximum time to wait until a prune has released its pin.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Duties<'a> {
     owner: &'a Supervisor,
     host: &'a dyn Host,
     next_prune: Mutex<Instant>,
+    /// Ends a prune, which holds the lock until it has released its pin.
+    no_prunes: CancellationToken,
+    pruning: Arc<tokio::sync::Mutex<()>>,
     /// The newest base backup at the last audit.
     audited: Mutex<Option<BaseInfo>>,
 }
@@ -43,7 +49,8 @@ impl<'a> Duties<'a> {
         let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.pruned_with);
         let next_prune = Instant::now()
             + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL, owner.upkeep.is_embedded);
-        Self { owner, host, next_prune: next_prune.into(), audited: newest.into() }
+        let (no_prunes, pruning) = Default::default();
+        Self { owner, host, next_prune: next_prune.into(), no_prunes, pruning, audited: newest.into() }
     }
 
     fn newest(&self) -> Option<BaseInfo> {
@@ -177,19 +184,28 @@ impl<'a> Duties<'a> {
         }
     }
 
+    /// Ends a running prune, and lets no other one begin.
+    pub(super) async fn end_prunes(&self) {
+        self.no_prunes.cancel();
+        let _ = timeout(RELEASE_TIMEOUT, self.pruning.lock()).await;
+    }
+
     async fn prune(&self) {
-        let is_due = self.newest().is_some() && Instant::now() >= *self.next_prune.lock();
+        let is_due =
+            self.newest().is_some() && Instant::now() >= *self.next_prune.lock() && !self.no_prunes.is_cancelled();
         let Some(keep) = self.owner.upkeep.keep.clone().filter(|_| is_due) else { return };
         let (repository, fence) = (self.owner.source.repository.clone(), Arc::clone(&self.owner.fence));
         let own = self.owner.source.store.identity();
+        let (stop, pruning) = (self.no_prunes.clone(), Arc::clone(&self.pruning).lock_owned().await);
         let pruned = detach(async move {
+            let _held = pruning;
             fence.check().await?;
-            let pruned = prune(&repository, Some(own), &keep, false).await?;
-            let mut record = fence.record();
-            (record.pruned_us, record.pruned_with) = (repository.env().clock.wall().0, keep.to_string());
-            Ok(pruned)
-        })
-        .await;
+            Ok(prune_until(&repository, Some(own), &keep, false, &stop).await?.inspect(|_| {
+                let mut record = fence.record();
+                (record.pruned_us, record.pruned_with) = (repository.env().clock.wall().0, keep.to_string());
+            }))
+        });
+        let Some(pruned) = pruned.await.transpose() else { return };
         *self.next_prune.lock() =
             Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
         self.owner.note(Duty::Prune, pruned.as_ref().err());

@@ -51,6 +51,8 @@ pub use log::{Retained, StoreLog};
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum time for the last version of the owner's record.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// For how much of its ten seconds a database that closes goes on with a prune. It needs the rest to release the pin.
+const LAST_PRUNE_TIME: Duration = Duration::from_secs(7);
 
 /// What differs between a node and a database.
 pub trait Host: Sync {
@@ -283,14 +285,22 @@ impl Supervisor {
                 }
                 Ok(())
             };
+            let ending_prunes = async {
+                stop.cancelled().await;
+                self.until_stopped(stop, sleep(LAST_PRUNE_TIME)).await;
+                duties.end_prunes().await;
+                std::future::pending().await
+            };
             let merged = |error: Option<&Error>| self.note(Duty::Merge, error);
             let ended = tokio::select! {
                 ended = work => ended,
+                never = ending_prunes => never,
                 () = self.save_regularly() => Ok(()),
                 () = retained.follow(store, &self.archived) => Ok(()),
                 () = send_heartbeats(store, writer.epoch, repository, &self.archived) => Ok(()),
                 () = merge_regularly(repository.clone(), *writer, Some(Arc::clone(&self.fence)), merged) => Ok(()),
             };
+            duties.end_prunes().await;
             retained.advance(store, self.archived.get());
             ended
         })

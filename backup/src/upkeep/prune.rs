@@ -11,24 +11,29 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
 use mainstay_engine::store::Identity;
-use mainstay_engine::{CommitTs, Lsn, TimelineId};
+use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::sync::RwLock;
+use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
+use super::retention::{Kept, is_in_use};
 use crate::catalog::base::BaseInfo;
-use crate::catalog::history::{TimelineRange, history};
+use crate::catalog::history::history;
+use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::restore_point::read_points;
-use crate::catalog::{Catalog, TimelineArchive};
+use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, apart};
 use crate::error::{Error, Result};
 use crate::evidence::objectives::AGE_MAX_US;
 use crate::names::{ContentHash, Listing, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::{BaseDoc, TimelineDoc};
 use crate::repository::listing::{LIST_PAGE, Listed};
-use crate::repository::pin::{Pin, delete_without_pin};
+use crate::repository::pin::{BATCH, Pin, delete_without_pin};
 use crate::repository::{Repository, is_full};
 use crate::timers::scaled;
 use crate::upkeep::retention::{Policy, decide};
@@ -100,6 +105,23 @@ pub fn prune<'a>(
     dry_run: bool,
 ) -> BoxFuture<'a, Result<Pruned>> {
     Box::pin(async move {
+        Ok(prune_until(repository, own, policy, dry_run, &CancellationToken::new()).await?.unwrap_or_default())
+    })
+}
+
+/// As [`prune`], but releases its pin and returns `None` soon after `stop` is canceled. The next prune does not repeat what is done.
+///
+/// # Errors
+/// The same.
+pub fn prune_until<'a>(
+    repository: &'a Repository,
+    own: Option<Identity>,
+    policy: &'a Policy,
+    dry_run: bool,
+    stop: &'a CancellationToken,
+) -> BoxFuture<'a, Result<Option<Pruned>>> {
+    Box::pin(async move {
+        let deleting = RwLock::new(());
         repository.verify_owner(own.map(|o| o.cluster)).await?;
         let own = own.map(|o| o.timeline);
         let wall = repository.env().clock.wall();
@@ -108,7 +130,7 @@ pub fn prune<'a>(
             Sweep::new(repository, mode, store_time).await?.run(policy, wall.min(store_time), own).await
         };
         if dry_run {
-            return sweep(Mode::DryRun, wall).await;
+            return sweep(Mode::DryRun, wall).await.map(Some);
         }
         let take_pin = || repository.pin_to_delete("old backups are being deleted");
         let (pin, earlier) = match take_pin().await {
@@ -126,15 +148,19 @@ pub fn prune<'a>(
             }
             pin => (pin?, None),
         };
-        let result = async { sweep(Mode::Pinned(&pin), CommitTs(pin.store_time().await?)).await }.await;
+        let sweeping = async { sweep(Mode::Pinned(&pin, &deleting), CommitTs(pin.store_time().await?)).await };
+        let result = tokio::select! {
+            pruned = sweeping => pruned.map(Some),
+            _ = stop.cancelled().then(|()| deleting.write()) => Ok(None),
+        };
         pin.release().await;
-        let mut pruned = result?;
+        let Some(mut pruned) = result? else { return Ok(None) };
         if let Some(earlier) = earlier {
             pruned.bases.extend(earlier.bases.into_iter().filter(|j| j.kept_for.is_empty()));
             pruned.bases.sort_by_key(Judged::order);
             pruned.log.add(earlier.log);
         }
-        Ok(pruned)
+        Ok(Some(pruned))
     })
 }
 
@@ -142,6 +168,15 @@ pub fn prune<'a>(
 async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
     let (bases, _) = repository.access().await?.list(Listing::Bases).await?;
     Ok(CommitTs(bases.iter().map(|l| l.written_us).max().unwrap_or(0)))
+}
+
+/// Does the work for several timelines. An error cancels nothing that has begun, because that may be a deletion.
+async fn side_by_side<T>(work: Vec<impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
+    let (mut work, mut done) = (work.into_iter(), Vec::new());
+    while work.len() > 0 {
+        done.extend(join_all(work.by_ref().take(PARALLEL_READS)).await.into_iter().collect::<Result<Vec<_>>>()?);
+    }
+    Ok(done)
 }
 
 /// What a [`Sweep`] may delete.
@@ -152,13 +187,16 @@ enum Mode<'a> {
     Full {
         now_us: u64,
     },
-    Pinned(&'a Pin),
+    /// Each deletion holds the lock, because none may arrive after the pin is released.
+    Pinned(&'a Pin, &'a RwLock<()>),
 }
 
 /// Deletes objects of one repository.
 struct Sweep<'a> {
     access: Access,
     catalog: Catalog,
+    /// The timelines that may still have log objects.
+    logs: BTreeSet<TimelineId>,
     mode: Mode<'a>,
     store_time: CommitTs,
     has_more: AtomicBool,
@@ -168,21 +206,18 @@ struct Sweep<'a> {
 
 impl<'a> Sweep<'a> {
     async fn new(repository: &Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
-        let catalog = Catalog::load_outline(repository).await?;
+        let access = repository.access().await?;
+        let (logs, _) = access.list_logs().await?;
+        let catalog = Catalog::load_outline(repository, &logs).await?;
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
         let (has_more, refusal) = Default::default();
-        Ok(Self { access: repository.access().await?, catalog, mode, store_time, has_more, refusal })
+        Ok(Self { access, catalog, logs, mode, store_time, has_more, refusal })
     }
 
     async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
-        let points = read_points(&self.access, self.catalog.repo.cluster).await?;
-        let mut used = self.archived_since(policy.used_since(now)).await?;
-        let mut continued = self.continued(&used).await?;
-        continued.retain(|timeline| Some(*timeline) != own);
-        used.extend(own);
-        let kept = decide(policy, now, &self.catalog, &points, &used, &continued)?;
+        let kept = self.decide(policy, now, own).await?;
         let judge = |base: &BaseDoc| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
         bases.sort_by_key(Judged::order);
@@ -193,12 +228,11 @@ impl<'a> Sweep<'a> {
         }
         let tables = match self.mode {
             Mode::Full { .. } => Amount::default(),
-            Mode::DryRun | Mode::Pinned(_) => self.sweep_tables(&staying).await?,
+            Mode::DryRun | Mode::Pinned(..) => self.sweep_tables(&staying).await?,
         };
         let mut log = Amount::default();
-        for (timeline, archive) in &self.catalog.archives {
-            log.add(self.sweep_log(*timeline, archive, kept.log.get(timeline).copied()).await?);
-        }
+        let sweeps = self.logs.iter().map(|t| self.sweep_log(*t, self.catalog.archive(*t), kept.log.get(t).copied()));
+        side_by_side(sweeps.collect()).await?.into_iter().for_each(|deleted| log.add(deleted));
         // Pins, test objects and the history belong to no backup, so it is no error if they stay.
         let refusal = self.refusal.lock().take();
         self.sweep(Listing::Pins, |l| Some(self.is_old(l))).await?;
@@ -213,41 +247,68 @@ impl<'a> Sweep<'a> {
         Ok(Pruned { bases, tables, log, has_more: self.has_more.into_inner() })
     }
 
-    /// Returns the timelines with a log object that was written since then.
-    async fn archived_since(&self, since: CommitTs) -> Result<BTreeSet<TimelineId>> {
-        let mut found = BTreeSet::new();
-        for (timeline, archive) in &self.catalog.archives {
-            let Some(epoch) = archive.epochs.keys().next_back() else { continue };
-            let is_recent = |l: &Listed| Some(l.written_us >= since.0);
-            if !self.access.find(Listing::Wal(*timeline, *epoch), LIST_PAGE, is_recent).await?.is_empty() {
-                found.insert(*timeline);
-            }
+    /// Decides what to keep. A database that starts on empty disks leaves a timeline each time. So this reads the log only of those
+    /// timelines that would be deleted by their documents alone.
+    async fn decide(&self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Kept> {
+        let (catalog, since) = (&self.catalog, policy.used_since(now));
+        let points = read_points(&self.access, catalog.repo.cluster).await?;
+        let (children, mut used) = (self.children()?, BTreeSet::from_iter(own));
+        let mut continued = children.iter().map(|child| child.parent).filter(|parent| Some(*parent) != own).collect();
+        let kept = decide(policy, now, catalog, &points, &used, &continued)?;
+        let doomed =
+            children.into_iter().filter(|c| self.logs.contains(&c.parent) && !kept.log.contains_key(&c.parent));
+        for timeline in
+            side_by_side(doomed.map(|child| self.left_behind_by(child)).collect()).await?.into_iter().flatten()
+        {
+            continued.remove(&timeline);
         }
-        Ok(found)
+        let silent = self.logs.difference(&continued).filter(|timeline| !is_in_use(catalog, **timeline, since));
+        used.extend(
+            side_by_side(silent.map(|timeline| self.archived_since(*timeline, since)).collect())
+                .await?
+                .into_iter()
+                .flatten(),
+        );
+        decide(policy, now, catalog, &points, &used, &continued)
     }
 
-    /// Returns the timelines in the history of the owner that have nothing after their fork, and that still have a base backup or
-    /// recent log. A database that starts on empty disks leaves one each time.
-    async fn continued(&self, used: &BTreeSet<TimelineId>) -> Result<BTreeSet<TimelineId>> {
-        let (catalog, mut found) = (&self.catalog, BTreeSet::new());
-        let Some(newest) = catalog.owner.as_ref().and(catalog.newest_timelines().pop()) else { return Ok(found) };
-        for TimelineRange { timeline, to, .. } in history(catalog, newest)? {
-            let (mut archive, last_base) =
-                (catalog.archive(timeline).clone(), catalog.bases_on(timeline).map(|b| b.at.lsn).max());
-            let begins_later = archive.epochs.values().any(|epoch| epoch.start_lsn > to);
-            if timeline == newest
-                || begins_later
-                || last_base > Some(to)
-                || last_base.is_none() && !used.contains(&timeline)
-            {
-                continue;
-            }
-            archive.list(&self.access, timeline, to.next(), Lsn::MAX).await?;
-            if archive.unknown.is_empty() && archive.named().all(|piece| piece.to <= to) {
-                found.insert(timeline);
-            }
-        }
-        Ok(found)
+    /// Returns a timeline if it has a log object that was written since then.
+    async fn archived_since(&self, timeline: TimelineId, since: CommitTs) -> Result<Option<TimelineId>> {
+        let Some(epoch) = self.catalog.archive(timeline).epochs.keys().next_back() else { return Ok(None) };
+        let is_recent = |l: &Listed| Some(l.written_us >= since.0);
+        Ok(self.access.find(Listing::Wal(timeline, *epoch), LIST_PAGE, is_recent).await?.first().map(|_| timeline))
+    }
+
+    /// Returns the timelines in the history of the owner whose parents have no document after the fork.
+    fn children(&self) -> Result<Vec<&TimelineDoc>> {
+        let catalog = &self.catalog;
+        let Some(newest) = catalog.owner.as_ref().and(catalog.newest_timelines().pop()) else { return Ok(Vec::new()) };
+        let is_at_end = |child: &&TimelineDoc| {
+            catalog.archive(child.parent).epochs.values().all(|epoch| epoch.start_lsn <= child.fork_lsn)
+                && catalog.bases_on(child.parent).all(|base| base.at.lsn <= child.fork_lsn)
+        };
+        Ok(history(catalog, newest)?
+            .iter()
+            .filter_map(|range| catalog.timelines.get(&range.timeline))
+            .filter(is_at_end)
+            .collect())
+    }
+
+    /// Returns the parent of a timeline, unless the hash of the fork proves that the child has all of its log \[I14\].
+    async fn left_behind_by(&self, child: &TimelineDoc) -> Result<Option<TimelineId>> {
+        let TimelineDoc { cluster, parent, fork_lsn, fork_chain, .. } = *child;
+        let mut archive = self.catalog.archive(parent).clone();
+        archive.list(&self.access, parent, fork_lsn, Lsn::MAX).await?;
+        let is_fork = |at: Position| (at.lsn, Some(at.chain)) == (fork_lsn, fork_chain);
+        let last = archive.named().filter(|piece| piece.to >= fork_lsn).max_by_key(|piece| piece.to);
+        let is_continued = match last {
+            _ if !archive.unknown.is_empty() => false,
+            Some(piece) => apart(fetch_end(&self.access, cluster, &piece).await)?.is_ok_and(is_fork),
+            None if self.catalog.bases_on(parent).any(|base| is_fork(base.at.into())) => true,
+            // A directory is also listed when it is empty.
+            None => self.access.find(Listing::Log(parent), LIST_PAGE, |_| Some(true)).await?.is_empty(),
+        };
+        Ok((!is_continued).then_some(parent))
     }
 
     /// Whether an object is so old that no unfinished backup can need it.
@@ -271,7 +332,11 @@ impl<'a> Sweep<'a> {
 
     /// Deletes the log objects of a timeline that have no record from `keep` on. Deletes all if that is `None`.
     async fn sweep_log(&self, timeline: TimelineId, archive: &TimelineArchive, keep: Option<Lsn>) -> Result<Amount> {
-        if let Some(keep) = keep {
+        let keep = keep.unwrap_or(Lsn::MAX);
+        let Some(last) = archive.epochs.values().rfind(|epoch| epoch.start_lsn < keep) else {
+            return Ok(Amount::default());
+        };
+        if keep < Lsn::MAX {
             // The last object shows a new archiver where to continue. It may be older than the base backup.
             let mut recent = archive.clone();
             recent.list(&self.access, timeline, keep, Lsn::MAX).await?;
@@ -279,10 +344,6 @@ impl<'a> Sweep<'a> {
                 return Ok(Amount::default());
             }
         }
-        let keep = keep.unwrap_or(Lsn::MAX);
-        let Some(last) = archive.epochs.values().rfind(|epoch| epoch.start_lsn < keep) else {
-            return Ok(Amount::default());
-        };
         // The names sort by the epoch, and then by the last record.
         let is_garbage = |l: &Listed| match l.name {
             ObjectName::Wal(name) if name.last < keep => {
@@ -316,7 +377,14 @@ impl<'a> Sweep<'a> {
         let refusal = match self.mode {
             Mode::DryRun => None,
             Mode::Full { now_us } => delete_without_pin(&self.access, names, now_us).await?,
-            Mode::Pinned(pin) => pin.delete(names).await?,
+            Mode::Pinned(pin, deleting) => {
+                let mut refusal = None;
+                for batch in names.chunks(BATCH) {
+                    let _held = deleting.read().await;
+                    refusal = refusal.or(pin.delete(batch).await?);
+                }
+                refusal
+            }
         };
         Ok(refusal.map(|e| _ = self.refusal.lock().get_or_insert(e)).is_none())
     }

@@ -225,7 +225,7 @@ pub(crate) fn decide(
 
 /// Whether a timeline had a running cluster after `since`, by its documents or by the clock of the store. One without any
 /// documents counts as in use.
-fn is_in_use(catalog: &Catalog, timeline: TimelineId, since: CommitTs) -> bool {
+pub(super) fn is_in_use(catalog: &Catalog, timeline: TimelineId, since: CommitTs) -> bool {
     // A timeline was in use when another one started to continue it.
     let started = catalog.timelines.values().filter(|d| d.timeline == timeline || d.parent == timeline);
     let started = started.map(|d| (ObjectName::Timeline(d.timeline), d.created_us));
