@@ -15,7 +15,7 @@ use crate::catalog::owners::BaseRef;
 use crate::restore::plan::{Target, plan};
 use crate::timers::scaled;
 use crate::upkeep::audit::AUDIT_INTERVAL;
-use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
+use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, RETRY_PAUSE, due, pause_after_prune};
 use crate::upkeep::prune::prune_until;
 use crate::upload::archive::ArchiverState;
 
@@ -206,8 +206,7 @@ impl<'a> Duties<'a> {
             }))
         });
         let Some(pruned) = pruned.await.transpose() else { return };
-        *self.next_prune.lock() =
-            Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
+        *self.next_prune.lock() = Instant::now() + pause_after_prune(pruned.as_ref().err());
         self.owner.note(Duty::Prune, pruned.as_ref().err());
         self.host.pruned(pruned);
         self.owner.save().await;

@@ -26,6 +26,15 @@ pub enum Duty {
 }
 
 impl Duty {
+    /// Says when a warning can end, unless that is within a minute.
+    const fn next_attempt(self) -> &'static str {
+        match self {
+            Self::Prune | Self::PruneCopy => "; the next attempt follows within ten minutes",
+            Self::Merge | Self::MergeCopy => "; the next attempt follows within an hour",
+            Self::Base | Self::OwnerRecord | Self::History => "",
+        }
+    }
+
     const fn action(self) -> &'static str {
         match self {
             Self::Base => "create a base backup",
@@ -53,7 +62,8 @@ impl Failures {
             Some(error) => {
                 let can_pass = error.is_transient() || matches!(error, Error::PinLost(_));
                 let counts = !can_pass || self.0.contains_key(&duty);
-                self.0.insert(duty, counts.then(|| format!("cannot {}: {error}", duty.action())));
+                self.0
+                    .insert(duty, counts.then(|| format!("cannot {}: {error}{}", duty.action(), duty.next_attempt())));
             }
         }
     }

@@ -5,6 +5,8 @@ use std::time::Duration;
 use mainstay_engine::CommitTs;
 
 use crate::catalog::base::BaseInfo;
+use crate::error::Error;
+use crate::timers::scaled;
 use crate::upkeep::schedule::Schedule;
 
 /// Pause between two checks whether a base backup is needed.
@@ -18,7 +20,19 @@ const EPOCHS_MAX: usize = 50;
 /// Time between two prunes. A new base backup starts one, too.
 pub const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Pause after a prune that failed, for example because a restore is running.
-pub const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
+const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
+/// The same if deletes are forbidden. A prune finds that out with its first requests.
+const DENIED_PAUSE: Duration = Duration::from_secs(30);
+
+/// Returns the time until the next prune, after one that has ended with this error or without one.
+#[must_use]
+pub fn pause_after_prune(error: Option<&Error>) -> Duration {
+    scaled(match error {
+        None => PRUNE_INTERVAL,
+        Some(Error::CannotDelete(_)) => DENIED_PAUSE,
+        Some(_) => PRUNE_RETRY_PAUSE,
+    })
+}
 
 /// What is known about the base backups in the repository.
 #[derive(Clone, Debug, Default)]

@@ -11,7 +11,7 @@ use mainstay_backup::supervisor::known_repository::{Known, recall, remember};
 use mainstay_backup::supervisor::{Audits, Checked};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
-use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE};
+use mainstay_backup::upkeep::due::{CHECK_INTERVAL, pause_after_prune};
 use mainstay_backup::upkeep::merge::merge_regularly;
 use mainstay_backup::upkeep::prune::prune;
 use mainstay_backup::upkeep::retention::Policy;
@@ -239,7 +239,7 @@ impl CopyTask {
             }
             if let Some(keep) = self.keep.as_ref().filter(|_| is_new || Instant::now() >= next_prune) {
                 let pruned = prune(&audits.repository, Some(store.identity()), keep, false).await;
-                next_prune = Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
+                next_prune = Instant::now() + pause_after_prune(pruned.as_ref().err());
                 self.note_in_copy(copying, Duty::PruneCopy, pruned.as_ref().err());
                 report_prune(pruned, &mut prune_fails, &self.events);
             }
