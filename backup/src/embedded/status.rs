@@ -12,7 +12,9 @@ use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::local::is_client_write;
 use crate::catalog::base::BaseInfo;
+use crate::owner::log_source::find_record;
 use crate::supervisor::Supervisor;
 use crate::upload::archive::ArchiverState;
 use crate::{Error, LogSource, RecordSource, Result};
@@ -138,7 +140,11 @@ impl Shared {
         let status = self.status();
         let confirmed = self.restorable.get();
         let is_confirmed = match &*self.source.lock() {
-            Source::Open(store) => confirmed > Lsn::ZERO && age_after(store, confirmed) == Some(Duration::ZERO),
+            Source::Open(store) => {
+                let log = LogSource::new(Arc::clone(store.log()));
+                confirmed > Lsn::ZERO
+                    && matches!(find_record(&log, confirmed, store.appended().get(), is_client_write), Ok(None))
+            }
             _ => false,
         };
         let mut state = self.state.lock();
