@@ -20,8 +20,8 @@ use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::owner::succession::Decision;
-use crate::owner::{Claimant, Keeps, Role, Verdict};
-use crate::repository::new_ulid;
+use crate::owner::{Claimant, Fork, Keeps, Role, Verdict, Writer};
+use crate::repository::{Repository, new_ulid};
 use crate::restore::destination::{is_unfinished, offer_tables};
 use crate::restore::plan::{RestorePlan, is_in_latest};
 use crate::supervisor::known_repository::{Known, recall, remembers_any};
@@ -40,6 +40,16 @@ struct Local {
     is_blank: bool,
     /// Its timeline began with a restore to an earlier moment.
     is_rollback: bool,
+}
+
+impl Local {
+    fn new(is_blank: bool, fork: Option<Fork>) -> Self {
+        Self { is_blank, is_rollback: fork.is_some_and(|fork| fork.keeps == Keeps::Target) }
+    }
+}
+
+fn fork_of(writer: &Writer) -> Option<Fork> {
+    writer.lineage.as_ref()?.forks.first().copied()
 }
 
 /// What to do with a directory that has a database.
@@ -72,6 +82,52 @@ fn first_step(local: Local, decision: Decision, verdict: Option<&Verdict>) -> St
     }
 }
 
+/// Fences the owner if the step is to take over. Returns the step that is left, which is `Replace` if the data is behind.
+async fn take_over(succession: Succession<'_>, own: Identity, fork: Option<Fork>, step: Step) -> Result<Step> {
+    let repository = succession.repository;
+    match step {
+        Step::TakeOverIfLatest if !is_latest(repository, fork).await? => return Ok(Step::Replace),
+        Step::TakeOverIfLatest | Step::RollBack => succession.fence(own).await?,
+        Step::Continue | Step::OpenAlone | Step::Replace | Step::Refuse => {}
+    }
+    if step == Step::TakeOverIfLatest && !is_latest(repository, fork).await? {
+        return Err(Error::Fenced(repository.url().to_owned()));
+    }
+    Ok(step)
+}
+
+/// Decides the same for restored data that has opened without its repository, now that this has given a verdict. The next claim then
+/// takes over, or is refused. An open database cannot be replaced.
+///
+/// # Errors
+/// Nothing is decided yet.
+pub(super) async fn decide_late(
+    repository: &Repository,
+    claimant: &mut Claimant,
+    writer: &Writer,
+    verdict: &Verdict,
+) -> Result<()> {
+    let (fork, decision) = (fork_of(writer), writer.decision);
+    let (own, step) = (
+        Identity { cluster: writer.id.cluster, timeline: writer.id.timeline },
+        first_step(Local::new(false, fork), decision, Some(verdict)),
+    );
+    match take_over(Succession { repository, claimant, decision }, own, fork, step).await {
+        Ok(_) => claimant.continue_early(writer).await,
+        Err(error) => {
+            claimant.withdraw_early().await;
+            if matches!(
+                error,
+                Error::Store { .. } | Error::NoRepository(_) | Error::RepositoryGone(_) | Error::Fenced(_)
+            ) {
+                return Err(error);
+            }
+            tracing::warn!("backups: {error}");
+        }
+    }
+    Ok(())
+}
+
 /// See [`Builder::open`]. It blocks, and must not run in async code.
 pub(super) fn open(builder: &Builder, dir: &Path) -> Result<(Db, Backups)> {
     let mut disturbed = None;
@@ -100,13 +156,14 @@ struct Ready {
     db: Db,
     /// The base backup that it was restored from.
     base: Option<BaseInfo>,
+    warnings: Vec<String>,
     step: Step,
     is_blank: bool,
 }
 
 impl Attempt<'_> {
     fn run(mut self) -> Result<(Db, Backups)> {
-        let Ready { db, base, step, is_blank } = match self.prepare() {
+        let Ready { db, base, warnings, step, is_blank } = match self.prepare() {
             Ok(ready) => ready,
             Err(e) => {
                 self.runtime.block_on(self.claimant.withdraw_early());
@@ -115,10 +172,11 @@ impl Attempt<'_> {
         };
         let (tell, first_verdict) = std::sync::mpsc::sync_channel(1);
         let url = self.checked.repository.url().to_owned();
-        let problem = (step == Step::OpenAlone).then(|| format!("nothing is backed up: {url} is out of reach"));
-        let opened = Opened { claimant: self.claimant, gate: db.write_gate(), base, problem, first_verdict: tell };
+        let is_alone = step == Step::OpenAlone;
+        let opened =
+            Opened { claimant: self.claimant, gate: db.write_gate(), base, warnings, is_alone, first_verdict: tell };
         let backups = self.checked.start(&db, Some((self.runtime, opened)))?;
-        let timeout = if step == Step::OpenAlone { Duration::ZERO } else { OWNER_TIMEOUT };
+        let timeout = if is_alone { Duration::ZERO } else { OWNER_TIMEOUT };
         match first_verdict.recv_timeout(timeout) {
             Ok(Verdict::Current | Verdict::Disputed(_)) => Ok((db, backups)),
             Ok(verdict) if !matches!(verdict, Verdict::Gone | Verdict::Unreadable(_)) => Err(Error::Fenced(url)),
@@ -144,9 +202,9 @@ impl Attempt<'_> {
             recall(&store, Known::First(&repository)).await;
             (writer_of(&store, Role::Starting, decision).await, remembers_any(&store).await != Some(false))
         });
-        let fork = writer.lineage.as_ref().and_then(|lineage| lineage.forks.first().copied());
+        let fork = fork_of(&writer);
         let is_blank = !has_repository && store.log().start().lsn == Lsn::ZERO && last_write(&store)?.lsn == Lsn::ZERO;
-        let local = Local { is_blank, is_rollback: fork.is_some_and(|fork| fork.keeps == Keeps::Target) };
+        let local = Local::new(is_blank, fork);
         let answer =
             self.runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, self.claimant.claim(&writer)).await });
         drop(writer);
@@ -155,20 +213,11 @@ impl Attempt<'_> {
             Ok(Err(e)) if is_blank || !matches!(e, Error::Store { .. }) => return Err(e),
             _ => None,
         };
-        let mut step = first_step(local, decision, verdict.as_ref());
-        let newest = fork.filter(|_| step == Step::TakeOverIfLatest);
-        if step == Step::TakeOverIfLatest && !self.runtime.block_on(is_latest(&repository, newest))? {
-            step = Step::Replace;
-        }
+        let succession = Succession { repository: &repository, claimant: &mut self.claimant, decision };
+        let step = first_step(local, decision, verdict.as_ref());
+        let step = self.runtime.block_on(take_over(succession, store.identity(), fork, step))?;
         match step {
-            Step::Continue | Step::OpenAlone => {}
-            Step::TakeOverIfLatest | Step::RollBack => {
-                let succession = Succession { repository: &repository, claimant: &mut self.claimant, decision };
-                self.runtime.block_on(succession.fence(store.identity()))?;
-                if step == Step::TakeOverIfLatest && !self.runtime.block_on(is_latest(&repository, newest))? {
-                    return Err(Error::Fenced(repository.url().to_owned()));
-                }
-            }
+            Step::Continue | Step::OpenAlone | Step::TakeOverIfLatest | Step::RollBack => {}
             Step::Replace => {
                 self.check_replaceable(&store, verdict.as_ref())?;
                 drop(store);
@@ -176,7 +225,7 @@ impl Attempt<'_> {
             }
             Step::Refuse => return Err(self.refusal(store.identity(), verdict.as_ref())),
         }
-        Ok(Ready { db, base: None, step, is_blank })
+        Ok(Ready { db, base: None, warnings: Vec::new(), step, is_blank })
     }
 
     fn check_replaceable(&self, store: &Arc<Store>, verdict: Option<&Verdict>) -> Result<()> {
@@ -234,10 +283,16 @@ impl Attempt<'_> {
             Recovery::remove_from(&*repository.env().fs, self.dir);
             old.replace(to)?;
         }
-        plan.iter().flat_map(|plan| &plan.problems).for_each(|problem| tracing::warn!("backups: {problem}"));
+        let warnings = plan.as_ref().map(|plan| plan.problems.clone()).unwrap_or_default();
         // Otherwise, `flush` waits for a new base backup. A program that is always killed early would make each restore longer.
         let is_recent = |plan: &&RestorePlan| !plan.base.is_empty() && plan.base.timeline == plan.landing_timeline;
         let base = plan.as_ref().filter(is_recent).map(|plan| BaseInfo::from(&plan.base));
-        Ok(Ready { db: Db::open_with(self.dir, self.options)?, base, step: Step::Replace, is_blank: plan.is_none() })
+        Ok(Ready {
+            db: Db::open_with(self.dir, self.options)?,
+            base,
+            warnings,
+            step: Step::Replace,
+            is_blank: plan.is_none(),
+        })
     }
 }

@@ -55,6 +55,8 @@ pub(super) enum Part {
     Prune,
     /// Any other duty that keeps failing.
     Upkeep,
+    /// The warnings of the restore with which the database has opened.
+    Restore,
     /// The options of the repository's mount.
     Mount,
 }

@@ -63,8 +63,10 @@ pub(super) struct Opened {
     pub(super) gate: Arc<WriteGate>,
     /// The base backup that the database was just restored from.
     pub(super) base: Option<BaseInfo>,
-    /// What is wrong until the first claim has ended.
-    pub(super) problem: Option<String>,
+    /// The warnings of that restore.
+    pub(super) warnings: Vec<String>,
+    /// Whether it has opened without an answer of the repository.
+    pub(super) is_alone: bool,
     /// Gets the result of the first claim that no other writer contests.
     pub(super) first_verdict: SyncSender<Verdict>,
 }
@@ -85,8 +87,15 @@ impl Running {
         opened: Option<(OwnRuntime, Opened)>,
     ) -> mainstay_engine::Result<Self> {
         let (closing, dir, (runtime, opened)) = (CancellationToken::new(), store.dir().to_owned(), opened.unzip());
+        let alone = format!("nothing is backed up: {} is out of reach", options.repository.url());
         let (worker, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
-        shared.report(Part::Ownership, opened.as_ref().and_then(|opened| opened.problem.clone()));
+        if let Some(Opened { warnings, is_alone, .. }) = &opened {
+            shared.report(Part::Ownership, is_alone.then_some(alone));
+            shared.report(
+                Part::Restore,
+                (!warnings.is_empty()).then(|| format!("restored with a warning: {}", warnings.join("; "))),
+            );
+        }
         let (report, started) = std::sync::mpsc::sync_channel(1);
         let run = move || {
             let runtime = match runtime.map_or_else(|| OwnRuntime::new(&dir), Ok) {

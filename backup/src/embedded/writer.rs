@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -13,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Checked;
 use super::local::is_client_write;
+use super::open::decide_late;
 use super::status::{Part, Shared};
 use super::thread::Opened;
 use crate::catalog::base::BaseInfo;
@@ -35,10 +37,13 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after the first attempt to archive has failed or was refused. It doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// For how long the warnings of a restore are reported.
+const WARNINGS_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Size to which objects grow while the archive is behind.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 const TAKEN_OVER: &str =
     "another database has taken over the repository. Close this one; opening it again continues from the other";
+const TAKING_OVER: &str = "it was restored, and waits until the previous database has closed or is silent";
 const NOT_TAKEN_OVER: &str = "it was restored, and has not taken over the repository; open it again";
 
 /// What the thread of the backups does.
@@ -87,7 +92,7 @@ impl Worker {
     pub(super) async fn run(self, opened: Option<Opened>) {
         tokio::select! {
             () = self.work(opened) => {}
-            () = self.sync_regularly() => {}
+            _ = join(self.sync_regularly(), self.end_warnings()) => {}
         }
         self.shared.publish();
     }
@@ -99,6 +104,7 @@ impl Worker {
         self.shared.report(Part::Mount, warning.map(|warning| warning.to_string()));
         recall(store, Known::First(repository)).await;
         let writer = writer_of(store, Role::Primary, self.options.decision).await;
+        let mut is_alone = opened.as_ref().is_some_and(|opened| opened.is_alone);
         let (mut claimant, gate, base, first_verdict) = match opened {
             Some(Opened { mut claimant, gate, base, first_verdict, .. }) => {
                 claimant.continue_early(&writer).await;
@@ -115,7 +121,7 @@ impl Worker {
         let mut pause = PAUSE_MIN;
         loop {
             let is_last = self.closing.is_cancelled();
-            let verdict = claimant.claim(&writer).await;
+            let verdict = self.claim(&mut claimant, &writer, &mut is_alone).await;
             let why = match (verdict, claimant.fence()) {
                 (Ok(verdict @ (Verdict::Current | Verdict::Disputed(_))), Some(fence)) => {
                     let supervisor = self.supervise(Arc::clone(&fence), base.clone());
@@ -154,6 +160,18 @@ impl Worker {
             self.closing.run_until_cancelled(sleep(pause)).await;
             pause = PAUSE_MAX.min(pause * 2);
         }
+    }
+
+    /// Claims the repository. If the database has opened alone, the first answer decides what opening could not.
+    async fn claim(&self, claimant: &mut Claimant, writer: &Writer, is_alone: &mut bool) -> Result<Verdict> {
+        let verdict = claimant.claim(writer).await?;
+        if !*is_alone || !matches!(verdict, Verdict::Waiting(_)) {
+            return Ok(verdict);
+        }
+        self.shared.report(Part::Ownership, Some(format!("nothing is backed up: {TAKING_OVER}")));
+        Box::pin(decide_late(&self.source.repository, claimant, writer, &verdict)).await?;
+        *is_alone = false;
+        claimant.claim(writer).await
     }
 
     /// Begins an ownership.
@@ -267,6 +285,11 @@ impl Worker {
             let synced = blocking(move || store.sync()).await;
             self.shared.report(Part::Disk, synced.err().map(|e| e.to_string()));
         }
+    }
+
+    async fn end_warnings(&self) {
+        sleep(WARNINGS_TIME).await;
+        self.shared.report(Part::Restore, None);
     }
 
     async fn sync_regularly(&self) {

@@ -42,7 +42,10 @@ impl<'a> Unfinished<'a> {
     /// Replays what was archived since the last plan.
     pub(crate) async fn read_on(self) -> Result<Self> {
         let Self { repository, options, dir, store, destination, .. } = self;
-        let (plan, access) = (plan_latest(repository, Some(&self.plan)).await?, repository.access().await?);
+        let (mut plan, access) = (plan_latest(repository, Some(&self.plan)).await?, repository.access().await?);
+        // Only the download has met the objects that are unusable.
+        plan.problems.retain(|problem| !self.plan.problems.contains(problem));
+        plan.problems.extend(self.plan.problems);
         let start = Start { manifest: None, position: store.position(), records: 0, pieces: plan.pieces.clone() };
         let restore = Restore::new(repository, &access, &plan, dir, &destination, options);
         let (store, _) = restore.replay(start, |_| Ok(store)).await?;
