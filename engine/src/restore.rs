@@ -114,6 +114,14 @@ impl Builder {
         self.tree.get_with(keyspace, key, |_, envelope| envelope.to_vec())
     }
 
+    /// Whether any key with this prefix has a value so far.
+    ///
+    /// # Errors
+    /// Those of the tree.
+    pub fn has_prefix(&self, keyspace: Keyspace, prefix: &[u8]) -> Result<bool> {
+        Ok(self.tree.view().scan_prefix(keyspace, prefix, false).next().transpose()?.is_some())
+    }
+
     /// Applies one record.
     ///
     /// # Errors

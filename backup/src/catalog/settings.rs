@@ -33,6 +33,9 @@ pub struct Settings {
     /// The arguments of `cluster mode` that give the mode of the cluster. It is stored only so that a restore can name it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
+    /// The zones in which its primary should run, for the same reason.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub preferred_zones: Vec<String>,
     /// The time of the cluster at which it has moved to this repository from another one, in microseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved_us: Option<u64>,

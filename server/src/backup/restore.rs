@@ -16,10 +16,13 @@ use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::restore::plan::Answer;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan, plan_keys};
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::restore::Builder;
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
 use mainstay_node::archive::StoredSettings;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
+use mainstay_node::service::system_keys::SystemKey;
 use mainstay_status::format::{size, text, time};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -40,10 +43,9 @@ const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
 const CONFIGURED_ADVICE: &str = "that command has no TLS and no addresses; if the nodes have configuration files, start them as \
                                  usual instead: see `mainstay runbook all-nodes-lost`";
 /// What the operator must know before starting a node that replaces its cluster.
-const SUCCESSOR_ADVICE: [&str; 3] = [
-    "this node replaces the old cluster; if that stopped less than a minute ago, add --take-over, so that it archives at once",
+const SUCCESSOR_ADVICE: [&str; 2] = [
+    "this node replaces the old cluster; if that is gone, add --take-over to its first start, so that it archives at once",
     "for a trial, or if the old cluster is still running, do not start this node; restore with --new-cluster instead",
-    "if it has links, newer values return from there; `mainstay undo` repairs all linked clusters",
 ];
 
 /// Restore a data directory from a repository, as of a point in time
@@ -210,6 +212,8 @@ struct Summary {
     start_note: Option<String>,
     /// The mode of the old cluster, as arguments for `cluster mode`.
     mode: Option<String>,
+    /// The zones in which its primary was meant to run.
+    preferred_zones: Vec<String>,
     /// A `Db` has written the data, and can open it.
     #[serde(skip)]
     is_embedded: bool,
@@ -229,6 +233,26 @@ struct Summary {
     /// The objectives that the backed-up cluster has stored.
     rpo_objective_s: Option<f64>,
     rto_objective_s: Option<f64>,
+}
+
+/// What the restored data says about its cluster.
+#[derive(Default)]
+struct Contents {
+    settings: Option<StoredSettings>,
+    has_links: bool,
+    has_users: bool,
+}
+
+impl Contents {
+    fn of(data: &Builder) -> Self {
+        // Needless advice does less harm than missing advice.
+        let has = |kind: SystemKey| data.has_prefix(Keyspace::SYSTEM, &[kind as u8]).unwrap_or(true);
+        Self {
+            settings: StoredSettings::restored(data),
+            has_links: has(SystemKey::Link),
+            has_users: has(SystemKey::User),
+        }
+    }
 }
 
 /// Duration of each phase in seconds.
@@ -297,10 +321,10 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         output::eprint(plan.to_string());
     }
     let locate = started.elapsed();
-    let settings = Arc::new(Mutex::new(None));
-    let found = Arc::clone(&settings);
+    let contents = Arc::new(Mutex::new(Contents::default()));
+    let found = Arc::clone(&contents);
     let options = RestoreOptions {
-        inspect: Arc::new(move |data| *found.lock() = StoredSettings::restored(data)),
+        inspect: Arc::new(move |data| *found.lock() = Contents::of(data)),
         new_cluster: args.new_cluster.then(new_cluster),
         progress: show_progress(),
         instant: args.instant,
@@ -315,7 +339,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
     let (followed, restored) = mainstay_backup::restore(&repository, &plan, data, &options).await?;
     announce_plan(global.output, &plan, &followed);
     let (exit, plan) = (exit(&followed), followed);
-    let (settings, doubt) = newest_settings(&plan, settings.lock().take());
+    let (settings, doubt) = newest_settings(&plan, contents.lock().settings.take());
     if !args.new_cluster {
         leave_record(
             data,
@@ -326,7 +350,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
     let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref(), doubt);
     let time_offset_us =
         if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
-    let text = text(&restored, args.new_cluster);
+    let text = text(&restored, &contents.lock(), args.new_cluster);
     output::print(global.output, &RestoreReport { plan: &plan, restored, time_offset_us }, || text)?;
     Ok(exit)
 }
@@ -400,7 +424,7 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
 
 /// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
 ///
-/// The command lacks `--take-over`. That flag matters only if the old cluster wrote within the last minute, and so may be running.
+/// The command lacks `--take-over`. Only the operator knows that the old cluster is gone.
 fn start_command(
     args: &RestoreArgs,
     data: &Path,
@@ -459,6 +483,7 @@ fn summarize(
         start_command: start_command(args, data, repository, settings),
         start_note: notes.into_iter().flatten().reduce(|a, b| format!("{a}; {b}")).filter(|_| !args.new_cluster),
         mode: settings.and_then(StoredSettings::mode).map(str::to_owned),
+        preferred_zones: settings.map(|s| s.preferred_zones.clone()).unwrap_or_default(),
         is_embedded: !args.instant && settings.is_some_and(StoredSettings::is_embedded),
         rpo_objective_s: objective("recovery.rpo"),
         rto_objective_s: objective("recovery.rto"),
@@ -483,7 +508,7 @@ fn summarize(
     }
 }
 
-fn text(l: &Summary, is_trial: bool) -> String {
+fn text(l: &Summary, contents: &Contents, is_trial: bool) -> String {
     let Phases { locate, fetch, replay, open } = l.phases;
     let mut lines = vec![
         format!(
@@ -512,13 +537,24 @@ fn text(l: &Summary, is_trial: bool) -> String {
             Some(mode) => format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"),
             None => "the mode is quorum; the backup does not say which one the old cluster had".to_owned(),
         });
+        if !l.preferred_zones.is_empty() {
+            let zones = text::shell_word(&l.preferred_zones.join(","));
+            lines.push(format!(
+                "the old cluster preferred zones; if they still apply, run `mainstay cluster prefer-zones {zones}`"
+            ));
+        }
         lines.extend(SUCCESSOR_ADVICE.map(str::to_owned));
+        if contents.has_links {
+            lines.push("newer values return from its linked clusters; `mainstay undo` repairs all of them".to_owned());
+        }
     }
     if l.remote_bytes > 0 {
         let bytes = size::bytes(l.remote_bytes);
         lines.push(format!("{bytes} are still in the repository; the node fetches them while it runs"));
     }
-    lines.push("if the cluster has users, they are suspended until you run `mainstay user confirm`".to_owned());
+    if contents.has_users {
+        lines.push("its users are suspended until you run `mainstay user confirm`".to_owned());
+    }
     lines.join("\n")
 }
 

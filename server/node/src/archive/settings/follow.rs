@@ -178,8 +178,20 @@ impl Following<'_> {
         let unapplied = values.keys().filter(|path| self.settings.own.lacks_policy(path)).cloned().collect();
         let mode = cluster.configuration.as_ref().map(|c| successor::mode_arguments(&c.rule)).unwrap_or_default();
         let timeline = store.identity().timeline.0;
-        let moved_us = old.as_ref().and_then(|old| old.moved_to(url, store));
-        let new = Stored(Settings { timeline, disks, key_id, copy_key_id, values, unapplied, mode, moved_us });
+        let preferred_zones =
+            cluster.configuration.as_ref().map(|c| c.rule.policy.preferred_zones.clone()).unwrap_or_default();
+        let moved_us = kept.and_then(|old| old.moved_to(url, store));
+        let new = Stored(Settings {
+            timeline,
+            disks,
+            key_id,
+            copy_key_id,
+            values,
+            unapplied,
+            mode,
+            preferred_zones,
+            moved_us,
+        });
         if Some(&new) != kept {
             // After a failure, the next look at the stored settings shows whether they must be written again.
             let _ = write(self.driver, store, epoch, &new).await;
