@@ -7,6 +7,8 @@ mod page;
 use std::path::PathBuf;
 
 use clap::Args;
+use mainstay_backup::Repository;
+use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;
@@ -48,6 +50,8 @@ pub struct ReportArgs {
 struct Report {
     /// `met`, `missed` or `unknown`.
     verdict: &'static str,
+    /// The verdict in one sentence, with the period that it covers.
+    headline: String,
     cluster: String,
     repository: String,
     /// The version of this program.
@@ -79,6 +83,13 @@ async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
     nodes.into_iter().map(|(_, node)| node).filter(is_member).collect()
 }
 
+/// Whether the repository is on the disk of a node's data. Only running nodes know that about a directory.
+fn shares_disk(nodes: &[DiagnoseResponse], repository: &Repository) -> Option<bool> {
+    let archives = nodes.iter().filter_map(|node| node.status.as_ref()?.archive.as_ref());
+    let own = archives.filter(|archive| Place::of(&archive.address) == Place::of(repository.address()));
+    if repository.url().starts_with("file:") { own.map(|archive| archive.on_own_disk).max() } else { Some(false) }
+}
+
 pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
     let made_us = time::now_us();
     let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
@@ -104,6 +115,7 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     let is_met = period.is_met();
     let report = Report {
         verdict: mainstay_drill::page::met(is_met),
+        headline: page::headline(&period, shares_disk(&nodes, &repository)),
         cluster,
         repository: repository.url().to_owned(),
         version: env!("CARGO_PKG_VERSION"),

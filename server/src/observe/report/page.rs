@@ -141,6 +141,27 @@ fn period(p: &Period) -> String {
     format!("{}{why} to {}", utc_seconds(p.from_us), utc_seconds(p.to_us))
 }
 
+/// Returns the verdict in one sentence, which an auditor can quote without the rest of the page.
+pub(super) fn headline(p: &Period, shares_disk: Option<bool>) -> String {
+    let names = |is_so: fn(&Outcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
+        (true, true) => "the RPO and the RTO were",
+        (true, false) => "the RPO was",
+        (false, true) => "the RTO was",
+        (false, false) => "any objective was",
+    };
+    let verdict = match p.is_met() {
+        Some(true) => format!("{} met", names(|o| o.is_met == Some(true))),
+        Some(false) => format!("{} missed", names(|o| o.is_met == Some(false))),
+        None => format!("it is not known whether {} met", names(|o| o.objective_ms.is_some() && o.is_met.is_none())),
+    };
+    let disk = match shares_disk {
+        Some(true) => "; the archive shares a disk with the data, so one failure can destroy both",
+        None => "; the archive is a directory, and may share a disk with the data",
+        Some(false) => "",
+    };
+    format!("In the {} from {}, {verdict}{disk}.", millis((p.to_us - p.from_us) / 1000), period(p))
+}
+
 /// Describes the backups at the time of the report.
 fn backups(report: &Report) -> [(&'static str, String); 6] {
     let b = &report.backups;
@@ -165,7 +186,6 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
 
 pub(super) fn html(report: &Report) -> anyhow::Result<String> {
     let p = &report.period;
-    let period = period(p);
     let keys = |name| legend([(name, BLUE), ("objective", RED), ("missed", PINK), ("unknown", GRAY)]);
     let result = |e: &Entry| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
         _ if e.is_only_listed => "does not count",
@@ -173,6 +193,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         false => "pass",
     };
     let body = html! {
+        p { b { (report.headline) } }
         .objectives {
             (outcome_card("RPO: how much could be lost?", &p.rpo, "an exposure"))
             (outcome_card("RTO: how long would a recovery take?", &p.rto, "a prediction"))
@@ -209,7 +230,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         (list([
             ("cluster", report.cluster.clone()),
             ("repository", report.repository.clone()),
-            ("period", period.clone()),
+            ("period", period(p)),
             ("version", format!("Mainstay {}", report.version)),
             ("sources", sources(report)),
             ("to make it again", report.command.clone()),
@@ -217,7 +238,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         h2 { "Where each figure comes from" }
         (list(METHODS.map(|(name, text)| (name, text.to_owned()))))
     };
-    Ok(page("Mainstay recovery objectives", report.verdict, &format!("{period}, {}", report.repository), &body))
+    Ok(page("Mainstay recovery objectives", report.verdict, &report.repository, &body))
 }
 
 pub(super) fn text(report: &Report) -> String {
@@ -233,13 +254,9 @@ pub(super) fn text(report: &Report) -> String {
         .map(|(name, o)| format!("{name}: {}", o.reasons.join("; ")));
     let recoveries = p.recoveries.iter().map(|r| format!("{}: {}", utc_seconds(r.record.began_us), r.text));
     let problems = report.problems.iter().map(|problem| format!("warning: {problem}"));
-    let remarks = reasons
-        .chain(recoveries)
-        .chain(problems)
-        .chain([format!("period: {}", period(p)), format!("sources: {}", sources(report))])
-        .collect();
+    let remarks = reasons.chain(recoveries).chain(problems).chain([format!("sources: {}", sources(report))]).collect();
     let head = &["for", "objective", "worst", "met", "missed", "unknown", "verdict"];
-    Table { head, rows: outcomes.map(row).into(), remarks }.text()
+    format!("{}\n\n{}", report.headline, Table { head, rows: outcomes.map(row).into(), remarks }.text())
 }
 
 #[cfg(test)]
