@@ -405,7 +405,9 @@ impl Copier {
         let timeline = doc.timeline;
         self.copy_base(doc, base).await?;
         let before = self.progress.of(timeline).log.map(|log| log.lsn);
-        let before = before.or(self.progress.of(doc.parent).log.map(|_| doc.start_lsn.prev()));
+        // If the copy has any log of the parent, readers expect all of this timeline.
+        let has_parent = before.is_none() && self.target.list_logs().await?.0.contains(&doc.parent);
+        let before = before.or(has_parent.then(|| doc.start_lsn.prev()));
         if let Some(first) = before.map(Lsn::next).filter(|first| *first <= base.at.lsn) {
             let gap = Missing { timeline, first, last: base.at.lsn };
             record_gap(&self.to, &self.target, &writer(doc, Epoch(0)), gap).await?;
