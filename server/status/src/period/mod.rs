@@ -128,14 +128,24 @@ pub struct Period {
 struct Figures {
     drilled: fn(&Entry) -> Option<u64>,
     achieved: fn(&Described) -> Achieved,
+    /// Since when a recovery that has met the objective proves it.
+    proved_from_us: fn(&Described) -> u64,
     /// What it means if the evidence misses the objective.
     miss: &'static str,
 }
 
-const RPO: Figures =
-    Figures { drilled: |entry| entry.rpo_ms, achieved: |r| r.rpo, miss: "writes reached the repository too late" };
-const RTO: Figures =
-    Figures { drilled: |entry| entry.rto_ms, achieved: |r| r.rto, miss: "a restore would have taken too long" };
+const RPO: Figures = Figures {
+    drilled: |entry| entry.rpo_ms,
+    achieved: |r| r.rpo,
+    proved_from_us: |r| r.record.kept_until_us,
+    miss: "writes reached the repository too late",
+};
+const RTO: Figures = Figures {
+    drilled: |entry| entry.rto_ms,
+    achieved: |r| r.rto,
+    proved_from_us: |r| r.record.last_sign_us,
+    miss: "a restore would have taken too long",
+};
 
 impl Period {
     /// Judges a period. `recoveries` are in order.
@@ -269,7 +279,11 @@ impl Figures {
             None if objective_ms.is_some() => State::Unknown,
             _ => State::Measured,
         };
-        let sign_us = if state == State::Measured { recovery.record.last_sign_us } else { u64::MAX };
+        let sign_us = match state {
+            State::Measured if is_met.is_some() => (self.proved_from_us)(recovery),
+            State::Measured => recovery.record.last_sign_us,
+            _ => u64::MAX,
+        };
         Interval {
             worst_ms: ms.filter(|_| state == State::Measured),
             is_upper_bound: true,
