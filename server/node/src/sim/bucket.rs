@@ -37,6 +37,9 @@ pub(super) struct Behavior {
     pub(super) is_down: bool,
     /// Uploads of objects with this prefix are denied.
     pub(super) denies: Option<&'static str>,
+    pub(super) denies_deletes: bool,
+    /// By how many seconds its clock is ahead.
+    pub(super) ahead_s: i64,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +54,8 @@ impl Bucket {
     /// Like S3, it states whole seconds.
     fn dated(&self, mut meta: ObjectMeta) -> ObjectMeta {
         meta.last_modified = <_>::default();
-        meta.last_modified += secs(self.written_us.lock()[&meta.location] / 1_000_000);
+        let seconds = self.written_us.lock()[&meta.location] / 1_000_000;
+        meta.last_modified += secs(seconds.saturating_add_signed(self.behavior.lock().ahead_s));
         meta
     }
 
@@ -170,6 +174,9 @@ impl ObjectStore for Connection {
     fn delete_stream(&self, names: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let this = self.clone();
         let deleted = async move {
+            if this.bucket.behavior.lock().denies_deletes {
+                return Err(Error::PermissionDenied { path: String::new(), source: "403 Access Denied".into() });
+            }
             let (objects, names) = (this.bucket.objects.clone(), names.collect::<Vec<_>>().await);
             this.change(async move { objects.delete_stream(stream::iter(names).boxed()).try_collect().await }).await
         };

@@ -8,7 +8,6 @@
 mod bucket;
 mod clients;
 mod commands;
-mod findings;
 mod ledger;
 mod network;
 mod procedures;
@@ -16,7 +15,6 @@ mod random;
 mod stories;
 mod world;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,20 +83,13 @@ fn play_seeds(count: u64, story: impl AsyncFn(&Arc<World>)) {
 
 #[test]
 fn random_disasters_are_survived_and_judged_truly() {
-    let (mut count, mut time, mut known) = (0, Duration::ZERO, BTreeMap::<_, Vec<_>>::new());
-    // A single seed is played to see its failure, also a known one.
-    let is_single = seeds::chosen(FIXED_SEEDS).nth(1).is_none();
+    let (mut count, mut time) = (0, Duration::ZERO);
     for seed in seeds::chosen(FIXED_SEEDS) {
         let outcome = run(seed, random::story);
         (count, time) = (count + 1, time + outcome.time);
-        let finding = findings::known(&outcome).inspect(|name| println!("seed {seed}: that is the known fault {name}"));
-        match finding.filter(|_| !is_single) {
-            Some(finding) => known.entry(finding).or_default().push(seed),
-            None => seeds::passed(seed, outcome.result()),
-        }
+        seeds::passed(seed, outcome.result());
     }
     println!("{count} stories of {} simulated seconds", time.as_secs());
-    known.iter().for_each(|(finding, seeds)| println!("known finding {finding}: seeds {seeds:?}"));
 }
 
 #[test]

@@ -148,10 +148,16 @@ impl World {
         period
     }
 
+    /// Waits until the primary has a base backup, which a dead prune can delay, and has completed the records of the one before.
+    pub(super) async fn until_evidence(&self, nodes: &[u64]) {
+        self.until("a base backup", || self.live(self.primary(nodes)?)?.node.archive.terms.bases().newest().cloned())
+            .await;
+        sleep(secs(30)).await;
+    }
+
     /// Checks a period in which no evidence was lost. Only a recovery may leave its verdict open.
     pub(super) async fn check_evidence(self: &Arc<Self>, nodes: &[u64], since_us: u64) {
-        // A new primary completes the records of the one before.
-        sleep(secs(30)).await;
+        self.until_evidence(nodes).await;
         let period = self.report(&self.config(nodes[0]).repository.unwrap(), nodes, since_us).await;
         let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
         for (name, outcome) in [("RPO", period.rpo), ("RTO", period.rto)] {

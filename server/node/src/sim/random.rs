@@ -42,7 +42,9 @@ pub(super) async fn story(w: &Arc<World>) {
         story.nodes = w.until_healthy(&story.nodes).await;
         // A primary that dies in its first seconds loses evidence.
         let is_calm = chance(40);
-        sleep(secs(if is_calm { 30 } else { 0 })).await;
+        if is_calm {
+            w.until_evidence(&story.nodes).await;
+        }
         (story.recent_us, story.evidence_us) = (now_us(), now_us());
         story.work().await;
         Box::pin(story.episode()).await;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use mainstay_backup::Target;
 use mainstay_engine::Lsn;
+use mainstay_tasks::sim;
+use tokio::time::sleep;
 
 use crate::service::Ack::{Archived, Committed};
-use crate::sim::bucket::FIRST;
+use crate::sim::bucket::{COPY, FIRST};
 use crate::sim::commands::{LATEST, Restore};
 use crate::sim::world::{EAST, World};
-use crate::sim::{play, secs};
+use crate::sim::{ms, play, play_seeds, secs};
 
 /// Denies uploads of the log, and writes enough for several segments and tables. Returns the first of these writes.
 async fn fall_behind(w: &Arc<World>, nodes: &[u64]) -> usize {
@@ -119,13 +121,48 @@ fn new_settings_have_their_event_even_if_the_primary_steps_down_before_the_commi
 }
 
 #[test]
-fn a_single_node_archives_the_rest_when_it_stops() {
+fn a_copy_at_the_start_of_a_timeline_has_its_true_lag() {
     play(async |w| {
+        w.create(&[1], &[&format!("copy.repository={COPY}")]).await;
+        w.stop_cluster(&[1]).await;
+        w.bucket(COPY).behavior.lock().latency = ms(300);
+        w.replace(&[4], LATEST, true).await;
+        w.until("the copy", || w.live(4)?.node.archive.copy_status()?.end).await;
+        w.set_down(COPY, true);
+        w.set_load(&[4], ms(50));
+        sleep(secs(30)).await;
+        w.check_status(&[4]).await;
+    });
+}
+
+#[test]
+fn a_prune_does_not_make_verify_fail() {
+    play_seeds(40, async |w| {
         w.create(&[1], &[]).await;
-        w.archived(&[1]).await;
-        let last = w.put(&[1], Committed).await;
-        assert!(!w.try_restore(LATEST).await.unwrap().writes.contains(&last));
-        assert!(w.stop(&[1]).await);
-        assert!(w.try_restore(LATEST).await.unwrap().writes.contains(&last));
+        for _ in 0..6 {
+            w.archived(&[1]).await;
+            w.create_backup(1).await.unwrap();
+        }
+        w.stop_cluster(&[1]).await;
+        sleep(secs(2 * 86_400)).await;
+        let verifying = async {
+            sim::delay(ms(400)).await;
+            w.verify(FIRST).await
+        };
+        tokio::join!(w.prune(FIRST, "1h"), verifying).0.unwrap();
+    });
+}
+
+#[test]
+fn the_warning_about_forbidden_deletes_ends_soon_after_its_cause() {
+    play(async |w| {
+        w.bucket(FIRST).behavior.lock().denies_deletes = true;
+        w.configure(&["backup.keep=1h"]);
+        w.form(&[1]);
+        w.until_warned(&[1], &["may not delete"]).await;
+        w.bucket(FIRST).behavior.lock().denies_deletes = false;
+        let allowed = sim::now();
+        w.until_healthy(&[1]).await;
+        assert!(sim::now() < allowed + secs(40));
     });
 }

@@ -2,7 +2,10 @@
 
 mod archive;
 mod members;
+mod promotions;
+mod regions;
 mod reports;
+mod stops;
 mod takeovers;
 
 use std::sync::Arc;

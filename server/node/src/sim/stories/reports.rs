@@ -5,7 +5,7 @@ use tokio::time::sleep;
 use crate::service::Ack::Committed;
 use crate::sim::bucket::FIRST;
 use crate::sim::commands::{LATEST, Restore};
-use crate::sim::{play, secs};
+use crate::sim::{play, play_seeds, secs};
 
 #[test]
 fn a_miss_outlives_a_restart_and_a_rollback() {
@@ -39,7 +39,7 @@ fn damage_is_found_repaired_and_reported() {
 }
 
 #[test]
-fn a_try_that_is_given_up_belongs_to_the_same_outage() {
+fn only_a_try_that_is_given_up_belongs_to_the_same_outage() {
     // The second try keeps less than the first one, or continues it.
     for continues in [false, true] {
         play(async |w| {
@@ -57,14 +57,47 @@ fn a_try_that_is_given_up_belongs_to_the_same_outage() {
                 sleep(secs(10)).await;
                 found.extend(w.report(FIRST, &[], 0).await.recoveries);
             }
+            if continues {
+                let [first, same, next] = &found[..] else { panic!("{found:#?}") };
+                return assert!(first.rto == same.rto && next.record.tries.is_none());
+            }
             let [first, whole] = &found[..] else { panic!("{found:#?}") };
             assert_eq!(
                 (whole.record.failed_us, whole.record.began_us),
                 (first.record.failed_us, first.record.began_us)
             );
-            assert!(whole.rto.ms > first.rto.ms && whole.lost_writes_at_least == Some(if continues { 1 } else { 2 }));
+            assert!(whole.rto.ms > first.rto.ms && whole.lost_writes_at_least == Some(2));
             let later = w.check(&[3], whole.record.ready_us.unwrap() + 1).await;
             assert!(later.is_met() == Some(true) && later.recoveries.is_empty());
         });
     }
+}
+
+#[test]
+fn a_new_bucket_does_not_judge_the_old_one() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.copy(FIRST, "s3://moved/db").await.unwrap();
+        w.archived(&[1]).await;
+        sleep(secs(60)).await;
+        w.stop_cluster(&[1]).await;
+        w.set(&[1], &["archive.repository=s3://moved/db"]);
+        w.start(&[1]);
+        w.check(&[1], 0).await;
+    });
+}
+
+#[test]
+fn a_period_without_evidence_for_the_rto_is_not_met() {
+    play_seeds(8, async |w| {
+        w.configure(&[]);
+        w.form(&[1]);
+        w.archived(&[1]).await;
+        let period = w.report(FIRST, &[1], 0).await;
+        assert!(
+            period.is_met() <= period.rto.is_met,
+            "false comfort: report: it is met, but {}",
+            period.rto.reasons[0]
+        );
+    });
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_tasks::sim;
+use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
-use crate::sim::bucket::{COPY, FIRST};
+use crate::sim::bucket::{Behavior, COPY, FIRST};
 use crate::sim::commands::{LATEST, Restore};
 use crate::sim::world::{EAST, WEST, World, now_us};
-use crate::sim::{play, secs};
+use crate::sim::{pick, play, play_seeds, secs};
 
 /// Leaves only node 3. Returns an archived write that it lacks.
 async fn leave_a_survivor(w: &Arc<World>) -> usize {
@@ -99,5 +100,36 @@ fn the_other_region_takes_over() {
         w.cut_power(&EAST);
         w.replace(&WEST, Restore { failed_us: w.begin_outage(), ..LATEST }, true).await;
         assert_eq!(w.check(&WEST, 0).await.recoveries.len(), 1);
+    });
+}
+
+#[test]
+fn an_outage_of_the_store_is_not_the_silence_of_the_owner() {
+    play_seeds(12, async |w| {
+        w.create(&[1], &[]).await;
+        w.restore(4, LATEST).await;
+        w.start(pick(&[&[4][..], &[]]));
+        sim::delay(secs(30)).await;
+        let healthy = *w.bucket(FIRST).behavior.lock();
+        *w.bucket(FIRST).behavior.lock() =
+            pick(&[Behavior { is_down: true, ..healthy }, Behavior { denies: Some(""), ..healthy }]);
+        sleep(secs(40) + sim::time_up_to(secs(120))).await;
+        *w.bucket(FIRST).behavior.lock() = healthy;
+        w.start(&[4]);
+        sleep(secs(30)).await;
+        assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), w.timeline(1));
+    });
+}
+
+#[test]
+fn no_promotion_is_advised_that_would_undo_a_rollback() {
+    play(async |w| {
+        w.create(&EAST, &[]).await;
+        w.stop_cluster(&EAST).await;
+        w.lose_disks(&[2]);
+        w.restore(1, LATEST).await;
+        w.start(&EAST);
+        let status = w.until_warned(&EAST, &["has restored data", "is empty"]).await;
+        assert!(!status.attention.concat().contains("--destroyed"), "{:?}", status.attention);
     });
 }
