@@ -263,3 +263,14 @@ async fn a_missing_table_fails_the_restore() {
     let error = execute(&repository(&restored.bucket), &p, &dir, &options).await.unwrap_err().to_string();
     assert!(error.contains(&name) && error.contains("missing") && !dir.exists(), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_downloads_the_tables_instead_of_waiting_for_a_dead_prune() {
+    let Restored { root, bucket, model } = Restored::new().await;
+    let (repository, dir) = (repository(&bucket), root.path().join("again"));
+    drop(repository.pin_to_delete("a prune").await.unwrap());
+    let options = RestoreOptions { engine: Options::tiny(), instant: true, ..RestoreOptions::default() };
+    let latest = plan(&repository, Target::Latest, None).await.unwrap();
+    assert_eq!(execute(&repository, &latest, &dir, &options).await.unwrap().remote_bytes, 0);
+    assert_eq!(content(&Store::open_embedded(Env::real(), &dir, &Options::tiny()).unwrap()), model);
+}

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use mainstay_bucket::{Answer, Bucket};
+use mainstay_bucket::{Answer, Bucket, Request};
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{Db, Env, Options};
 
@@ -108,7 +109,7 @@ fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
             // An attempt dies at any request of its start.
             let port = site.bucket.another_port();
             cut_after(&port, rng.below(90));
-            drop(site.open_by(port, &format!("{name}-died"), false).map(Run::kill));
+            drop(site.open_by(port, &format!("{name}-died"), true).map(Run::kill));
             site.let_time_pass();
         }
         let run = std::thread::scope(|scope| {
@@ -128,7 +129,8 @@ fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
                     (keys.into_iter().take_while(is_safe).collect::<Vec<_>>(), old)
                 })
             });
-            let run = site.open_by(port, &name, old.is_some()).unwrap();
+            // Without `take_over`, each start after a crash would watch the store for 15 s.
+            let run = site.open_by(port, &name, old.is_some() || !is_compared).unwrap();
             if let Some((raced, old)) = old.map(|old| old.join().unwrap()) {
                 confirmed.extend(raced);
                 old.until_fenced();
@@ -199,7 +201,7 @@ fn an_empty_directory_never_becomes_an_empty_database_by_mistake() {
 
 #[test]
 fn the_first_run_may_die_at_any_request() {
-    for requests in (0..70).step_by(if cfg!(feature = "slow-tests") { 3 } else { 9 }) {
+    let die_after = |requests| {
         let site = Site::new();
         let port = site.bucket.another_port();
         cut_after(&port, requests);
@@ -207,7 +209,13 @@ fn the_first_run_may_die_at_any_request() {
         site.let_time_pass();
         let name = if requests % 2 == 0 { "died" } else { "other" };
         assert_eq!((site.run(name, "a"), site.run("next", "b")), (vec!["a".into()], vec!["a".into(), "b".into()]));
-    }
+    };
+    // Most of them wait until they have seen the store work.
+    std::thread::scope(|scope| {
+        for requests in (0..70).step_by(if cfg!(feature = "slow-tests") { 3 } else { 9 }) {
+            scope.spawn(move || die_after(requests));
+        }
+    });
 }
 
 #[test]
@@ -298,8 +306,11 @@ fn a_fenced_database_closes_without_an_error_only_if_all_its_writes_were_confirm
     for writes_more in [false, true] {
         let site = Site::new();
         let old = site.open("old", false).unwrap();
+        old.db.put_with_ttl("expiring", "", Duration::from_secs(3)).unwrap();
         old.confirm("old");
         cut_after(&old.port, 0);
+        let index = [mainstay_engine::expiry::INDEX];
+        until(&old.backups, || old.db.store().view().scan_prefix(Keyspace::SYSTEM, &index, false).next().is_none());
         let _new = site.open("new", true).unwrap();
         if writes_more {
             old.db.put("lost", "").unwrap();
@@ -447,4 +458,92 @@ fn a_gap_is_reported_while_the_repository_is_down() {
     backups.flush(PATIENCE).unwrap();
     backups.close(db).unwrap();
     assert_eq!(site.run("new", "new"), ["churn", "new"]);
+}
+
+#[test]
+fn the_warnings_of_its_restore_are_a_problem() {
+    let site = Site::new();
+    site.run("old", "old");
+    site.bucket.edit(|objects| objects.retain(|name, _| !name.starts_with("p/manifest/")));
+    let new = site.open("new", false).unwrap();
+    new.confirm("new");
+    assert!(new.backups.status().problem.unwrap().contains("the restore does without it"));
+    assert_eq!(keys(&new.db), ["new", "old"]);
+}
+
+#[test]
+fn restored_data_that_opens_without_its_repository_decides_when_that_is_back() {
+    for (is_rollback, is_behind, take_over, succeeds) in
+        [(false, false, false, true), (false, true, true, false), (true, true, false, false), (true, true, true, true)]
+    {
+        let site = Site::new();
+        let Run { db, backups, port } = site.open("old", false).unwrap();
+        let lsn = db.put("old", "").unwrap();
+        backups.close(db).unwrap();
+        let (builder, dir) = (site.builder(&port), site.place.join("new"));
+        if is_rollback { builder.restore_to_lsn(dir, lsn) } else { builder.restore_to_time(dir, SystemTime::now()) }
+            .unwrap();
+        if is_behind {
+            site.run("old", "later");
+        }
+        cut_after(&port, 0);
+        let new = site.open_by(port, "new", take_over).unwrap();
+        new.db.put("alone", "").unwrap();
+        new.port.answer(|_| None);
+        if succeeds {
+            new.confirm("back")
+        } else {
+            new.until_fenced()
+        }
+        assert_eq!(new.backups.close(new.db).is_ok(), succeeds);
+        assert!(Db::open(site.place.join("new")).unwrap().contains_key("alone").unwrap());
+        let expected: &[_] = if succeeds { &["alone", "back", "old"] } else { &["later", "old"] };
+        assert_eq!(site.run("check", "old"), expected);
+    }
+}
+
+#[test]
+fn an_outage_of_the_bucket_does_not_let_a_second_program_oust_the_owner() {
+    let site = Site::new();
+    let old = site.open("old", false).unwrap();
+    old.confirm("early");
+    cut_after(&old.port, 0);
+    old.db.put("late", "").unwrap();
+    site.let_time_pass();
+    let (port, (asked, has_asked)) = (site.bucket.another_port(), std::sync::mpsc::channel());
+    port.answer(move |request| request.object().contains("manifest/").then(|| asked.send(())).and(None));
+    std::thread::scope(|scope| {
+        let new = scope.spawn(|| keys(&site.open_by(port, "new", false).unwrap().db));
+        // It downloads while it waits.
+        has_asked.recv().unwrap();
+        old.port.answer(|_| None);
+        old.backups.flush(PATIENCE).unwrap();
+        old.backups.close(old.db).unwrap();
+        assert_eq!(new.join().unwrap(), ["early", "late"]);
+    });
+}
+
+#[test]
+fn a_prune_skips_the_log_of_kept_generations_and_leaves_no_pin_if_it_is_cut_off() {
+    let site = Site::new();
+    for generation in 1..=8 {
+        site.run(&format!("{generation}"), "key");
+    }
+    let lists = |request: &Request, part: &str| request.parameter("prefix").is_some_and(|prefix| prefix.contains(part));
+    let (port, (asked, has_asked)) = (site.bucket.another_port(), std::sync::mpsc::channel());
+    // Only a prune lists the tables. That request hangs until the test ends.
+    let hang = Arc::new(parking_lot::Mutex::new(()));
+    let (_held, hanging) = (hang.lock(), Arc::clone(&hang));
+    port.answer(move |request| lists(request, "sst/").then(|| (asked.send(()), drop(hanging.lock()))).and(None));
+    let (db, backups) = site.builder(&port).keep("8d").open(site.place.join("8")).unwrap();
+    has_asked.recv().unwrap();
+    backups.close(db).unwrap();
+    assert_eq!(site.bucket.names("p/pin/"), [""; 0]);
+
+    let (port, keep) = (site.bucket.another_port(), "8d".parse().unwrap());
+    tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(crate::upkeep::prune::prune(&in_bucket(&port, "p"), None, &keep, false))
+        .unwrap();
+    assert_eq!(port.requests().iter().filter(|request| lists(request, "wal/")).count(), 1);
 }

@@ -42,12 +42,21 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
         node.start();
         put(&node, "first");
         until("a prediction", async || status(&node), |status| status["rto_met"] == true).await;
+        let headline = report(&scratch, &url, &node, &[])["headline"].to_string();
+        assert!(headline.contains("the archive shares a disk with the data"), "{headline}");
         put(&node, "last");
         stop(&mut node);
     }
     let first = report(&scratch, &url, &node, &[]);
     assert!(first["verdict"] == "met" && first["rto"]["met_share"] == 1.0, "{:#}", first["rto"]);
     assert!(first["backups"]["data_bytes"].is_u64() && first["audited_us"].is_u64() && first["backups"]["keep"] == "");
+    let headline = first["headline"].to_string();
+    assert!(
+        ["(when the backups began)", "the RPO and the RTO were met", "may share a disk"]
+            .iter()
+            .all(|part| headline.contains(part)),
+        "{headline}"
+    );
     let command: Vec<_> = first["command"].as_str().unwrap().split(' ').collect();
     let again = report(&scratch, &url, &node, &command[3..7]);
     assert_eq!([&again["rpo"], &again["rto"], &again["steps"]], [&first["rpo"], &first["rto"], &first["steps"]]);
@@ -141,4 +150,24 @@ async fn a_node_proves_nothing_about_a_repository_that_it_has_left() {
     put(&second, "new");
     let good = until("a good report", async || report(&scratch, &new, &second, &[]), |r| r["verdict"] == "met").await;
     assert_eq!(report(&scratch, &old, &second, &["--since", &moment(&good["from_us"])])["verdict"], "unknown");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_advises_only_on_what_the_cluster_had() {
+    let scratch = Scratch::new();
+    let url = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &url, "--zone", "a"]);
+    node.start();
+    let restore = async || {
+        let dir = scratch.join(&format!("restored-{}", put(&node, "key"))).display().to_string();
+        String::from_utf8(mainstay(&["restore", "--repository", &url, "--data", &dir, "--to-latest"]).stdout).unwrap()
+    };
+    let said = restore().await;
+    assert!(
+        said.contains("--take-over") && !["zones", "linked", "users"].iter().any(|word| said.contains(word)),
+        "{said}"
+    );
+    succeed(&["cluster", "prefer-zones", "a", "--endpoints", &node.client]);
+    succeed(&["user", "create", "shop", "--role", "read-write", "--endpoints", &node.client]);
+    until("the advice", restore, |said| said.contains("prefer-zones a`") && said.contains("user confirm")).await;
 }
