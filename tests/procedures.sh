@@ -140,8 +140,10 @@ for n in 1 2 3; do paste_on db$n $LOST 'systemctl stop'; done
 paste_on db3 $LOST 'mainstay restore'
 for n in 1 2 3; do paste_on db$n $LOST 'systemctl start'; done
 paste $LOST 'user confirm'
+for n in 1 2 3; do paste_on db$n $LOST 'sed -i'; done
 is_served db1 db2 db3
 paste $LOST until
+operator 'mainstay report audit'
 has_three_voters
 
 step "all nodes are lost, and at first only one machine is ready"
@@ -152,6 +154,7 @@ paste_on db2 $LOST 'systemctl stop'
 paste_on db2 $LOST 'mainstay restore'
 paste_on db2 $LOST MAINSTAY__NODE__PEERS
 paste $LOST 'user confirm'
+paste_on db2 $LOST 'sed -i'
 is_served db2
 for n in 1 3; do prepare db$n $n; start db$n; done
 within 120 has_three_voters
