@@ -48,28 +48,40 @@ impl Duty {
     }
 }
 
-/// The duties whose last attempt has failed. Those that keep failing have a text.
+#[derive(Debug)]
+struct Failure {
+    /// Set if the duty keeps failing.
+    text: Option<String>,
+    /// Whether deletes were forbidden.
+    is_denied: bool,
+}
+
+/// The duties whose last attempt has failed.
 #[derive(Debug, Default)]
-pub(super) struct Failures(BTreeMap<Duty, Option<String>>);
+pub(super) struct Failures(BTreeMap<Duty, Failure>);
 
 impl Failures {
     /// Notes the result of an attempt. An error that can pass by itself counts from the second one in a row on.
     pub(super) fn note(&mut self, duty: Duty, error: Option<&Error>) {
         match error {
             None => drop(self.0.remove(&duty)),
+            // A prune looks for others only after it has found that it may delete.
+            Some(Error::InUse { .. }) if self.0.get(&duty).is_some_and(|last| last.is_denied) => {
+                drop(self.0.remove(&duty))
+            }
             // The duty has only waited for another one, or is no longer this owner's.
             Some(Error::InUse { .. } | Error::Fenced(_)) => {}
             Some(error) => {
                 let can_pass = error.is_transient() || matches!(error, Error::PinLost(_));
                 let counts = !can_pass || self.0.contains_key(&duty);
-                self.0
-                    .insert(duty, counts.then(|| format!("cannot {}: {error}{}", duty.action(), duty.next_attempt())));
+                let text = counts.then(|| format!("cannot {}: {error}{}", duty.action(), duty.next_attempt()));
+                self.0.insert(duty, Failure { text, is_denied: matches!(error, Error::CannotDelete(_)) });
             }
         }
     }
 
     pub(super) fn texts(&self) -> Vec<String> {
-        self.0.values().flatten().cloned().collect()
+        self.0.values().filter_map(|failure| failure.text.clone()).collect()
     }
 }
 
@@ -91,6 +103,7 @@ mod tests {
             (Some(&waiting), 1),
             (None, 0),
             (Some(&permanent), 1),
+            (Some(&waiting), 0),
         ]
         .into_iter()
         .enumerate()

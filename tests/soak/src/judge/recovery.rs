@@ -36,6 +36,7 @@ enum Step {
     Wait(Duration),
     AddVoter,
     Thaw,
+    AllowDeletes,
     Relink,
     Unlink,
     NewBuckets,
@@ -49,6 +50,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("user confirm", Step::AsPrinted),
     ("cluster correct-time", Step::AsPrinted),
     ("thaw it", Step::Thaw),
+    ("may not delete objects", Step::AllowDeletes),
     ("repair", Step::AsPrinted),
     ("scrub", Step::AsPrinted),
     ("backup create", Step::AsPrinted),
@@ -263,6 +265,12 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
         Step::Thaw => {
             for store in cluster.repository.iter().chain(&cluster.copy) {
                 store.bucket.edit(|objects| objects.values_mut().for_each(|object| object.is_frozen = false));
+            }
+        }
+        Step::AllowDeletes => {
+            for store in cluster.repository.iter_mut().chain(&mut cluster.copy) {
+                store.behavior.no_delete = false;
+                store.bucket.set(store.behavior);
             }
         }
         Step::Promote => drop(world.promote(at).await?),
