@@ -190,14 +190,20 @@ impl Core {
         }
     }
 
-    /// Asks the members of a cluster to take this node in. Only their primary can do that.
-    pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool) {
+    /// Asks the members of a cluster to take this node in. Only their primary can do that. `restored` is a node that is meant to
+    /// replace that cluster, which a promotion would undo.
+    pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool, restored: Option<NodeId>) {
         let times = self.times();
         let part = if self.start.part == Part::Voter { Part::Joining } else { self.start.part };
         for (addr, disk) in members {
             self.send(addr, Some(disk), Message::Join { part });
         }
-        if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * times.timeout {
+        if let Some(node) = restored.filter(|_| !has_primary) {
+            self.refuse(format!(
+                "this node is empty, and waits for node {node}, whose restored data cannot form a cluster while another node \
+                 has old data"
+            ));
+        } else if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * times.timeout {
             self.refuse(
                 "this node is empty, and cannot vote before a primary has taken it in, but there is none; start the nodes \
                  that have data. If too many disks are gone forever, name their nodes in `mainstay cluster promote \

@@ -628,13 +628,8 @@ impl Core {
             }
             let members = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
             let has_primary = replies().any(|(_, r)| r.primary_alive);
-            if !has_primary
-                && let Some((restored, _)) =
-                    replies().find(|(_, r)| r.has_data && r.epoch == Epoch(0) && r.configuration.is_none())
-            {
-                return self.refuse(format!("this node is empty, and waits for node {}, whose restored data cannot form a cluster while another node has old data", restored.node));
-            }
-            return self.ask_to_join(members, has_primary);
+            let restored = replies().find(|(_, r)| r.has_data && r.epoch == Epoch(0) && r.configuration.is_none());
+            return self.ask_to_join(members, has_primary, restored.map(|(peer, _)| peer.node));
         }
         if self.start.join {
             return;

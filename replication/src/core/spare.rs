@@ -160,7 +160,7 @@ impl Core {
         let rejoins = self.start.rejoin && self.rule().is_some_and(|rule| rule.by_node(self.me.node).is_none());
         let asks = rejoins || self.is_being_added();
         if asks {
-            self.ask_to_join(members, true);
+            self.ask_to_join(members, true, None);
         }
         asks
     }
