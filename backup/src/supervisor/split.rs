@@ -5,13 +5,14 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use mainstay_engine::record::Record;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_tasks::blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{RESTART_PAUSE, Source};
@@ -23,6 +24,9 @@ use crate::owner::log_source::{RecordSource, find_record};
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::Step;
 
+/// A successor uploads the record of its recovery soon after its fence. Maximum time to wait for that, and the pause between two looks.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(45);
+const RECORD_PAUSE: Duration = Duration::from_secs(2);
 /// S3 states only whole seconds.
 const SECOND_US: u64 = 1_000_000;
 
@@ -67,8 +71,7 @@ impl Source {
         stop: &CancellationToken,
     ) -> Result<()> {
         let WriterId { cluster, timeline, .. } = self.writer;
-        let (end, takeover_us) =
-            tokio::try_join!(archived_lsn(&self.repository, cluster, timeline, Lsn::ZERO), self.takeover_us())?;
+        let end = archived_lsn(&self.repository, cluster, timeline, Lsn::ZERO).await?;
         // It ends with the last write, so an idle cluster uploads nothing.
         let writes = Self { committed: Watermark::default(), writer: self.writer.fenced(), ..self.clone() };
         let mut archiver = writes.archiver(saved, None, None).await;
@@ -85,7 +88,7 @@ impl Source {
                 Ok::<_, Error>(last)
             };
             if let Some(write) = blocking(search).await? {
-                if !is_split && write.ts.0 >= takeover_us.min(fenced_us) {
+                if !is_split && (write.ts.0 >= fenced_us || write.ts.0 >= self.takeover_us(stop).await?) {
                     self.repository.check_present(cluster).await?;
                     self.repository.access().await?.create(&ObjectName::Split(owned, timeline), "split".into()).await?;
                     is_split = true;
@@ -101,22 +104,34 @@ impl Source {
         }
     }
 
-    /// Returns the time of this cluster at which the next timeline began to archive: 0 if that is not known, and the highest number if
-    /// it is still to come.
-    async fn takeover_us(&self) -> Result<u64> {
-        let catalog = Catalog::salvage(&self.repository).await?;
-        let mut since_own = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline);
-        let next = match (since_own.next(), since_own.next()) {
-            (None, _) => return Ok(0),
-            (_, None) => return Ok(u64::MAX),
-            (_, Some(next)) => next,
-        };
-        let Some((doc, written_us)) = catalog.timelines.get(&next).zip(catalog.written_on(next).min()) else {
-            return Ok(0);
+    /// Returns the time of this cluster from which its successor has accepted writes, or 0 if that is not known.
+    async fn takeover_us(&self, stop: &CancellationToken) -> Result<u64> {
+        let end = Instant::now() + RECORD_TIMEOUT;
+        loop {
+            match self.find_takeover_us().await? {
+                None if Instant::now() < end && !stop.is_cancelled() => sleep(RECORD_PAUSE).await,
+                found => return Ok(found.unwrap_or(0)),
+            }
+        }
+    }
+
+    async fn find_takeover_us(&self) -> Result<Option<u64>> {
+        let (catalog, (records, _)) =
+            tokio::try_join!(Catalog::salvage(&self.repository), self.repository.recoveries())?;
+        let next = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline).nth(1);
+        let Some(doc) = next.and_then(|next| catalog.timelines.get(&next)) else { return Ok(None) };
+        // It may have served on a timeline before that one, without ever reaching the repository.
+        let is_successor =
+            |timeline| timeline == doc.timeline || timeline == doc.parent && !catalog.timelines.contains_key(&timeline);
+        let serving_us = records.iter().filter(|r| is_successor(r.timeline)).map(|r| r.serving_us).min();
+        let Some((serving_us, &written_us)) = serving_us.zip(catalog.written.get(&ObjectName::Timeline(doc.timeline)))
+        else {
+            return Ok(None);
         };
         let asked_us = self.store.time().0;
         let store_us = self.repository.store_time_us().await?;
-        Ok(own_time_us(written_us, doc.created_us, store_us, asked_us..=self.store.time().0))
+        let created_us = own_time_us(written_us, doc.created_us, store_us, asked_us..=self.store.time().0);
+        Ok(Some(created_us.saturating_sub(doc.created_us.saturating_sub(serving_us))))
     }
 }
 

@@ -50,7 +50,8 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
     const FENCED: &str = "This one is fenced, and confirms nothing as archived";
     Some(match verdict {
         Verdict::Replaced(newer) => format!(
-            "another cluster has taken over with timeline {newer}, after this one had stopped. To let this node join it, use --join \
+            "another cluster has taken over with timeline {newer}, and lacks any writes that this one had not archived. \
+             To let this node join it, use --join \
              HOST:PORT --replace-data {newer}. To continue with this cluster instead, stop the other one, and run `mainstay cluster \
              promote --accept-loss`"
         ),

@@ -107,3 +107,20 @@ fn the_copy_stays_intact_if_the_operator_prefers_the_old_region() {
         w.verify(COPY).await;
     });
 }
+
+#[test]
+fn two_clusters_that_both_serve_during_an_outage_of_the_bucket_are_a_split() {
+    play(async |w| {
+        w.create(&[1], &["node.take_over=true"]).await;
+        w.set_cut_off(&[1], true);
+        w.restore(4, LATEST).await;
+        w.set_down(FIRST, true);
+        w.start(&[4]);
+        w.put(&[4], Committed).await;
+        let write = w.put(&[1], Committed).await;
+        sleep(secs(20)).await;
+        w.set_down(FIRST, false);
+        bring_back(w, &[1], write).await;
+        assert!(w.try_restore(LATEST).await.unwrap_err().contains("still written by clients"));
+    });
+}
