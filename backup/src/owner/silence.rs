@@ -48,6 +48,8 @@ pub struct Silence {
     seen: VecDeque<(u64, Duration)>,
     /// The last sign of an overdue owner, and the monotonic time since which the store has worked.
     works_since: Option<(u64, Duration)>,
+    /// Whether the last sign that was described is older than the quiet time.
+    pub(super) is_complete: bool,
 }
 
 impl Silence {
@@ -88,6 +90,7 @@ impl Silence {
         let is_after_restore =
             written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
         let mut quiet = self.age(repository, written_us, looked_at).await?;
+        self.is_complete = quiet >= scaled(QUIET_TIME);
         if may_return {
             quiet = scaled(QUIET_TIME).saturating_sub(self.time_left(repository, written_us, looked_at).await?);
         }

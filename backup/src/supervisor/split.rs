@@ -31,13 +31,14 @@ const RECORD_PAUSE: Duration = Duration::from_secs(2);
 const SECOND_US: u64 = 1_000_000;
 
 impl Source {
-    /// Saves the writes of clients until `stop` is canceled, and then once more. The timeline `owned` has the owner.
+    /// Saves the writes of clients until `stop` is canceled, and then once more. The timeline `owned` has the owner. Returns the
+    /// record up to which the repository has all of them.
     pub fn save_fenced<'a>(
         &'a self,
         owned: TimelineId,
         is_client_write: fn(&Record<'_>) -> bool,
         stop: &'a CancellationToken,
-    ) -> BoxFuture<'a, ()> {
+    ) -> BoxFuture<'a, Lsn> {
         Box::pin(async move {
             let (saved, fenced_us) = (Watermark::default(), self.store.time().0);
             let saving = async {
@@ -58,6 +59,7 @@ impl Source {
                 () = too_late => {}
                 () = self.retained.follow(&self.store, &saved) => {}
             }
+            saved.get()
         })
     }
 
@@ -72,6 +74,7 @@ impl Source {
     ) -> Result<()> {
         let WriterId { cluster, timeline, .. } = self.writer;
         let end = archived_lsn(&self.repository, cluster, timeline, Lsn::ZERO).await?;
+        saved.raise(end.unwrap_or_default());
         // It ends with the last write, so an idle cluster uploads nothing.
         let writes = Self { committed: Watermark::default(), writer: self.writer.fenced(), ..self.clone() };
         let mut archiver = writes.archiver(saved, None, None).await;

@@ -143,14 +143,12 @@ impl Work<'_> {
                     end.cancel();
                 };
                 let work = async {
-                    match permit {
-                        Permit::Owner(fence) => self.own(source, fence, &end).await,
-                        Permit::Fenced(owned) => source.save_fenced(owned, is_client_write, &end).await,
-                    }
+                    let uploaded = self.upload(source, permit, &end).await;
                     end.cancel();
+                    uploaded
                 };
-                tokio::join!(is_allowed, work);
-                last = (epoch, last.1.max(self.archive.terms.archived().get()));
+                let ((), uploaded) = tokio::join!(is_allowed, work);
+                last = (epoch, last.1.max(uploaded));
                 if !stop.is_cancelled() {
                     self.archive.terms.end(self.service);
                 }
@@ -183,6 +181,17 @@ impl Work<'_> {
                 observer: Some(archive.evidence.observer(store)),
                 ..archive.options.clone()
             },
+        }
+    }
+
+    /// Uploads what is permitted until `end` is canceled. Returns the last record that the repository is known to have.
+    async fn upload(&self, source: Source, permit: Permit, end: &CancellationToken) -> Lsn {
+        match permit {
+            Permit::Fenced(owned) => source.save_fenced(owned, is_client_write, end).await,
+            Permit::Owner(fence) => {
+                self.own(source, fence, end).await;
+                self.archive.terms.archived().get()
+            }
         }
     }
 

@@ -77,8 +77,8 @@ pub(super) fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Resul
     let records = at_risk(driver).max(given_up);
     anyhow::ensure!(
         records == 0,
-        "this node has stopped before the replicas had its last {records} records, which may be acknowledged. They are lost if the \
-         other nodes elect a primary before this one returns; `mainstay cluster lost-writes` then shows them"
+        "this node has stopped before the replicas had its last {records} records, which may be acknowledged. They are not \
+         archived, and are lost if the other nodes elect a primary before this one returns; `mainstay cluster lost-writes` then shows them"
     );
     Ok(())
 }

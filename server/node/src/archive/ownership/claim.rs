@@ -156,6 +156,11 @@ impl<'a> Claiming<'a> {
         }
     }
 
+    /// Whether the old cluster is silent, and this node only waits to see the store work.
+    pub(in crate::archive) fn is_about_to_take_over(&self) -> bool {
+        matches!(self.ownership.found.borrow().verdict, Some(Verdict::Waiting(_))) && self.claimant.is_owner_silent()
+    }
+
     /// Claims the repository for an epoch that this node has led, although it stops. Returns `None` if a later primary or another
     /// cluster is responsible for the archive.
     ///

@@ -118,10 +118,8 @@ impl Ownership {
 
     /// Whether an operator expects the writes of this cluster in the repository: it is no trial, and is not known to be replaced.
     pub(in crate::archive) fn must_archive(&self, driver: &Driver) -> bool {
-        let found = self.found.borrow().clone();
-        found.is_in_service() != Some(false)
-            && !matches!(found.verdict, Some(Verdict::Fenced(..)))
-            && (self.is_settled(driver) || self.decision(driver) != Decision::None)
+        let is_in_service = self.found.borrow().is_in_service();
+        is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != Decision::None)
     }
 
     /// Tells the writes of this node what the archive can do for them.

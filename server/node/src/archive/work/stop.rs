@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::Work;
-use crate::archive::ownership::{Claiming, Permit};
+use crate::archive::ownership::Claiming;
 use crate::service::{RoleChecks, is_client_write};
 
 /// Number of attempts, and the pause between them. Each request is repeated, too.
@@ -41,15 +41,15 @@ impl Work<'_> {
         }
     }
 
-    /// Returns the role in which this node has led, if it is responsible for the archive.
-    fn responsibility(&self) -> Option<RoleView> {
+    /// Returns the role in which this node has led, if no later epoch is committed.
+    fn led_last(&self) -> Option<RoleView> {
         let now = Some(self.driver.role().borrow().clone()).filter(|now| now.role == RoleName::Primary);
         let led = now
             .into_iter()
             .chain(self.led.lock().clone())
             .find(|led| led.epoch_start <= self.store.committed().get())?;
         let is_newest = self.store.tree().epoch_history().last().is_none_or(|(last, _)| *last <= led.epoch);
-        (is_newest && self.archive.ownership.must_archive(self.driver)).then_some(led)
+        is_newest.then_some(led)
     }
 
     /// Archives the rest of the log, if a signal stops this node. Its last term was in `epoch`, and has archived up to `archived`.
@@ -66,7 +66,18 @@ impl Work<'_> {
         let (terms, Some(&deadline)) = (&self.archive.terms, self.archive.deadline.get()) else { return Ok(()) };
         // The driver closes it when nothing more can be committed.
         let _ = timeout_at(deadline, self.store.committed().reached(Lsn::MAX)).await;
-        let Some(led) = self.responsibility() else { return Ok(()) };
+        let Some(led) = self.led_last() else { return Ok(()) };
+        if !self.archive.ownership.must_archive(self.driver) {
+            // A stop must not make a trial the successor, so this does not finish the wait.
+            let fork = self.store.tree().timeline().map_or(Lsn::ZERO, |start| start.fork);
+            anyhow::ensure!(
+                !(claiming.is_about_to_take_over() && self.may_have_write_after(fork).await),
+                "this node has stopped just before it took over {}, so its writes are not archived. Unless it is a trial, start it \
+                 again with --take-over",
+                repository.url()
+            );
+            return Ok(());
+        }
         let deadline = match self.may_have_write_after(archived).await {
             true => deadline,
             false if epoch == led.epoch => return Ok(()),
@@ -79,14 +90,10 @@ impl Work<'_> {
                 source.options.stop_timeout = Duration::MAX;
                 match claiming.claim_last(&led).await {
                     Ok(None) => return true,
-                    Ok(Some(Permit::Fenced(owned))) => {
-                        source.save_fenced(owned, is_client_write, stop).await;
-                        return true;
-                    }
-                    Ok(Some(Permit::Owner(fence))) => {
+                    Ok(Some(permit)) => {
                         terms.end(self.service);
-                        self.own(source, fence, stop).await;
-                        (archived, why) = (archived.max(terms.archived().get()), terms.status().last_error);
+                        archived = archived.max(self.upload(source, permit, stop).await);
+                        why = terms.status().last_error;
                     }
                     Err(error) => why = Some(error),
                 }
@@ -100,10 +107,10 @@ impl Work<'_> {
         anyhow::ensure!(
             timeout_at(deadline, Box::pin(attempts)).await == Ok(true)
                 || !self.may_have_write_after(archived.max(terms.archived().get())).await,
-            "this node has stopped, but {} may lack acknowledged writes. Keep its data: the cluster archives them when it runs again. \
+            "this node has stopped, but {} may lack acknowledged writes. Keep its data, which may be their only copy. \
              The reason: {}",
             repository.url(),
-            why.as_deref().unwrap_or("the uploads did not end in time")
+            why.as_deref().unwrap_or("the uploads have failed, or did not end in time")
         );
         Ok(())
     }

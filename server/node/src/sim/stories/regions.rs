@@ -124,3 +124,15 @@ fn two_clusters_that_both_serve_during_an_outage_of_the_bucket_are_a_split() {
         assert!(w.try_restore(LATEST).await.unwrap_err().contains("still written by clients"));
     });
 }
+
+#[test]
+fn a_fenced_node_that_cannot_save_a_write_fails_when_it_stops() {
+    play(async |w| {
+        replace_region(w, &[1]).await;
+        w.set_cut_off(&[1], false);
+        w.until_warned(&[1], &["This one is fenced"]).await;
+        w.set_cut_off(&[1], true);
+        w.put(&[1], Committed).await;
+        assert!(!w.stop(&[1]).await);
+    });
+}

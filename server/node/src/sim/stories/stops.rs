@@ -79,3 +79,21 @@ fn neither_a_trial_nor_an_idle_node_needs_the_bucket_to_stop() {
         assert!(w.stop(&[4, 1]).await && sim::now() < began + secs(20));
     });
 }
+
+#[test]
+fn a_node_that_was_about_to_take_over_says_that_its_writes_are_not_archived() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.kill(&[1]);
+        sleep(secs(70)).await;
+        w.restore(4, LATEST).await;
+        for writes in [false, true] {
+            w.start(&[4]);
+            sleep(secs(5)).await;
+            if writes {
+                w.put(&[4], Committed).await;
+            }
+            assert_eq!(w.stop(&[4]).await, !writes);
+        }
+    });
+}
