@@ -72,6 +72,8 @@ pub struct RestoreOptions {
     pub new_cluster: Option<ClusterId>,
     /// Called with the phase, the work done and the total.
     pub progress: Arc<dyn Fn(Phase, u64, u64) + Send + Sync>,
+    /// Called with what the operator should know before the restore has ended.
+    pub warn: fn(&str),
     /// The engine's options while it builds the store.
     pub engine: Options,
     /// Leave the tables in the repository. The node that opens the directory reads them there and fetches them; see
@@ -95,6 +97,7 @@ impl Default for RestoreOptions {
         Self {
             new_cluster: None,
             progress,
+            warn: |text| tracing::warn!("{text}"),
             engine,
             instant: false,
             standby: false,
@@ -227,9 +230,7 @@ async fn with_pin<T, F: Future<Output = Result<T>>>(
         && let Some(Ok(pin)) = &pin
         && let Ok(Some(_)) = unless_stopped(options, dir, pin.prune()).await
     {
-        tracing::warn!(
-            "a prune of the repository is running or has just died, so this restore is not instant: it downloads all tables"
-        );
+        (options.warn)("a prune is running or has just died, so this restore is not instant: it downloads all tables");
         instant = false;
     }
     let restored = Box::pin(build(access, instant)).await;

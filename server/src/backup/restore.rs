@@ -327,6 +327,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         inspect: Arc::new(move |data| *found.lock() = Contents::of(data)),
         new_cluster: args.new_cluster.then(new_cluster),
         progress: show_progress(),
+        warn: |text| output::eprint(format!("warning: {text}")),
         instant: args.instant,
         read_only: args.read_only,
         stop: stop.clone(),

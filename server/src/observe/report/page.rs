@@ -146,12 +146,12 @@ pub(super) fn headline(p: &Period, shares_disk: Option<bool>) -> String {
     let names = |is_so: fn(&Outcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
         (true, true) => "the RPO and the RTO were",
         (true, false) => "the RPO was",
-        (false, true) => "the RTO was",
-        (false, false) => "any objective was",
+        (false, _) => "the RTO was",
     };
     let verdict = match p.is_met() {
         Some(true) => format!("{} met", names(|o| o.is_met == Some(true))),
         Some(false) => format!("{} missed", names(|o| o.is_met == Some(false))),
+        None if p.rpo.objective_ms.or(p.rto.objective_ms).is_none() => "no objective is recorded".to_owned(),
         None => format!("it is not known whether {} met", names(|o| o.objective_ms.is_some() && o.is_met.is_none())),
     };
     let disk = match shares_disk {
