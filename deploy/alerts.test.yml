@@ -448,3 +448,14 @@ tests:
         exp_samples:
           - { labels: '{alertname="MainstayRequestsFailing"}', value: 1 }
           - { labels: '{alertname="MainstayWritesSlow"}', value: 1 }
+
+  - name: The primary has too few copies to commit
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_degraded{job="db", instance="a"}', values: 1x60 }
+      - { series: 'mainstay_findings{job="db", instance="a", kind="writes_blocked", level="warning"}', values: 1x60 }
+    promql_expr_test:
+      - <<: *firing
+        exp_samples:
+          - { labels: '{alertname="MainstayWritesBlocked"}', value: 1 }

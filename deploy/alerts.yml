@@ -23,6 +23,18 @@ groups:
           description: No node of {{ or $labels.job "Mainstay" }} is the primary, so all writes and most reads wait.
           runbook: mainstay runbook no-primary
 
+      - alert: MainstayWritesBlocked
+        # Without the instance, so that a failover does not restart the wait.
+        expr: max by (job) (mainstay_findings{kind="writes_blocked"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Outage: the primary cannot commit writes"
+          description: >-
+            Too few nodes of {{ or $labels.job "Mainstay" }} can store writes. Bring them back, or continue with fewer copies,
+            usually with `mainstay cluster mode sync --min-in-sync N`. `mainstay status` prints the exact command.
+          runbook: mainstay runbook writes-blocked
+
       - alert: MainstayTwoClusters
         expr: max by (job) (mainstay_other_cluster) == 1
         for: 1m
@@ -132,7 +144,7 @@ groups:
           runbook: mainstay runbook link-conflicts
 
       - alert: MainstayDegraded
-        expr: mainstay_degraded == 1
+        expr: mainstay_degraded == 1 unless on (job, instance) mainstay_findings{kind="writes_blocked"}
         for: 5m
         labels: { severity: warning }
         annotations:

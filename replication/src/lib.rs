@@ -231,3 +231,4 @@ pub mod driver;
 pub mod lineage;
 pub mod policy;
 pub mod rule;
+pub mod survival;

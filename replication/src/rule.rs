@@ -142,6 +142,19 @@ pub struct Member {
     pub zone: String,
 }
 
+impl Member {
+    /// Whether it is a voter with data in the in-sync set.
+    pub(crate) fn is_in_sync(&self) -> bool {
+        self.part == Part::Voter && self.in_sync
+    }
+}
+
+/// Whether two zones are known to differ. A node without a zone may be in any of them.
+#[must_use]
+pub fn are_apart(zone: &str, other: &str) -> bool {
+    !zone.is_empty() && !other.is_empty() && zone != other
+}
+
 /// A set of members, as bits over their index in [`Rule::members`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Set(u16);
@@ -257,6 +270,19 @@ impl Rule {
         self.members.iter().find(|m| m.node == node)
     }
 
+    /// Returns a changed copy.
+    #[must_use]
+    pub fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
+        let mut new = self.clone();
+        change(&mut new);
+        new
+    }
+
+    /// Adds a member to the in-sync set, or takes it out.
+    pub(crate) fn set_in_sync(&mut self, disk: DiskId, in_sync: bool) {
+        self.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = in_sync);
+    }
+
     fn select(&self, which: impl Fn(&Member) -> bool) -> Set {
         let bit = |(i, m)| if which(m) { 1u16 << i } else { 0 };
         Set((0..16).zip(&self.members).map(bit).fold(0, |set, bit| set | bit))
@@ -283,7 +309,7 @@ impl Rule {
     /// The voters that mode `sync` waits for.
     #[must_use]
     pub fn in_sync(&self) -> Set {
-        self.select(|m| m.part == Part::Voter && m.in_sync)
+        self.select(Member::is_in_sync)
     }
 
     /// Whether `nodes` contains a majority of the voters.
@@ -301,10 +327,19 @@ impl Rule {
     /// Whether a record that is durable on exactly these nodes is committed \[I6\]. More nodes never undo a commit.
     #[must_use]
     pub fn commits(&self, durable: Set) -> bool {
+        self.commits_with(durable, self.set(|d| d == self.primary), self.in_sync())
+    }
+
+    /// Whether these nodes commit once one of them leads, and the others have left the in-sync set (R12).
+    pub(crate) fn has_enough_copies(&self, nodes: Set) -> bool {
+        self.commits_with(nodes, Set::default(), Set::default())
+    }
+
+    fn commits_with(&self, durable: Set, primary: Set, in_sync: Set) -> bool {
         let durable = durable.and(self.data());
-        let on_primary = || durable.contains_all(self.set(|d| d == self.primary)) && !durable.is_empty();
+        let on_primary = || durable.contains_all(primary) && !durable.is_empty();
         match self.commit_mode() {
-            Mode::Sync => durable.contains_all(self.in_sync()) && durable.len() >= usize::from(self.min_in_sync).max(1),
+            Mode::Sync => durable.contains_all(in_sync) && durable.len() >= usize::from(self.min_in_sync).max(1),
             Mode::Quorum => self.is_majority_of_data(durable),
             Mode::SemiSync { k } => on_primary() && durable.len() > usize::from(k),
             Mode::Async => on_primary(),
@@ -330,25 +365,6 @@ impl Rule {
         self.commit_mode() == Mode::Sync && self.in_sync() != self.data()
     }
 
-    /// How many more voters can fail, whichever they are, without losing a committed record and so that the cluster
-    /// accepts writes again by itself. `up` is the set of nodes that are up and have everything that is committed.
-    #[must_use]
-    pub fn tolerated_failures(&self, up: Set) -> usize {
-        let up = up.and(self.voters());
-        let nodes: Vec<u16> = (0..16).map(|i| 1 << i).filter(|bit| up.0 & bit != 0).collect();
-        let survives_all = |failures: u32| {
-            let lost = (0u32..1 << nodes.len()).filter(|lost| lost.count_ones() == failures);
-            lost.map(|lost| {
-                nodes.iter().enumerate().filter(|(i, _)| lost & (1 << i) == 0).fold(0, |s, (_, bit)| s | bit)
-            })
-            .all(|left| self.survives(Set(left)))
-        };
-        (0..=nodes.len())
-            .take_while(|failures| survives_all(u32::try_from(*failures).unwrap_or(0)))
-            .count()
-            .saturating_sub(1)
-    }
-
     /// The zones of the voters, sorted.
     #[must_use]
     pub fn zones(&self) -> Vec<&str> {
@@ -359,51 +375,18 @@ impl Rule {
         zones
     }
 
-    /// Whether the cluster goes on by itself, and loses no committed record, if all nodes of a zone fail. A node without a zone
-    /// may be one of them. `up` is the set of nodes that are up and have everything that is committed.
-    #[must_use]
-    pub fn survives_loss_of(&self, zone: &str, up: Set) -> bool {
-        self.survives(up.and(self.select(|m| !m.zone.is_empty() && m.zone != zone)))
-    }
-
     /// Whether a primary among these nodes can confirm this rule and commit with them alone.
     #[must_use]
     pub fn works_with(&self, up: Set) -> bool {
-        self.is_majority(up) && self.can_commit_with(up)
-    }
-
-    fn can_commit_with(&self, up: Set) -> bool {
-        let needs_votes = matches!(self.commit_mode(), Mode::Sync | Mode::Quorum);
-        self.has_enough_copies(up) && (!needs_votes || self.is_majority(up))
-    }
-
-    /// Whether a primary among these nodes needs no other disk for a commit.
-    pub(crate) fn has_enough_copies(&self, nodes: Set) -> bool {
-        let data = nodes.and(self.data()).len();
-        match self.commit_mode() {
-            // The in-sync set shrinks by itself.
-            Mode::Sync => data >= usize::from(self.min_in_sync).max(1),
-            Mode::Quorum => self.is_majority_of_data(nodes),
-            Mode::SemiSync { k } => data > usize::from(k),
-            Mode::Async => data > 0,
-        }
-    }
-
-    /// Whether the cluster goes on by itself with just these nodes.
-    fn survives(&self, left: Set) -> bool {
-        let primary_left =
-            self.members.iter().any(|m| m.disk == self.primary) && left.contains_all(self.set(|d| d == self.primary));
-        let can_commit = self.can_commit_with(left);
-        let may_replace = self.max_lag().is_none() || self.policy.accepts_loss;
-        can_commit && (primary_left || (may_replace && self.is_majority(left) && self.is_blocked_by(left)))
+        self.is_majority(up) && self.has_enough_copies(up)
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn rule(mode: Mode, data: u64, witnesses: u64) -> Rule {
+    pub(crate) fn rule(mode: Mode, data: u64, witnesses: u64) -> Rule {
         let member = |n| Member {
             node: NodeId(n),
             disk: DiskId(n),
@@ -478,19 +461,6 @@ mod tests {
         let r = rule(Mode::Sync, 2, 1);
         assert!(r.is_majority(r.set(|d| d != DiskId(1))));
         assert!(!r.commits(r.set(|d| d == DiskId(3))));
-        assert_eq!(r.tolerated_failures(r.voters()), 1, "any single node");
-        assert_eq!(r.tolerated_failures(r.set(|d| d != DiskId(3))), 0);
-    }
-
-    #[test]
-    fn tolerated_failures_count_what_heals_without_an_operator() {
-        let of = |mode, n| {
-            let r = rule(mode, n, 0);
-            r.tolerated_failures(r.voters())
-        };
-        assert_eq!((of(Mode::Quorum, 1), of(Mode::Quorum, 3), of(Mode::Quorum, 5)), (0, 1, 2));
-        assert_eq!((of(Mode::Sync, 2), of(Mode::Sync, 3)), (0, 1));
-        assert_eq!((of(Mode::SemiSync { k: 1 }, 3), of(Mode::Async, 3)), (1, 0));
     }
 
     #[test]

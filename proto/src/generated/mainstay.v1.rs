@@ -2979,6 +2979,15 @@ pub struct StatusResponse {
     /// The distance that leases and timeouts are chosen for: "site", "continent", "world".
     #[prost(string, tag = "82")]
     pub times: ::prost::alloc::string::String,
+    /// On the primary: what the loss of each zone with a voter, and of each member, would cost now. Empty if its release is older.
+    #[prost(message, repeated, tag = "83")]
+    pub if_lost: ::prost::alloc::vec::Vec<LossCost>,
+    /// On the primary: its setting `node.degrade_after`. Absent if its release is older.
+    #[prost(uint64, optional, tag = "84")]
+    pub degrade_after_ms: ::core::option::Option<u64>,
+    /// Set by a primary that cannot commit.
+    #[prost(message, optional, tag = "85")]
+    pub outage: ::core::option::Option<Outage>,
     /// Set in mode async with a bound.
     #[prost(message, optional, tag = "60")]
     pub bounded_loss: ::core::option::Option<BoundedLoss>,
@@ -3120,6 +3129,37 @@ pub struct Zone {
     /// Whether all nodes of the zone can fail now without loss of data or service.
     #[prost(bool, tag = "2")]
     pub can_fail: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LossCost {
+    /// What is destroyed. Exactly one of these two is set.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    /// What happens to acknowledged writes: "safe", "bounded", "at_risk".
+    #[prost(string, tag = "3")]
+    pub data: ::prost::alloc::string::String,
+    /// What happens to new writes: "continue", "resume", "stop".
+    #[prost(string, tag = "4")]
+    pub writes: ::prost::alloc::string::String,
+    /// `data` relies on the disk of this node, which is down. 0: on no such node.
+    #[prost(uint64, tag = "5")]
+    pub relies_on: u64,
+    /// Writes resume only after this time, because of `node.degrade_after`.
+    #[prost(uint64, tag = "6")]
+    pub wait_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outage {
+    /// Only this many voters with data have caught up, which is too few for the mode. 0 if there are enough.
+    #[prost(uint32, tag = "1")]
+    pub copies: u32,
+    /// Otherwise: the node for which `node.degrade_after` lets writes wait, and for how much longer.
+    #[prost(uint64, tag = "2")]
+    pub awaited_node_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub left_ms: u64,
 }
 /// A limit for the acknowledged writes that a failover can lose. Exactly one field is above 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::primary::PeerState;
 use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
 use crate::configuration::{Configuration, Number, add_predecessor};
 use crate::policy::MaxLag;
@@ -57,15 +56,21 @@ impl Core {
         self.effects.push(Effect::Refused(Refused(why.into())));
     }
 
+    /// Proposes a change, unless it would drop the last in-sync member in another zone too early (R39).
     pub(super) fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
-        self.propose_in(self.configuration().map_or(1, |c| c.format), change)
+        let Some(old) = self.configuration() else { return self.propose_in(1, change) };
+        let new = old.rule.with(change);
+        if self.degrade_delay(&old.rule, &new).is_some() {
+            let why = "the primary waits for the last in-sync copy outside its zone (node.degrade_after); see `mainstay status`";
+            return Err(Refused(why.into()));
+        }
+        self.propose_in(old.format, |rule| *rule = new)
     }
 
     /// Proposes an operator's change, unless the nodes that answer now could not go on under the new rule (R35).
     pub(super) fn propose_if_workable(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
         let (Role::Primary(state), Some(old)) = (&self.role, self.rule()) else { return self.propose(change) };
-        let mut new = old.clone();
-        change(&mut new);
+        let new = old.with(change);
         let answers = |disk| {
             let heard = state.peers.get(&disk).and_then(|peer| peer.heard);
             disk == self.me.disk || heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout)
@@ -78,17 +83,17 @@ impl Core {
                  them with `mainstay cluster remove`"
             )));
         }
-        self.propose(|rule| *rule = new)
+        self.propose_in(self.configuration().map_or(1, |c| c.format), |rule| *rule = new)
     }
 
     /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
     pub(super) fn propose_in(&mut self, format: u32, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
         let keeps_read_leases = omits!(self, OldReadLeases);
+        let is_complete = self.is_change_complete();
         let (Role::Primary(state), Some(old)) = (&mut self.role, &self.promise.configuration) else {
             return Err(Refused("this node is not the primary".into()));
         };
-        let mut rule = old.rule.clone();
-        change(&mut rule);
+        let rule = old.rule.with(change);
         if rule == old.rule && format == old.format {
             return Ok(());
         }
@@ -106,6 +111,9 @@ impl Core {
         if rule.policy.distance != old.rule.policy.distance {
             state.change_times(number, keeps_read_leases);
         }
+        // A voter may hold a proposal that this one replaces.
+        state.superseded =
+            if is_complete { Some(Vec::new()) } else { state.superseded.take().filter(|_| old.confirmed) };
         self.promise.configuration = Some(Configuration { number, format, rule, predecessors, confirmed: false });
         state.heartbeat_at = self.facts.now;
         self.save();
@@ -131,12 +139,7 @@ impl Core {
         max_lag: Option<MaxLag>,
         accepts_loss: bool,
     ) -> Result<(), Refused> {
-        let times = self.times();
-        let now = self.facts.now;
-        let Role::Primary(state) = &self.role else { return Ok(()) };
-        let me = self.me.disk;
-        let commit = state.commit;
-        let peers = state.peers.clone();
+        let caught_up = self.caught_up();
         self.propose_if_workable(|rule| {
             let present = (rule.mode, rule.min_in_sync, rule.policy.max_lag, rule.policy.accepts_loss);
             if present == (mode, min_in_sync, max_lag, accepts_loss) {
@@ -145,11 +148,7 @@ impl Core {
             }
             (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
             (rule.policy.max_lag, rule.policy.accepts_loss) = (max_lag, accepts_loss);
-            let keeps_up = |d| {
-                let there = |p: &PeerState| p.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
-                peers.get(&d).is_some_and(|p| there(p) && p.durable >= commit)
-            };
-            rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || keeps_up(m.disk));
+            rule.members.iter_mut().for_each(|m| m.in_sync = caught_up.contains(&m.node));
         })
     }
 
@@ -313,43 +312,57 @@ impl Core {
     /// Decides to run with fewer copies, or with all again \[I7\]: removes silent and stuck nodes from the in-sync set, and
     /// takes them back when they have kept up again.
     fn adjust_in_sync_set(&mut self) {
-        let times = self.times();
         let now = self.facts.now;
-        let me = self.me.disk;
-        let Role::Primary(state) = &mut self.role else { return };
-        let own = state.durable;
-        let peers = &state.peers;
-        let departures = &state.departures;
-        let Some(configuration) = &self.promise.configuration else { return };
-        let rule = &configuration.rule;
-        let kept_up_for = |d| {
-            let since = peers.get(&d).and_then(|p| p.kept_up_since);
-            since.map_or(Duration::ZERO, |at| now.saturating_sub(at))
-        };
-        let is_gone = |m: &&Member| {
-            let peer = peers.get(&m.disk).copied().unwrap_or_default();
-            let silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= times.timeout;
-            let is_stuck = peer.is_stuck(own, state.since(), now);
-            m.disk != me && m.in_sync && m.part == Part::Voter && (silent || is_stuck)
-        };
-        if let Some(disk) = rule.members.iter().find(is_gone).map(|m| m.disk) {
-            // Below the minimum writes wait, because an operator wants that.
-            if rule.in_sync().len() > usize::from(rule.min_in_sync).max(1) {
-                state.departures.retain(|(_, at)| now.saturating_sub(*at) < DEPARTURES_COUNT_FOR);
-                state.departures.push((disk, now));
-                let _ = self
-                    .propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = false));
-            }
-            return;
+        // If a proposal is refused now, the next tick tries again.
+        if let Some((gone, substitute)) = self.next_departure() {
+            let Role::Primary(state) = &mut self.role else { return };
+            state.departures.retain(|(_, at)| now.saturating_sub(*at) < DEPARTURES_COUNT_FOR);
+            state.departures.push((gone, now));
+            let _ = self.propose(|rule| exchange(rule, gone, substitute));
+        } else if let Some(disk) = self.next_return() {
+            let _ = self.propose(|rule| rule.set_in_sync(disk, true));
         }
-        let waits_for = |disk| {
-            let count = departures.iter().filter(|(d, _)| *d == disk).count().saturating_sub(1).min(10);
-            (times.timeout * (1 << count)).min(RETURN_MAX)
+    }
+
+    /// Whether a member of the in-sync set is silent or stuck (R12).
+    pub(super) fn holds_up_writes(&self, member: &Member) -> bool {
+        let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return false };
+        let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
+        let is_silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= self.times().timeout;
+        let is_stuck = peer.is_stuck(state.durable, state.since(), now);
+        member.disk != self.me.disk && member.is_in_sync() && (is_silent || is_stuck)
+    }
+
+    /// Returns a member that leaves the in-sync set now. If the minimum or R39 needs it there, also returns the voter that takes
+    /// its place. That one skips the wait of R13, because no write can be committed meanwhile.
+    fn next_departure(&self) -> Option<(DiskId, Option<DiskId>)> {
+        let rule = self.rule()?;
+        let may_shrink = rule.in_sync().len() > usize::from(rule.min_in_sync).max(1);
+        rule.members.iter().filter(|m| self.holds_up_writes(m)).find_map(|gone| {
+            let is_ready = |m: &&Member| m.part == Part::Voter && !m.in_sync && self.has_caught_up(m);
+            let mut ready: Vec<_> = rule.members.iter().filter(is_ready).collect();
+            ready.sort_by_key(|m| !self.is_in_other_zone(m));
+            let mut choices = may_shrink.then_some(None).into_iter().chain(ready.iter().map(|m| Some(m.disk)));
+            Some((gone.disk, choices.find(|choice| self.may_degrade(|rule| exchange(rule, gone.disk, *choice)))?))
+        })
+    }
+
+    /// Returns a voter that has kept up for long enough to return to the in-sync set (R13).
+    fn next_return(&self) -> Option<DiskId> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
+        let is_back = |disk: &DiskId| {
+            let count = state.departures.iter().filter(|(d, _)| d == disk).count().saturating_sub(1).min(10);
+            let wait = (self.times().timeout * (1 << count)).min(RETURN_MAX);
+            let since = state.peers.get(disk).and_then(|p| p.kept_up_since);
+            since.is_some_and(|at| self.facts.now.saturating_sub(at) >= wait)
         };
-        let is_back = |m: &&Member| m.part == Part::Voter && !m.in_sync && kept_up_for(m.disk) >= waits_for(m.disk);
-        if let Some(disk) = rule.members.iter().find(is_back).map(|m| m.disk) {
-            let _ =
-                self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = true));
-        }
+        rule.members.iter().filter(|m| m.part == Part::Voter && !m.in_sync).map(|m| m.disk).find(is_back)
+    }
+}
+
+fn exchange(rule: &mut Rule, gone: DiskId, substitute: Option<DiskId>) {
+    rule.set_in_sync(gone, false);
+    if let Some(disk) = substitute {
+        rule.set_in_sync(disk, true);
     }
 }

@@ -99,6 +99,7 @@ mod tests {
             part: Part::Voter,
             join: false,
             rejoin: false,
+            degrade_after: Duration::ZERO,
             mode: None,
             min_in_sync: 1,
             policy: crate::policy::Policy::default(),

@@ -559,6 +559,10 @@ impl Core {
             let answers = |d: DiskId| votes.get(&d).or(replies.get(&d)).is_some_and(|r| r.can_vouch);
             let is_here = |d: DiskId| candidate.take_over.is_some() || answers(d);
             rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || m.in_sync && is_here(m.disk));
+            if self.degrade_delay(&newest.rule, &rule).is_some() {
+                let awaited = newest.rule.members.iter().filter(|m| m.is_in_sync() && self.is_in_other_zone(m));
+                awaited.for_each(|m| rule.set_in_sync(m.disk, true));
+            }
         }
         for m in &mut rule.members {
             if m.disk == me {

@@ -8,6 +8,7 @@
 mod change;
 mod claim;
 mod committed;
+mod degrade;
 mod distance;
 mod early_ack;
 mod election;
@@ -228,6 +229,8 @@ pub struct Start {
     pub client_addr: String,
     /// The building or region that it shares with others, or empty.
     pub zone: String,
+    /// How long it waits, as the primary, before it drops the last in-sync member outside its zone (R39).
+    pub degrade_after: Duration,
     /// Nodes to ask for the cluster, this one included if it may create a cluster.
     pub contacts: Vec<(NodeId, String)>,
     /// What this node wants to be in the cluster.

@@ -10,7 +10,8 @@ use super::early_ack::EarlyAcks;
 use super::successor::HandOver;
 use super::{Core, Effect, LogEnd, Message, Progress, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
-use crate::rule::{DiskId, Member, Part, Rule, Set};
+use crate::rule::{DiskId, Member, Part, Rule};
+use crate::survival::Survival;
 
 /// What a primary knows about another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,10 +46,15 @@ pub struct PeerState {
 }
 
 impl PeerState {
-    /// Whether records have waited for the node's disk for too long. The primary's own log is on disk up to `own`, and it has
-    /// led since `since`.
+    /// For how long records have waited for the node's disk. The primary's own log is on disk up to `own`, and it has led
+    /// since `since`.
+    pub(super) fn stuck_for(&self, own: Lsn, since: Duration, now: Duration) -> Duration {
+        if self.durable < own { now.saturating_sub(self.advanced.max(since)) } else { Duration::ZERO }
+    }
+
+    /// Whether that is too long.
     pub(super) fn is_stuck(&self, own: Lsn, since: Duration, now: Duration) -> bool {
-        self.durable < own && now.saturating_sub(self.advanced.max(since)) >= STALL
+        self.stuck_for(own, since, now) >= STALL
     }
 }
 
@@ -69,8 +75,8 @@ pub struct PrimaryState {
     pub(super) preferred_at: Duration,
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<Rule>,
-    /// The rules that an election had to satisfy until the last confirmation.
-    superseded: Vec<Rule>,
+    /// See [`Survival::superseded`].
+    pub(super) superseded: Option<Vec<Rule>>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(super) is_established: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
@@ -91,7 +97,7 @@ impl PrimaryState {
         Self {
             epoch,
             in_force,
-            superseded: Vec::new(),
+            superseded: None,
             destroyed,
             since: now,
             times_since: Number { epoch, version: 0 },
@@ -152,6 +158,11 @@ impl PrimaryState {
         if !keeps_read_leases {
             self.peers.values_mut().for_each(|peer| peer.full_read_lease_from = None);
         }
+    }
+
+    /// Whether a node has acknowledged every committed record. Before the first commit, any record of an earlier epoch may be one.
+    pub(super) fn is_complete(&self, peer: &PeerState) -> bool {
+        self.epoch_start > Lsn::ZERO && peer.durable >= self.commit.max(self.epoch_start)
     }
 
     pub(super) fn durable_on(&self, disk: DiskId, me: DiskId) -> Lsn {
@@ -273,35 +284,24 @@ impl Core {
         configuration.confirmed && configuration.rule.is_majority(configuration.rule.set(knows))
     }
 
-    /// How many more nodes can fail, whichever they are, without loss and without an operator. Counts only nodes that have
-    /// answered lately and, if they hold data, keep up.
+    /// On a primary: all that decides what the loss of members would cost.
     #[must_use]
-    pub fn tolerated_failures(&self) -> usize {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return 0 };
-        if !state.is_established {
-            return 0;
-        }
-        let rule = &configuration.rule;
-        let tolerated = |rule: &Rule| rule.tolerated_failures(self.up_to_date(rule));
-        // While a change is pending, an election has to satisfy the old rule, too.
-        let now = state.in_force.iter().chain([rule]).map(tolerated).min().unwrap_or(0);
-        let Some(before) = state.superseded.iter().map(tolerated).min().filter(|_| configuration.confirmed) else {
-            return now;
+    pub fn survival(&self) -> Option<Survival> {
+        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return None };
+        let those = |which: &dyn Fn(&Member, &PeerState) -> bool| {
+            let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
+            configuration.everybody().filter(is_one).map(|m| m.disk).collect()
         };
-        // That still holds after the confirmation, unless a voter survives that knows of it.
-        let knows = |m: &&Member| state.peers.get(&m.disk).is_some_and(|p| p.held == Some(configuration.held()));
-        let informed = rule.members.iter().filter(|m| m.part.votes() && m.disk != self.me.disk).filter(knows).count();
-        now.min(before.max(informed))
-    }
-
-    /// The members that have answered this primary lately and, if they hold data, keep up.
-    pub(super) fn up_to_date(&self, rule: &Rule) -> Set {
-        let Role::Primary(state) = &self.role else { return Set::default() };
-        rule.set(|disk| {
-            let peer = state.peers.get(&disk).copied().unwrap_or_default();
-            let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
-            let has_data = rule.member(disk).is_some_and(|m| m.part.has_data());
-            disk == self.me.disk || is_here && (!has_data || peer.kept_up_since.is_some())
+        Some(Survival {
+            configuration: configuration.clone(),
+            superseded: state.superseded.clone(),
+            is_established: state.is_established,
+            is_new: self.facts.now.saturating_sub(state.since) < self.times().timeout,
+            caught_up: those(&|member, _| self.has_caught_up(member)),
+            complete: those(&|_, peer| state.is_complete(peer)),
+            informed: those(&|_, peer| peer.held == Some(configuration.held())),
+            degrade_after: self.start.degrade_after,
+            awaited: self.awaited(),
         })
     }
 
@@ -433,7 +433,7 @@ impl Core {
         }
         if is_confirmed {
             configuration.confirmed = true;
-            state.superseded = std::mem::take(&mut configuration.predecessors);
+            state.superseded = Some(std::mem::take(&mut configuration.predecessors));
             state.is_established = true;
             state.in_force = vec![configuration.rule.clone()];
             // The others store that it is confirmed, so that a later election needs fewer votes.

@@ -6,8 +6,6 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mainstay_engine::Lsn;
-
 use super::{Core, Refused, Role, omits};
 use crate::configuration::Configuration;
 use crate::rule::{DiskId, Member, NodeId, Part, Rule};
@@ -26,16 +24,13 @@ impl Core {
         members.filter(|m| self.has_caught_up(m)).map(|m| m.node).collect()
     }
 
-    fn has_caught_up(&self, member: &Member) -> bool {
+    pub(super) fn has_caught_up(&self, member: &Member) -> bool {
         let Role::Primary(state) = &self.role else { return false };
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
         let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
         // If the first commit of this epoch needs the voter that is gone, there is no commit LSN to keep up with.
-        let has_log = if state.is_established {
-            peer.kept_up_since.is_some()
-        } else {
-            state.epoch_start > Lsn::ZERO && peer.durable >= state.epoch_start
-        };
+        let has_all = state.is_complete(&peer) && !peer.is_stuck(state.durable, state.since(), self.facts.now);
+        let has_log = has_all || peer.kept_up_since.is_some();
         member.disk == self.me.disk || is_here && (has_log || !member.part.has_data())
     }
 
@@ -52,27 +47,27 @@ impl Core {
         let (Role::Primary(state), Some(configuration)) = (&mut self.role, &self.promise.configuration) else { return };
         let rule = &configuration.rule;
         let after = rule.policy.spare_after.unwrap_or(SPARE_AFTER).max(timeout);
-        let mut gone = None;
+        let mut gone = Vec::new();
         for voter in rule.members.iter().filter(|m| m.part == Part::Voter && m.disk != me) {
             let peer = state.peers.entry(voter.disk).or_default();
             // A new disk of a voter has never answered, but it has not been gone since this epoch began.
             let expected = *peer.expected_since.get_or_insert(now);
             let silence = now.saturating_sub(peer.heard.unwrap_or(expected));
             if silence >= if waits { after } else { timeout } {
-                gone = gone.or(Some(voter.clone()));
+                gone.push(voter.clone());
             }
         }
         // In some modes a primary leads without a majority. It would report an exchange that cannot be confirmed.
         let heard = |disk: DiskId| state.peers.get(&disk).and_then(|p| p.heard);
         let is_here = |disk: DiskId| disk == me || heard(disk).is_some_and(|at| now.saturating_sub(at) < timeout);
-        let has_majority = gone.is_some() && state.in_force.iter().all(|rule| rule.is_majority(rule.set(is_here)));
-        let Some(gone) = gone.filter(|_| has_majority && self.may_change().is_ok()) else { return };
-        let Some(spare) = self.best_spare(&gone) else { return };
-        // If it is refused now, the next tick tries again.
-        let _ = self.propose(|rule| {
-            set_part(rule, spare, Part::Voter);
-            set_part(rule, gone.disk, Part::Spare);
-        });
+        let has_majority = !gone.is_empty() && state.in_force.iter().all(|rule| rule.is_majority(rule.set(is_here)));
+        if has_majority
+            && self.may_change().is_ok()
+            && let Some((voter, spare)) = gone.iter().find_map(|m| Some((m.disk, self.best_spare(m)?)))
+        {
+            // If it is refused now, the next tick tries again.
+            let _ = self.propose(|rule| move_vote(rule, voter, spare));
+        }
     }
 
     /// Prefers the zone of the voter that is gone, and then a zone with few voters, so that the voters stay spread.
@@ -80,6 +75,7 @@ impl Core {
         let members = &self.rule()?.members;
         let voters_in = |zone: &str| members.iter().filter(|m| m.part.votes() && m.zone == zone).count();
         let spares = members.iter().filter(|m| m.part == Part::Spare && self.may_get_vote(m));
+        let spares = spares.filter(|m| self.may_degrade(|rule| move_vote(rule, gone.disk, m.disk)));
         spares.min_by_key(|m| (Reverse(m.zone == gone.zone), voters_in(&m.zone), m.node)).map(|m| m.disk)
     }
 
@@ -164,6 +160,11 @@ impl Core {
         }
         asks
     }
+}
+
+fn move_vote(rule: &mut Rule, voter: DiskId, spare: DiskId) {
+    set_part(rule, spare, Part::Voter);
+    set_part(rule, voter, Part::Spare);
 }
 
 fn set_part(rule: &mut Rule, disk: DiskId, part: Part) {

@@ -101,15 +101,4 @@ impl Core {
         let asked = state.hand_over.as_ref().filter(|h| h.sent.is_some() && self.returns.last() == Some(&h.since))?;
         Some(self.rule()?.member(asked.to)?.node)
     }
-
-    /// On a primary: the zones without which the cluster would stop, or need an operator. Counts only nodes that have answered
-    /// lately and, if they hold data, keep up.
-    #[must_use]
-    pub fn critical_zones(&self) -> Vec<String> {
-        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Vec::new() };
-        // While a change is pending, an election has to satisfy the old rule, too.
-        let rules = || state.in_force.iter().chain([rule]);
-        let survives = |zone| state.is_established && rules().all(|r| r.survives_loss_of(zone, self.up_to_date(r)));
-        rule.zones().into_iter().filter(|zone| !survives(zone)).map(str::to_owned).collect()
-    }
 }

@@ -58,6 +58,7 @@ pub use transport::{
 
 use crate::core::{Core, Leadership, Promise, Start};
 use crate::rule::{DiskId, NodeId};
+use crate::survival::Survival;
 use clocks::Clocks;
 use freshness::Freshness;
 use promise_file::PromiseFile;
@@ -135,6 +136,8 @@ pub struct Driver {
     retention: Mutex<Retention>,
     /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
     cluster: watch::Sender<Arc<ClusterView>>,
+    /// It changes with each acknowledgement, so it is not a part of `cluster`.
+    survival: Mutex<Option<Survival>>,
     /// How old the data is while this node is a replica.
     freshness: Mutex<Freshness>,
     /// Transfers of the primary's data that failed since the last success.
@@ -217,6 +220,7 @@ impl Driver {
             append_lock: Mutex::default(),
             retention: Mutex::default(),
             cluster: watch::Sender::default(),
+            survival: Mutex::default(),
             freshness: Mutex::default(),
             failed_transfers: AtomicU32::new(0),
             receiving: Arc::default(),

@@ -14,6 +14,7 @@ use super::{Driver, Inner};
 use crate::configuration::Configuration;
 use crate::core::{Role, Times};
 use crate::rule::{NodeId, Part, Rule};
+use crate::survival::Survival;
 
 /// Work that takes longer the more data a node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,10 +89,6 @@ pub struct ClusterView {
     pub members_read: u32,
     /// Whether writes currently have fewer copies than the commit mode intends.
     pub is_degraded: bool,
-    /// On a primary: how many more nodes can fail, whichever they are, without loss and without an operator.
-    pub tolerated_failures: usize,
-    /// On a primary: the zones whose loss the cluster would not survive in the same way.
-    pub critical_zones: Vec<String>,
     /// On a primary: the shortest recent round trip to each member that was measured.
     pub round_trips: Vec<(NodeId, Duration)>,
     /// On a primary: the members that answer and, if they hold data, keep up with the log.
@@ -125,6 +122,12 @@ impl Driver {
     #[must_use]
     pub fn cluster(&self) -> Arc<ClusterView> {
         Arc::clone(&self.cluster.borrow())
+    }
+
+    /// On a primary: what the loss of members would cost now.
+    #[must_use]
+    pub fn survival(&self) -> Option<Survival> {
+        self.survival.lock().clone()
     }
 
     /// The format of the cluster. It rises before any other part of the node learns of a new one.
@@ -175,28 +178,26 @@ impl Driver {
         self.release_unneeded_log(core.configuration());
         self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
         let held = core.configuration().map(Configuration::held);
-        let tolerated_failures = core.tolerated_failures();
-        let (critical_zones, round_trips) = (core.critical_zones(), core.round_trips());
+        *self.survival.lock() = core.survival();
+        let round_trips = core.round_trips();
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
         let caught_up = core.caught_up();
         self.cluster.send_if_modified(|view| {
             let is_same = view.configuration.as_ref().map(Configuration::held) == held
-                && (&view.critical_zones, &view.round_trips) == (&critical_zones, &round_trips)
+                && view.round_trips == round_trips
                 && view.caught_up == caught_up
                 && view.has_live_primary == has_live_primary;
-            if is_same && (view.tolerated_failures, view.members_read) == (tolerated_failures, members_read) {
+            if is_same && view.members_read == members_read {
                 return false;
             }
-            let is_degraded = core.rule().is_some_and(Rule::is_degraded);
+            let is_degraded = core.configuration().is_some_and(|c| c.active().any(Rule::is_degraded));
             let configuration = core.configuration().cloned();
             *view = Arc::new(ClusterView {
                 configuration,
                 members_read,
                 caught_up,
                 is_degraded,
-                tolerated_failures,
-                critical_zones,
                 round_trips,
                 has_live_primary,
             });

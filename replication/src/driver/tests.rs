@@ -79,6 +79,7 @@ fn node(peers: &[u64]) -> Running {
         part: Part::Voter,
         join: false,
         rejoin: false,
+        degrade_after: Duration::ZERO,
         mode: None,
         min_in_sync: 1,
         policy: crate::policy::Policy::default(),

@@ -13,7 +13,9 @@ use mainstay_node::codes::Exit;
 use mainstay_node::config::{check_bound, parse_loss, parse_max_lag};
 use mainstay_proto::v1::StatusResponse;
 use mainstay_replication::policy::MaxLag;
+use mainstay_status::facts::Primary;
 use mainstay_status::format::{size, time};
+use mainstay_status::if_lost;
 use mainstay_status::max_lag::{max_lag_message, max_lag_of};
 use serde::Serialize;
 
@@ -214,6 +216,11 @@ struct Changed<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     mode: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    min_in_sync: Option<u32>,
+    /// The losses that cost more than before.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    warnings: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
     removed: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     primary: Option<u64>,
@@ -282,15 +289,25 @@ async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
         }
         None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
-    print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
+    let (mut min_in_sync, mut worse) = (args.min_in_sync, Vec::new());
+    // The change is done, so a primary that no longer answers is no error.
+    if let Some((addr, before)) = mainstay_status::primary(&answers)
+        && let Ok(after) = client.status(addr).await
+    {
+        min_in_sync = Some(after.min_in_sync).filter(|n| *n > 0).or(min_in_sync);
+        worse = if_lost::worse(&Primary::new(before), &Primary::new(&after));
+    }
+    let min_in_sync = min_in_sync.filter(|_| args.mode == "sync");
+    print(global, Changed { mode: Some(&args.mode), min_in_sync, warnings: &worse, ..Changed::default() }, || {
+        let warnings: String = worse.iter().map(|text| format!("\nwarning: {text}")).collect();
         let bound = match max_lag {
             Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
             None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
-            None => String::new(),
+            None => min_in_sync.map(|n| format!(" --min-in-sync {n}")).unwrap_or_default(),
         };
         format!(
             "the cluster now runs in mode {}{bound}; if the nodes set another replication.mode (--mode), --loss or \
-             --max-lag, remove it before they restart",
+             --max-lag, remove it before they restart{warnings}",
             args.mode
         )
     })

@@ -46,8 +46,10 @@ const PAGES: &[(&str, &str)] = pages![
     "time-differs",
     "two-clusters",
     "upkeep-failing",
+    "writes-blocked",
     "writes-slow",
     "zone-critical",
+    "zone-lost",
 ];
 
 /// Print the runbook for an alert

@@ -85,7 +85,10 @@ fn text(r: &Overview) -> String {
         .chain(&r.upgrade)
         .map(|text| format!("{text}\n"))
         .collect();
-    let mut out = format!("{survival}\n{loss}\n{more}\n{}\n", table(&r.nodes));
+    let mut out = format!("{survival}\n{loss}\n{more}");
+    let losses = output::table(&["if lost", "data", "writes"], r.loss_table.iter().map(|row| row.to_vec()));
+    out.extend((!r.loss_table.is_empty()).then(|| format!("\n{losses}\n")));
+    out.push_str(&format!("\n{}\n", table(&r.nodes)));
     out.extend(r.notes().map(|text| format!("\nnote: {text}")));
     out.extend(r.attention.iter().map(|text| format!("\nattention: {text}")));
     out

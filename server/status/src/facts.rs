@@ -3,9 +3,13 @@
 //! The protocol has strings for roles and modes, and zeros and empty strings for what is absent. Only this file knows that, and
 //! which release reports what. Messages that need no such knowledge are facts as they are.
 
+use std::time::Duration;
+
 use mainstay_engine::limits::records_between;
 use mainstay_proto::v1::{self, StatusResponse};
-use mainstay_replication::rule::{Mode, Part};
+use mainstay_replication::policy::{MaxLag, Policy};
+use mainstay_replication::rule::{self, DiskId, Mode, NodeId, Part, Rule};
+use mainstay_replication::survival::{Cost, Data, Outage, Writes};
 
 use super::Answer;
 
@@ -41,6 +45,10 @@ pub struct NodeFacts {
     /// The format of the cluster, and the newest one that this node reads.
     pub(crate) format: u32,
     pub(crate) newest_format: u32,
+    /// The name of the commit mode, or nothing before the node has joined a cluster.
+    pub(crate) mode: String,
+    /// Only in mode `sync`, and if its release says so.
+    pub(crate) min_in_sync: Option<u64>,
     /// `None` on a node without data.
     pub(crate) history: Option<History>,
     pub(crate) lsns: Lsns,
@@ -143,6 +151,12 @@ pub struct Primary {
     pub(crate) tolerated_failures: u32,
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
+    /// What each loss would cost. Empty if its release does not say so.
+    pub if_lost: Vec<(Lost, Cost)>,
+    /// `None` if its release lacks that setting.
+    pub(crate) degrade_after_ms: Option<u64>,
+    /// Why it cannot commit.
+    pub(crate) outage: Option<Outage>,
     pub(crate) preferred_zones: Vec<String>,
     /// The distance that leases and timeouts are chosen for.
     pub(crate) times: Option<String>,
@@ -155,6 +169,16 @@ pub struct Primary {
     pub links: Option<Links>,
     /// `None` without a repository.
     pub archive: Option<Archive>,
+}
+
+/// What a failure destroys.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Lost {
+    /// One member.
+    Node(u64),
+    /// All members in a zone, and those without one.
+    Zone(String),
 }
 
 /// A member of the cluster, as the primary sees it.
@@ -296,12 +320,30 @@ pub struct TestRestore {
     pub error: Option<String>,
 }
 
+/// Writes a mode as `cluster mode` takes it.
+pub(crate) fn mode_text(mode: Mode, min_in_sync: Option<u8>) -> String {
+    min_in_sync.filter(|_| mode == Mode::Sync).map_or_else(|| mode.to_string(), |n| format!("sync --min-in-sync {n}"))
+}
+
 fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
 fn number(n: u64) -> Option<u64> {
     (n > 0).then_some(n)
+}
+
+/// A word of a newer release counts as the worst one.
+fn loss_cost(c: &v1::LossCost) -> (Lost, Cost) {
+    let data = [Data::Safe, Data::Bounded].into_iter().find(|data| data.as_str() == c.data);
+    let writes = [Writes::Continue, Writes::Resume].into_iter().find(|writes| writes.as_str() == c.writes);
+    let cost = Cost {
+        data: data.unwrap_or(Data::AtRisk),
+        relies_on: number(c.relies_on).map(NodeId),
+        writes: writes.unwrap_or(Writes::Stop),
+        wait: Duration::from_millis(c.wait_ms),
+    };
+    (text(&c.zone).map_or(Lost::Node(c.node_id), Lost::Zone), cost)
 }
 
 impl Facts {
@@ -373,6 +415,8 @@ impl NodeFacts {
             // The releases that do not report a format have the first one.
             format: s.format.max(1),
             newest_format: s.newest_format.max(1),
+            mode: s.mode.clone(),
+            min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode == "sync"),
             history: text(&s.cluster_id).map(|cluster| History { cluster, timeline: s.timeline.clone() }),
             lsns: Lsns {
                 durable: s.durable_lsn,
@@ -456,6 +500,12 @@ impl Primary {
             tolerated_failures: s.tolerated_failures,
             spare_after_ms: s.spare_after_ms,
             zones: s.zones.clone(),
+            if_lost: s.if_lost.iter().map(loss_cost).collect(),
+            degrade_after_ms: s.degrade_after_ms,
+            outage: s.outage.map(|outage| match outage.awaited_node_id {
+                0 => Outage::TooFewCopies(outage.copies as usize),
+                node => Outage::WaitsFor(NodeId(node), Duration::from_millis(outage.left_ms)),
+            }),
             preferred_zones: s.preferred_zones.clone(),
             times: text(&s.times),
             last_failover: s.failover_loss,
@@ -476,6 +526,41 @@ impl Primary {
     /// Whether any one zone can fail now. `None` if no voter has a zone.
     pub fn survives_zone_loss(&self) -> Option<bool> {
         (!self.zones.is_empty()).then(|| self.zones.iter().all(|zone| zone.can_fail))
+    }
+
+    /// The mode, with the minimum of mode `sync`.
+    #[must_use]
+    pub fn mode_text(&self) -> String {
+        self.mode.map_or_else(|| "unknown".to_owned(), |mode| mode_text(mode, self.min_in_sync))
+    }
+
+    /// The commit rule, unless the release of the primary does not report enough of it.
+    pub(crate) fn rule(&self) -> Option<Rule> {
+        let mode = self.mode?;
+        let member = |m: &Member| {
+            Some(rule::Member {
+                node: NodeId(m.id),
+                disk: DiskId(m.id),
+                part: m.part?,
+                in_sync: m.in_sync,
+                addr: String::new(),
+                client_addr: String::new(),
+                zone: m.zone.clone().unwrap_or_default(),
+            })
+        };
+        // The size of the bound makes no difference.
+        let max_lag = self.bound.map(|_| MaxLag::Bytes(1));
+        Some(Rule {
+            mode,
+            min_in_sync: self.min_in_sync.or((mode != Mode::Sync).then_some(1))?,
+            primary: DiskId(self.id),
+            members: self.members.iter().filter_map(member).collect(),
+            policy: Policy {
+                max_lag,
+                accepts_loss: self.bound.is_some_and(|bound| bound.automatic),
+                ..Policy::default()
+            },
+        })
     }
 
     /// The members with a part.

@@ -64,6 +64,8 @@ macro_rules! kinds {
 kinds! {
     /// No node that answers is the primary.
     NoPrimary = "no_primary", Warning, Some("no-primary");
+    /// There is a primary, but it cannot commit.
+    WritesBlocked = "writes_blocked", Warning, Some("writes-blocked");
     /// The endpoints belong to two clusters, or another cluster continues the same data.
     TwoClusters = "two_clusters", Warning, Some("two-clusters");
     /// The hook for a new primary waits for a repository that fails.
@@ -78,6 +80,8 @@ kinds! {
     DataRemote = "data_remote", Warning, None;
     /// The cluster survives fewer failures than its members and its mode allow.
     SurvivesTooFew = "survives_too_few", Warning, Some("survives-no-failure");
+    /// The loss of a zone would cost less if a spare had the vote of another node.
+    VoteMisplaced = "vote_misplaced", Warning, Some("zone-critical");
     /// Writes have fewer copies than intended.
     Degraded = "degraded", Warning, Some("degraded");
     /// A replica is far behind, or holds back writes.
@@ -126,6 +130,8 @@ kinds! {
     Unknown = "unknown", Warning, None;
     /// The release of a node cannot report something. A warning would block a rolling upgrade.
     OlderRelease = "older_release", Note, None;
+    /// The loss of a zone would cost less in another mode.
+    BetterMode = "better_mode", Note, None;
     /// A repository is on the same disk as the data.
     SameDisk = "same_disk", Note, None;
     /// A stored retention policy does not apply.

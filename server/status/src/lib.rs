@@ -12,6 +12,7 @@ pub mod facts;
 mod failovers;
 mod finding;
 pub mod format;
+pub mod if_lost;
 pub mod incident;
 mod judge;
 pub mod links;

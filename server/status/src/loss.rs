@@ -2,8 +2,9 @@
 
 use mainstay_engine::limits::records_between;
 use mainstay_replication::rule::{Mode, Part};
+use mainstay_replication::survival::Data;
 
-use super::facts::{Base, Primary, Reported, Repository};
+use super::facts::{Base, Lost, Primary, Reported, Repository};
 
 /// What a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +52,15 @@ impl Primary {
     pub fn primary_loss(&self) -> Loss {
         let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
         let Some(newest) = by_progress else { return self.site_loss() };
-        // A learner has a copy, but a commit does not wait for it.
-        let has_two_copies = self.members_that_are(Part::Voter).count() > 1 && !self.is_degraded;
-        if has_two_copies && self.mode.is_some_and(|mode| mode != Mode::Async) {
+        let is_safe = match self.if_lost.iter().find(|(lost, _)| *lost == Lost::Node(self.id)) {
+            Some((_, cost)) => cost.data == Data::Safe,
+            // An older release does not say so. A learner has a copy, but a commit does not wait for it.
+            None => {
+                let has_two_copies = self.members_that_are(Part::Voter).count() > 1 && !self.is_degraded;
+                has_two_copies && self.mode.is_some_and(|mode| mode != Mode::Async)
+            }
+        };
+        if is_safe {
             return Loss::Nothing;
         }
         // With a bound, the election does not wait for the replica with the newest log.

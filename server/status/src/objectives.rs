@@ -44,7 +44,7 @@ fn rpo(loss: Loss) -> Figure {
     }
 }
 
-fn rto(loss: Loss, archive: &Archive) -> Figure {
+pub(super) fn rto(loss: Loss, archive: &Archive) -> Figure {
     let unknown = |text: &str| (text.to_owned(), None);
     let repository = &archive.repository;
     match (loss, archive.predicted_restore_ms) {

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::facts::{Facts, NodeFacts, Primary, Replica, Repository};
 use super::{
-    Answer, Finding, Level, Verdict, attention, failovers, judge, links, objectives, sentences, spares, zones,
+    Answer, Finding, Level, Verdict, attention, failovers, if_lost, judge, links, objectives, sentences, spares, zones,
 };
 use crate::format::time::now_us;
 
@@ -16,6 +16,14 @@ pub struct Overview {
     pub verdict: Verdict,
     /// How many more nodes can fail. `None` without a primary.
     pub survives_node_failures: Option<u32>,
+    /// The commit mode, and the minimum number of copies in mode `sync`.
+    mode: String,
+    min_in_sync: Option<u64>,
+    /// Empty without a primary, and if its release is older.
+    if_lost: Vec<if_lost::Entry>,
+    /// The same for people: what is lost, and what happens to the data and to writes. Empty without zones.
+    #[serde(skip)]
+    pub loss_table: Vec<[String; 3]>,
     primary_loss: Option<String>,
     bounded_loss: Option<failovers::Bound>,
     /// The last failover in mode `async` with a bound.
@@ -131,6 +139,10 @@ impl Overview {
         Self {
             verdict: Verdict::of(&findings),
             survives_node_failures: primary.map(|p| p.tolerated_failures),
+            mode: best.map(|node| node.mode.clone()).unwrap_or_default(),
+            min_in_sync: best.and_then(|node| node.min_in_sync),
+            if_lost: primary.map(if_lost::entries).unwrap_or_default(),
+            loss_table: primary.map(if_lost::table).unwrap_or_default(),
             primary_loss: primary.map(sentences::primary_loss),
             bounded_loss: primary.and_then(failovers::bound),
             last_failover: primary.and_then(failovers::last),

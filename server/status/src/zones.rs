@@ -1,8 +1,12 @@
 //! What the zones of the nodes, and the distance between them, mean for users.
 
+use std::time::Duration;
+
+use mainstay_replication::rule::{Mode, Part, are_apart};
 use serde::Serialize;
 
 use super::facts::Primary;
+use crate::format::time;
 
 /// The zones of a cluster, as its primary reports them.
 #[derive(Debug, Default, Serialize)]
@@ -12,6 +16,8 @@ pub struct Zones {
     /// The zones that the cluster cannot do without.
     critical_zones: Vec<String>,
     preferred_zones: Vec<String>,
+    /// The primary's setting `node.degrade_after`.
+    degrade_after_ms: Option<u64>,
     /// The set of times: `site`, `continent` or `world`.
     times: Option<String>,
     /// The same for people. A cluster on one site without zones has none.
@@ -24,9 +30,13 @@ impl Zones {
         let critical_zones: Vec<_> = p.zones.iter().filter(|z| !z.can_fail).map(|z| z.name.clone()).collect();
         Self {
             survives_zone_loss: p.survives_zone_loss(),
-            sentences: [survival(p, &critical_zones), preference(p), times(p)].into_iter().flatten().collect(),
+            sentences: [survival(p, &critical_zones), stall(p), preference(p), times(p)]
+                .into_iter()
+                .flatten()
+                .collect(),
             critical_zones,
             preferred_zones: p.preferred_zones.clone(),
+            degrade_after_ms: p.degrade_after_ms,
             times: p.times.clone(),
         }
     }
@@ -45,6 +55,25 @@ fn survival(p: &Primary, critical: &[String]) -> Option<String> {
         format!("Does not survive the loss of zone {zones} now.")
     } else {
         format!("May not survive the loss of zone {zones} now: node.zone is not set on node {}.", unknown.join(", "))
+    })
+}
+
+/// Says how long a stall can be before the primary's zone has the only copy of new writes.
+fn stall(p: &Primary) -> Option<String> {
+    let (rule, wait) = (p.rule()?, Duration::from_millis(p.degrade_after_ms?));
+    let setting = format!("node.degrade_after is {} on the primary", time::duration(wait));
+    let own = &rule.member(rule.primary)?.zone;
+    let voters = rule.members.iter().filter(|m| m.part == Part::Voter);
+    let (outside, inside): (Vec<_>, Vec<_>) = voters.partition(|m| are_apart(own, &m.zone));
+    if rule.commit_mode() != Mode::Sync || outside.is_empty() {
+        return (!wait.is_zero())
+            .then(|| format!("{setting}, but it applies only in mode sync with data in several zones."));
+    }
+    let when = if wait.is_zero() { "within seconds" } else { "after that time" };
+    Some(if inside.len() < rule.min_in_sync.into() {
+        format!("{setting}, but --min-in-sync never lets writes continue in zone {own} alone.")
+    } else {
+        format!("{setting}: if the other zones stall, writes can continue {when} in zone {own} alone.")
     })
 }
 

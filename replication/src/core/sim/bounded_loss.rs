@@ -275,16 +275,16 @@ fn another_mode_is_confirmed_only_when_the_acknowledged_writes_are_committed() {
 fn of_two_data_nodes_a_dead_one_leaves_and_cannot_take_over() {
     let (mut w, first) = cluster(None, (2, 1), MaxLag::Time(ms(100)), true);
     let second = 1 - first;
-    assert_eq!(w.core(first).unwrap().tolerated_failures(), 1);
+    assert_eq!(w.core(first).unwrap().survival().unwrap().tolerated_failures(), 1);
     w.crash(second);
     let before = w.ledger.acknowledged();
     assert_eq!(w.run(ms(2000), |w| w.ledger.acknowledged() > before + 100), Ok(true));
     assert!(w.core(first).unwrap().rule().unwrap().is_degraded());
-    assert_eq!(w.core(first).unwrap().tolerated_failures(), 0);
+    assert_eq!(w.core(first).unwrap().survival().unwrap().tolerated_failures(), 0);
     w.after(ms(10), move |w| w.start(second));
     assert_eq!(fail_over(&mut w, first), Ok(None));
     w.start(first);
-    let survives = |w: &World| (0..2).filter_map(|i| w.core(i)).any(|core| core.tolerated_failures() == 1);
+    let survives = |w: &World| (0..2).filter_map(|i| w.core(i)?.survival()).any(|s| s.tolerated_failures() == 1);
     assert_eq!(w.run(ms(10_000), survives), Ok(true));
     w.run(ms(500), |_| false).unwrap();
     let second = primary(&w);

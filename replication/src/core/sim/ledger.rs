@@ -41,6 +41,11 @@ impl Ledger {
         self.acknowledged.len()
     }
 
+    /// Whether a log has every committed record.
+    pub(super) fn is_in(&self, log: &[Record]) -> bool {
+        self.acknowledged.iter().enumerate().all(|(i, (record, _))| log.get(i) == Some(record))
+    }
+
     /// The epoch that acknowledged the last record.
     pub(super) fn last_epoch(&self) -> Option<Epoch> {
         self.acknowledged.last().map(|(_, epoch)| *epoch)

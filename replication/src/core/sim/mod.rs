@@ -5,9 +5,11 @@
 
 mod bounded_loss;
 mod ledger;
+mod losses;
 mod omissions;
 mod scenario;
 mod script;
+mod sites;
 mod spares;
 mod ticks;
 mod timing;

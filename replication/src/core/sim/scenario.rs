@@ -177,7 +177,7 @@ pub(super) fn go_through(mut w: World, mix: Mix) -> Result<RunStats, String> {
 }
 
 /// The state of all nodes, for a person.
-fn describe(w: &World) -> String {
+pub(super) fn describe(w: &World) -> String {
     let mut text = String::new();
     for (i, node) in w.nodes.iter().enumerate().filter(|(_, n)| n.life > 0) {
         let Disk { promise, commit, .. } = &node.disk;
@@ -247,6 +247,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             part: if n > data && n <= data + witnesses { Part::Witness } else { Part::Voter },
             join: n > data + witnesses,
             rejoin: false,
+            degrade_after: if has_zones && mix.nodes.is_none() { ms(2000 * w.below(3)) } else { Duration::ZERO },
             mode: Some(mode),
             min_in_sync,
             policy: super::bounded_loss::first_policy(mix, mode),
@@ -275,7 +276,7 @@ pub(super) fn clients(w: &mut World) {
     w.after(pause, clients);
 }
 
-fn faults(w: &mut World, mix: Mix) {
+pub(super) fn faults(w: &mut World, mix: Mix) {
     if w.is_healing {
         return;
     }

@@ -56,6 +56,7 @@ impl Script {
             part: parts.into_iter().find(|known| known.as_str() == part).expect("a part"),
             join: n > founders,
             rejoin: false,
+            degrade_after: Duration::ZERO,
             mode,
             min_in_sync: 1,
             policy: Policy::default(),

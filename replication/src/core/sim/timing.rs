@@ -64,7 +64,11 @@ fn the_primary_may_fail_as_soon_as_it_says_so_after_a_join() {
         let mut w = cluster(seed, (2, 0), Mode::Quorum);
         let primary = primary(&w);
         w.start(2);
-        assert_eq!(w.run(ms(10_000), |w| w.core(primary).unwrap().tolerated_failures() == 1), Ok(true), "seed {seed}");
+        assert_eq!(
+            w.run(ms(10_000), |w| w.core(primary).unwrap().survival().unwrap().tolerated_failures() == 1),
+            Ok(true),
+            "seed {seed}"
+        );
         w.crash(primary);
         time_to_commit(&mut w, ms(3000));
     }

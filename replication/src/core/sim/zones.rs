@@ -300,29 +300,3 @@ fn the_primary_returns_to_its_zone_ever_more_slowly() {
     let (slowly, at_once) = (returns(None), returns(Some(Omitted::ReturnSlowly)));
     assert!((3..=7).contains(&slowly) && at_once > 15, "{slowly} and {at_once}");
 }
-
-/// What the primary says about a zone is what happens when the zone is lost.
-#[test]
-fn a_cluster_survives_the_loss_of_exactly_the_zones_that_are_not_critical() {
-    for (nodes, mode) in [((3, 0), Mode::Quorum), ((2, 1), Mode::Sync), ((3, 0), Mode::SemiSync { k: 1 })] {
-        for zones in [["a", "b", "c"], ["a", "a", "b"], ["a", "b", "a"], ["a", "b", "b"]] {
-            for lost in ["a", "b"] {
-                let mut w = World::new(1, None);
-                create(&mut w, &Mix { nodes: Some(nodes), mode: Some(mode), ..FAR_APART });
-                for (i, zone) in zones.into_iter().enumerate() {
-                    w.crash(i);
-                    w.nodes[i].start.zone = zone.into();
-                    w.start(i);
-                }
-                clients(&mut w);
-                wait(&mut w, 3000);
-                let is_critical = w.core(primary(&w)).unwrap().critical_zones().contains(&lost.to_owned());
-                (0..3).filter(|i| zones[*i] == lost).for_each(|i| w.crash(i));
-                wait(&mut w, 2000);
-                let before = w.ledger.acknowledged();
-                let goes_on = w.run(ms(1000), |w| w.ledger.acknowledged() > before);
-                assert_eq!(goes_on, Ok(!is_critical), "{mode}, {zones:?} without {lost}");
-            }
-        }
-    }
-}

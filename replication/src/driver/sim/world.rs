@@ -74,6 +74,7 @@ impl World {
             part,
             join: true,
             rejoin: false,
+            degrade_after: Duration::ZERO,
             mode: None,
             min_in_sync: 1,
             policy: Policy::default(),

@@ -25,6 +25,7 @@ use mainstay_proto::v1;
 use mainstay_replication::core::Force;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::NodeId;
+use mainstay_replication::survival::Writes;
 use mainstay_status::format::size::millis_up;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
@@ -165,6 +166,10 @@ impl Node {
         if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
             status.tolerated_failures = 0;
             status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
+            status
+                .if_lost
+                .iter_mut()
+                .for_each(|cost| (cost.writes, cost.wait_ms) = (Writes::Stop.as_str().to_owned(), 0));
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
         bounded_loss::add_to_status(&self.driver, &mut status);

@@ -100,6 +100,8 @@ settings! {
     "node.part" = "voter", flag("part", "PART") => config.part: Part = part();
     /// building or region that this node shares with others, like eu-west-1b
     "node.zone", flag("zone", "ZONE") => config.zone: Option<String> = optional(zone_name());
+    /// mode sync: how long a primary lets writes wait before it drops the last in-sync node outside its zone; 0s: as long as for any node
+    "node.degrade_after" = "0s" => config.degrade_after: Duration = duration_or_zero();
     /// the data directory was moved here, and the original no longer exists
     "node.moved" = "false", switch("moved") => config.moved: bool = plain();
     /// the cluster from which this node was restored is gone, so archive at once instead of waiting until it has been quiet for a minute

@@ -123,6 +123,11 @@ pub(super) fn duration() -> Syntax<Duration> {
     Syntax::new(time::parse_duration, |duration| time::duration(*duration))
 }
 
+/// A duration that may be zero.
+pub(super) fn duration_or_zero() -> Syntax<Duration> {
+    Syntax::new(time::parse_duration_or_zero, |duration| time::duration(*duration))
+}
+
 /// A number of seconds, or a duration.
 pub(super) fn seconds(range: RangeInclusive<u64>) -> Syntax<u64> {
     parsed_by(move |text| time::parse_units(text, Duration::from_secs(1), range.clone()))

@@ -44,7 +44,6 @@ pub(super) struct View {
     /// The node that answers.
     node: u64,
     time_us: u64,
-    mode: String,
     repository: Option<String>,
     /// What is lost if the disk of the primary, or the disks of all nodes, fail now. `None` without a primary.
     loss: Option<[String; 2]>,
@@ -56,6 +55,8 @@ pub(super) struct View {
     standby_of: Option<String>,
     /// Oldest first.
     recoveries: Vec<Described>,
+    /// The cells of the table "If lost".
+    loss_table: Vec<[String; 3]>,
     #[serde(flatten)]
     overview: Overview,
     members: Vec<MemberView>,
@@ -224,17 +225,18 @@ impl View {
             members.push(MemberView::new(&member, diagnosis, lead));
         }
         members.sort_by_key(|m| m.id);
+        let overview = Overview::of(&facts);
         Self {
             node: own.node_id,
             time_us: facts.now_us,
-            mode: best.mode.clone(),
             repository: best.archive.as_ref().map(|a| a.repository.clone()).filter(|r| !r.is_empty()),
             loss: lead.map(|p| [p.primary_loss(), p.site_loss()].map(short)),
             archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),
             link_objective_ms: lead.and_then(|p| p.links.as_ref()).map(|links| links.rpo_ms),
             standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
             recoveries: recovery::collect(Vec::new(), diagnoses.iter().filter_map(|(_, d)| d.as_ref().ok())),
-            overview: Overview::of(&facts),
+            loss_table: overview.loss_table.clone(),
+            overview,
             members,
         }
     }

@@ -147,7 +147,7 @@ const ago = (us) => `${duration(Math.max(0, Date.now() - us / 1000))} ago`;
 function showVerdict(view) {
   const [survival, loss] = view.sentences;
   const [sentence, details] = survival.split(/ \((?=mode )/);
-  const isDown = view.verdict === "down";
+  const lacksPrimary = view.findings.some((finding) => finding.kind === "no_primary");
   const level = { ok: "good", warning: "warning", down: "bad" }[view.verdict];
   // Green would suggest that a single node or a standby survives a failure.
   $("verdict").className = level === "good" && !(view.bounded_loss ?? view).survives_node_failures ? "" : level;
@@ -157,8 +157,8 @@ function showVerdict(view) {
   fill($("attention"), [...view.attention.map((text) => element("li", text)), ...notes]);
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
-  $("next").hidden = !isDown;
-  if (isDown) showNextStep(view);
+  $("next").hidden = !lacksPrimary;
+  if (lacksPrimary) showNextStep(view);
 }
 
 // Says what an operator can do for a cluster without a primary.
@@ -272,6 +272,11 @@ function showLinks({ links, link_objective_ms: objective }) {
   if (!links) return;
   setText("links-note", `of cluster ${links.name}${objective ? `; RPO objective: ${span(objective)}` : ""}`);
   setRows("links", links.links.map(linkRow));
+}
+
+function showLosses(table) {
+  $("losses-section").hidden = !table.length;
+  setRows("losses", table.map((cells) => row(...cells.map((text) => cell(text)))));
 }
 
 function showNodes(members) {
@@ -799,6 +804,7 @@ async function update() {
   document.body.classList.remove("stale");
   showVerdict(view);
   showFacts(view);
+  showLosses(view.loss_table);
   showNodes(view.members);
   showLinks(view);
   showCallers(view, before);

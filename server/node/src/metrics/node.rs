@@ -31,6 +31,8 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     if !s.mode.is_empty() {
         m.gauges("commit_mode_info", "Commit mode of the cluster; always 1", [(label("mode", &s.mode), 1.0)]);
     }
+    let help = "Mode sync: minimum number of copies of an acknowledged write";
+    m.gauge("min_in_sync", help, (s.mode == "sync").then(|| f64::from(s.min_in_sync)));
     let lsns = [
         ("appended", s.appended_lsn),
         ("durable", s.durable_lsn),

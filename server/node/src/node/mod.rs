@@ -344,6 +344,7 @@ fn replication_start(config: &Config, launch: &Launch, env: &Env, is_standby: bo
         // A standby must never create a cluster.
         join: is_standby || !config.join.is_empty(),
         rejoin: config.rejoin,
+        degrade_after: config.degrade_after,
         mode: config.mode,
         min_in_sync: config.min_in_sync,
         policy: Policy {

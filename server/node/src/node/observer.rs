@@ -28,7 +28,13 @@ const ARCHIVE_STUCK_AFTER: Duration = Duration::from_secs(30);
 /// Time after which an objective at risk is reported. A single slow upload is no event.
 const OBJECTIVE_PATIENCE: Duration = Duration::from_secs(2);
 /// The findings of a primary that are events: after which time, as which event, and what is reported when they are over.
-const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 4] = [
+const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 5] = [
+    (
+        status::Kind::WritesBlocked,
+        MISSING_AFTER,
+        Kind::WritesBlocked,
+        (Kind::WritesResumed, "the primary commits writes again"),
+    ),
     (
         status::Kind::ClocksDiffer,
         MISSING_AFTER,
@@ -270,8 +276,9 @@ impl Observer {
 /// Describes changes of the members and of the commit mode.
 fn cluster_changes(before: &StatusResponse, now: &StatusResponse) -> Vec<String> {
     let mut out = Vec::new();
-    if before.mode != now.mode {
-        out.push(format!("the commit mode changed from {} to {}", before.mode, now.mode));
+    let [old, new] = [before, now].map(|s| Primary::new(s).mode_text());
+    if old != new {
+        out.push(format!("the commit mode changed from {old} to {new}"));
     }
     if before.times != now.times {
         out.push(format!("leases and timeouts changed from the set `{}` to `{}`", before.times, now.times));

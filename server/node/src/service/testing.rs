@@ -114,6 +114,7 @@ impl TestService {
             part: config.part,
             join: false,
             rejoin: false,
+            degrade_after: config.degrade_after,
             mode: config.mode,
             min_in_sync: config.min_in_sync,
             policy: Default::default(),

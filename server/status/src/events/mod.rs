@@ -116,6 +116,10 @@ kinds! {
     Degraded "degraded" Warning,
     /// Writes have all intended copies again.
     DegradedEnded "degraded_ended" Info,
+    /// The primary cannot commit.
+    WritesBlocked "writes_blocked" Error,
+    /// The primary commits again.
+    WritesResumed "writes_resumed" Info,
     /// The members or the commit mode of the cluster have changed.
     ClusterChanged "cluster_changed" Info,
     /// The clocks of two nodes differ by more than a second.

@@ -225,8 +225,17 @@ pub fn now_us() -> u64 {
 /// # Errors
 /// Returns the accepted forms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    Some(parse_duration_or_zero(text)?)
+        .filter(|time| !time.is_zero())
+        .ok_or_else(|| "must be greater than zero".to_owned())
+}
+
+/// The same as [`parse_duration`], but also accepts zero.
+///
+/// # Errors
+/// Returns the accepted forms.
+pub fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     match mainstay_backup::duration::parse(text) {
-        Some(Duration::ZERO) => Err("must be greater than zero".to_owned()),
         Some(duration) => Ok(duration),
         None if mainstay_backup::duration::parse(&format!("{text}s")).is_some() && text.parse::<f64>().is_ok() => {
             Err(format!("a duration needs a unit, such as {text}s"))

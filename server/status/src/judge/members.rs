@@ -1,7 +1,7 @@
 //! The rules for the members of a cluster: it must survive as many failures as they and its mode allow.
 
-use mainstay_replication::policy::{MaxLag, Policy};
-use mainstay_replication::rule::{self, DiskId, Mode, NodeId, Part, Rule};
+use mainstay_replication::rule::Part;
+use mainstay_replication::survival::{Outage, Survival};
 
 use crate::facts::{Member, NodeFacts, Primary, Replica};
 use crate::failovers::amount;
@@ -12,7 +12,7 @@ use crate::{Finding, Kind};
 const LAG_MAX_MS: u64 = 30_000;
 
 pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
-    let mut out = Vec::new();
+    let mut out = Vec::from_iter(p.outage.map(|why| Finding::new(Kind::WritesBlocked, outage(p, why))));
     if let Some(bound) = p.bound {
         let left = p.members_that_are(Part::Voter).find(|m| !m.in_sync);
         if let Some(Member { id, .. }) = left.filter(|_| bound.automatic && p.is_degraded) {
@@ -27,7 +27,7 @@ pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
             out.push(Finding::new(Kind::ReplicaLagging, text));
         }
     }
-    if p.is_degraded {
+    if p.is_degraded && p.outage.is_none() {
         let text = "degraded: writes have fewer copies than intended until all nodes have caught up";
         out.push(Finding::new(Kind::Degraded, text));
     }
@@ -38,6 +38,23 @@ pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
     }));
     out.extend(redundancy(node, p));
     out
+}
+
+/// Says why writes wait, and names the command that ends that.
+fn outage(p: &Primary, why: Outage) -> String {
+    match why {
+        Outage::TooFewCopies(copies) => format!(
+            "outage: only {copies} of the {} voters with data can store writes, which is too few for mode {}. Bring the others \
+             back, or continue with fewer copies: `mainstay cluster mode sync --min-in-sync {copies}`",
+            p.members_that_are(Part::Voter).count(),
+            p.mode_text()
+        ),
+        Outage::WaitsFor(node, left) => format!(
+            "outage: writes wait up to {} more for node {node}, the last in-sync node outside the primary's zone \
+             (node.degrade_after). If it is gone for good, `mainstay cluster remove {node}` ends the wait",
+            size::millis_up(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
+        ),
+    }
 }
 
 fn replica(p: &Primary, r: &Replica) -> Option<Finding> {
@@ -72,7 +89,8 @@ fn redundancy(node: &NodeFacts, p: &Primary) -> Option<Finding> {
     if voters().count() == 1 {
         return None;
     }
-    let Some(possible) = possible_failures(p).filter(|_| voters().all(|m| m.caught_up.is_some())) else {
+    let possible = p.rule().map(|rule| Survival::at_best(rule).tolerated_failures());
+    let Some(possible) = possible.filter(|_| voters().all(|m| m.caught_up.is_some())) else {
         return Some(super::older_release(node, "how many failures the cluster should survive"));
     };
     let now = p.survived_failures();
@@ -88,30 +106,4 @@ fn redundancy(node: &NodeFacts, p: &Primary) -> Option<Finding> {
         });
     }
     (usize::try_from(now).is_ok_and(|now| now < possible)).then(|| Finding::new(Kind::SurvivesTooFew, text))
-}
-
-/// Asks the commit rule how many failures the cluster survives when all is well.
-fn possible_failures(p: &Primary) -> Option<usize> {
-    let mode = p.mode?;
-    let voter = |m: &Member| {
-        Some(rule::Member {
-            node: NodeId(m.id),
-            disk: DiskId(m.id),
-            part: m.part.filter(|_| m.votes())?,
-            in_sync: true,
-            addr: String::new(),
-            client_addr: String::new(),
-            zone: String::new(),
-        })
-    };
-    // The size of the bound makes no difference.
-    let max_lag = p.bound.map(|_| MaxLag::Bytes(1));
-    let rule = Rule {
-        mode,
-        min_in_sync: p.min_in_sync.or((mode != Mode::Sync).then_some(1))?,
-        primary: DiskId(p.id),
-        members: p.members.iter().filter_map(voter).collect(),
-        policy: Policy { max_lag, accepts_loss: p.bound.is_some_and(|bound| bound.automatic), ..Policy::default() },
-    };
-    Some(rule.tolerated_failures(rule.voters()))
 }

@@ -15,6 +15,7 @@ mod repository;
 #[cfg(test)]
 pub(super) mod tests;
 mod time;
+mod zones;
 
 use serde::Serialize;
 
@@ -31,13 +32,13 @@ pub enum Verdict {
     Ok,
     /// Something needs attention.
     Warning,
-    /// There is no primary.
+    /// There is no primary, or it cannot commit.
     Down,
 }
 
 impl Verdict {
     pub(crate) fn of(findings: &[Finding]) -> Self {
-        if findings.iter().any(|f| f.kind == Kind::NoPrimary) {
+        if findings.iter().any(|f| matches!(f.kind, Kind::NoPrimary | Kind::WritesBlocked)) {
             Self::Down
         } else if findings.iter().any(|f| f.kind.level() == Level::Warning) {
             Self::Warning
@@ -94,6 +95,7 @@ pub fn judge_node(node: &NodeFacts) -> Vec<Finding> {
 
 fn as_primary(node: &NodeFacts, primary: &Primary) -> Vec<Finding> {
     let mut out = members::findings(node, primary);
+    out.extend(zones::findings(primary));
     out.extend(access::suspended_users(node, primary));
     out.extend(time::findings(primary));
     out.extend(primary.links.iter().flat_map(links::findings));

@@ -1,10 +1,13 @@
 //! A table of facts and the findings that they must cause. Each row changes a cluster in which all is well.
 
+use std::time::Duration;
+
 use mainstay_proto::v1::{self, StatusResponse};
-use mainstay_replication::rule::{Mode, Part};
+use mainstay_replication::rule::{Mode, NodeId, Part};
+use mainstay_replication::survival::{Outage, Survival};
 
 use super::*;
-use crate::facts::{Archive, Base, Damage, Links, Remote, Reported, Role, Standby, TestRestore};
+use crate::facts::{Archive, Base, Damage, Links, Lost, Remote, Reported, Role, Standby, TestRestore};
 use crate::{Answer, Level};
 
 /// The answers of a cluster in mode `quorum` in which all is well. Node 1 is the primary.
@@ -92,6 +95,20 @@ fn witness(facts: &mut Facts, is_reached: bool) {
     (p.members[2].part, p.members[2].caught_up) = (Some(Part::Witness), Some(is_reached));
 }
 
+/// Each letter is the zone of a node, and a capital is a witness. The nodes after `+` are spares.
+pub(crate) fn in_zones<'a>(facts: &'a mut Facts, layout: &str, mode: Mode, min_in_sync: u8) -> &'a mut Primary {
+    let p = primary(facts);
+    let (voters, spares) = layout.split_once('+').unwrap_or((layout, ""));
+    let voters = voters.chars().map(|zone| (zone, if zone.is_uppercase() { Part::Witness } else { Part::Voter }));
+    for (m, (zone, part)) in p.members.iter_mut().zip(voters.chain(spares.chars().map(|zone| (zone, Part::Spare)))) {
+        (m.zone, m.part) = (Some(zone.to_lowercase().to_string()), Some(part));
+    }
+    (p.mode, p.min_in_sync) = (Some(mode), Some(min_in_sync));
+    let survival = Survival::at_best(p.rule().unwrap());
+    p.if_lost = survival.zones().map(|(zone, cost)| (Lost::Zone(zone.into()), cost)).collect();
+    p
+}
+
 fn bound(facts: &mut Facts, automatic: bool, survived: u32) -> &mut v1::BoundedLoss {
     let p = primary(facts);
     (p.mode, p.tolerated_failures) = (Some(Mode::Async), 0);
@@ -155,6 +172,21 @@ const TABLE: &[Row] = &[
     (2, |f| behind(f, Some(30_001), 0), &[(Kind::ReplicaLagging, "node 2 is 30.0 s behind")]),
     (2, |f| primary(f).members[1].part = Some(Part::Joining), &[(Kind::ReplicaLagging, "gets its vote")]),
     (2, |f| (primary(f).replicas[0].needs_another_transfer, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "raise storage.retained_log_bytes")]),
+    (3, |f| (primary(f).outage, primary(f).is_degraded) = (Some(Outage::TooFewCopies(1)), true), &[(Kind::WritesBlocked, "`mainstay cluster mode sync --min-in-sync 1`")]),
+    (3, |f| primary(f).outage = Some(Outage::WaitsFor(NodeId(2), Duration::from_secs(7))), &[(Kind::WritesBlocked, "7.0 s more for node 2")]),
+    (3, |f| _ = in_zones(f, "abc", Mode::Quorum, 1), &[]),
+    (3, |f| _ = in_zones(f, "abc", Mode::Sync, 1), &[]),
+    (3, |f| _ = in_zones(f, "aaa", Mode::Async, 1), &[]),
+    (5, |f| _ = in_zones(f, "aabbC", Mode::Sync, 3), &[]),
+    (5, |f| _ = in_zones(f, "aabbC", Mode::Quorum, 1), &[(Kind::BetterMode, "sync --min-in-sync 2`, the cluster would survive")]),
+    (3, |f| _ = in_zones(f, "aab", Mode::Quorum, 1), &[(Kind::BetterMode, "sync --min-in-sync 2`, the data would be safe")]),
+    (5, |f| _ = in_zones(f, "aabbc", Mode::SemiSync { k: 1 }, 1), &[(Kind::BetterMode, "mode quorum`")]),
+    (5, |f| _ = in_zones(f, "abc+ca", Mode::Quorum, 1), &[]),
+    (4, |f| _ = in_zones(f, "aaa+b", Mode::Quorum, 1), &[]),
+    (5, |f| _ = in_zones(f, "aba+cc", Mode::Quorum, 1), &[(Kind::VoteMisplaced, "After `mainstay cluster replace 3 --with 4`, the cluster")]),
+    (7, |f| _ = in_zones(f, "aaaaC+bb", Mode::Sync, 2), &[(Kind::VoteMisplaced, "4 --with 6` and `mainstay cluster replace 3 --with 7`")]),
+    (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = Some(false), &[]),
+    (4, |f| in_zones(f, "aba+c", Mode::Quorum, 1).if_lost.clear(), &[]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
     (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),

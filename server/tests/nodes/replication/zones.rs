@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mainstay_client::{Client, StatusResponse};
 
 use crate::support::proxy::{Fault, Proxy};
+use crate::support::web::{exchange, http};
 use crate::support::{Cluster, Scratch, check_refusal, json, mainstay, succeed, until};
 
 fn in_zones(scratch: &Scratch, zones: [&str; 3]) -> Cluster {
@@ -63,6 +64,34 @@ async fn status_says_whether_a_zone_can_fail_and_the_primary_returns_to_its_zone
     assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, b"v");
     let status = async || json(&["status", "--endpoints", &endpoints], &[0, 3]);
     until("all zones", status, |s| s["survives_zone_loss"] == true && s["preferred_zones"][0] == zone).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_without_enough_copies_is_an_outage_that_the_printed_command_ends() {
+    let scratch = Scratch::new();
+    let mut cluster = in_zones(&scratch, ["a", "b", "c"]);
+    cluster.start();
+    let endpoints = cluster.endpoint_list();
+    says(&endpoints, "Survives the loss of any one zone now").await;
+    let set_minimum = |n| succeed(&["cluster", "mode", "sync", "--min-in-sync", n, "--endpoints", &endpoints]);
+    let changed = set_minimum("3");
+    assert!(
+        changed.contains("mode sync --min-in-sync 3") && changed.contains("worse outcome; writes: stop"),
+        "{changed}"
+    );
+    says(&endpoints, "stop until an operator acts").await;
+    let addresses = [0, 1].map(|n| http(&cluster.nodes[n]));
+    // At least one of the two forwards the write.
+    let put = async || addresses.each_ref().map(|address| exchange(address, "PUT", "/v1/kv/k", &[], b"v").1);
+    until("all copies", put, |heads| heads.iter().all(|head| head.contains("mainstay-degraded: false"))).await;
+
+    cluster.node(3).kill();
+    says(&endpoints, "Outage: the primary cannot commit writes now (mode sync --min-in-sync 3").await;
+    says(&endpoints, "`mainstay cluster mode sync --min-in-sync 2`").await;
+    has_metric(&cluster, r#"mainstay_findings{kind="writes_blocked",level="warning"} 1"#).await;
+    has_metric(&cluster, "mainstay_min_in_sync 3").await;
+    set_minimum("2");
+    until("fewer copies", put, |heads| heads.iter().all(|head| head.contains("mainstay-degraded: true"))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

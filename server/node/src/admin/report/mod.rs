@@ -4,6 +4,7 @@
 
 pub(super) mod bounded_loss;
 mod repository;
+mod survival;
 mod zones;
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName};
+use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
@@ -114,7 +115,8 @@ async fn state(node: &Node) -> v1::StatusResponse {
         out.storage = Some(storage(store));
     }
     if let Some(rule) = rule.filter(|_| leads) {
-        add_peers(driver, &cluster, rule, &mut out);
+        add_peers(driver, rule, &mut out);
+        survival::add(driver, &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
@@ -154,18 +156,11 @@ fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
 }
 
 /// Adds what a primary knows about the other nodes.
-fn add_peers(driver: &Driver, cluster: &ClusterView, rule: &Rule, out: &mut v1::StatusResponse) {
+fn add_peers(driver: &Driver, rule: &Rule, out: &mut v1::StatusResponse) {
     let known = driver.peers();
     let is_replica = |m: &Member| m.node != driver.me() && m.part.has_data();
     let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn);
     out.peers = rule.members.iter().filter(|m| is_replica(m)).map(row).collect();
-    // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
-    let is_up = |m: &Member| {
-        cluster.caught_up.contains(&m.node) && (!is_replica(m) || known.get(&m.node).is_some_and(|p| p.connected))
-    };
-    let up = rule.set(|disk| rule.member(disk).is_some_and(is_up));
-    out.tolerated_failures = u32::try_from(cluster.tolerated_failures.min(rule.tolerated_failures(up))).unwrap_or(0);
-    out.zones.iter_mut().for_each(|zone| zone.can_fail &= rule.survives_loss_of(&zone.name, up));
 }
 
 /// Adds to each replica the age of the oldest record that it lacks.

@@ -3,7 +3,7 @@
 use mainstay_proto::v1;
 use mainstay_replication::driver::ClusterView;
 
-/// Adds the times, and on a primary the round trips and what the loss of a zone would do.
+/// Adds the times, and on a primary the round trips.
 pub(super) fn add(cluster: &ClusterView, leads: bool, out: &mut v1::StatusResponse) {
     let Some(rule) = cluster.configuration.as_ref().map(|c| &c.rule) else { return };
     rule.policy.distance.as_str().clone_into(&mut out.times);
@@ -15,7 +15,4 @@ pub(super) fn add(cluster: &ClusterView, leads: bool, out: &mut v1::StatusRespon
         let measured = cluster.round_trips.iter().find(|(node, _)| node.0 == member.node_id);
         member.round_trip_us = measured.map(|(_, took)| u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
-    let zone =
-        |name: &str| v1::Zone { name: name.to_owned(), can_fail: !cluster.critical_zones.iter().any(|z| z == name) };
-    out.zones = rule.zones().into_iter().map(zone).collect();
 }

@@ -15,6 +15,7 @@ use crate::protocols::body;
 use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
 
 /// Epoch of the write.
+const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
 const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
 /// In a request: what the write waits for. In a response: what it has reached.
 const ACK: HeaderName = HeaderName::from_static("mainstay-ack");
@@ -60,9 +61,10 @@ pub(super) async fn execute(
 }
 
 /// Returns the headers that say where a write is in the log, and how safe it is.
-pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 3] {
+pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 4] {
+    let degraded = HeaderValue::from_static(if written.degraded { "true" } else { "false" });
     let level = HeaderValue::from_static(written.level);
-    [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level)]
+    [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level), (DEGRADED, degraded)]
 }
 
 /// Returns what a write waits for, and whether it also waits for the replicas.

@@ -7,6 +7,7 @@ mod regions;
 mod reports;
 mod stops;
 mod takeovers;
+mod zones;
 
 use std::sync::Arc;
 

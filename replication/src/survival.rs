@@ -1,0 +1,317 @@
+//! What the loss of some members would cost, for the data and for writes.
+//!
+//! Every report derives its promise from [`Survival::if_lost`], which asks only the commit rule. Nothing here decides anything for the
+//! cluster. The simulation in `core/sim/losses.rs` destroys members, and compares the result with the promise.
+
+use std::time::Duration;
+
+use crate::configuration::Configuration;
+use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule, are_apart};
+
+/// What happens to acknowledged writes, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Data {
+    /// Each of them is on a disk that remains.
+    Safe,
+    /// Only those within `max_lag` can be lost.
+    Bounded,
+    /// Nothing limits the loss.
+    AtRisk,
+}
+
+/// What happens to new writes, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writes {
+    /// The primary commits them without a pause.
+    Continue,
+    /// They wait for an election, or for a smaller in-sync set.
+    Resume,
+    /// They wait for an operator, or for a node that is down or behind.
+    Stop,
+}
+
+impl Data {
+    /// The name in the protocol and in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Safe => "safe",
+            Self::Bounded => "bounded",
+            Self::AtRisk => "at_risk",
+        }
+    }
+}
+
+impl Writes {
+    /// The name in the protocol and in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Continue => "continue",
+            Self::Resume => "resume",
+            Self::Stop => "stop",
+        }
+    }
+}
+
+/// The cost of a loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cost {
+    /// For acknowledged writes.
+    pub data: Data,
+    /// `data` relies on the disk of this node, which is down. Nothing proves that it still exists.
+    pub relies_on: Option<NodeId>,
+    /// For new writes.
+    pub writes: Writes,
+    /// They resume only after this wait for another zone (R39).
+    pub wait: Duration,
+}
+
+impl Cost {
+    /// Whether the cluster goes on by itself, and loses no committed record.
+    #[must_use]
+    pub fn is_survived(self) -> bool {
+        self.data != Data::AtRisk && self.writes != Writes::Stop
+    }
+}
+
+/// Why a primary cannot commit now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// Only this many voters with data have caught up.
+    TooFewCopies(usize),
+    /// It waits for the last in-sync member outside its zone, for at most this much longer (R39).
+    WaitsFor(NodeId, Duration),
+}
+
+/// What a primary knows about its cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct Survival {
+    pub(crate) configuration: Configuration,
+    /// The earlier rules that an election can find if no voter holds that configuration. `None` if they are not known.
+    pub(crate) superseded: Option<Vec<Rule>>,
+    /// Whether a configuration of this epoch has been confirmed (R9).
+    pub(crate) is_established: bool,
+    /// The primary has just been elected, so the others may not have answered yet.
+    pub(crate) is_new: bool,
+    /// The members that answer and, if they hold data, keep up.
+    pub(crate) caught_up: Vec<DiskId>,
+    /// The members that have acknowledged every committed record.
+    pub(crate) complete: Vec<DiskId>,
+    /// The members that hold the configuration, including its confirmation.
+    pub(crate) informed: Vec<DiskId>,
+    /// The primary's setting for R39.
+    pub degrade_after: Duration,
+    /// The member that R39 keeps in the in-sync set now, and for how much longer.
+    pub(crate) awaited: Option<(NodeId, Duration)>,
+}
+
+impl Survival {
+    /// A cluster with this rule in which all is well.
+    #[must_use]
+    pub fn at_best(mut rule: Rule) -> Self {
+        rule.members.iter_mut().for_each(|m| m.in_sync = true);
+        let all: Vec<_> = rule.members.iter().map(|m| m.disk).collect();
+        Self {
+            configuration: Configuration::first(rule),
+            superseded: None,
+            is_established: true,
+            is_new: false,
+            caught_up: all.clone(),
+            complete: all.clone(),
+            informed: all,
+            degrade_after: Duration::ZERO,
+            awaited: None,
+        }
+    }
+
+    /// The newest rule.
+    #[must_use]
+    pub const fn rule(&self) -> &Rule {
+        &self.configuration.rule
+    }
+
+    /// Notes that a member is down, although the primary has not missed its heartbeats yet.
+    pub fn set_down(&mut self, node: NodeId) {
+        let disk = self.rule().by_node(node).map(|m| m.disk);
+        self.caught_up.retain(|other| Some(*other) != disk);
+    }
+
+    /// Returns the cost if these members were destroyed now, with their disks.
+    #[must_use]
+    pub fn if_lost(&self, is_lost: impl Fn(&Member) -> bool) -> Cost {
+        let rest: Vec<_> = self.configuration.everybody().filter(|m| !is_lost(m)).collect();
+        let up: Vec<_> = rest.iter().copied().filter(|m| self.caught_up.contains(&m.disk)).collect();
+        let is_complete = |m: &&&Member| m.part.has_data() && self.complete.contains(&m.disk);
+        let copy = rest.iter().find(is_complete);
+        let active = || self.configuration.active();
+        let data = if copy.is_none() || !active().all(|rule| rule.is_blocked_by(rule.set(among(&rest)))) {
+            Data::AtRisk
+        } else if !among(&rest)(self.rule().primary) && active().any(|rule| rule.max_lag().is_some()) {
+            Data::Bounded
+        } else {
+            Data::Safe
+        };
+        let relies_on = copy.filter(|_| data != Data::AtRisk && !up.iter().any(|m| is_complete(&m))).map(|m| m.node);
+        let writes = self.writes_with(&up);
+        let waits = writes == Writes::Resume && self.loses_other_zones(&up);
+        Cost { data, relies_on, writes, wait: if waits { self.degrade_after } else { Duration::ZERO } }
+    }
+
+    fn writes_with(&self, up: &[&Member]) -> Writes {
+        let (newest, active) = (self.rule(), || self.configuration.active());
+        let works = |rule: &Rule| rule.works_with(rule.set(among(up)));
+        let keeps_primary = among(up)(newest.primary);
+        let commits =
+            active().all(|rule| rule.commits(rule.set(among(up)))) && self.in_sync().all(|m| among(up)(m.disk));
+        if keeps_primary && self.is_established && commits {
+            return Writes::Continue;
+        }
+        // A confirmation needs the votes of all active rules, but only the copies of the newest one (R8).
+        let confirms = works(newest) && active().all(|rule| rule.is_majority(rule.set(among(up))));
+        // A member that loses its vote may have the newest log, but cannot lead (R4).
+        let vouches = |disk| among(up)(disk) && newest.member(disk).is_some_and(|m| m.part == Part::Voter);
+        let elects = |rule: &Rule| {
+            rule.is_blocked_by(rule.set(vouches)) && (rule.max_lag().is_none() || rule.policy.accepts_loss)
+        };
+        let replaces_primary = || {
+            if up.iter().any(|m| m.part.votes() && self.informed.contains(&m.disk)) {
+                return active().all(elects);
+            }
+            self.superseded.as_ref().is_some_and(|old| active().chain(old).all(|rule| works(rule) && elects(rule)))
+        };
+        if confirms && (keeps_primary || replaces_primary()) { Writes::Resume } else { Writes::Stop }
+    }
+
+    /// The in-sync set of mode `sync`, with the voters that can return to it before the primary notices their loss.
+    fn in_sync(&self) -> impl Iterator<Item = &Member> {
+        let is_sync = self.rule().commit_mode() == Mode::Sync;
+        let voters = self.rule().members.iter().filter(move |m| is_sync && m.part == Part::Voter);
+        voters.filter(|m| m.in_sync || self.caught_up.contains(&m.disk))
+    }
+
+    /// Whether the in-sync set has to shrink to the primary's zone.
+    fn loses_other_zones(&self, up: &[&Member]) -> bool {
+        let rule = self.rule();
+        let is_outside = |m: &Member| rule.member(rule.primary).is_some_and(|own| are_apart(&own.zone, &m.zone));
+        self.in_sync().any(is_outside) && !up.iter().any(|m| m.part == Part::Voter && is_outside(m))
+    }
+
+    /// Returns the cost of each zone that has a voter. A member without a zone counts as lost with each of them.
+    pub fn zones(&self) -> impl Iterator<Item = (&str, Cost)> {
+        self.rule().zones().into_iter().map(|zone| (zone, self.if_lost(|m| !are_apart(&m.zone, zone))))
+    }
+
+    /// Returns the cost of each member.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, Cost)> {
+        self.rule().members.iter().map(|lost| (lost.node, self.if_lost(|m| m.node == lost.node)))
+    }
+
+    /// How many more voters can fail, whichever they are, so that the cluster [survives](Cost::is_survived).
+    #[must_use]
+    pub fn tolerated_failures(&self) -> usize {
+        let votes = |disk| self.configuration.active().filter_map(|rule| rule.member(disk)).any(|m| m.part.votes());
+        let voters: Vec<_> = self.caught_up.iter().copied().filter(|disk| votes(*disk)).collect();
+        let survives_any = |failures: &u32| self.is_established && self.survives_any(*failures, &voters, &[]);
+        (1..).take(voters.len()).take_while(survives_any).count()
+    }
+
+    /// Whether the cluster survives the loss of `lost`, together with this many of `others`.
+    fn survives_any(&self, failures: u32, others: &[DiskId], lost: &[DiskId]) -> bool {
+        if failures == 0 {
+            return self.if_lost(|m| lost.contains(&m.disk)).is_survived();
+        }
+        (0..others.len()).all(|i| self.survives_any(failures - 1, &others[i + 1..], &[lost, &[others[i]]].concat()))
+    }
+
+    /// Returns why the primary cannot commit now. The short pause of a failover, or of R12, is no outage.
+    #[must_use]
+    pub fn outage(&self) -> Option<Outage> {
+        let rule = self.rule();
+        let is_copy = |disk| self.caught_up.contains(&disk) && rule.member(disk).is_some_and(|m| m.part == Part::Voter);
+        let copies = rule.set(is_copy);
+        if rule.has_enough_copies(copies) || self.is_new {
+            return self.awaited.map(|(node, left)| Outage::WaitsFor(node, left));
+        }
+        Some(Outage::TooFewCopies(copies.len()))
+    }
+}
+
+fn among(members: &[&Member]) -> impl Fn(DiskId) -> bool {
+    move |disk| members.iter().any(|m| m.disk == disk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Data::{AtRisk, Bounded, Safe};
+    use super::Writes::{Continue, Resume, Stop};
+    use super::*;
+    use crate::policy::MaxLag;
+    use crate::rule::tests::rule;
+
+    /// Each letter is the zone of a node, and a capital is a witness. Node 1 is the primary.
+    fn cluster(layout: &str, mode: Mode, min_in_sync: u8) -> Survival {
+        let witnesses = layout.chars().filter(char::is_ascii_uppercase).count() as u64;
+        let mut rule = Rule { min_in_sync, ..rule(mode, layout.len() as u64 - witnesses, witnesses) };
+        rule.members.iter_mut().zip(layout.to_lowercase().chars()).for_each(|(m, zone)| m.zone = zone.into());
+        Survival::at_best(rule)
+    }
+
+    fn costs(cluster: &Survival) -> Vec<(Data, Writes)> {
+        cluster.zones().map(|(_, cost)| (cost.data, cost.writes)).take(2).collect()
+    }
+
+    #[test]
+    fn an_outage_is_told_from_a_loss() {
+        let semi_sync = Mode::SemiSync { k: 1 };
+        for (layout, mode, min_in_sync, expected) in [
+            ("abc", Mode::Quorum, 1, [(Safe, Resume), (Safe, Continue)]),
+            ("aabbC", Mode::Quorum, 1, [(Safe, Stop), (Safe, Stop)]),
+            ("aabbC", semi_sync, 1, [(AtRisk, Stop), (Safe, Continue)]),
+            ("aabbC", Mode::Sync, 2, [(Safe, Resume), (Safe, Resume)]),
+            ("aabbC", Mode::Sync, 3, [(Safe, Stop), (Safe, Stop)]),
+            ("abC", semi_sync, 1, [(Safe, Stop), (Safe, Stop)]),
+            ("aab", Mode::Quorum, 1, [(AtRisk, Stop), (Safe, Continue)]),
+            ("aab", Mode::Sync, 1, [(Safe, Stop), (Safe, Resume)]),
+            ("abc", Mode::Async, 1, [(AtRisk, Stop), (Safe, Continue)]),
+        ] {
+            assert_eq!(costs(&cluster(layout, mode, min_in_sync)), expected, "{layout} {mode} {min_in_sync}");
+        }
+    }
+
+    #[test]
+    fn a_bound_holds_only_if_the_lost_zone_cannot_commit_alone() {
+        for (layout, accepts_loss, expected) in
+            [("abc", true, (Bounded, Resume)), ("abc", false, (Bounded, Stop)), ("aab", true, (AtRisk, Stop))]
+        {
+            let mut cluster = cluster(layout, Mode::Async, 1);
+            let policy = &mut cluster.configuration.rule.policy;
+            (policy.max_lag, policy.accepts_loss) = (Some(MaxLag::Bytes(1)), accepts_loss);
+            assert_eq!(costs(&cluster)[0], expected, "{layout}");
+        }
+    }
+
+    #[test]
+    fn a_copy_on_a_node_that_is_down_is_named() {
+        let mut cluster = cluster("abC", Mode::Sync, 2);
+        let of_primary = |cluster: &Survival| cluster.nodes().map(|(_, cost)| (cost.data, cost.relies_on)).next();
+        assert_eq!((of_primary(&cluster), cluster.outage()), (Some((Safe, None)), None));
+        cluster.set_down(NodeId(2));
+        assert_eq!(of_primary(&cluster), Some((Safe, Some(NodeId(2)))));
+        assert_eq!(cluster.outage(), Some(Outage::TooFewCopies(1)));
+        cluster.complete.truncate(1);
+        assert_eq!(of_primary(&cluster), Some((AtRisk, None)));
+    }
+
+    #[test]
+    fn tolerated_failures_count_what_heals_without_an_operator() {
+        let of = |mode, n| Survival::at_best(rule(mode, n, 0)).tolerated_failures();
+        assert_eq!((of(Mode::Quorum, 1), of(Mode::Quorum, 3), of(Mode::Quorum, 5)), (0, 1, 2));
+        assert_eq!((of(Mode::Sync, 2), of(Mode::Sync, 3)), (0, 1));
+        assert_eq!((of(Mode::SemiSync { k: 1 }, 3), of(Mode::Async, 3)), (1, 0));
+        let mut with_witness = cluster("abC", Mode::Sync, 1);
+        assert_eq!(with_witness.tolerated_failures(), 1);
+        with_witness.set_down(NodeId(3));
+        assert_eq!(with_witness.tolerated_failures(), 0);
+    }
+}

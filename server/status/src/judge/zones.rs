@@ -1,0 +1,84 @@
+//! The rules for zones: with the same nodes, no other mode or choice of voters should make the loss of a zone cheaper.
+//!
+//! They compare clusters in which all is well. Other findings report the nodes that are down.
+
+use mainstay_replication::policy::Policy;
+use mainstay_replication::rule::{Member, Mode, Part, Rule};
+use mainstay_replication::survival::{Data, Survival, Writes};
+
+use crate::facts::{Primary, mode_text};
+use crate::{Finding, Kind, spares};
+
+pub(super) fn findings(p: &Primary) -> Option<Finding> {
+    // An older primary can behave differently, and a warning would block its upgrade.
+    let rule = p.rule().filter(|rule| !rule.zones().is_empty() && !p.if_lost.is_empty())?;
+    misplaced_votes(p, &rule).or_else(|| better_mode(&rule))
+}
+
+/// For each zone: what happens to the data, and whether writes stop.
+fn costs(rule: &Rule) -> Vec<(Data, bool)> {
+    Survival::at_best(rule.clone()).zones().map(|(_, cost)| (cost.data, cost.writes == Writes::Stop)).collect()
+}
+
+fn worst(rule: &Rule) -> (Data, bool) {
+    costs(rule).into_iter().fold((Data::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
+}
+
+fn is_better(new: &[(Data, bool)], old: &[(Data, bool)]) -> bool {
+    new != old && new.iter().zip(old).all(|(new, old)| new.0 <= old.0 && new.1 <= old.1)
+}
+
+/// Says what a better rule achieves.
+fn gain(old: &Rule, new: &Rule) -> &'static str {
+    match worst(new) {
+        (Data::Safe | Data::Bounded, false) if worst(old).1 => "the cluster would survive the loss of any one zone",
+        (Data::Safe, _) if worst(old).0 != Data::Safe => "the data would be safe if any one zone were lost",
+        _ => "the loss of a zone would cost less",
+    }
+}
+
+/// A spare keeps a vote even when the zone of the former voter has returned (R30).
+fn misplaced_votes(p: &Primary, present: &Rule) -> Option<Finding> {
+    let ready = spares::ready(p);
+    let (mut rule, mut best) = (present.clone(), present.clone());
+    let (mut commands, mut needed) = (Vec::new(), 0);
+    while let Some((voter, spare)) = next_move(&rule, &ready) {
+        rule.members.retain(|m| m.node.0 != voter);
+        rule.members.iter_mut().filter(|m| m.node.0 == spare).for_each(|m| m.part = Part::Voter);
+        commands.push(format!("`mainstay cluster replace {voter} --with {spare}`"));
+        if is_better(&[worst(&rule)], &[worst(&best)]) {
+            (best, needed) = (rule.clone(), commands.len());
+        }
+    }
+    let commands = commands[..needed].join(" and ");
+    let text = format!(
+        "too many voters share a zone, while a spare runs in another one. After {commands}, {}",
+        gain(present, &best)
+    );
+    (needed > 0).then(|| Finding::new(Kind::VoteMisplaced, text))
+}
+
+/// Returns a voter and a spare that would spread the votes more evenly if they exchanged their parts.
+fn next_move(rule: &Rule, ready: &[u64]) -> Option<(u64, u64)> {
+    let votes = |of: &&Member| rule.members.iter().filter(|m| m.part.votes() && m.zone == of.zone).count();
+    let with_part = |part| rule.members.iter().filter(move |m| m.part == part && !m.zone.is_empty());
+    let voter = with_part(Part::Voter).filter(|m| m.disk != rule.primary).max_by_key(votes)?;
+    let spare = with_part(Part::Spare).filter(|m| ready.contains(&m.node.0)).min_by_key(votes)?;
+    (votes(&voter) > votes(&spare) + 1).then_some((voter.node.0, spare.node.0))
+}
+
+/// A lower minimum in mode `sync` is not offered: the operator has chosen to stop writes instead of risking them in a stall.
+fn better_mode(present: &Rule) -> Option<Finding> {
+    let modes =
+        [(Mode::Quorum, 1), (Mode::Sync, 2), (Mode::Sync, 1)].into_iter().filter(|(mode, _)| *mode != present.mode);
+    let rules =
+        modes.map(|(mode, min_in_sync)| Rule { mode, min_in_sync, policy: Policy::default(), ..present.clone() });
+    let best = rules.fold(present.clone(), |best, rule| {
+        if rule.check().is_ok() && is_better(&costs(&rule), &costs(&best)) { rule } else { best }
+    });
+    let mode = mode_text(best.mode, Some(best.min_in_sync));
+    let limit =
+        if best.mode == Mode::Sync { ", unless the zones stall for longer than node.degrade_after first" } else { "" };
+    let text = format!("with `mainstay cluster mode {mode}`, {}{limit}", gain(present, &best));
+    (best != *present).then(|| Finding::new(Kind::BetterMode, text))
+}
