@@ -14,6 +14,7 @@ pub enum Scenario {
     FatFinger,
     RegionLoss,
     Modes,
+    TwoSites,
     PilotLight,
     WarmStandby,
     ZoneLoss,
@@ -33,7 +34,7 @@ pub struct About {
 }
 
 impl Scenario {
-    pub const ALL: [Scenario; 14] = [
+    pub const ALL: [Scenario; 15] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -41,6 +42,7 @@ impl Scenario {
         Scenario::FatFinger,
         Scenario::RegionLoss,
         Scenario::Modes,
+        Scenario::TwoSites,
         Scenario::PilotLight,
         Scenario::WarmStandby,
         Scenario::ZoneLoss,
@@ -50,8 +52,8 @@ impl Scenario {
         Scenario::SlowDisk,
     ];
 
-    /// The scenarios of `all`. They need no privilege, and take less than two minutes together.
-    pub const QUICK: [Scenario; 7] = [
+    /// The scenarios of `all`. They need no privilege, and take about two minutes together.
+    pub const QUICK: [Scenario; 8] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -59,6 +61,7 @@ impl Scenario {
         Scenario::FatFinger,
         Scenario::RegionLoss,
         Scenario::Modes,
+        Scenario::TwoSites,
     ];
 
     pub const fn about(self) -> About {
@@ -70,6 +73,7 @@ impl Scenario {
             Scenario::FatFinger => FAT_FINGER,
             Scenario::RegionLoss => REGION_LOSS,
             Scenario::Modes => MODES,
+            Scenario::TwoSites => TWO_SITES,
             Scenario::PilotLight => PILOT_LIGHT,
             Scenario::WarmStandby => WARM_STANDBY,
             Scenario::ZoneLoss => ZONE_LOSS,
@@ -92,14 +96,16 @@ impl Scenario {
 
     /// Whether the same cluster can be used for another fault.
     pub const fn keeps_cluster(self) -> bool {
-        !matches!(self, Scenario::FatFinger | Scenario::Modes | Scenario::ZoneLoss | Scenario::BucketLoss)
-            && !self.loses_region()
+        !matches!(
+            self,
+            Scenario::FatFinger | Scenario::Modes | Scenario::TwoSites | Scenario::ZoneLoss | Scenario::BucketLoss
+        ) && !self.loses_region()
             && self.file_system().is_none()
     }
 
     /// Whether the scenario delays or cuts the lines between the nodes.
     pub const fn needs_proxies(self) -> bool {
-        matches!(self, Scenario::Partition | Scenario::Modes)
+        matches!(self, Scenario::Partition | Scenario::Modes | Scenario::TwoSites)
     }
 
     /// Whether all nodes and their disks are lost.
@@ -159,6 +165,13 @@ const MODES: [&str; 4] = [
     "in each mode, a replica is slow, and then the primary is destroyed with its disk",
     "only async loses acknowledged writes, and no more than its bound",
 ];
+const TWO_SITES: [&str; 4] = [
+    "two-sites",
+    "Two data centers and a witness: each is destroyed in turn, the first after a stall",
+    "one data center stalls and the other is destroyed; that one is rebuilt, and the first is destroyed",
+    "the status promises to survive both losses, writes resume, and no acknowledged write is lost",
+];
+
 const PILOT_LIGHT: [&str; 4] = [
     "pilot-light",
     "As region-loss, but a stopped standby is started and promoted",

@@ -21,6 +21,7 @@ pub struct Options {
     pub mode: Vec<String>,
     pub max_lag: Option<MaxLag>,
     pub delay: [Duration; 2],
+    pub degrade_after: Duration,
     pub nodes: u32,
     pub clients: u32,
     pub writes_per_second: u32,
@@ -78,10 +79,12 @@ async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> 
         }
         let modes = match scenario {
             Scenario::Modes => scenario::modes::compared(options.max_lag),
+            Scenario::TwoSites => vec![("sync", None)],
             _ => options.mode.iter().map(|mode| (mode.as_str(), options.max_lag)).collect(),
         };
+        let nodes = if scenario == Scenario::TwoSites { scenario::two_sites::NODES } else { options.nodes };
         for (mode, max_lag) in modes {
-            let options = Options { max_lag, ..options.clone() };
+            let options = Options { max_lag, nodes, ..options.clone() };
             let runs_of_this = if scenario.keeps_cluster() { 1 } else { options.repeat };
             runs.extend(
                 (0..runs_of_this).map(|n| (scenario, mode, options.seed.wrapping_add(n.into()), options.clone())),

@@ -11,6 +11,7 @@ pub mod modes;
 mod own_report;
 mod region_loss;
 mod standby;
+pub mod two_sites;
 mod zone_loss;
 
 use std::sync::Arc;
@@ -112,6 +113,7 @@ pub(super) async fn run_once(
             region_loss::execute(&mut run).await
         }
         Scenario::Modes => modes::execute(&mut run).await,
+        Scenario::TwoSites => two_sites::execute(&mut run).await,
         Scenario::ZoneLoss => zone_loss::execute(&mut run).await,
         Scenario::BucketLoss => bucket_loss::execute(&mut run).await,
         Scenario::DiskFull => disk::full(&mut run).await,
@@ -193,9 +195,9 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// `modes` has no repository, so that a promotion can take nothing from the archive.
+    /// `modes` and `two-sites` have no repository, so that a promotion can take nothing from the archive.
     fn archives(&self) -> bool {
-        self.scenario != Scenario::Modes
+        !matches!(self.scenario, Scenario::Modes | Scenario::TwoSites)
     }
 
     fn mark(&mut self, text: impl Into<String>) -> u64 {
@@ -300,7 +302,7 @@ impl ScenarioRun<'_> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
         super::scratch::wait_for_full_recovery(&client, self.options.nodes, self.archives(), STEP_TIMEOUT).await?;
-        self.mark(format!("{} nodes are up in mode {}", self.options.nodes, self.mode));
+        self.mark(format!("{} nodes are up in mode {}", cluster.nodes.len(), self.mode));
         self.work.preload(&client).await?;
         self.mark(format!("{} records are loaded", self.options.records));
         if self.options.sabotage == Some(Sabotage::SkipLedgerWrites) {
@@ -369,6 +371,23 @@ impl ScenarioRun<'_> {
             self.epoch_before = epoch;
         }
         Ok(epoch)
+    }
+
+    /// Promotes a replica, like an operator who reacts at once.
+    async fn promote(&mut self, cluster: &Cluster, client: &Client, destroyed: &[u64]) -> anyhow::Result<()> {
+        let promoted = || async {
+            // A replica refuses if another one has a newer log.
+            for node in cluster.nodes.iter().filter(|node| node.is_running()) {
+                if client.promote(&node.client, true, destroyed).await.is_ok() {
+                    return Some(node.id);
+                }
+            }
+            None
+        };
+        let id = wait_for("a replica to accept its promotion", STEP_TIMEOUT, promoted).await?;
+        let promoted_us = self.mark(format!("node {id} is promoted with --accept-loss"));
+        self.end_step("promote a replica", promoted_us);
+        Ok(())
     }
 
     /// Waits until all nodes and the archive have caught up, and records when.

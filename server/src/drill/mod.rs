@@ -15,7 +15,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::{DrillReport, create_dir, html, table};
-use mainstay_drill::scenario::modes;
+use mainstay_drill::scenario::{modes, two_sites};
 use mainstay_drill::store::ScratchStore;
 use mainstay_drill::{Choice, Options, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios};
 use mainstay_node::codes::Exit;
@@ -114,6 +114,10 @@ pub struct DrillArgs {
     #[arg(help_heading = SCRATCH)]
     #[arg(long, value_parser = delays, value_name = "NEAR,FAR")]
     delay: Option<[Duration; 2]>,
+    /// two-sites: the setting node.degrade_after; with 0s, the drill shows what a stall loses without it [default: 30s]
+    #[arg(help_heading = SCRATCH)]
+    #[arg(long, value_parser = time::parse_duration_or_zero, value_name = "DURATION")]
+    degrade_after: Option<Duration>,
     /// Number of nodes
     #[arg(help_heading = SCRATCH)]
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9), value_name = "N")]
@@ -201,7 +205,7 @@ fn choices() -> impl TypedValueParser<Value = Choice> {
             (name, help)
         }
         Choice::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
-        Choice::All => ("all", "The first seven scenarios, one after the other"),
+        Choice::All => ("all", "The first eight scenarios, one after the other"),
         Choice::Strategies => ("strategies", "Compare four ways to survive a lost region"),
         Choice::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
         Choice::Restore => ("restore", "A full restore of your own backups at --repository, into a scratch directory"),
@@ -264,6 +268,7 @@ impl DrillArgs {
         Options {
             mode: self.mode.clone(),
             delay: self.delay.unwrap_or(modes::DELAY),
+            degrade_after: self.degrade_after.unwrap_or(two_sites::DEGRADE_AFTER),
             max_lag: self.max_lag,
             nodes: self.nodes,
             clients: self.clients,
@@ -316,6 +321,15 @@ impl DrillArgs {
                 self.delay.is_some() && !self.scenario.scenarios().contains(&Scenario::Modes),
                 "--delay needs the scenario modes",
             ),
+            (
+                self.scenario == Choice::One(Scenario::TwoSites)
+                    && (has_mode && self.mode != ["sync"] || self.nodes != 3),
+                "two-sites has four nodes and a witness in mode sync; leave out --mode and --nodes",
+            ),
+            (
+                self.degrade_after.is_some() && !self.scenario.scenarios().contains(&Scenario::TwoSites),
+                "--degrade-after needs the scenario two-sites",
+            ),
         ];
         rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, text)| Err(usage(text)))
     }
@@ -347,7 +361,9 @@ impl DrillArgs {
             }
         }
         let needs_failover = |s: &&Scenario| {
-            s.keeps_cluster() || s.file_system().is_some() || matches!(s, Scenario::ZoneLoss | Scenario::Modes)
+            s.keeps_cluster()
+                || s.file_system().is_some()
+                || matches!(s, Scenario::ZoneLoss | Scenario::Modes | Scenario::TwoSites)
         };
         if let Some(scenario) = scenarios.iter().find(needs_failover) {
             let name = scenario.as_str();

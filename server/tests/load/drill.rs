@@ -149,6 +149,18 @@ fn the_strategies_of_recovery_are_compared() {
 }
 
 #[test]
+fn two_sites_lose_nothing_in_a_stall_only_if_writes_wait() {
+    let (code, report) = drill(&["two-sites"]);
+    has_passed(code, &report);
+    assert_eq!(report["runs"][0]["results"].to_string().matches("called the data safe").count(), 2, "{report:#}");
+
+    let (code, report) = drill(&["two-sites", "--degrade-after", "0s"]);
+    let run = &report["runs"][0];
+    assert!(code == 4 && run["results"].to_string().contains("called the data at risk"), "{run:#}");
+    assert!((1..run["acked"].as_u64().unwrap()).contains(&run["rpo"]["writes"].as_u64().unwrap()), "{run:#}");
+}
+
+#[test]
 fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
     let (code, report) = drill(&["modes", "--rpo-seconds", "60"]);
     let runs = report["runs"].as_array().unwrap();

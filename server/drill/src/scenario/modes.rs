@@ -9,18 +9,17 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use mainstay_client::Client;
 use mainstay_replication::policy::MaxLag;
 use rustix::process::Signal;
 
 use super::bounded_loss::set_bound;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBack, ScenarioRun};
 use crate::busy;
 use crate::fault::{Sabotage, lose_acked};
 use crate::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
 use crate::network::{Cut, Direction, Network};
 use crate::report::ModeCosts;
-use crate::scratch::{Cluster, wait_for};
+use crate::scratch::Cluster;
 use crate::system::Ticks;
 use crate::workload::{Load, preload_key};
 
@@ -66,7 +65,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     cluster.nodes.retain(|node| node.id != PRIMARY);
 
     if needs_operator(run) {
-        promote(run, &cluster, &client).await?;
+        run.promote(&cluster, &client, &[PRIMARY.into()]).await?;
     }
     run.await_sustained(destroyed_us).await;
     let samples = run.work.samples_since(held_us);
@@ -123,21 +122,4 @@ async fn measure_latency(run: &mut ScenarioRun<'_>, cluster: &Cluster, network: 
         too_busy,
     });
     Ok(load)
-}
-
-/// Promotes a replica, like an operator who reacts at once.
-async fn promote(run: &mut ScenarioRun<'_>, cluster: &Cluster, client: &Client) -> anyhow::Result<()> {
-    let promoted = || async {
-        // A replica refuses if another one has a newer log.
-        for node in &cluster.nodes {
-            if client.promote(&node.client, true, &[PRIMARY.into()]).await.is_ok() {
-                return Some(node.id);
-            }
-        }
-        None
-    };
-    let id = wait_for("a replica to accept its promotion", STEP_TIMEOUT, promoted).await?;
-    let promoted_us = run.mark(format!("node {id} is promoted with --accept-loss"));
-    run.end_step("promote a replica", promoted_us);
-    Ok(())
 }

@@ -48,6 +48,7 @@ fn settings() -> Options {
         mode: vec!["quorum".to_owned()],
         max_lag: None,
         delay: mainstay_drill::scenario::modes::DELAY,
+        degrade_after: mainstay_drill::scenario::two_sites::DEGRADE_AFTER,
         nodes: 3,
         clients: 4,
         writes_per_second: WRITES_PER_SECOND,
