@@ -143,7 +143,7 @@ impl Survival {
         let rest: Vec<_> = self.configuration.everybody().filter(|m| !is_lost(m)).collect();
         let up: Vec<_> = rest.iter().copied().filter(|m| self.caught_up.contains(&m.disk)).collect();
         let is_complete = |m: &&&Member| m.part.has_data() && self.complete.contains(&m.disk);
-        let copy = rest.iter().find(is_complete);
+        let copy = rest.iter().filter(is_complete).min_by_key(|m| !m.is_in_sync());
         let active = || self.configuration.active();
         let data = if copy.is_none() || !active().all(|rule| rule.is_blocked_by(rule.set(among(&rest)))) {
             Data::AtRisk

@@ -61,7 +61,7 @@ impl Core {
         let Some(old) = self.configuration() else { return self.propose_in(1, change) };
         let new = old.rule.with(change);
         if self.degrade_delay(&old.rule, &new).is_some() {
-            let why = "the primary waits for the last in-sync copy outside its zone (node.degrade_after); see `mainstay status`";
+            let why = "the primary waits for the last in-sync copy outside its zone (node.degrade_after)";
             return Err(Refused(why.into()));
         }
         self.propose_in(old.format, |rule| *rule = new)
@@ -230,21 +230,9 @@ impl Core {
                 return self.send(addr, Some(from.disk), Message::JoinRefused { why });
             }
             let part = rule.member(old).map_or(part, |m| self.part_with_new_disk(m.part, part));
-            // The new disk votes at once. Perhaps no write can be committed before it has caught up.
-            self.propose(|rule| {
-                let in_sync = rule.commit_mode() != Mode::Sync;
-                for m in rule.members.iter_mut().filter(|m| m.disk == old) {
-                    *m = Member {
-                        node: from.node,
-                        disk: from.disk,
-                        part,
-                        in_sync,
-                        addr: addr.clone(),
-                        client_addr: client_addr.clone(),
-                        zone: String::new(),
-                    };
-                }
-            })
+            let in_sync = rule.commit_mode() != Mode::Sync;
+            let (node, disk, addr) = (from.node, from.disk, addr.clone());
+            self.replace_disk(old, Member { node, disk, part, in_sync, addr, client_addr, zone: String::new() })
         } else {
             let member = Member {
                 node: from.node,
@@ -263,6 +251,30 @@ impl Core {
         if let Err(Refused(why)) = joined {
             self.send(addr, Some(from.disk), Message::JoinRefused { why });
         }
+    }
+
+    /// The new disk votes at once, because perhaps no write can be committed before it has caught up. If writes wait for the old
+    /// disk under R39, they wait for the new one instead, for the rest of that time.
+    fn replace_disk(&mut self, old: DiskId, mut new: Member) -> Result<(), Refused> {
+        let replace = |rule: &mut Rule, new: &Member| {
+            rule.members.iter_mut().filter(|m| m.disk == old).for_each(|m| m.clone_from(new))
+        };
+        let awaited =
+            self.rule().and_then(|rule| rule.member(old)).filter(|_| !self.may_degrade(|rule| replace(rule, &new)));
+        let stalled = awaited.map(|member| self.stalled_for(member));
+        if let Some(member) = awaited {
+            (new.in_sync, new.zone) = (true, member.zone.clone());
+        }
+        self.propose(|rule| replace(rule, &new))?;
+        if let Role::Primary(state) = &mut self.role {
+            // What the old disk has acknowledged is no longer a copy.
+            state.peers.remove(&old);
+            if let Some(stalled) = stalled {
+                let peer = state.peers.entry(new.disk).or_default();
+                (peer.heard, peer.advanced) = (Some(self.facts.now), self.facts.now.saturating_sub(stalled));
+            }
+        }
+        Ok(())
     }
 
     /// Gives a vote to new members that have caught up (R14), and updates the in-sync set (R12, R13).

@@ -33,7 +33,7 @@ impl Core {
     }
 
     /// For how long a member has been silent, or records have waited for its disk. A new primary starts from zero.
-    fn stalled_for(&self, member: &Member) -> Duration {
+    pub(super) fn stalled_for(&self, member: &Member) -> Duration {
         let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return Duration::ZERO };
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
         now.saturating_sub(peer.heard.unwrap_or(state.since())).max(peer.stuck_for(state.durable, state.since(), now))

@@ -241,8 +241,8 @@ impl Core {
             return;
         }
         if is_removed {
-            let why = "this node was removed from the cluster; to add it again, start it with an empty data directory and \
-                       --join";
+            let why = "this node was removed from the cluster; to add it again, start it with --rejoin, which keeps its \
+                       data, or with an empty data directory and --join";
             return self.effects.push(Effect::Refused(Refused(why.into())));
         }
         if let Some(why) = self.claim.refusal() {

@@ -500,7 +500,7 @@ mod tests {
         for scenario in Scenario::ALL {
             assert_eq!(parse(&[scenario.as_str()]).unwrap().scenario, Choice::One(scenario));
         }
-        assert_eq!(Scenario::QUICK, Scenario::ALL[..7]);
+        assert_eq!(Scenario::QUICK, Scenario::ALL[..8]);
         for way in sabotages().possible_values().unwrap() {
             let args = parse(&["region-loss", "--sabotage", way.get_name()]).unwrap();
             assert_eq!(json!(args.sabotage), way.get_name());
@@ -514,6 +514,8 @@ mod tests {
         for bad in [
             &["all", "--mode", "eventual"][..],
             &["primary-crash", "--nodes", "2"],
+            &["primary-crash", "--degrade-after", "5s"],
+            &["two-sites", "--mode", "async"],
             &["fat-finger", "--nodes", "1"],
             &["fat-finger", "--duration", "1s"],
             &["all", "--sabotage", "drop-archive-object"],

@@ -55,7 +55,7 @@ fn data(p: &Primary, cost: Cost) -> String {
         (Data::Bounded, Some(bound)) => format!("at most {} at risk", amount(bound.max_lag)),
         _ => "at risk".to_owned(),
     };
-    cost.relies_on.map_or_else(|| verdict.clone(), |node| format!("{verdict} only if node {node} returns"))
+    cost.relies_on.map_or_else(|| verdict.clone(), |node| format!("{verdict} if node {node} returns"))
 }
 
 fn writes(cost: Cost) -> String {

@@ -39,10 +39,10 @@ fn survival(p: &Primary) -> String {
     let all = p.replicas.len() + 1;
     let up = p.replicas.iter().filter(|r| r.is_connected).count() + 1;
     let mode = p.mode_text();
-    let degraded = if p.is_degraded && p.outage.is_none() { ", degraded" } else { "" };
+    let degraded = if p.is_degraded { ", degraded" } else { "" };
     let state = format!("mode {mode}{degraded}, {up} of {all} nodes connected");
     let nodes = match p.survived_failures() {
-        _ if p.outage.is_some() => return format!("Outage: the primary cannot commit writes now ({state})."),
+        _ if p.outage.is_some() => return format!("Outage: the primary cannot commit writes now (mode {mode})."),
         0 => return format!("Survives no node failure now ({state})."),
         1 => "1 node".to_owned(),
         n => format!("{n} nodes"),

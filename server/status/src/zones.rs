@@ -69,11 +69,18 @@ fn stall(p: &Primary) -> Option<String> {
         return (!wait.is_zero())
             .then(|| format!("{setting}, but it applies only in mode sync with data in several zones."));
     }
+    let spares = rule.members.iter().filter(|m| m.part == Part::Spare && !are_apart(own, &m.zone)).count();
     let when = if wait.is_zero() { "within seconds" } else { "after that time" };
-    Some(if inside.len() < rule.min_in_sync.into() {
-        format!("{setting}, but --min-in-sync never lets writes continue in zone {own} alone.")
-    } else {
-        format!("{setting}: if the other zones stall, writes can continue {when} in zone {own} alone.")
+    Some(match usize::from(rule.min_in_sync).saturating_sub(inside.len()) {
+        0 if outside.iter().any(|m| m.in_sync) => {
+            format!("{setting}: if the other zones stall, writes can continue {when} in zone {own} alone.")
+        }
+        0 => format!("{setting}, but writes do not wait for another zone until a node there is in sync again."),
+        missing if missing <= spares => format!(
+            "If the other zones stall, a spare can take their vote. Writes then continue in zone {own} alone, despite \
+             --min-in-sync ({setting})."
+        ),
+        _ => format!("Each commit needs a copy outside zone {own}, because of --min-in-sync."),
     })
 }
 
@@ -96,4 +103,26 @@ fn times(p: &Primary) -> Option<String> {
     let farthest = p.members.iter().filter_map(|m| Some((m.round_trip_us?, m.id))).max();
     let why = farthest.map(|(us, node)| format!("; a round trip to node {node} takes {} ms", us / 1000));
     Some(format!("Leases and timeouts are those for {area}{}.", why.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::judge::tests::{cluster, in_zones};
+
+    #[test]
+    fn only_a_minimum_that_no_spare_can_meet_keeps_writes_in_two_zones() {
+        for (nodes, layout, mode, min_in_sync, expected) in [
+            (5, "aabbC", Mode::Sync, 2, "is 30s on the primary: if the other zones stall"),
+            (5, "aabbC", Mode::Sync, 3, "needs a copy outside zone a"),
+            (6, "aabbC+a", Mode::Sync, 3, "continue in zone a alone, despite"),
+            (5, "aabbC", Mode::Quorum, 1, "applies only in mode sync"),
+        ] {
+            let mut facts = cluster(nodes);
+            let p = in_zones(&mut facts, layout, mode, min_in_sync);
+            assert_eq!(stall(p), None, "an older primary");
+            p.degrade_after_ms = Some(30_000);
+            assert!(stall(p).unwrap().contains(expected), "{:?}", stall(p));
+        }
+    }
 }

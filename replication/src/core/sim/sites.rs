@@ -6,7 +6,7 @@ use super::scenario::{ANYTHING, Mix, clients, create, lose_disk};
 use super::world::{World, ms};
 use crate::core::{Change, Event};
 use crate::rule::{Mode, NodeId, Part};
-use crate::survival::Outage;
+use crate::survival::{Cost, Data, Outage};
 
 const WAIT: Duration = ms(20_000);
 
@@ -140,6 +140,7 @@ fn every_automatic_removal_of_the_last_member_in_another_zone_waits() {
         }),
         ("abC", 1, |w| {
             lose_disk(w, 1);
+            w.nodes[1].disk.stream_gap = 3 * WAIT;
             w.start(1);
         }),
         ("aabbC", 2, |w| {
@@ -155,6 +156,22 @@ fn every_automatic_removal_of_the_last_member_in_another_zone_waits() {
         pause(&mut w)
     });
     assert!(pauses.iter().all(|seconds| matches!(seconds, Some(19..=22))), "{pauses:?}");
+}
+
+fn cost_of_first_zone(w: &World) -> Cost {
+    w.core(0).unwrap().survival().unwrap().zones().next().unwrap().1
+}
+
+#[test]
+fn an_empty_disk_is_no_copy_but_ends_the_wait_when_it_has_caught_up() {
+    let mut w = cluster("abC", 1, WAIT);
+    lose_disk(&mut w, 1);
+    w.nodes[1].disk.stream_gap = 3 * WAIT;
+    w.start(1);
+    wait(&mut w, ms(12_000));
+    assert_eq!(cost_of_first_zone(&w).data, Data::AtRisk);
+    w.nodes[1].disk.stream_gap = Duration::ZERO;
+    assert_eq!((pause(&mut w), cost_of_first_zone(&w).data), (Some(0), Data::Safe));
 }
 
 #[test]
@@ -177,6 +194,7 @@ fn nothing_waits_if_another_zone_keeps_a_copy_or_an_operator_decides() {
             let outage = w.core(0).unwrap().survival().unwrap().outage();
             let Some(Outage::WaitsFor(node @ NodeId(3 | 4), left)) = outage else { panic!("{outage:?}") };
             assert!(left.abs_diff(ms(15_000)) < ms(500), "{left:?}");
+            assert_eq!(cost_of_first_zone(w).relies_on, Some(node));
             w.event(0, Event::Change(Change::Remove(node)));
         }),
     ];

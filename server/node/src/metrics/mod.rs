@@ -222,7 +222,7 @@ mod tests {
         };
         let status = StatusResponse {
             role: "primary".into(),
-            mode: "quorum".into(),
+            mode: "sync".into(),
             zones: vec![mainstay_proto::v1::Zone::default()],
             members: vec![mainstay_proto::v1::Member { round_trip_us: Some(1), ..Default::default() }],
             archived_lsn: 1,

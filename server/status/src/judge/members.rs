@@ -51,7 +51,8 @@ fn outage(p: &Primary, why: Outage) -> String {
         ),
         Outage::WaitsFor(node, left) => format!(
             "outage: writes wait up to {} more for node {node}, the last in-sync node outside the primary's zone \
-             (node.degrade_after). If it is gone for good, `mainstay cluster remove {node}` ends the wait",
+             (node.degrade_after). If it is gone for good, `mainstay cluster remove {node}` ends the wait, and leaves \
+             new writes in one zone",
             size::millis_up(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
         ),
     }

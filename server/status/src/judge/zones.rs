@@ -77,8 +77,11 @@ fn better_mode(present: &Rule) -> Option<Finding> {
         if rule.check().is_ok() && is_better(&costs(&rule), &costs(&best)) { rule } else { best }
     });
     let mode = mode_text(best.mode, Some(best.min_in_sync));
-    let limit =
-        if best.mode == Mode::Sync { ", unless the zones stall for longer than node.degrade_after first" } else { "" };
+    let limit = if best.mode == Mode::Sync {
+        ". Also set node.degrade_after, or a stall between the zones can still lose writes"
+    } else {
+        ""
+    };
     let text = format!("with `mainstay cluster mode {mode}`, {}{limit}", gain(present, &best));
     (best != *present).then(|| Finding::new(Kind::BetterMode, text))
 }

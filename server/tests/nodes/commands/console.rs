@@ -107,6 +107,7 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     let browser = Browser::start(&scratch.join("browser")).await;
     let args = ["--repository", &scratch.bucket(), "--set", "recovery.rpo=10m", "--set", "recovery.rto=1h"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
+    cluster.nodes.iter_mut().for_each(|node| node.args.extend(["--zone".to_owned(), format!("z{}", node.id)]));
     cluster.start();
     let old = cluster.whole().await.node_id;
     // Any node shows the whole cluster.
@@ -116,6 +117,7 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     assert_eq!(browser.value("document.querySelectorAll('#nodes tbody tr').length"), 3);
     let nodes = browser.until_text("#nodes tbody", "primary").await;
     assert!(["replica", env!("CARGO_PKG_VERSION"), "of log"].iter().all(|text| nodes.contains(text)), "{nodes}");
+    browser.until_text("#losses tbody", "resume by themselves").await;
     check_keys(&browser, &cluster).await;
     check_backups(&browser, &scratch).await;
 

@@ -95,7 +95,7 @@ fn writes_wait_for_a_stalled_zone_so_that_the_other_one_can_be_lost() {
         w.set_cut_off(&[3, 4], true);
         sleep(secs(20)).await;
         let status = w.until_warned(&ALL, &["outage: writes wait up to"]).await;
-        assert!(status.loss_table[0][1].starts_with("safe only if node"), "{:?}", status.loss_table);
+        assert!(status.loss_table[0][1].starts_with("safe if node"), "{:?}", status.loss_table);
         destroy(w, &[1, 2]);
         w.set_cut_off(&[3, 4], false);
         timeout(secs(5), w.put(&ALL, Committed)).await.expect("a failover to another zone does not wait");
