@@ -167,30 +167,7 @@ impl Driver {
     /// # Errors
     /// A damaged promise, a missing file, a copied data directory, or the operating system's.
     pub fn new(env: Env, mut settings: Settings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
-        mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
-        let mut file = PromiseFile::read(&env, &settings.dir)?.unwrap_or_default();
-        damaged::check_complete(&env, &settings.dir)?;
-        if let Some(transfer) = StagedTransfer::find(&env, &settings.dir)? {
-            file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
-            file.write(&env, &settings.dir)?;
-            transfer.install(&env, &settings.dir)?;
-        }
-        staged_transfer::clean(&env, &settings.dir)?;
-        let has_data = Identity::read(&env, &settings.dir)?.is_some();
-        if file.had_data && !has_data {
-            // Without the records that it has acknowledged, it is another member (R2).
-            tracing::warn!("the data is gone; this node joins its cluster again with a new disk id");
-            file = PromiseFile { starts: file.starts, ..Default::default() };
-        }
-        if file.promise.disk == DiskId(0) {
-            file.promise.disk = DiskId(env.rng.next_u64().max(1));
-        } else if file.directory != settings.directory && file.directory != 0 && !settings.moved {
-            let what = "is a copy of another node's data directory, or was moved. Two nodes with the same data would lose \
-                        writes. If the original is gone forever, start the node once with --moved";
-            return Err(Error::Directory { path: settings.dir, what: what.into() });
-        }
-        file.starts += 1;
-        file.write(&env, &settings.dir)?;
+        let file = prepare_directory(&env, &settings)?;
         // The part that a node asks for counts only when it joins.
         settings.start.part = file.promise.part().unwrap_or(settings.start.part);
         let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
@@ -291,6 +268,35 @@ impl Driver {
     fn last(&self) -> Position {
         self.store().map_or_else(Position::default, |s| s.log().last())
     }
+}
+
+/// Completes an interrupted transfer, makes sure that the directory belongs to this node, and counts the start.
+fn prepare_directory(env: &Env, settings: &Settings) -> Result<PromiseFile> {
+    mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
+    let mut file = PromiseFile::read(env, &settings.dir)?.unwrap_or_default();
+    damaged::check_complete(env, &settings.dir)?;
+    if let Some(transfer) = StagedTransfer::find(env, &settings.dir)? {
+        file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
+        file.write(env, &settings.dir)?;
+        transfer.install(env, &settings.dir)?;
+    }
+    staged_transfer::clean(env, &settings.dir)?;
+    let has_data = Identity::read(env, &settings.dir)?.is_some();
+    if file.had_data && !has_data {
+        // Without the records that it has acknowledged, it is another member (R2).
+        tracing::warn!("the data is gone; this node joins its cluster again with a new disk id");
+        file = PromiseFile { starts: file.starts, ..Default::default() };
+    }
+    if file.promise.disk == DiskId(0) {
+        file.promise.disk = DiskId(env.rng.next_u64().max(1));
+    } else if file.directory != settings.directory && file.directory != 0 && !settings.moved {
+        let what = "is a copy of another node's data directory, or was moved. Two nodes with the same data would lose \
+                        writes. If the original is gone forever, start the node once with --moved";
+        return Err(Error::Directory { path: settings.dir.clone(), what: what.into() });
+    }
+    file.starts += 1;
+    file.write(env, &settings.dir)?;
+    Ok(file)
 }
 
 /// Starts a task that ends when the result is dropped.
