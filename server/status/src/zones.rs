@@ -80,7 +80,8 @@ fn stall(p: &Primary) -> Option<String> {
             "If the other zones stall, a spare can take their vote. Writes then continue in zone {own} alone, despite \
              --min-in-sync ({setting})."
         ),
-        _ => format!("Each commit needs a copy outside zone {own}, because of --min-in-sync."),
+        _ if wait.is_zero() => format!("Each commit needs a copy outside zone {own}, because of --min-in-sync."),
+        _ => format!("{setting}, but with this --min-in-sync, each commit needs a copy outside zone {own} anyway."),
     })
 }
 
