@@ -29,14 +29,12 @@ use crate::repository::Repository;
 use crate::repository::remembered::Remembered;
 use crate::restore::plan::{RestorePlan, Target, plan};
 use crate::sim::{OMITTED, Rule};
-use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, names};
+use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, names, remove};
 use network::{Network, Time};
 use process::{Disk, Ledger, Process, connect};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
 const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 100 } else { 20 };
-/// Rare ones that every run plays, too. In the first, only a base backup has the writes that a takeover leaves behind.
-const RARE: [u64; 1] = [1_360_964_597_804_267_369];
 const STEPS: usize = 40;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -288,14 +286,51 @@ fn a_repository_has_one_owner() {
     let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
     let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
     let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
-    let seeds = one.into_iter().chain((0..HISTORIES).chain(RARE).chain(new).take_while(|_| one.is_none()));
-    let all: Vec<_> = seeds.map(|seed| play(seed).unwrap_or_else(|story| panic!("{story}"))).collect();
+    let seeds = one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none()));
+    let checked = |seed| play(seed).unwrap_or_else(|story| panic!("{story}"));
+    let mut all: Vec<_> = seeds.map(checked).collect();
+    // Few takeovers leave writes behind, and each change of the model moves them to other seeds.
+    let mut more = HISTORIES..1000;
+    while one.is_none()
+        && all.iter().all(|[_, _, left]| *left == 0)
+        && let Some(seed) = more.next()
+    {
+        all.push(checked(seed));
+    }
     let [fences, takeovers, left] = [0, 1, 2].map(|n| all.iter().map(|counts| counts[n]).sum::<usize>());
     println!(
         "{} histories with {fences} fences and {takeovers} takeovers, of which {left} left writes behind",
         all.len()
     );
     assert!(one.is_some() || (1..takeovers).contains(&left));
+}
+
+#[test]
+fn a_takeover_reports_writes_that_only_a_base_backup_has() {
+    let story = async {
+        let mut world = World::new(0).await;
+        world.network.has_faults.store(false, Ordering::Relaxed);
+        world.start(0);
+        world.write();
+        sleep(30 * SECOND).await;
+        let successor = world.restore(Decision::TakeOver, Keeps::All).await.unwrap();
+        let shared = names(&world.network.store, "wal").await;
+        world.write();
+        sleep(30 * SECOND).await;
+        world.runs[0].process.upload_base().await.unwrap();
+        // The log of the second write is lost. Only heartbeats follow it.
+        let log = names(&world.network.store, "wal").await;
+        sleep(60 * SECOND).await;
+        world.runs.clear();
+        for name in log.into_iter().filter(|name| !shared.contains(name)) {
+            remove(&world.network.store, &name).await;
+        }
+        world.start(successor);
+        sleep(120 * SECOND).await;
+        world.owner().await
+    };
+    let owner = mainstay_tasks::sim::run(0, story).unwrap();
+    assert_eq!(owner.left_behind.iter().map(|left| left.timeline).collect::<Vec<_>>(), [T1], "{owner:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,7 +355,7 @@ fn the_model_notices_each_rule_that_is_left_out() {
     for (rule, known, says) in [
         (Rule::ReadAfterFence, 5, "confirmed writes are missing"),
         (Rule::CheckAfterUpload, 8, "confirmed writes are missing"),
-        (Rule::ReportLeftBehind, 15, "confirmed writes are missing"),
+        (Rule::ReportLeftBehind, 67, "confirmed writes are missing"),
         (Rule::OrderByFences, 6, "a restore is ambiguous"),
         (Rule::FenceTimeout, 1, "a lone healthy writer"),
         (Rule::UploadInterval, 0, "a trial has ousted"),

@@ -198,6 +198,12 @@ impl Process {
     }
 
     async fn take_base(&self, fence: &Fence) -> Result<()> {
+        let doc = self.upload_base().await?;
+        fence.record().base = Some((&BaseInfo::from(&doc)).into());
+        Ok(())
+    }
+
+    pub(super) async fn upload_base(&self) -> Result<BaseDoc> {
         let history = self.disk.log.get();
         let doc = BaseDoc {
             id: new_ulid(self.repository.env()),
@@ -206,7 +212,6 @@ impl Process {
         };
         self.ledger.lock().bases.insert(doc.id, history);
         create_document(&self.repository.access().await?, &ObjectName::Base(doc.id), &doc).await?;
-        fence.record().base = Some((&BaseInfo::from(&doc)).into());
-        Ok(())
+        Ok(doc)
     }
 }
