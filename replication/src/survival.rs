@@ -202,6 +202,14 @@ impl Survival {
         self.rule().zones().into_iter().map(|zone| (zone, self.if_lost(|m| !are_apart(&m.zone, zone))))
     }
 
+    /// Whether the voters of one zone can commit among themselves, at the latest when the others have left the in-sync set.
+    #[must_use]
+    pub fn can_commit_in_one_zone(&self) -> bool {
+        let rule = self.rule();
+        let nodes_in = |zone| rule.set(|disk| rule.member(disk).is_some_and(|m| !are_apart(&m.zone, zone)));
+        rule.zones().into_iter().any(|zone| rule.has_enough_copies(nodes_in(zone)))
+    }
+
     /// Returns the cost of each member.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, Cost)> {
         self.rule().members.iter().map(|lost| (lost.node, self.if_lost(|m| m.node == lost.node)))

@@ -1,18 +1,24 @@
 //! The rules for zones: with the same nodes, no other mode or choice of voters should make the loss of a zone cheaper.
 //!
-//! They compare clusters in which all is well. Other findings report the nodes that are down.
+//! They compare clusters in which all is well, so they give no advice while a voter is down or behind. Other findings report that.
+
+use std::time::Duration;
 
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{Member, Mode, Part, Rule};
 use mainstay_replication::survival::{Data, Survival, Writes};
 
 use crate::facts::{Primary, mode_text};
+use crate::format::time;
 use crate::{Finding, Kind, spares};
 
 pub(super) fn findings(p: &Primary) -> Option<Finding> {
     // An older primary can behave differently, and a warning would block its upgrade.
     let rule = p.rule().filter(|rule| !rule.zones().is_empty() && !p.if_lost.is_empty())?;
-    misplaced_votes(p, &rule).or_else(|| better_mode(&rule))
+    if p.members.iter().any(|m| m.votes() && m.caught_up != Some(true)) {
+        return None;
+    }
+    misplaced_votes(p, &rule).or_else(|| better_mode(p, &rule))
 }
 
 /// For each zone: what happens to the data, and whether writes stop.
@@ -24,6 +30,11 @@ fn worst(rule: &Rule) -> (Data, bool) {
     costs(rule).into_iter().fold((Data::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
 }
 
+/// If so, a stall before the loss of that zone can cost data that the table calls safe now.
+fn commits_in_one_zone(rule: &Rule) -> bool {
+    Survival::at_best(rule.clone()).can_commit_in_one_zone()
+}
+
 fn is_better(new: &[(Data, bool)], old: &[(Data, bool)]) -> bool {
     new != old && new.iter().zip(old).all(|(new, old)| new.0 <= old.0 && new.1 <= old.1)
 }
@@ -33,6 +44,7 @@ fn gain(old: &Rule, new: &Rule) -> &'static str {
     match worst(new) {
         (Data::Safe | Data::Bounded, false) if worst(old).1 => "the cluster would survive the loss of any one zone",
         (Data::Safe, _) if worst(old).0 != Data::Safe => "the data would be safe if any one zone were lost",
+        _ if commits_in_one_zone(old) && !commits_in_one_zone(new) => "each commit would need two zones",
         _ => "the loss of a zone would cost less",
     }
 }
@@ -46,7 +58,8 @@ fn misplaced_votes(p: &Primary, present: &Rule) -> Option<Finding> {
         rule.members.retain(|m| m.node.0 != voter);
         rule.members.iter_mut().filter(|m| m.node.0 == spare).for_each(|m| m.part = Part::Voter);
         commands.push(format!("`mainstay cluster replace {voter} --with {spare}`"));
-        if is_better(&[worst(&rule)], &[worst(&best)]) {
+        let (new, old) = (worst(&rule), worst(&best));
+        if is_better(&[new], &[old]) || new == old && commits_in_one_zone(&best) && !commits_in_one_zone(&rule) {
             (best, needed) = (rule.clone(), commands.len());
         }
     }
@@ -68,7 +81,7 @@ fn next_move(rule: &Rule, ready: &[u64]) -> Option<(u64, u64)> {
 }
 
 /// A lower minimum in mode `sync` is not offered: the operator has chosen to stop writes instead of risking them in a stall.
-fn better_mode(present: &Rule) -> Option<Finding> {
+fn better_mode(p: &Primary, present: &Rule) -> Option<Finding> {
     let modes =
         [(Mode::Quorum, 1), (Mode::Sync, 2), (Mode::Sync, 1)].into_iter().filter(|(mode, _)| *mode != present.mode);
     let rules =
@@ -77,10 +90,12 @@ fn better_mode(present: &Rule) -> Option<Finding> {
         if rule.check().is_ok() && is_better(&costs(&rule), &costs(&best)) { rule } else { best }
     });
     let mode = mode_text(best.mode, Some(best.min_in_sync));
-    let limit = if best.mode == Mode::Sync {
-        ". Also set node.degrade_after, or a stall between the zones can still lose writes"
-    } else {
-        ""
+    let limit = match p.degrade_after_ms.filter(|ms| *ms > 0).map(Duration::from_millis) {
+        _ if best.mode != Mode::Sync || !commits_in_one_zone(&best) => String::new(),
+        Some(wait) => {
+            format!(". Between the zones, a stall of more than {} can still lose writes", time::duration(wait))
+        }
+        None => ". Also set node.degrade_after, or a stall between the zones can still lose writes".to_owned(),
     };
     let text = format!("with `mainstay cluster mode {mode}`, {}{limit}", gain(present, &best));
     (best != *present).then(|| Finding::new(Kind::BetterMode, text))
