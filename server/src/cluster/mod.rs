@@ -217,7 +217,7 @@ struct Changed<'a> {
     mode: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     min_in_sync: Option<u32>,
-    /// The losses that cost more than before.
+    /// A flag that had no effect, and the losses that cost more than before.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -289,28 +289,38 @@ async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
         }
         None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
-    let (mut min_in_sync, mut worse) = (args.min_in_sync, Vec::new());
+    let mut min_in_sync = args.min_in_sync.map(|n| n.max(1));
+    let mut warnings = Vec::from_iter(ignored_minimum(&args).map(str::to_owned));
     // The change is done, so a primary that no longer answers is no error.
     if let Some((addr, before)) = mainstay_status::primary(&answers)
         && let Ok(after) = client.status(addr).await
     {
         min_in_sync = Some(after.min_in_sync).filter(|n| *n > 0).or(min_in_sync);
-        worse = if_lost::worse(&Primary::new(before), &Primary::new(&after));
+        warnings.extend(if_lost::worse(&Primary::new(before), &Primary::new(&after)));
     }
     let min_in_sync = min_in_sync.filter(|_| args.mode == "sync");
-    print(global, Changed { mode: Some(&args.mode), min_in_sync, warnings: &worse, ..Changed::default() }, || {
-        let warnings: String = worse.iter().map(|text| format!("\nwarning: {text}")).collect();
+    print(global, Changed { mode: Some(&args.mode), min_in_sync, warnings: &warnings, ..Changed::default() }, || {
+        let warnings: String = warnings.iter().map(|text| format!("\nwarning: {text}")).collect();
         let bound = match max_lag {
             Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
             None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
             None => min_in_sync.map(|n| format!(" --min-in-sync {n}")).unwrap_or_default(),
         };
         format!(
-            "the cluster now runs in mode {}{bound}; if the nodes set another replication.mode (--mode), --loss or \
-             --max-lag, remove it before they restart{warnings}",
+            "the cluster now runs in mode {}{bound}; if the nodes' own settings have another replication.mode \
+             (--mode), --loss or --max-lag, remove that setting before they restart{warnings}",
             args.mode
         )
     })
+}
+
+/// Says why `--min-in-sync` does not apply as given. Released versions accept these values, so they are no error.
+fn ignored_minimum(args: &ModeArgs) -> Option<&'static str> {
+    match args.min_in_sync? {
+        _ if args.mode != "sync" => Some("--min-in-sync has an effect only in mode sync"),
+        0 => Some("--min-in-sync 0 counts as 1, so the primary can commit writes alone"),
+        _ => None,
+    }
 }
 
 /// Returns the minimum for a plain `cluster mode sync`, or `None` if any request might change the present one.
