@@ -8,7 +8,7 @@ use std::path::Path;
 use mainstay_engine::fs::NotReplaced;
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 
-use crate::names::{ObjectName, UnknownNames};
+use crate::names::{ObjectName, UnknownNames, WalName};
 use crate::window::{Missing, Window};
 
 /// The remedy for a store that ignores or rejects "create only if absent".
@@ -117,6 +117,32 @@ pub enum Error {
          without a gap. If it is lost forever, start again with another URL"
     )]
     RepositoryGone(String),
+    /// The repository cannot be read as of an earlier time.
+    #[error("cannot read old versions of {url}: {what}")]
+    NoVersions {
+        /// The repository.
+        url: String,
+        /// The reason, and what to do instead.
+        what: &'static str,
+    },
+    /// As of an earlier time, the log of a repository may have lost its end.
+    #[error("{what}")]
+    LogCut {
+        /// Where the log ends, what has happened to the rest, and what to do.
+        what: String,
+        /// A log object with later records.
+        object: WalName,
+        /// Whether it has no version left, so that no other time helps.
+        has_expired: bool,
+    },
+    /// A reader uses an older document with data keys, and an object needs a newer one.
+    #[error("cannot decrypt {object}, because it needs newer data keys: {why}")]
+    NewerKeys {
+        /// Name of the object.
+        object: String,
+        /// Why the newest document cannot be used.
+        why: String,
+    },
     /// The repository is encrypted, and no key was given.
     #[error("the repository {0} is encrypted; give the file with its key (--key-file, or `key_file` in a program)")]
     NoKey(String),

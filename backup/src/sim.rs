@@ -9,6 +9,9 @@ pub(crate) enum Rule {
     ReportLeftBehind,
     FenceTimeout,
     UploadInterval,
+    DeleteMarkers,
+    NameAcrossPages,
+    BeyondTheEnd,
 }
 
 #[cfg(test)]

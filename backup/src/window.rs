@@ -46,6 +46,11 @@ pub(crate) fn utc(ts: CommitTs) -> String {
     }
 }
 
+/// Formats a time of the store in UTC, without its fraction: `2026-11-23T10:00:00Z`.
+pub(crate) fn utc_seconds(ts: CommitTs) -> String {
+    utc(CommitTs(ts.0 - ts.0 % 1_000_000)).replace(".000000Z", "Z")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

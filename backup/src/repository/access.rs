@@ -23,6 +23,7 @@ use super::directory::is_listed;
 use super::encryption::{Key, Keys, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
 use super::patience::Patience;
+use super::versions::{self, Past};
 use crate::error::{Error, Result, StoreKind, one_line};
 use crate::names::ObjectName;
 use crate::repository::in_flight::Transfers;
@@ -113,6 +114,10 @@ pub struct Access {
     pub(super) lists_in_order: bool,
     /// The directory of the repository, unless it is in a bucket.
     pub(super) directory: Option<Arc<Path>>,
+    /// The store, if it is one of an earlier time.
+    pub(super) past: Option<Arc<Past>>,
+    /// Why the newest document with data keys is not used, if `keys` are from an older one.
+    pub(super) skipped_keys: Option<Arc<str>>,
     /// Limits the rate of downloads.
     pace: Option<Pace>,
     transfers: Arc<Transfers>,
@@ -136,6 +141,8 @@ impl Access {
             patience: None,
             lists_in_order,
             directory: None,
+            past: None,
+            skipped_keys: None,
             pace: None,
             transfers: Transfers::new(!lists_in_order, None),
             keys: None,
@@ -205,6 +212,10 @@ impl Access {
     pub(crate) fn error(&self, action: &'static str, object: impl ToString, e: &object_store::Error) -> Error {
         match kind_of(e) {
             StoreKind::Frozen => self.error_text(action, object, FROZEN, StoreKind::Frozen),
+            StoreKind::Denied if self.past.is_some() => {
+                let remedy = remedy_of(e).or(Some(versions::RIGHTS));
+                self.error_text(action, object, &full_text(e), StoreKind::Denied).or_remedy(remedy)
+            }
             kind => {
                 let is_denied_by_s3 = kind == StoreKind::Denied && self.url.starts_with("s3:");
                 let text = if is_denied_by_s3 { explain_denial(action, full_text(e)) } else { full_text(e) };
@@ -351,6 +362,10 @@ impl Access {
     /// Returns a range of an object with `total` bytes in the store, after decrypting it if necessary.
     async fn open(&self, name: &ObjectName, stored: Bytes, total: u64, range: Range<u64>) -> Result<Bytes> {
         let Some(keys) = self.keys_of(name).cloned() else { return Ok(stored) };
+        // Readers do without a damaged object where they can. This one proves that the newest data keys are in use.
+        if let Some(why) = self.skipped_keys.as_ref().filter(|_| keys.lack(&stored)) {
+            return Err(Error::NewerKeys { object: name.to_string(), why: why.to_string() });
+        }
         let name = *name;
         blocking(move || keys.open(&name, stored.into(), total, &range)).await
     }

@@ -19,6 +19,7 @@ use super::parts::Connector;
 use super::redact::redact;
 use super::upload_checksum::Checksummed;
 use super::url::{BucketUrl, check_endpoint, without_user};
+use super::versions::{S3Versions, Versions};
 use crate::error::Result;
 
 /// Names a file with certificates that are trusted in addition to those of the system.
@@ -30,6 +31,8 @@ pub(crate) type Variables = [(String, String)];
 /// The client of a bucket.
 pub(super) struct Client {
     pub(super) store: Arc<dyn ObjectStore>,
+    /// Only S3 has them.
+    pub(super) versions: Option<Arc<dyn Versions>>,
     /// A sentence for each variable that is ignored, because its value is invalid.
     pub(super) warnings: Vec<String>,
 }
@@ -47,6 +50,7 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
     #[allow(deprecated, reason = "rustls prefers aws-lc, a large C library; a program can install that as its default")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = environment();
+    let mut versions = None;
     let (store, warnings) = match url.scheme() {
         "s3" => {
             let (builder, variables) =
@@ -57,7 +61,9 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
             let roots = roots.map_err(|why| warnings.push(format!("{CA_BUNDLE} is ignored: {why}")));
             let options = roots.into_iter().flatten().flatten().fold(options, ClientOptions::with_root_certificate);
             let has_profile = variables.iter().any(|(name, _)| name == "AWS_PROFILE");
-            (s3(builder, options, url, has_profile)?, warnings)
+            let (store, own) = s3(builder, options, url, has_profile)?;
+            versions = Some(own);
+            (store, warnings)
         }
         "gs" => {
             let (from_env, set) = (GoogleCloudStorageBuilder::from_env, GoogleCloudStorageBuilder::with_config);
@@ -80,7 +86,7 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
             (prefixed(store.map_err(|e| url.invalid(credentials::explain_az(&e)))?, url), warnings)
         }
     };
-    Ok(Client { store, warnings })
+    Ok(Client { store, versions, warnings })
 }
 
 /// Returns the name and the value of the setting that replaces the endpoint of Google Cloud Storage, if there is one.
@@ -180,7 +186,7 @@ fn s3(
     mut options: ClientOptions,
     url: &BucketUrl,
     has_profile: bool,
-) -> Result<Arc<dyn ObjectStore>> {
+) -> Result<(Arc<dyn ObjectStore>, Arc<dyn Versions>)> {
     let mut builder = builder.with_url(url.bucket());
     // The builder keeps the first value of AWS_DEFAULT_REGION, which may have a line end.
     if let Some(region) = url.region.clone().or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Region)) {
@@ -201,15 +207,16 @@ fn s3(
     }
     let invalid = |e: object_store::Error| url.invalid(redact(&e.to_string()));
     let builder = builder.with_client_options(options.clone()).with_retry(retry()).with_http_connector(Connector);
-    let builder = credentials::s3(builder, options, has_profile).map_err(invalid)?;
+    let builder = credentials::s3(builder, options.clone(), has_profile).map_err(invalid)?;
     let with = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
     let without = builder.with_disable_bulk_delete(true).build().map_err(invalid)?;
-    Ok(prefixed(Checksummed::new(with, without), url))
+    let versions = Arc::new(S3Versions::new(with.clone(), &url.prefix, options));
+    Ok((prefixed(Checksummed::new(with, without), url), versions))
 }
 
 /// Returns a bucket with the credentials of `builder`, not with those of the environment.
 #[cfg(test)]
-pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> Arc<dyn ObjectStore> {
+pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> (Arc<dyn ObjectStore>, Arc<dyn Versions>) {
     let super::url::Place::Bucket(url) = super::url::parse(text).unwrap().place else { panic!("not a bucket") };
     s3(builder, client_options(&[], "AWS_").0.with_no_system_certificates(true), &url, false).unwrap()
 }

@@ -56,11 +56,12 @@ fn check_part(name: &str, text: Option<String>, url: &str) -> Checked {
         .map_err(|_| format!("{name} must fit into a URL such as {}", url.replace("{}", "…")))
 }
 
-async fn read_body(body: HttpResponseBody) -> std::result::Result<String, Cause> {
+/// Returns the text of a response that has at most `max` bytes.
+pub(super) async fn read_body(body: HttpResponseBody, max: usize) -> std::result::Result<String, Cause> {
     let (mut chunks, mut all) = (body.bytes_stream(), Vec::new());
     while let Some(chunk) = chunks.try_next().await? {
         all.extend(chunk);
-        if all.len() > BYTES_MAX {
+        if all.len() > max {
             return Err("the answer is too long".into());
         }
     }

@@ -200,6 +200,11 @@ impl Keys {
         Sealer::new(self.0.last().ok_or_else(|| failed(name))?, name)
     }
 
+    /// Whether blocks are encrypted with a key that is not among these.
+    pub(super) fn lack(&self, stored: &[u8]) -> bool {
+        key_id(stored).is_some_and(|id| self.0.iter().all(|key| key.id != id))
+    }
+
     /// Decrypts a range of an object that has `total` bytes in the store. `stored` are the bytes in its
     /// [`stored_range`]. Returns fewer bytes if the object ends within the range.
     ///

@@ -49,6 +49,7 @@ const MISCONFIGURED: [(&[&str], &str); 11] = [
             "PermanentRedirect",
             "IllegalLocationConstraintException",
             "AuthorizationHeaderMalformed",
+            "AuthorizationQueryParametersError",
         ],
         "the bucket is in another region; set AWS_REGION, or add the option `region` to the URL",
     ),

@@ -2,6 +2,9 @@
 //!
 //! They are stored in the repository, encrypted with the operator's key. So the operator can change this key without
 //! rewriting any other object. Each document contains all data keys, and only the newest document counts.
+//!
+//! The right to create objects is enough to add a newer document that nobody can read. That must not block restores, so a reader may
+//! use an older one. It fails at the first object that needs other data keys.
 
 use mainstay_engine::ClusterId;
 
@@ -16,6 +19,25 @@ use crate::names::{Listing, ObjectName};
 pub(super) const CIPHER: &str = "aes-256-gcm";
 /// How often to look for the newest document while the operator's key is being changed.
 const ATTEMPTS: usize = 5;
+/// Maximum number of older documents that a reader tries.
+const OLDER_MAX: usize = 100;
+
+/// Whether an error says that one document cannot be used, so that another one may help.
+fn is_unreadable(e: &Error) -> bool {
+    e.is_unusable() || matches!(e, Error::WrongKey { .. })
+}
+
+impl Access {
+    /// Returns a warning if the data keys are not the newest ones.
+    pub(crate) fn key_warning(&self) -> Option<String> {
+        self.skipped_keys.as_ref().map(|why| {
+            format!(
+                "{why}. This command uses the older data keys, but no node can archive here with this key. If the key was changed, \
+                 give the new one; otherwise, delete that object, or give the nodes a new URL"
+            )
+        })
+    }
+}
 
 impl Repository {
     /// Checks that this repository was opened with a key if it needs one, and only then.
@@ -32,8 +54,42 @@ impl Repository {
 
     /// Returns access that encrypts and decrypts all objects.
     pub(super) async fn unlock(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<Access> {
-        let (_, doc) = self.newest_keys(stored, key, cluster).await?;
-        Ok(stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect()))
+        let with = |doc: KeysDoc| stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect());
+        let (error, warn) = match (self.newest_keys(stored, key, cluster).await, self.inner.older_keys) {
+            (Err(e), Some(warn)) if is_unreadable(&e) => (e, warn),
+            (newest, _) => return Ok(with(newest?.1)),
+        };
+        let (listed, _) = stored.list(Listing::Keys).await?;
+        let (newest, older) = listed.split_last().map_or((None, &[][..]), |(newest, older)| (Some(newest), older));
+        // Stray documents follow the real one, however many there are.
+        for listed in older.iter().take(OLDER_MAX).rev() {
+            match self.read_keys(stored, listed.name, key, cluster).await {
+                Ok(doc) => {
+                    let mut access = with(doc);
+                    access.skipped_keys = Some(match (&error, newest) {
+                        (Error::WrongKey { needed, .. }, Some(newest)) => {
+                            format!("{} needs key {needed}", newest.name).into()
+                        }
+                        _ => error.to_string().into(),
+                    });
+                    access.key_warning().iter().for_each(|warning| warn(warning));
+                    return Ok(access);
+                }
+                Err(e) if is_unreadable(&e) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Err(error)
+    }
+
+    /// Lets a command that only reads use older data keys, if it cannot read the newest ones. `warn` is told about that. Call this
+    /// before the repository is used.
+    #[must_use]
+    pub fn with_older_keys(mut self, warn: fn(&str)) -> Self {
+        if let Some(inner) = std::sync::Arc::get_mut(&mut self.inner) {
+            inner.older_keys = Some(warn);
+        }
+        self
     }
 
     /// Returns a warning if the operator's key has changed since this repository was opened. The data keys in memory still work.
@@ -53,27 +109,27 @@ impl Repository {
         for _ in 0..ATTEMPTS {
             let (listed, _) = stored.list(Listing::Keys).await?;
             let Some(name @ ObjectName::Keys(number)) = listed.last().map(|l| l.name) else { break };
-            let bytes = match stored.get(&name, DOCUMENT_BYTES_MAX as u64).await {
-                Ok(bytes) => bytes,
+            match self.read_keys(stored, name, key, cluster).await {
                 // The key was changed after the listing.
-                Err(e) if e.is_not_found() => continue,
-                Err(e) => return Err(e),
-            };
-            if let Some(needed) = key_id(&bytes).filter(|id| *id != key.id) {
-                let url = self.url().to_owned();
-                let given = key.id();
-                let needed = id_text(needed);
-                return Err(Error::WrongKey { url, given, needed });
+                Err(e) if e.is_not_found() => {}
+                doc => return Ok((number, doc?)),
             }
-            let total = bytes.len() as u64;
-            let plain = Keys(vec![key.clone()]).open(&name, bytes.into(), total, &(0..u64::MAX))?;
-            let doc = KeysDoc::decode(&name, &plain)?;
-            if doc.cluster != cluster {
-                return Err(Error::damaged(name, "it belongs to another cluster"));
-            }
-            return Ok((number, doc));
         }
         Err(Error::damaged("keys/", "the data keys are missing, and nothing can be read without them"))
+    }
+
+    async fn read_keys(&self, stored: &Access, name: ObjectName, key: &Key, cluster: ClusterId) -> Result<KeysDoc> {
+        let bytes = stored.get(&name, DOCUMENT_BYTES_MAX as u64).await?;
+        if let Some(needed) = key_id(&bytes).filter(|id| *id != key.id) {
+            return Err(Error::WrongKey { url: self.url().to_owned(), given: key.id(), needed: id_text(needed) });
+        }
+        let total = bytes.len() as u64;
+        let plain = Keys(vec![key.clone()]).open(&name, bytes.into(), total, &(0..u64::MAX))?;
+        let doc = KeysDoc::decode(&name, &plain)?;
+        if doc.cluster != cluster {
+            return Err(Error::damaged(name, "it belongs to another cluster"));
+        }
+        Ok(doc)
     }
 
     /// Creates the first data key, unless another node was faster.

@@ -5,15 +5,17 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::StreamExt;
-use mainstay_engine::{Epoch, Lsn, TimelineId};
-use object_store::ObjectStore;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use ulid::Ulid;
 
 use super::access::{Access, with_timeout};
 use super::documents::EpochDoc;
 use super::spelling::TextForm;
+use super::versions::State;
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName, UnknownNames, WalName, hex_bytes};
 
@@ -23,6 +25,8 @@ pub(crate) const LIST_MAX: usize = 8_000_000;
 pub(crate) const LIST_PAGE: usize = 1_000;
 /// Time for each name of a listing. Most names come together with others.
 const NAME_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Objects = BoxStream<'static, object_store::Result<ObjectMeta>>;
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -185,12 +189,8 @@ impl Access {
             .read("list", &prefix, || async {
                 let mut found = Vec::new();
                 let mut unknown = UnknownNames::default();
-                let mut stream = match &after {
-                    Some(after) => self.store().list_with_offset(Some(&prefix), after),
-                    None => self.store().list(Some(&prefix)),
-                };
-                // The timeout applies to each name: a large archive takes minutes to list, a thousand names at a time.
-                while let Some(meta) = with_timeout(NAME_TIMEOUT, async { stream.next().await.transpose() }).await? {
+                let mut stream = self.objects(&prefix, after.clone());
+                while let Some(meta) = self.next_of(&mut stream).await? {
                     self.transfers().listed.fetch_add(1, Ordering::Relaxed);
                     let Some(name) = ObjectName::parse(meta.location.as_ref()) else {
                         unknown.insert(meta.location.as_ref());
@@ -217,7 +217,46 @@ impl Access {
         Ok((found, unknown))
     }
 
-    /// Returns the timelines that have log objects, also those without any document. Also returns the names of other
+    /// Starts a listing. Some stores include the name after which it starts, such as SeaweedFS in a bucket with versions.
+    pub(super) fn objects(&self, dir: &Path, after: Option<Path>) -> Objects {
+        let Some(after) = after else { return self.store().list(Some(dir)) };
+        let objects = self.store().list_with_offset(Some(dir), &after);
+        objects.try_filter(move |meta| std::future::ready(meta.location != after)).boxed()
+    }
+
+    /// The timeout applies to each name: a large archive takes minutes to list, a thousand names at a time. A store of an earlier time
+    /// may pass millions of versions between two names, so it has a timeout for each page instead.
+    async fn next_of(&self, objects: &mut Objects) -> object_store::Result<Option<ObjectMeta>> {
+        if self.past.is_some() {
+            objects.try_next().await
+        } else {
+            with_timeout(NAME_TIMEOUT, objects.try_next()).await
+        }
+    }
+
+    /// Whether a directory has any object. Disks and buckets with versions also list directories that are empty.
+    pub(crate) async fn has_objects(&self, dir: &Path) -> Result<bool> {
+        Ok(self.read("list", dir, || async { self.next_of(&mut self.objects(dir, None)).await }).await?.is_some())
+    }
+
+    /// In a store of an earlier time, returns what the first page of names after `after` stood for, also if they did not exist.
+    pub(crate) async fn states(&self, what: Listing, after: Option<ObjectName>) -> Result<Vec<(ObjectName, State)>> {
+        let (Some(past), dir, after) = (&self.past, what.path(), after.map(|name| name.path())) else {
+            return Ok(Vec::new());
+        };
+        let states: Vec<_> =
+            self.read("list", &dir, || past.states(Some(&dir), after.as_ref()).take(LIST_PAGE).try_collect()).await?;
+        Ok(states.into_iter().filter_map(|(name, state)| Some((ObjectName::parse(&name)?, state))).collect())
+    }
+
+    /// Returns when the store received an object, by its clock.
+    pub(crate) async fn written(&self, name: ObjectName) -> Result<CommitTs> {
+        let path = name.path();
+        let meta = self.read_small("look up", name, || self.store().head(&path)).await?;
+        Ok(CommitTs(meta.last_modified.timestamp_micros().try_into().unwrap_or(0)))
+    }
+
+    /// Returns the timelines that have a directory for log objects, also those without any document. Also returns the names of other
     /// directories, which are unknown.
     ///
     /// # Errors
@@ -230,6 +269,8 @@ impl Access {
         for directory in &listed.common_prefixes {
             match directory.filename().and_then(TimelineId::from_text) {
                 Some(timeline) => _ = found.insert(timeline),
+                // Somebody may have added it after the time of the store.
+                None if self.past.is_some() && !self.has_objects(directory).await? => {}
                 None => unknown.insert(directory.as_ref()),
             }
         }
@@ -287,7 +328,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use object_store::{ObjectStoreExt, PutPayload};
+    use object_store::PutPayload;
 
     use super::super::access::RetryPolicy;
     use super::*;

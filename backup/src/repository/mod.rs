@@ -28,6 +28,7 @@ pub mod table_copy;
 pub(crate) mod table_upload;
 mod upload_checksum;
 mod url;
+pub mod versions;
 pub mod wal_object;
 
 use std::collections::BTreeSet;
@@ -60,6 +61,7 @@ use patience::Patience;
 pub use probe::Rights;
 pub(crate) use probe::new_ulid;
 pub use url::check_url;
+use versions::{Past, Versions};
 
 /// Parts of the messages of S3, Google Cloud Storage and Azure that say that a bucket does not exist.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "ContainerNotFound"];
@@ -79,6 +81,9 @@ enum Location {
 #[derive(Debug)]
 struct Inner {
     location: Location,
+    versions: Option<Arc<dyn Versions>>,
+    /// Replaces the objects with those of an earlier time.
+    past: Option<Past>,
     /// What is wrong with the environment, but does not prevent its use.
     warnings: Vec<String>,
     /// The URL with its options.
@@ -88,6 +93,8 @@ struct Inner {
     env: Env,
     /// The operator's key. A repository that is created with it is encrypted.
     key: Option<Key>,
+    /// Set for a reader, which may use older data keys. It gets the warning about that.
+    older_keys: Option<fn(&str)>,
     /// Access to the objects as they are stored.
     stored: OnceCell<Access>,
     /// Access that decrypts them, if they are encrypted.
@@ -117,12 +124,15 @@ impl Inner {
     ) -> Self {
         Self {
             location,
+            versions: None,
+            past: None,
             warnings: Vec::new(),
             address,
             url,
             policy,
             env,
             key,
+            older_keys: None,
             stored: OnceCell::new(),
             access: OnceCell::new(),
             max_rate: None,
@@ -175,15 +185,15 @@ impl Repository {
     /// If there are `variables` for the store, they replace all of the environment.
     pub(crate) fn with_variables(url: &str, variables: &client::Variables, key: Option<Key>) -> Result<Self> {
         let url::Address { place, full, shown } = url::parse(url)?;
-        let (location, warnings) = match place {
-            url::Place::Directory(dir) => (Location::Directory(dir), Vec::new()),
+        let (location, versions, warnings) = match place {
+            url::Place::Directory(dir) => (Location::Directory(dir), None, Vec::new()),
             url::Place::Bucket(url) => {
-                let client::Client { store, warnings } = client::open(&url, variables)?;
-                (Location::Store(store), warnings)
+                let client::Client { store, versions, warnings } = client::open(&url, variables)?;
+                (Location::Store(store), versions, warnings)
             }
         };
         let inner = Inner::new(location, full, shown.into(), Env::real(), RetryPolicy::default(), key);
-        Ok(Self { inner: Arc::new(Inner { warnings, ..inner }) })
+        Ok(Self { inner: Arc::new(Inner { versions, warnings, ..inner }) })
     }
 
     /// Returns a sentence for each variable of the environment that is ignored, because its value is invalid.
@@ -305,16 +315,19 @@ impl Repository {
             self.directory(dir.clone(), write).await?;
         }
         let make = || async {
-            let (store, lists_in_order) = match &self.inner.location {
-                Location::Store(store) => (Arc::clone(store), true),
-                Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
+            let (store, lists_in_order) = match (&self.inner.past, &self.inner.location) {
+                (Some(past), _) => (Arc::new(past.clone()) as _, true),
+                (None, Location::Store(store)) => (Arc::clone(store), true),
+                (None, Location::Directory(dir)) => (self.directory(dir.clone(), write).await?, false),
             };
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
             access.env = Arc::new(self.inner.env.clone());
             access.patience.clone_from(&self.inner.patience);
+            access.past = self.inner.past.clone().map(Arc::new);
             if let Location::Directory(dir) = &self.inner.location {
                 access.directory = Some(dir.as_path().into());
             }
+            Box::pin(self.check_versioning(&access)).await?;
             Ok(access.with_max_rate(self.inner.max_rate))
         };
         self.inner.stored.get_or_try_init(make).await.cloned()
@@ -361,6 +374,7 @@ impl Repository {
         };
         probe::probe(&stored, &self.inner.env).await?;
         if !exists {
+            Box::pin(self.warn_if_deleted()).await;
             self.create(&stored, cluster).await?;
         }
         self.expect_existing();

@@ -116,7 +116,7 @@ async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]
         access.create(name, Bytes::from_static(b"order")).await?;
     }
     let (prefix, after) = (Listing::Probes.path(), first.path());
-    let list = || access.store().list_with_offset(Some(&prefix), &after).map_ok(|meta| meta.location).try_collect();
+    let list = || access.objects(&prefix, Some(after.clone())).map_ok(|meta| meta.location).try_collect();
     let listed: Vec<_> = access.read_small("list", &prefix, list).await?;
     if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
         return Err(unfit(access, first, "a listing does not start after the requested name"));

@@ -214,10 +214,16 @@ async fn with_pin<T, F: Future<Output = Result<T>>>(
     options: &RestoreOptions,
     build: impl FnOnce(Access, bool) -> F,
 ) -> Result<T> {
+    let is_past = repository.as_of().is_some();
+    if is_past && (options.instant || options.standby) {
+        let what = "a node reads the repository as it is now; copy the earlier state to a new URL first".to_owned();
+        return Err(Error::Option { name: "restore", what });
+    }
+    let read_only = options.read_only || is_past;
     let connect = async {
         repository.verify_owner(Some(plan.cluster)).await?;
         let access = repository.access().await?;
-        Ok((access, if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) }))
+        Ok((access, if read_only { None } else { Some(repository.pin_at_once("a restore is running").await) }))
     };
     let (access, pin) = unless_stopped(options, dir, connect).await?;
     // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.

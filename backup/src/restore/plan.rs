@@ -10,6 +10,7 @@
 //! | `before`, `change`, `removals` | which write has last changed a key, or removed several under a prefix |
 //! | `planner` | which objects lead to that record |
 //! | `latest` | the latest state, from a part of the catalog |
+//! | `past` | whether a repository as of an earlier time has its whole log |
 //! | `clock` | whether the time of the cluster was right there |
 
 mod before;
@@ -19,6 +20,7 @@ mod coverage;
 mod estimate;
 mod latest;
 mod locate;
+mod past;
 mod planner;
 mod removals;
 mod target;
@@ -42,6 +44,8 @@ use planner::{Landing, Planner};
 pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
 pub use estimate::Estimate;
 pub(crate) use latest::{is_in_latest, plan_latest};
+pub(crate) use past::check_whole;
+pub use past::last_intact;
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -224,7 +228,7 @@ impl fmt::Display for RestorePlan {
 /// # Errors
 /// - The target is not clear: `Ambiguous`, `SeveralTargets`, `UnknownTarget`, `UnknownTimeline`.
 /// - It is not in the repository: `NoBase`, `BeforeWindow`, `AfterArchive`, `NotArchived`, `InJump`.
-/// - The objects do not suffice: `Gap`, `Lost`, or `Diverged` if the archive has other records before a fork.
+/// - The objects do not suffice: `Gap`, `Lost`, `LogCut`, or `Diverged` if the archive has other records before a fork.
 /// - `NoRepository`, `NewerData`, or an error of the store.
 pub fn plan<'a>(
     repository: &'a Repository,

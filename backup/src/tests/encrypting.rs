@@ -190,3 +190,46 @@ async fn a_changed_key_opens_old_and_new_objects_and_rewrites_none() {
     assert_ne!(key_of(&log[0]), key_of(log.last().unwrap()));
     assert!(verify(&repository(&store), 1.0, |_, _| ()).await.unwrap().findings.is_empty());
 }
+
+#[tokio::test]
+async fn a_stray_document_with_keys_stops_writers_but_no_reader() {
+    let (store, history) = archived(Some(&new_key())).await;
+    let of_another_key = contents(&archived(Some(&new_key())).await.0).await.remove("keys/0000000000000001").unwrap();
+    for stray in [b"garbage".to_vec(), of_another_key] {
+        replace(&store, "keys/0000000000000002", &stray).await;
+        let reader = repository(&store).with_older_keys(|_| ());
+        let problems = plan(&reader, Target::Latest, None).await.unwrap().problems;
+        assert!(matches!(&problems[..], [warning] if warning.contains("keys/0000000000000002")), "{problems:?}");
+        assert_eq!(super::restore_latest(&reader).await.unwrap(), 30);
+        let verified = verify(&reader, 1.0, |_, _| ()).await.unwrap();
+        assert!(verified.findings.len() == 1 && verified.objects_read > 0, "{verified:?}");
+        assert!(reader.change_key(&new_key()).await.is_err());
+        let mut writer = archiver(&store, &MemoryLog::new(&history), primary(2), history.end().lsn, options(400));
+        assert!(writer.archiver.step().await.is_err() && repository(&store).prepare_for(CLUSTER).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn older_keys_never_give_an_older_state() {
+    let (old, new) = (new_key(), new_key());
+    let (store, history) = archived(Some(&old)).await;
+    // The store keeps the old document, as one does that forbids deleting.
+    store.die_after(1);
+    repository(&store).change_key(&new).await.unwrap_err();
+    store.die_after(usize::MAX);
+    let more = history.epoch(2, 5);
+    for newer in ["base backup", "log"] {
+        use_key(&store, Some(&new));
+        match newer {
+            "log" => archive_all(&store, &more, primary(2), 400).await,
+            _ => base(&repository(&store), &more, 35, primary(2)).await,
+        }
+        use_key(&store, Some(&old));
+        let refused = plan(&repository(&store).with_older_keys(|_| ()), Target::Latest, None).await.unwrap_err();
+        assert!(
+            matches!(refused, Error::NewerKeys { .. }) && refused.to_string().contains(&new.id()),
+            "{newer}: {refused}"
+        );
+        crate::testing::remove(&store, &names(&store, "base").await.pop().unwrap()).await;
+    }
+}

@@ -34,6 +34,7 @@ mod restoring;
 mod resuming;
 mod trials;
 mod verifying;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,9 +75,9 @@ fn in_bucket(bucket: &Bucket, path: &str) -> Repository {
 fn in_bucket_as(bucket: &Bucket, path: &str, builder: AmazonS3Builder) -> Repository {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (url, endpoint) = (format!("s3://bucket/{path}"), bucket.endpoint());
-    let store = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
+    let (store, versions) = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
     let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
-    Repository::in_store(store, &url, mainstay_engine::Env::real(), policy, None)
+    Repository::in_store(store, &url, mainstay_engine::Env::real(), policy, None).with_versions(versions)
 }
 
 /// The primary of epoch `e`.

@@ -33,7 +33,7 @@ use crate::repository::documents::{BaseDoc, TimelineDoc};
 use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document, new_ulid};
-use crate::restore::plan::{Target, plan};
+use crate::restore::plan::{Target, check_whole, plan};
 use crate::upkeep::audit::Auditor;
 use crate::upkeep::verify::AcceptedGap;
 use crate::window::Missing;
@@ -62,6 +62,7 @@ pub struct Copied {
     pub gaps: Vec<AcceptedGap>,
 }
 
+const ITSELF: &str = "it is the repository itself; choose another URL";
 /// Number of gaps that [`Copied`] lists.
 const GAPS_MAX: usize = 100;
 /// Minimum time between two checks whether another cluster writes to the copy.
@@ -150,7 +151,7 @@ impl Copier {
     /// it is the newest one. [`Copier::copy_log`] and [`Copier::copy_bases`] then continue it, and may run at the same time.
     ///
     /// # Errors
-    /// `NoCopy`, `NoBase`, `Ambiguous`, `UnknownTimeline`, `Damaged`, or those of [`Repository::prepare_for`].
+    /// `NoCopy`, `NoBase`, `Ambiguous`, `UnknownTimeline`, `Damaged`, `LogCut`, or those of [`Repository::prepare_for`].
     pub fn start<'a>(
         from: &'a Repository,
         to: &'a Repository,
@@ -162,12 +163,17 @@ impl Copier {
             let catalog = Catalog::load(from).await?;
             let source = from.access().await?;
             let chosen = choose_timeline(&source, &catalog, timeline).await?;
+            check_whole(from, &catalog, timeline).await?;
             let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
             if is_inside(from, to) || is_inside(to, from) {
                 return Err(Error::NoCopy {
                     url: to.url().to_owned(),
                     what: "one repository is inside the other".to_owned(),
                 });
+            }
+            // `check_distinct` would not see a new object in an earlier state.
+            if from.as_of().is_some() && rest_of(from, to).is_some_and(|rest| rest.len() <= 1) {
+                return Err(Error::NoCopy { url: to.url().to_owned(), what: ITSELF.to_owned() });
             }
             to.prepare_for(catalog.repo.cluster).await?;
             let target = to.access().await?;
@@ -433,10 +439,15 @@ impl Copier {
     }
 }
 
-fn is_inside(outer: &Repository, inner: &Repository) -> bool {
+/// Returns the path that leads from one repository to another, which is empty or starts with a slash.
+fn rest_of<'a>(outer: &Repository, inner: &'a Repository) -> Option<&'a str> {
     let options = |repository: &Repository| repository.address().split_once('?').map(|(_, options)| options.to_owned());
     let rest = inner.url().strip_prefix(outer.url().trim_end_matches('/'));
-    rest.is_some_and(|rest| rest.starts_with('/') && rest.len() > 1) && options(outer) == options(inner)
+    rest.filter(|rest| (rest.is_empty() || rest.starts_with('/')) && options(outer) == options(inner))
+}
+
+fn is_inside(outer: &Repository, inner: &Repository) -> bool {
+    rest_of(outer, inner).is_some_and(|rest| rest.len() > 1)
 }
 
 /// Fails if both URLs name the same place.
@@ -446,7 +457,7 @@ async fn check_distinct(from: &Repository, to: &Repository) -> Result<()> {
     target.create(&name, Bytes::from_static(b"copy")).await?;
     let seen = source.size(&name).await;
     target.discard(&name).await;
-    let what = "it is the repository itself; choose another URL, or give the nodes --copy-to none".to_owned();
+    let what = format!("{ITSELF}, or give the nodes --copy-to none");
     seen?.map_or(Ok(()), |_| Err(Error::NoCopy { url: to.url().to_owned(), what }))
 }
 

@@ -27,6 +27,7 @@ use crate::repository::spelling::{number, text};
 use crate::repository::table_copy::{check_size, read_content};
 use crate::repository::wal_object::{WalObject, is_possible_size};
 use crate::repository::{Repository, read_document};
+use crate::restore::plan::{Target, plan};
 use crate::timers::scaled;
 use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
@@ -101,7 +102,7 @@ pub async fn verify(
     };
     let (timelines, _) = access.list(Listing::Timelines).await?;
     let mut verifier = Verifier {
-        now: repository.env().clock.wall(),
+        now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
         access,
         cluster: ClusterId(0),
         out: Verified::default(),
@@ -115,6 +116,16 @@ pub async fn verify(
     }
     if verifier.out.findings.is_empty() {
         verifier.run(&progress).await?;
+    }
+    if let Some(warning) = verifier.access.key_warning() {
+        verifier.report("keys/", format!("has a document that cannot be read: {warning}"));
+    }
+    if repository.as_of().is_some() {
+        match plan(repository, Target::Latest, None).await {
+            Err(e @ Error::LogCut { .. }) => verifier.report("wal/", format!("may lack its end: {e}")),
+            Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
+            _ => {}
+        }
     }
     Ok(verifier.out)
 }
@@ -212,8 +223,7 @@ impl Verifier {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
         let timelines: BTreeMap<_, _> = timelines.into_iter().map(|d| (d.timeline, d)).collect();
-        let (logs, unknown) = self.access.list_logs().await?;
-        self.report_unknown(&unknown);
+        let logs = self.undocumented_logs(&timelines).await?;
         // A parent of which the repository has nothing is not missing: the cluster came from another repository, or from etcd.
         let based = bases.iter().map(|b| b.timeline);
         let named: BTreeSet<_> = archives.keys().copied().chain(based).chain(logs).collect();
@@ -250,6 +260,18 @@ impl Verifier {
             }
         }
         Ok((archives.into_values().flat_map(|a| a.objects).collect(), bases))
+    }
+
+    /// Returns the timelines that have log objects and no document, and reports unknown names beside them. An empty directory is no
+    /// evidence: it may be older or newer than the repository.
+    async fn undocumented_logs(&mut self, documents: &BTreeMap<TimelineId, TimelineDoc>) -> Result<Vec<TimelineId>> {
+        let (logs, unknown) = self.access.list_logs().await?;
+        let mut found = Vec::new();
+        for timeline in logs.into_iter().filter(|timeline| !documents.contains_key(timeline)) {
+            found.extend(self.access.has_objects(&Listing::Log(timeline).path()).await?.then_some(timeline));
+        }
+        self.report_unknown(&unknown);
+        Ok(found)
     }
 
     async fn run(&mut self, progress: &(impl Fn(u64, u64) + Send + Sync)) -> Result<()> {

@@ -65,7 +65,7 @@ impl Container {
             self.read_token().await.map_err(|e| format!("cannot use the token file {}: {e}", self.token_file))?;
         let request = http::Request::get(&self.url).header("authorization", token).body(HttpRequestBody::empty())?;
         let (head, body) = self.client.execute(request).await?.into_parts();
-        let text = read_body(body).await?;
+        let text = read_body(body, BYTES_MAX).await?;
         if !head.status.is_success() {
             return Err(format!("the agent answers {}: {text:.200}", head.status).into());
         }

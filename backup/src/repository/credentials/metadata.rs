@@ -10,7 +10,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
 
-use super::{Cause, check_header, check_url, read_body};
+use super::{BYTES_MAX, Cause, check_header, check_url, read_body};
 
 #[derive(Debug)]
 pub(super) struct Connector;
@@ -35,7 +35,7 @@ impl HttpService for Client {
         }
         let unusable = |cause: Cause| HttpError::new(HttpErrorKind::Decode, io::Error::other(cause));
         let (head, body) = response.into_parts();
-        let text = read_body(body).await.map_err(unusable)?;
+        let text = read_body(body, BYTES_MAX).await.map_err(unusable)?;
         let checked = if is_role { check_url("", Some(format!("{url}{text}"))) } else { check_header("", Some(&text)) };
         checked.map_err(|_| unusable("the answer is not that of a metadata service".into()))?;
         Ok(HttpResponse::from_parts(head, text.into()))

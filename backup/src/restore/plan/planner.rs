@@ -193,7 +193,8 @@ impl Planner {
         let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
         let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
         let mut problems = landing.warnings.clone();
-        for problem in self.catalog.problems.iter().cloned().chain(unknown).chain(avoided) {
+        let ignored = self.access.key_warning().into_iter().chain(self.catalog.problems.iter().cloned());
+        for problem in ignored.chain(unknown).chain(avoided) {
             if !problems.contains(&problem) {
                 problems.push(problem);
             }

@@ -6,14 +6,14 @@
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::{History, Landing, Planner};
-use super::{RestorePlan, Target, TargetKind};
+use super::{Answer, RestorePlan, Target, TargetKind};
 use crate::catalog::history::TimelineRange;
 use crate::catalog::inference::choices;
 use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::restore_point::bases_named;
 use crate::error::{Error, Result};
-use crate::window::utc;
+use crate::window::{utc, utc_seconds};
 
 /// A moment that several timelines can have.
 #[derive(Clone, Copy)]
@@ -35,6 +35,10 @@ struct Span {
 impl Planner {
     /// Makes one attempt to plan a restore.
     pub(super) async fn plan(&mut self, target: Target<'_>, wanted: Option<TimelineId>) -> Result<RestorePlan> {
+        // The last change of a key may be in a part of the log that is lost.
+        if matches!(target, Target::Before(_)) && self.repository.as_of().is_some() {
+            Box::pin(self.plan(Target::Latest, wanted)).await?;
+        }
         let mut landing = if let Target::Point(name) = target {
             self.find_point(name).await?
         } else {
@@ -57,7 +61,13 @@ impl Planner {
             let left = owner.left_behind.iter().filter(|left| left.is_recent(now) && left.timeline != landing.timeline);
             landing.warnings.extend(left.map(|left| left.describe(&self.repository)));
         }
+        if let Some(time) = self.repository.as_of() {
+            landing.notes.push(format!("this reads the repository as it was at {}", utc_seconds(time)));
+        }
         let mut plan = self.route(&landing).await?;
+        if landing.answer == Answer::EndOfArchive {
+            Box::pin(self.check_end(&plan, wanted.is_some() || target != Target::Latest)).await?;
+        }
         match target {
             Target::Latest => plan.target_kind = TargetKind::Latest,
             Target::Before(_) => plan.target_kind = TargetKind::Before,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::{
     BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, succeed, system, until,
 };
-use mainstay_bucket::{Answer, Behavior, Bucket};
+use mainstay_bucket::{Answer, Behavior, Bucket, Request};
 use mainstay_client::{Client, Write};
 use serde_json::Value;
 
@@ -264,7 +264,8 @@ async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cl
     until("a test restore", status, |s| s["test_restore_ok"] == true).await;
     until("one from the copy", status, |s| s["copy"]["test_restore_ok"] == true).await;
     until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
-    assert!(bucket.requests().iter().all(|r| r.headers["authorization"].contains("MAINSTAY_COPY_id")));
+    let login = |r: &Request| r.parameter("X-Amz-Credential").unwrap_or_else(|| r.headers["authorization"].clone());
+    assert!(bucket.requests().iter().all(|r| login(r).contains("MAINSTAY_COPY_id")));
     let offline = format!("file://{}", scratch.join("offline").display());
     assert!(run_as(&node, &["backup", "copy", "--to", &offline, "--latest"], 0).contains("can restore up to"));
     assert_same(&written, &restored_keys(&node, &scratch, "offline-data", &["--repository", &offline]));

@@ -1,0 +1,167 @@
+//! Checks that a repository [as of an earlier time](Repository::at) has its whole log, and finds a time at which it had.
+//!
+//! A log that has lost its end looks like a shorter one. But a bucket with versions still has the names of the lost objects. So a time
+//! after the start of an accident is an error, and never gives an older state silently \[I11\].
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::{CommitTs, Lsn, TimelineId};
+
+use super::planner::Planner;
+use super::{RestorePlan, Target, plan};
+use crate::catalog::{Catalog, PARALLEL_READS};
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName, WalName};
+use crate::repository::Repository;
+use crate::repository::versions::State;
+use crate::sim::{Rule, omits};
+use crate::window::utc_seconds;
+
+const SECOND_US: u64 = 1_000_000;
+/// How far a search goes back, in seconds: a little over a year.
+const SEARCH_BACK_MAX: u64 = 1 << 25;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Planner {
+    /// Fails if the repository is one of an earlier time, and may have had log objects after the end of a plan. With `is_named`, the
+    /// user has chosen the timeline, so newer ones do not count.
+    pub(super) async fn check_end(&self, plan: &RestorePlan, is_named: bool) -> Result<()> {
+        let Some(time) = self.repository.as_of().filter(|_| !omits(Rule::BeyondTheEnd)) else { return Ok(()) };
+        let mut timelines = vec![plan.timeline];
+        if !is_named {
+            let history = self.history(plan.timeline)?;
+            let fenced = self.catalog.owner.iter().flat_map(|owner| &owner.earlier).map(|earlier| earlier.timeline);
+            let older: Vec<_> = history.ranges.iter().map(|range| range.timeline).chain(fenced).collect();
+            timelines.extend(self.access.list_logs().await?.0.into_iter().filter(|timeline| !older.contains(timeline)));
+        }
+        for timeline in timelines {
+            let Some((name, state)) = self.first_beyond(plan, timeline).await? else { continue };
+            let what = match state {
+                State::Deleted(at) => format!("was deleted at {}; choose that time or an earlier one", utc_seconds(at)),
+                State::Present { .. } => {
+                    "lacks the document of its epoch or timeline; choose an earlier time".to_owned()
+                }
+                State::Expired | State::Unwritten => {
+                    "has only its delete marker left, so its time is unknown".to_owned()
+                }
+            };
+            let (url, time, end) = (&plan.url, utc_seconds(time), plan.landing_lsn);
+            let what = format!(
+                "as of {time}, the log in {url} ends at LSN {end}, but the later object {name} {what}. To do without the later \
+                 writes, restore with --to-lsn {end}"
+            );
+            return Err(Error::LogCut { what, object: name, has_expired: state == State::Expired });
+        }
+        Ok(())
+    }
+
+    /// Returns the first log object of a timeline that follows a plan, and may have been written before the time of the repository.
+    async fn first_beyond(&self, plan: &RestorePlan, timeline: TimelineId) -> Result<Option<(WalName, State)>> {
+        // A new timeline has higher epochs than all that were before it.
+        let epoch = plan.pieces.last().map_or(plan.base.at.epoch, |piece| piece.name.epoch);
+        let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
+        // Objects are written in order, so those of the time come first. Weeks of later ones may follow.
+        let states = self.access.states(Listing::Log(timeline), Some(end)).await?;
+        // What was deleted before the repository was created belongs to an earlier one at the same place.
+        let created = match self.catalog.known_timelines().contains(&timeline) || states.is_empty() {
+            true => CommitTs(0),
+            false => self.access.written(ObjectName::Repo).await?,
+        };
+        Ok(states.into_iter().find_map(|(name, state)| {
+            let ObjectName::Wal(name) = name else { return None };
+            // A deposed primary may have uploaded records that the next epoch has replaced.
+            let first = if name.epoch == epoch { name.first.max(plan.landing_lsn.next()) } else { name.first };
+            let counts = match state {
+                State::Deleted(at) => at > created,
+                State::Present { .. } | State::Expired => true,
+                State::Unwritten => false,
+            };
+            (counts && first < self.catalog.archive(timeline).epoch_end(name.epoch)).then_some((name, state))
+        }))
+    }
+}
+
+/// Fails unless the documents in `catalog` lead to the end of the log, if the repository is one of an earlier time.
+///
+/// # Errors
+/// Those of [`plan`].
+pub(crate) async fn check_whole(
+    repository: &Repository,
+    catalog: &Catalog,
+    timeline: Option<TimelineId>,
+) -> Result<()> {
+    if repository.as_of().is_some() {
+        Box::pin(Planner::with(repository, catalog.clone()).await?.plan(Target::Latest, timeline)).await?;
+    }
+    Ok(())
+}
+
+/// Looks for a time up to `latest` as of which a restore to `target` can be planned with as many writes as possible, and its base backup
+/// is there. Returns that time with its plan. After a minute, it returns the best one so far.
+#[must_use]
+pub fn last_intact<'a>(
+    repository: &'a Repository,
+    latest: CommitTs,
+    target: Target<'a>,
+    timeline: Option<TimelineId>,
+) -> BoxFuture<'a, Option<(CommitTs, RestorePlan)>> {
+    Box::pin(async move {
+        let mut found = None;
+        let search = async {
+            // Seconds before `latest`. The distance doubles until a time works or is too early, and then the rest is halved.
+            let (mut low, mut high) = (0_u64, None);
+            while high != Some(low) {
+                let back = high.map_or((2 * low).saturating_sub(1), |high| low + (high - low) / 2);
+                let second = (latest.0 / SECOND_US).checked_sub(back).filter(|_| back <= SEARCH_BACK_MAX)?;
+                let time = CommitTs(second * SECOND_US);
+                let past = repository.at(time).ok()?;
+                match plan_intact(&past, target, timeline).await {
+                    Ok(Some(plan)) => (found, high) = (Some((time, plan)), Some(back)),
+                    Err(e @ Error::Store { .. }) if !e.is_unusable() => return None,
+                    _ if is_too_early(&past).await.ok()? => high = Some(back),
+                    _ => low = back + 1,
+                }
+            }
+            // The accident may have begun before that second, with objects that this plan does not need.
+            let (time, plan) = found.as_ref().filter(|_| target == Target::Latest)?;
+            let last = plan.pieces.last().map_or(ObjectName::Base(plan.base.id), |piece| ObjectName::Wal(piece.name));
+            let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()?;
+            let past = repository.at(CommitTs(written.0 + SECOND_US)).ok()?;
+            let earlier = plan_intact(&past, target, timeline).await.ok()?;
+            found = Some((past.as_of()?, earlier.filter(|earlier| earlier.landing_lsn == plan.landing_lsn)?));
+            Some(())
+        };
+        let _ = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
+        found
+    })
+}
+
+/// Whether no data had been uploaded at the time of a repository.
+async fn is_too_early(past: &Repository) -> Result<bool> {
+    let access = past.stored(false).await?;
+    let (logs, _) = access.list_logs().await?;
+    for what in [Listing::Bases].into_iter().chain(logs.into_iter().map(Listing::Log)).collect::<Vec<_>>() {
+        if access.states(what, None).await?.iter().any(|(_, state)| *state != State::Unwritten) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the plan as of a time, unless an object of its base backup was missing then, or had another size.
+async fn plan_intact(
+    past: &Repository,
+    target: Target<'_>,
+    timeline: Option<TimelineId>,
+) -> Result<Option<RestorePlan>> {
+    let (plan, access) = (plan(past, target, timeline).await?, &past.access().await?);
+    let base = &plan.base;
+    let tables = base.tables.iter().map(|table| (ObjectName::Table(table.blake3), table.bytes));
+    let manifest = (!base.is_empty()).then_some((ObjectName::Manifest(base.manifest.blake3), base.manifest.bytes));
+    let has = |(name, bytes)| async move { Ok::<_, Error>(access.size(&name).await? == Some(bytes)) };
+    let checks: Vec<_> = tables.chain(manifest).map(has).collect();
+    let is_intact = stream::iter(checks).buffer_unordered(PARALLEL_READS).try_all(std::future::ready).await?;
+    Ok(is_intact.then_some(plan))
+}
