@@ -38,6 +38,15 @@ pub(super) struct Hint {
     pub(super) exit: Exit,
 }
 
+/// An error of a repository, with advice that took further requests to find.
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
+pub(super) struct Advised {
+    #[source]
+    pub(super) error: mainstay_backup::Error,
+    pub(super) next: String,
+}
+
 /// Creates a [`Usage`] error.
 pub(super) fn usage(text: impl Into<String>) -> anyhow::Error {
     Usage(text.into()).into()
@@ -93,6 +102,9 @@ pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
         if let Some(hint) = cause.downcast_ref::<Hint>() {
             return (hint.exit, Some(hint.next.clone()));
         }
+        if let Some(advised) = cause.downcast_ref::<Advised>() {
+            return (Exit::Failed, Some(advised.next.clone()));
+        }
         if let Some(client) = cause.downcast_ref::<mainstay_client::Error>() {
             let step = next_step(client);
             let exit = exit(client);
@@ -107,7 +119,8 @@ pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
     (Exit::Failed, None)
 }
 
-fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
+/// Returns the advice for an error of a repository.
+pub(super) fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
     use mainstay_backup::{Error as E, StoreKind as K};
     let step = match e {
         // The message ends with it.
@@ -127,7 +140,7 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
             "`mainstay backup list` shows the available backups; --to-latest restores the end of the archive"
         }
         E::Ambiguous(_) => "choose a timeline with --timeline; `mainstay backup list` shows the timelines",
-        E::NoKey(_) | E::WrongKey { .. } | E::NotEncrypted(_) | E::KeyFile { .. } => {
+        E::NoKey(_) | E::WrongKey { .. } | E::NewerKeys { .. } | E::NotEncrypted(_) | E::KeyFile { .. } => {
             "a command takes the key from --key-file or MAINSTAY_KEY_FILE, and a node from archive.key_file; a copy \
              uses the same one, unless there is --to-key-file or copy.key_file"
         }

@@ -12,7 +12,7 @@ use mainstay_node::config::parse_timeline;
 use mainstay_status::format::size;
 use serde::Serialize;
 
-use super::{ClusterRepositoryArgs, RateArgs};
+use super::{Attempt, ClusterRepositoryArgs, PastArgs, RateArgs};
 use crate::progress::Progress;
 use crate::{Global, output};
 
@@ -23,6 +23,7 @@ Examples:
   mainstay backup copy --to s3://other-bucket/prod
   mainstay backup copy --repository s3://bucket/prod --to file:///mnt/offline --latest
   mainstay backup copy --repository s3://bucket/prod --to s3://bucket/encrypted --to-key-file backup.key
+  mainstay backup copy --repository s3://bucket/prod --repository-at '03:10 UTC' --to s3://new-bucket/prod
 
 The copy can be restored as soon as it has a base backup, also while this command runs or after it was
 interrupted. Run the command again to add what is newer than the copy. It never deletes anything.
@@ -32,6 +33,8 @@ MAINSTAY_COPY_AWS_ACCESS_KEY_ID. With the setting copy.repository, the cluster k
 pub struct CopyArgs {
     #[command(flatten)]
     pub(super) repository: ClusterRepositoryArgs,
+    #[command(flatten)]
+    past: PastArgs,
     /// URL of the copy
     #[arg(long, value_name = "URL")]
     to: String,
@@ -60,7 +63,7 @@ struct Report {
 }
 
 pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit> {
-    let from = args.rate.limit(args.repository.open(global).await?);
+    let from = args.rate.limit(args.repository.open_to_copy(global, args.past).await?);
     let key = args.to_key_file.as_deref().or(args.repository.key.file()).map(Key::read).transpose()?;
     let to = super::with_warnings(Repository::open_copy(&args.to, key)?);
     let state = CopyProgress::default();
@@ -81,7 +84,9 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
         }
     };
     progress.clear();
-    let lsn = state.end(timeline?).map_or(0, |end| end.lsn.0);
+    let timeline =
+        Attempt { timeline: args.timeline, ..Attempt::latest(&from, global.output) }.advise(timeline).await?;
+    let lsn = state.end(timeline).map_or(0, |end| end.lsn.0);
     let (repository, to) = (from.url().to_owned(), to.url().to_owned());
     let report = Report { repository, to, copied: state.copied(), lsn, seconds: progress.seconds() };
     output::print(global.output, &report, || text(&report))?;

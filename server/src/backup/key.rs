@@ -31,9 +31,13 @@ impl KeyArgs {
     }
 }
 
+pub(super) fn warn(warning: &str) {
+    output::eprint(format!("warning: {warning}"));
+}
+
 /// Prints what is wrong with the environment of a repository.
 pub(crate) fn with_warnings(repository: Repository) -> Repository {
-    repository.warnings().iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
+    repository.warnings().iter().for_each(|warning| warn(warning));
     repository
 }
 

@@ -4,6 +4,7 @@
 mod copy;
 pub(super) mod key;
 mod of_cluster;
+mod past;
 pub(super) mod restore;
 mod retention;
 mod verify;
@@ -26,6 +27,7 @@ use copy::CopyArgs;
 pub(super) use key::with_warnings;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 pub(super) use of_cluster::ClusterRepositoryArgs;
+use past::{Attempt, PastArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 
@@ -68,7 +70,7 @@ impl BackupCommand {
     pub(crate) const fn needs_one_cluster(&self) -> bool {
         match self {
             Self::Create(_) | Self::RestorePoint(_) | Self::Off(_) => true,
-            Self::List(ListArgs { repository })
+            Self::List(ListArgs { repository, .. })
             | Self::Verify(VerifyArgs { repository, .. })
             | Self::Copy(CopyArgs { repository, .. })
             | Self::Pin(PinArgs { repository, .. })
@@ -151,6 +153,8 @@ pub struct ListArgs {
     /// The repository.
     #[command(flatten)]
     repository: ClusterRepositoryArgs,
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 pub(crate) async fn run(global: &Global, command: BackupCommand) -> anyhow::Result<Exit> {
@@ -299,10 +303,11 @@ fn kept_as(points: &BTreeMap<String, String>, base: &str) -> String {
 }
 
 async fn list(global: &Global, args: ListArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open_to_look(global).await?;
-    let points = repository.restore_points().await?;
+    let repository = args.past.apply(args.repository.open_to_look(global).await?)?;
+    let read = async { mainstay_backup::Result::Ok((repository.restore_points().await?, repository.bases().await?)) };
+    let (points, bases) = Attempt::latest(&repository, global.output).advise(read.await).await?;
     let listed = Listed {
-        bases: repository.bases().await?,
+        bases,
         repository: repository.url().to_owned(),
         restore_points: points.into_iter().map(|(name, base)| (name, base.to_string())).collect(),
     };

@@ -11,7 +11,8 @@ use mainstay_node::codes::Exit;
 use mainstay_proto::v1::StatusResponse;
 use mainstay_status::repository_address;
 
-use super::key::KeyArgs;
+use super::key::{KeyArgs, warn};
+use super::past::PastArgs;
 use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
 use crate::{Global, connect};
@@ -27,23 +28,33 @@ pub(crate) struct ClusterRepositoryArgs {
 }
 
 impl ClusterRepositoryArgs {
-    /// Opens the repository for a command that changes or copies it.
+    /// Opens the repository for a command that changes it.
     pub(super) async fn open(&self, global: &Global) -> anyhow::Result<Repository> {
-        self.find(global, false).await
+        self.find(global, false, |url| self.key.open(url)).await
+    }
+
+    /// Opens the repository for a command that copies it.
+    pub(super) async fn open_to_copy(&self, global: &Global, past: PastArgs) -> anyhow::Result<Repository> {
+        self.find(global, false, |url| past.apply(self.key.open(url)?.with_older_keys(warn))).await
     }
 
     /// Opens the repository for a command that only reports on it.
     pub(crate) async fn open_to_look(&self, global: &Global) -> anyhow::Result<Repository> {
-        self.find(global, true).await
+        self.find(global, true, |url| Ok(self.key.open(url)?.with_older_keys(warn))).await
     }
 
-    async fn find(&self, global: &Global, only_looks: bool) -> anyhow::Result<Repository> {
+    async fn find(
+        &self,
+        global: &Global,
+        only_looks: bool,
+        open: impl FnOnce(&str) -> mainstay_backup::Result<Repository>,
+    ) -> anyhow::Result<Repository> {
         if let Some(url) = &self.repository {
-            return Ok(self.key.open(url)?);
+            return Ok(open(url)?);
         }
         let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
         let (_, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
-        let repository = named_by(status, only_looks, |url| self.key.open(url)).await?;
+        let repository = named_by(status, only_looks, open).await?;
         if !only_looks {
             check_own(status, &repository).await?;
         }

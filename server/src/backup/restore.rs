@@ -29,7 +29,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::wait::{Wait, Wanted, archive_end};
-use super::{RateArgs, RepositoryArgs};
+use super::{Attempt, PastArgs, RateArgs, RepositoryArgs};
 use crate::Global;
 use crate::drill::signals::interruptible;
 use crate::failure::Hint;
@@ -42,6 +42,8 @@ const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
 /// A backup does not know the files or the addresses of a node, so the start command cannot have them.
 const CONFIGURED_ADVICE: &str = "that command has no TLS and no addresses; if the nodes have configuration files, start them as \
                                  usual instead: see `mainstay runbook all-nodes-lost`";
+/// Stands for the repository in the start command after `--repository-at`. It is no URL, so the node refuses it.
+const NEW_URL: &str = "NEW_URL";
 /// What the operator must know before starting a node that replaces its cluster.
 const SUCCESSOR_ADVICE: [&str; 2] = [
     "this node replaces the old cluster; if that is gone, add --take-over to its first start, so that it archives at once",
@@ -60,6 +62,7 @@ Examples:
   mainstay backup restore-point migration  # names a moment for the next example
   mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point migration
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --repository-at '03:10 UTC'
   mainstay restore --repository s3://bucket/prod --data ./clone --before user/17 --new-cluster
   mainstay restore --repository s3://bucket/prod --before user/ --prefix user/ | mainstay import - --if-absent
 
@@ -74,6 +77,8 @@ pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
     repository: RepositoryArgs,
+    #[command(flatten)]
+    past: PastArgs,
     /// Directory to create, or an empty one, such as a mount point [default with --prefix: a temporary one]
     #[arg(long, value_name = "DIR", required_unless_present = "prefix")]
     data: Option<PathBuf>,
@@ -107,7 +112,7 @@ pub struct RestoreArgs {
     #[arg(conflicts_with_all = ["new_cluster", "prefix"])]
     failed_at: Option<u64>,
     /// Leave the tables in the repository: the node starts at once, and fetches them while it runs
-    #[arg(long)]
+    #[arg(long, conflicts_with = "repository_at")]
     instant: bool,
     #[command(flatten)]
     rate: RateArgs,
@@ -132,7 +137,7 @@ impl RestoreArgs {
 
     /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
     async fn plan_when_archived(&self, repository: &Repository, format: Format) -> anyhow::Result<RestorePlan> {
-        if self.no_wait {
+        if self.no_wait || repository.as_of().is_some() {
             return self.plan(repository).await;
         }
         let end = || archive_end(repository, self.timeline);
@@ -288,7 +293,7 @@ async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> a
     } else {
         "run the same command again to continue it"
     };
-    match interruptible(&stop, Box::pin(restore(global, args, data, &stop))).await {
+    match interruptible(&stop, Box::pin(open_and_restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
         Some((Err(_), true)) | None => {
             Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
@@ -297,20 +302,46 @@ async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> a
     }
 }
 
-async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &CancellationToken) -> anyhow::Result<Exit> {
-    let (started, began_us) = (clock(), time::now_us());
-    let repository = args.rate.limit(args.repository.open()?).with_patience(stop.clone(), |error, left| {
+async fn open_and_restore(
+    global: &Global,
+    args: RestoreArgs,
+    data: &Path,
+    stop: &CancellationToken,
+) -> anyhow::Result<Exit> {
+    let mut repository = args.past.apply(args.repository.open()?)?;
+    // The node of an instant restore needs the newest keys. The plan has the warning.
+    if !args.instant {
+        repository = repository.with_older_keys(|_| ());
+    }
+    let repository = args.rate.limit(repository).with_patience(stop.clone(), |error, left| {
         output::eprint(format!(
             "waiting for the repository, for up to {} more min: {error}",
             left.as_secs().div_ceil(60)
         ));
     });
+    let restored = restore(global, &args, &repository, data, stop).await;
+    let attempt =
+        Attempt { repository: &repository, target: args.target(), timeline: args.timeline, format: global.output };
+    match restored {
+        Ok(exit) => Ok(exit),
+        failed => stop.run_until_cancelled(attempt.advise(failed)).await.context("interrupted")?,
+    }
+}
+
+async fn restore(
+    global: &Global,
+    args: &RestoreArgs,
+    repository: &Repository,
+    data: &Path,
+    stop: &CancellationToken,
+) -> anyhow::Result<Exit> {
+    let (started, began_us) = (clock(), time::now_us());
     let planning = async {
-        let planned = args.plan_when_archived(&repository, global.output).await;
+        let planned = args.plan_when_archived(repository, global.output).await;
         if args.to_time.is_some() {
-            warn_about_time(&repository, &planned, args.timeline).await;
+            warn_about_time(repository, &planned, args.timeline).await;
         }
-        if args.dry_run { dry_run::run(global.output, &args, &repository, planned?).await } else { planned }
+        if args.dry_run { dry_run::run(global.output, args, repository, planned?).await } else { planned }
     };
     let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
     let exit = |plan: &RestorePlan| if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
@@ -335,9 +366,9 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
     };
     if args.prefix.is_some() {
         let announce = |followed: &RestorePlan| announce_plan(global.output, &plan, followed);
-        return Ok(exit(&keys::restore_and_print(&repository, &plan, data, &options, announce).await?));
+        return Ok(exit(&keys::restore_and_print(repository, &plan, data, &options, announce).await?));
     }
-    let (followed, restored) = mainstay_backup::restore(&repository, &plan, data, &options).await?;
+    let (followed, restored) = mainstay_backup::restore(repository, &plan, data, &options).await?;
     announce_plan(global.output, &plan, &followed);
     let (exit, plan) = (exit(&followed), followed);
     let (settings, doubt) = newest_settings(&plan, contents.lock().settings.take());
@@ -348,9 +379,9 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
             settings.as_ref(),
         );
     }
-    let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref(), doubt);
+    let restored = summarize(args, data, repository, locate, &restored, settings.as_ref(), doubt);
     let time_offset_us =
-        if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
+        if args.read_only { time_offset(repository, plan.cluster, plan.timeline).await? } else { None };
     let text = text(&restored, &contents.lock(), args.new_cluster);
     output::print(global.output, &RestoreReport { plan: &plan, restored, time_offset_us }, || text)?;
     Ok(exit)
@@ -435,7 +466,9 @@ fn start_command(
     let word = |path: &Path| text::shell_word(&path.to_string_lossy());
     let mut command = format!("mainstay server --data {}", word(data));
     if !args.new_cluster {
-        command += &format!(" --repository {}", text::shell_word(repository.address()));
+        let url =
+            if repository.as_of().is_some() { NEW_URL.to_owned() } else { text::shell_word(repository.address()) };
+        command += &format!(" --repository {url}");
     }
     if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
         command += &format!(" --key-file {}", word(file));
@@ -478,7 +511,10 @@ fn summarize(
     settings: Option<&StoredSettings>,
     doubt: Option<&str>,
 ) -> Summary {
-    let notes = [settings.and_then(|s| s.omissions(repository.address())), doubt.map(str::to_owned)];
+    let new_url = repository.as_of().map(|_| {
+        format!("replace {NEW_URL} with the URL of a new, empty repository, because the old one has changed since")
+    });
+    let notes = [new_url, settings.and_then(|s| s.omissions(repository.address())), doubt.map(str::to_owned)];
     let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
     Summary {
         start_command: start_command(args, data, repository, settings),

@@ -10,7 +10,7 @@ use mainstay_status::format::size;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::{ClusterRepositoryArgs, RateArgs};
+use super::{Attempt, ClusterRepositoryArgs, PastArgs, RateArgs};
 use crate::observe::status::{ask, primary};
 use crate::progress::Progress;
 use crate::{DEFAULT_ENDPOINT, Global, output};
@@ -34,6 +34,8 @@ Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
     #[command(flatten)]
     pub(super) repository: ClusterRepositoryArgs,
+    #[command(flatten)]
+    past: PastArgs,
     /// Percentage of the data to read, such as 10%
     #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
     sample: f64,
@@ -54,10 +56,12 @@ struct VerifyReport<'a> {
     #[serde(flatten)]
     verified: &'a Verified,
     seconds: f64,
+    #[serde(skip)]
+    is_past: bool,
 }
 
 pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
-    let repository = args.rate.limit(args.repository.open_to_look(global).await?);
+    let repository = args.rate.limit(args.past.apply(args.repository.open_to_look(global).await?)?);
     let archived = archived_by_cluster(global, &args.repository, &repository).await;
     let progress = Mutex::new(Progress::bytes("verify", 0));
     let update = |done, total| progress.lock().update(done, total, String::new);
@@ -65,11 +69,16 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
     let progress = progress.into_inner();
     progress.clear();
     let seconds = progress.seconds();
-    let mut verified = verified?;
+    let mut verified = Attempt::latest(&repository, global.output).advise(verified).await?;
     if let Some((timeline, lsn)) = archived {
         verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
     }
-    let outcome = VerifyReport { repository: repository.url(), verified: &verified, seconds };
+    let outcome = VerifyReport {
+        repository: repository.url(),
+        verified: &verified,
+        seconds,
+        is_past: repository.as_of().is_some(),
+    };
     output::print(global.output, &outcome, || text(&outcome))?;
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
 }
@@ -80,7 +89,7 @@ async fn archived_by_cluster(
     args: &ClusterRepositoryArgs,
     repository: &Repository,
 ) -> Option<(TimelineId, Lsn)> {
-    if args.repository.is_some() && global.endpoints == [DEFAULT_ENDPOINT] {
+    if repository.as_of().is_some() || args.repository.is_some() && global.endpoints == [DEFAULT_ENDPOINT] {
         return None;
     }
     let answers = ask(global).await.ok()?;
@@ -112,6 +121,8 @@ fn text(o: &VerifyReport<'_>) -> String {
     out.push_str(&match findings.len() {
         0 if objects_read == objects => "no damage".to_owned(),
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
+        n if o.is_past => format!("problems found: {n}; if the accident has caused them, choose an earlier time with --repository-at"),
+        n if findings.iter().all(|f| f.object.starts_with("keys/")) => format!("problems found: {n}; see `mainstay runbook backups-deleted`"),
         n if findings.iter().all(|f| f.problem == mainstay_backup::upkeep::verify::UNKNOWN_NAME) => {
             format!("problems found: {n}; use the newest release, or move these objects away if Mainstay has not written them")
         }

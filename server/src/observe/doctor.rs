@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
 use mainstay_backup::repository::Rights;
+use mainstay_backup::repository::versions::{Protection, Versioning};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::fs::{File, OpenMode};
 use mainstay_engine::{Env, Error};
@@ -17,7 +18,7 @@ use mainstay_node::codes::Exit;
 use mainstay_node::config::Config;
 use mainstay_node::directory;
 use mainstay_node::net::{Tls, TlsFiles, host_names, read};
-use mainstay_status::format::size;
+use mainstay_status::format::{size, time};
 use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
@@ -43,6 +44,8 @@ const FILES_ENOUGH: u64 = 65_536;
 const CERTIFICATE_WARNING: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Maximum time to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Further time for the test of a store that answers. SeaweedFS needs 20 s, because it lets racing writers wait.
+const TEST_TIME: Duration = Duration::from_secs(60);
 
 /// Check this machine before a node runs on it
 #[derive(Debug, Args)]
@@ -384,6 +387,15 @@ async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     findings
 }
 
+/// Returns the result of the test, or how long it has waited in vain. `timeout` applies to the first answer.
+async fn test(repository: &Repository, timeout: Duration) -> Result<mainstay_backup::Result<Rights>, Duration> {
+    match tokio::time::timeout(timeout, repository.verify_owner(None)).await.map_err(|_| timeout)? {
+        Err(e) if e.is_transient() => Ok(Err(e)),
+        // The test finds any other error again.
+        _ => tokio::time::timeout(timeout + TEST_TIME, repository.test()).await.map_err(|_| timeout + TEST_TIME),
+    }
+}
+
 /// Tests a repository with objects of its own, which it deletes again if it may.
 async fn repository(
     check: &'static str,
@@ -391,14 +403,15 @@ async fn repository(
     prunes: bool,
     timeout: Duration,
 ) -> Vec<Finding> {
-    let mut mount = None;
-    let test = async {
-        let repository = with_warnings(opened?);
-        let rights = repository.test().await?;
-        mount = repository.mount_warning();
-        mainstay_backup::Result::Ok(rights)
+    let (tested, working) = match opened.map(with_warnings) {
+        Ok(repository) => {
+            let tested = test(&repository, timeout).await;
+            let works = matches!(tested, Ok(Ok(_)));
+            (tested, works.then_some(repository))
+        }
+        Err(e) => (Ok(Err(e)), None),
     };
-    let tested = match tokio::time::timeout(timeout, test).await {
+    let tested = match tested {
         Ok(Ok(rights)) if prunes && !rights.delete => Finding::warning(
             check,
             "it works, but these credentials may not delete, so this node cannot prune it",
@@ -420,12 +433,39 @@ async fn repository(
             let fix = fix.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
             Finding::problem(check, format!("{e:#}").trim_end_matches(&format!("; {fix}")), fix)
         }
-        Err(_) => {
-            let found = format!("no answer within {} s", timeout.as_secs());
+        Err(waited) => {
+            let found = format!("no answer within {} s", waited.as_secs());
             Finding::problem(check, found, "check the URL, and that the store is reachable from here")
         }
     };
-    [tested].into_iter().chain(mount.map(|mount| Finding::warning("mount", mount.found, mount.fix))).collect()
+    let Some(repository) = working else { return vec![tested] };
+    let mount = repository.mount_warning().map(|mount| Finding::warning("mount", mount.found, mount.fix));
+    let versions = if check == "copy" { "copy versions" } else { "versions" };
+    let versions = repository.protection().await.map(|found| Finding::ok(versions, protection(found, time::now_us())));
+    [tested].into_iter().chain(mount).chain(versions).collect()
+}
+
+/// Says whether deleted backups can be brought back. That is no judgment, because a copy may protect them instead.
+fn protection(Protection { versioning, lock_end }: Protection, now_us: u64) -> String {
+    let unknown = |what: &str, right: &str, e: mainstay_backup::Error| match e.is_denied() {
+        true => format!("{what} is unknown without the right {right}"),
+        false => format!("{what} is unknown, because the store does not tell"),
+    };
+    let versions = match versioning {
+        Ok(Versioning::Enabled) => "the bucket keeps old versions".to_owned(),
+        Ok(Versioning::Suspended) => "the bucket keeps no more versions, because versioning is suspended".to_owned(),
+        Ok(Versioning::Off) => {
+            return "the bucket keeps no versions, so deleted backups cannot be brought back".to_owned();
+        }
+        Err(e) => unknown("whether the bucket keeps versions", "s3:GetBucketVersioning", e),
+    };
+    let lock = match lock_end {
+        Ok(Some(end)) if end.0 > now_us => format!("repo.json is locked until {}", time::utc_seconds(end.0)),
+        Ok(Some(end)) => format!("the lock of repo.json has ended at {}", time::utc_seconds(end.0)),
+        Ok(None) => "repo.json has no lock, or does not exist yet".to_owned(),
+        Err(e) => unknown("the lock of repo.json", "s3:GetObjectRetention", e),
+    };
+    format!("{versions}; {lock}")
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ const PAGES: &[(&str, &str)] = pages![
     "archive-diverged",
     "backup-problem",
     "backup-too-old",
+    "backups-deleted",
     "certificate-expiring",
     "clocks-differ",
     "data-damaged",

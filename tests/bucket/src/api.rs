@@ -127,7 +127,9 @@ fn delete_many(contents: &mut Contents, behavior: &Behavior, body: &[u8]) -> Ans
 fn list(contents: &Contents, behavior: &Behavior, request: &Request) -> Answer {
     let prefix = request.parameter("prefix").unwrap_or_default();
     let after = request.parameter("continuation-token").or_else(|| request.parameter("start-after"));
-    let from = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix.clone()), Bound::Excluded);
+    let is_included = behavior.inclusive && request.parameter("continuation-token").is_none();
+    let bound = if is_included { Bound::Included } else { Bound::Excluded };
+    let from = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix.clone()), bound);
     let mut found = contents.objects.range((from, Bound::Unbounded)).take_while(|(name, _)| name.starts_with(&prefix));
     let in_folders = request.parameter("delimiter").is_some();
     let mut page: Vec<_> = found.by_ref().take(if in_folders { usize::MAX } else { PAGE }).collect();

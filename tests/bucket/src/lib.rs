@@ -33,6 +33,8 @@ pub struct Behavior {
     pub no_delete: bool,
     /// Lists in reverse order. The directory buckets of S3 do not keep the order either.
     pub unordered: bool,
+    /// Lists the name after which a listing should start, as SeaweedFS does in a bucket with versions.
+    pub inclusive: bool,
 }
 
 /// An object.

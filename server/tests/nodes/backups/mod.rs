@@ -10,3 +10,4 @@ mod retention;
 mod s3;
 mod settings;
 mod stores;
+mod versions;
