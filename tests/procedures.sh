@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
 # Sets up the cluster of docs/guides/production.md, and follows the manual's procedures on it: tests/procedures.sh BINARY
 # The commands and files are the code blocks of those pages. After each procedure, an application checks over HTTPS that it is served.
-# Needs root, systemd, dbus, sudo, curl, iproute2, and Moto as in with-moto.sh. It does not change this machine.
+# Needs root, systemd, dbus, sudo, curl, iproute2, SeaweedFS as in with-seaweedfs.sh, and boto3 in python3 or the interpreter that PYTHON
+# names. It does not change this machine.
 set -euo pipefail
 SOURCE=$(realpath "$(dirname "$0")/..")
 # shellcheck source=tests/machines.sh
 source "$SOURCE/tests/machines.sh"
 if [ -z "${MAINSTAY_TEST_S3_URL:-}" ] || [ -z "$WORK" ]; then
   isolate "$0" "$(realpath "$1")"
-  MOTO_ADDRESS=$GATEWAY exec "$SOURCE/tests/with-moto.sh" "$0" "$1"
+  S3_ADDRESS=$GATEWAY exec "$SOURCE/tests/with-seaweedfs.sh" "$0" "$1"
 fi
 mkdir "$WORK/operator" "$WORK/bin"
 cp "$1" "$WORK/bin/mainstay"
@@ -88,10 +89,17 @@ is_archived() { operator 'mainstay put archived yes --ack archived --timeout 2m'
 
 has_three_voters() { [ "$(operator 'mainstay cluster members' | grep -cwE 'voter|primary')" = 3 ]; }
 
+# on_bucket NAME STATEMENT: runs Python with the rights of an administrator, and the bucket in `bucket`.
+on_bucket() {
+  AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=admin "$PYTHON" -c "import boto3
+bucket = boto3.resource('s3', endpoint_url='$ENDPOINT', region_name='us-east-1').Bucket('$1')
+$2"
+}
+
 step "set up production"
 ENDPOINT=$(grep -o 'http://[^&]*' <<<"$MAINSTAY_TEST_S3_URL")
-curl -sSf -X PUT -o /dev/null "$ENDPOINT/my-bucket"
-block $PRODUCTION AWS_ACCESS_KEY_ID= | sed 's/…/test/' >environment
+for name in my-bucket new-bucket; do on_bucket $name 'bucket.create(); bucket.Versioning().enable()'; done
+block $PRODUCTION AWS_ACCESS_KEY_ID= | sed "/KEY_ID/s|…|$AWS_ACCESS_KEY_ID|; s|…|$AWS_SECRET_ACCESS_KEY|" >environment
 echo "AWS_ENDPOINT_URL=$ENDPOINT" >>environment
 paste $PRODUCTION create-ca
 for n in 1 2 3; do
@@ -175,5 +183,35 @@ SHELL_SETUP+=$'\n'$(block guides/standby.md --accept-loss | grep '^export ')
 paste guides/standby.md 'user confirm'
 is_served standby
 is_archived
+# The store's times are whole seconds. The accident must begin in a later one than the last upload.
+ARCHIVED=$EPOCHSECONDS
+is_later() { ((EPOCHSECONDS > ARCHIVED)); }
+within 2 is_later
+
+step "all nodes and all objects of the repository are destroyed"
+DELETED=runbooks/backups-deleted.md
+destroy standby
+on_bucket my-bucket 'bucket.objects.all().delete(); assert not list(bucket.objects.all())'
+SHELL_SETUP=$(block $PRODUCTION MAINSTAY_ENDPOINTS= | grep -E '^(export|set) ')
+if paste $DELETED --dry-run >"$WORK/refusal"; then exit 1; fi
+cat "$WORK/refusal"
+AT="s/03:10 UTC/$(sed -En 's/.*use --repository-at ([^ ]+Z),.*/\1/p' "$WORK/refusal" | grep .)/"
+paste $DELETED 'verify --repository-at' "$AT"
+for n in 1 2 3; do
+  prepare db$n $n
+  paste_on db$n $LOST 'systemctl stop'
+  paste_on db$n $DELETED 'sed -i'
+done
+paste_on db1 $DELETED systemd-run "$AT"
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl start'; done
+paste $LOST 'user confirm'
+for n in 1 2 3; do paste_on db$n $LOST 'sed -i'; done
+is_served db1 db2 db3
+paste $DELETED until
+paste $DELETED 'backup copy' "$AT"
+SHELL_SETUP+=$'\n'$(block $DELETED until | grep '^export ')
+is_archived
+[ "$(operator 'mainstay restore --to-latest --prefix shop/order/' | grep -c '"paid ')" = $ORDERS ]
+on_bucket my-bucket 'assert not list(bucket.objects.all())'
 
 step "all procedures work"
