@@ -89,6 +89,10 @@ is_archived() { operator 'mainstay put archived yes --ack archived --timeout 2m'
 
 has_three_voters() { [ "$(operator 'mainstay cluster members' | grep -cwE 'voter|primary')" = 3 ]; }
 
+# The times of the store are whole seconds, so only this puts two events in order.
+next_second() { within 2 is_after $EPOCHSECONDS; }
+is_after() { ((EPOCHSECONDS > $1)); }
+
 # on_bucket NAME STATEMENT: runs Python with the rights of an administrator, and the bucket in `bucket`.
 on_bucket() {
   AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=admin "$PYTHON" -c "import boto3
@@ -183,15 +187,13 @@ SHELL_SETUP+=$'\n'$(block guides/standby.md --accept-loss | grep '^export ')
 paste guides/standby.md 'user confirm'
 is_served standby
 is_archived
-# The store's times are whole seconds. The accident must begin in a later one than the last upload.
-ARCHIVED=$EPOCHSECONDS
-is_later() { ((EPOCHSECONDS > ARCHIVED)); }
-within 2 is_later
 
 step "all nodes and all objects of the repository are destroyed"
 DELETED=runbooks/backups-deleted.md
 destroy standby
+next_second
 on_bucket my-bucket 'bucket.objects.all().delete(); assert not list(bucket.objects.all())'
+next_second
 SHELL_SETUP=$(block $PRODUCTION MAINSTAY_ENDPOINTS= | grep -E '^(export|set) ')
 if paste $DELETED --dry-run >"$WORK/refusal"; then exit 1; fi
 cat "$WORK/refusal"

@@ -154,6 +154,12 @@ impl Access {
         Self { keys: Some(Arc::new(Keys(keys))), ..self.clone() }
     }
 
+    /// Returns access to the store as of an earlier time.
+    pub(super) fn with_past(self, past: Past) -> Self {
+        let past = Arc::new(past);
+        Self { store: Arc::clone(&past) as _, past: Some(past), ..self }
+    }
+
     /// Returns the keys for an object, or `None` if it is not encrypted.
     pub(super) fn keys_of(&self, name: &ObjectName) -> Option<&Arc<Keys>> {
         // `repo.json` says whether the others are encrypted. Test objects contain only random numbers.

@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectMeta, ObjectStore};
 use ulid::Ulid;
 
 use super::access::{Access, with_timeout};
@@ -249,11 +249,19 @@ impl Access {
         Ok(states.into_iter().filter_map(|(name, state)| Some((ObjectName::parse(&name)?, state))).collect())
     }
 
-    /// Returns when the store received an object, by its clock.
-    pub(crate) async fn written(&self, name: ObjectName) -> Result<CommitTs> {
-        let path = name.path();
-        let meta = self.read_small("look up", name, || self.store().head(&path)).await?;
-        Ok(CommitTs(meta.last_modified.timestamp_micros().try_into().unwrap_or(0)))
+    /// In a store of an earlier time, returns what a name stood for.
+    pub(crate) async fn state(&self, name: ObjectName) -> Result<Option<State>> {
+        let (Some(past), path) = (&self.past, name.path()) else { return Ok(None) };
+        self.read("look up", name, || past.state(&path)).await.map(Some)
+    }
+
+    /// In a store of an earlier time, returns when it received an object, by its clock.
+    pub(crate) async fn written(&self, name: ObjectName) -> Result<Option<CommitTs>> {
+        Ok(if let Some(State::Present { version, .. }) = self.state(name).await? {
+            Some(version.written)
+        } else {
+            None
+        })
     }
 
     /// Returns the timelines that have a directory for log objects, also those without any document. Also returns the names of other
@@ -328,7 +336,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use object_store::PutPayload;
+    use object_store::{ObjectStoreExt, PutPayload};
 
     use super::super::access::RetryPolicy;
     use super::*;

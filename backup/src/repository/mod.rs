@@ -315,19 +315,20 @@ impl Repository {
             self.directory(dir.clone(), write).await?;
         }
         let make = || async {
-            let (store, lists_in_order) = match (&self.inner.past, &self.inner.location) {
-                (Some(past), _) => (Arc::new(past.clone()) as _, true),
-                (None, Location::Store(store)) => (Arc::clone(store), true),
-                (None, Location::Directory(dir)) => (self.directory(dir.clone(), write).await?, false),
+            let (store, lists_in_order) = match &self.inner.location {
+                Location::Store(store) => (Arc::clone(store), true),
+                Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
             };
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
             access.env = Arc::new(self.inner.env.clone());
             access.patience.clone_from(&self.inner.patience);
-            access.past = self.inner.past.clone().map(Arc::new);
             if let Location::Directory(dir) = &self.inner.location {
                 access.directory = Some(dir.as_path().into());
             }
-            Box::pin(self.check_versioning(&access)).await?;
+            if let Some(past) = &self.inner.past {
+                access = access.with_past(past.clone());
+                Box::pin(self.check_versioning(&access)).await?;
+            }
             Ok(access.with_max_rate(self.inner.max_rate))
         };
         self.inner.stored.get_or_try_init(make).await.cloned()

@@ -1,7 +1,7 @@
 //! Reads the old versions that a bucket keeps of overwritten and deleted objects.
 //!
 //! [`Repository::at`] shows a repository as it was at an earlier time. That lies below encryption and the catalog, so all readers work
-//! as they do after a crash at that time. Only a restore to the latest state needs more: see `restore::plan::past`.
+//! as they do after a crash at that time. Only a restore to the end of the log needs more: see `restore::plan::past`.
 
 mod past;
 mod s3;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mainstay_engine::CommitTs;
 
-use super::access::{in_time, with_timeout};
+use super::access::{Access, in_time, with_timeout};
 use super::{Inner, Location, Repository};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -25,7 +25,7 @@ pub(super) use s3::S3Versions;
 pub(super) const RIGHTS: &str =
     "reading old versions needs s3:ListBucketVersions, s3:GetObjectVersion and s3:GetBucketVersioning";
 /// Maximum time for a question whose answer only improves a message.
-const HINT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A version of an object, or a delete marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,6 +152,11 @@ impl Repository {
         self.inner.past.as_ref().map(Past::time)
     }
 
+    /// Whether the store is one that can keep versions.
+    pub(crate) fn may_have_versions(&self) -> bool {
+        self.inner.versions.is_some()
+    }
+
     fn past(&self, time: CommitTs) -> Option<Past> {
         let Location::Store(store) = &self.inner.location else { return None };
         Some(Past::new(Arc::clone(store), Arc::clone(self.inner.versions.as_ref()?), time, self.inner.policy))
@@ -164,9 +169,17 @@ impl Repository {
         self
     }
 
-    /// Fails if this is an earlier state of a bucket without versions, which would list its current objects instead.
-    pub(super) async fn check_versioning(&self, access: &super::access::Access) -> Result<()> {
-        let Some(versions) = self.inner.versions.as_ref().filter(|_| self.inner.past.is_some()) else { return Ok(()) };
+    /// Returns access that knows the versions up to the time of this repository, unless its store has none. It never waits for the store.
+    pub(crate) async fn versions(&self) -> Option<Access> {
+        let mut access =
+            self.stored(false).await.ok()?.with_past(self.past(self.as_of().unwrap_or(CommitTs(u64::MAX)))?);
+        access.patience = None;
+        Some(access)
+    }
+
+    /// Fails for a bucket without versions, which would list its current objects instead.
+    pub(super) async fn check_versioning(&self, access: &Access) -> Result<()> {
+        let Some(versions) = &self.inner.versions else { return Ok(()) };
         match access.with_retries("read", "the versioning", || in_time(0, versions.versioning())).await? {
             Versioning::Enabled | Versioning::Suspended => Ok(()),
             Versioning::Off => Err(Error::NoVersions {
@@ -181,7 +194,7 @@ impl Repository {
         let past = self.past(self.as_of().unwrap_or(CommitTs(u64::MAX)))?;
         match with_timeout(HINT_TIMEOUT, past.state(&name.path())).await {
             Ok(State::Deleted(at)) => Some(Loss::Deleted(Some(at))),
-            Ok(State::Present { version, has_older: true }) => Some(Loss::Overwritten(version.written)),
+            Ok(State::Present { replaced: Some(loss @ Loss::Overwritten(_)), .. }) => Some(loss),
             Err(_) if self.as_of().is_none() => {
                 let is_marked = with_timeout(HINT_TIMEOUT, self.inner.versions.as_ref()?.is_marked(name)).await;
                 is_marked.ok()?.then_some(Loss::Deleted(None))

@@ -161,6 +161,9 @@ pub struct RestorePlan {
     /// [was wrong](crate::catalog::end::is_wrong_time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_offset_us: Option<i64>,
+    /// The one of `problems` which says that the versions in the bucket show a longer log.
+    #[serde(skip)]
+    pub lost_end: Option<String>,
     /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.
     #[serde(skip)]
     pub closed_fence: Option<u64>,
@@ -248,18 +251,44 @@ pub fn plan_keys<'a>(
     timeline: Option<TimelineId>,
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
+    Box::pin(async move { Planner::new(repository).await?.plan_around_damage(target, timeline, prefix).await })
+}
+
+/// As [`plan_keys`], for an operator. The plan also says if the versions in a bucket show that objects were deleted.
+///
+/// # Errors
+/// The same.
+pub fn plan_with_versions<'a>(
+    repository: &'a Repository,
+    target: Target<'a>,
+    timeline: Option<TimelineId>,
+    prefix: Option<&'a str>,
+) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
         let mut planner = Planner::new(repository).await?;
-        planner.prefix = prefix.map(str::to_owned);
+        let mut plan = planner.plan_around_damage(target, timeline, prefix).await?;
+        Box::pin(planner.ask_versions(&mut plan, timeline.is_some() || target != Target::Latest)).await;
+        Ok(plan)
+    })
+}
+
+impl Planner {
+    async fn plan_around_damage(
+        &mut self,
+        target: Target<'_>,
+        timeline: Option<TimelineId>,
+        prefix: Option<&str>,
+    ) -> Result<RestorePlan> {
+        self.prefix = prefix.map(str::to_owned);
         let planned = loop {
-            match Box::pin(planner.plan(target, timeline)).await {
-                Err(e) if planner.avoid(&e) => {}
+            match Box::pin(self.plan(target, timeline)).await {
+                Err(e) if self.avoid(&e) => {}
                 planned => break planned,
             }
         };
-        repository.check_format(&planner.access).await?;
+        self.repository.check_format(&self.access).await?;
         planned
-    })
+    }
 }
 
 impl RestorePlan {

@@ -27,7 +27,7 @@ use crate::repository::spelling::{number, text};
 use crate::repository::table_copy::{check_size, read_content};
 use crate::repository::wal_object::{WalObject, is_possible_size};
 use crate::repository::{Repository, read_document};
-use crate::restore::plan::{Target, plan};
+use crate::restore::plan::{Target, plan_with_versions};
 use crate::timers::scaled;
 use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
@@ -83,7 +83,7 @@ pub struct Verified {
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
 /// from 0 to 1. Calls `progress` with the bytes read and the total.
 ///
-/// Two kinds of loss leave no trace: the document of a base backup, and the last log objects, for which there is [`missing_end`].
+/// Without versions, two kinds of loss leave no trace: the document of a base backup, and the last log objects, for which there is [`missing_end`].
 ///
 /// # Errors
 /// `NoRepository`, or an error of the store. What it could not read is then unknown, not damaged.
@@ -117,12 +117,14 @@ pub async fn verify(
     if verifier.out.findings.is_empty() {
         verifier.run(&progress).await?;
     }
-    if let Some(warning) = verifier.access.key_warning() {
-        verifier.report("keys/", format!("has a document that cannot be read: {warning}"));
+    if verifier.access.key_warning().is_some() {
+        verifier.report("keys/", "has a newer document that cannot be read, so no node can start to archive here");
     }
-    if repository.as_of().is_some() {
-        match plan(repository, Target::Latest, None).await {
-            Err(e @ Error::LogCut { .. }) => verifier.report("wal/", format!("may lack its end: {e}")),
+    if repository.may_have_versions() {
+        match plan_with_versions(repository, Target::Latest, None, None).await.map(|plan| plan.lost_end) {
+            Ok(Some(what)) | Err(Error::LogCut { what, .. }) => {
+                verifier.report("wal/", format!("may lack its end: {what}"))
+            }
             Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
             _ => {}
         }

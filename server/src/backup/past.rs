@@ -58,10 +58,19 @@ impl<'a> Attempt<'a> {
         let (url, as_of) = (self.repository.url(), self.repository.as_of());
         let object = match &error {
             _ if !url.starts_with("s3:") || error.is_frozen() => return error.into(),
+            Error::WrongKey { .. } => return with_runbook(error, "somebody else has changed the key"),
+            Error::BeforeWindow { .. } | Error::NoBase { .. } if as_of.is_none() => {
+                return with_runbook(error, "backups were deleted");
+            }
+            Error::AfterArchive { .. } | Error::NotArchived { .. } if as_of.is_some() => {
+                let next =
+                    "--repository-at hides what was archived after its time; choose a later one, or use --to-latest";
+                return Advised { error, next: next.to_owned() }.into();
+            }
             Error::NoRepository(_) => Some(ObjectName::Repo),
             Error::LogCut { object, has_expired: false, .. } => Some(ObjectName::Wal(*object)),
             Error::Damaged { .. } | Error::Lost { .. } | Error::Gap { .. } => error.object(),
-            Error::NoBase { .. } if as_of.is_some() => None,
+            Error::NoBase { .. } => None,
             _ if as_of.is_some() && error.is_not_found() => error.object(),
             _ => return error.into(),
         };
@@ -80,11 +89,7 @@ impl<'a> Attempt<'a> {
                     .to_owned(),
             ),
             (Error::NoRepository(_), None, None) => error.into(),
-            (_, None, None) => {
-                let advice = format!("if objects were deleted or overwritten in a bucket with versions, {RUNBOOK}");
-                Advised { next: backup_step(&error).map_or(advice.clone(), |step| format!("{step}; {advice}")), error }
-                    .into()
-            }
+            (_, None, None) => with_runbook(error, "objects were deleted or overwritten"),
             _ => Advised { next: self.better_time(loss.and_then(Loss::time).or(as_of)).await, error }.into(),
         }
     }
@@ -110,4 +115,11 @@ impl<'a> Attempt<'a> {
             time::utc(plan.landing_ts.0)
         )
     }
+}
+
+/// Adds the runbook to the usual advice for an error, in case that it has this cause.
+fn with_runbook(error: Error, cause: &str) -> anyhow::Error {
+    let advice = format!("if {cause} and the bucket keeps versions, {RUNBOOK}");
+    let next = backup_step(&error).map_or(advice.clone(), |step| format!("{step}; {advice}"));
+    Advised { error, next }.into()
 }

@@ -14,7 +14,7 @@ use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
 use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::restore::Phase;
-use mainstay_backup::restore::plan::Answer;
+use mainstay_backup::restore::plan::{Answer, plan_with_versions};
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan, plan_keys};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::restore::Builder;
@@ -178,8 +178,10 @@ impl RestoreArgs {
                 progress.get_or_insert_with(|| Progress::names("locate")).update(names, 0, String::new);
             }
         };
+        // The test restores of a node send no requests about versions. It audits the end of the log itself.
+        let plan = if self.read_only { plan_keys } else { plan_with_versions };
         let planned = tokio::select! {
-            planned = plan_keys(repository, self.target(), self.timeline, self.prefix.as_deref()) => planned,
+            planned = plan(repository, self.target(), self.timeline, self.prefix.as_deref()) => planned,
             never = show => never,
         };
         progress.inspect(Progress::clear);
@@ -512,7 +514,8 @@ fn summarize(
     doubt: Option<&str>,
 ) -> Summary {
     let new_url = repository.as_of().map(|_| {
-        format!("replace {NEW_URL} with the URL of a new, empty repository, because the old one has changed since")
+        format!("replace {NEW_URL} with the URL of a new, empty repository, and put that into any configuration files; the old one \
+                 has changed since")
     });
     let notes = [new_url, settings.and_then(|s| s.omissions(repository.address())), doubt.map(str::to_owned)];
     let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
@@ -567,8 +570,8 @@ fn text(l: &Summary, contents: &Contents, is_trial: bool) -> String {
         lines
             .push("it is a trial: it takes no backups and runs no hook until it gets a --repository of its own".into());
     } else {
-        lines.push(CONFIGURED_ADVICE.to_owned());
         lines.extend(l.start_note.clone());
+        lines.push(CONFIGURED_ADVICE.to_owned());
         lines.push(match l.mode.as_deref() {
             Some("quorum") => "the old cluster had mode quorum, as this one has".to_owned(),
             Some(mode) => format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"),

@@ -130,9 +130,10 @@ fn text(o: &VerifyReport<'_>) -> String {
         n => {
             let is_reused = |f: &Finding| !f.object.starts_with("wal/") && f.problem.starts_with("is damaged");
             let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
+            let versions = if o.repository.starts_with("s3:") { "; if the nodes are lost, see `mainstay runbook backups-deleted`" } else { "" };
             format!(
                 "problems found: {n}; {delete}take a new base backup with `mainstay backup create`, so that restores do not need \
-                 the objects above"
+                 the objects above{versions}"
             )
         }
     });

@@ -24,7 +24,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::{Page, Query, Version, Versions};
+use super::{Loss, Page, Query, Version, Versions};
 use crate::error::StoreKind;
 use crate::repository::access::{RetryPolicy, in_time};
 use crate::repository::failure::kind_of;
@@ -41,8 +41,8 @@ const PAGE_BYTES: u64 = 512 << 10;
 pub(crate) enum State {
     Present {
         version: Version,
-        /// Whether it has overwritten another version.
-        has_older: bool,
+        /// What has happened to the version before it, if there was one.
+        replaced: Option<Loss>,
     },
     /// It was deleted at this earlier time.
     Deleted(CommitTs),
@@ -80,7 +80,13 @@ impl History {
         let mut before = self.before.into_iter();
         let state = match before.next() {
             Some(marker) if marker.bytes.is_none() => State::Deleted(marker.written),
-            Some(version) => State::Present { version, has_older: before.any(|older| older.bytes.is_some()) },
+            Some(version) => {
+                let loss = |older: Version| match older.bytes {
+                    Some(_) => Loss::Overwritten(version.written),
+                    None => Loss::Deleted(Some(older.written)),
+                };
+                State::Present { replaced: before.next().map(loss), version }
+            }
             None if self.oldest.1 => State::Expired,
             None => State::Unwritten,
         };

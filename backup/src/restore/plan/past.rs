@@ -1,7 +1,8 @@
 //! Checks that a repository [as of an earlier time](Repository::at) has its whole log, and finds a time at which it had.
 //!
 //! A log that has lost its end looks like a shorter one. But a bucket with versions still has the names of the lost objects. So a time
-//! after the start of an accident is an error, and never gives an older state silently \[I11\].
+//! after the start of an accident is an error, and never gives an older state silently \[I11\]. For the repository as it is now,
+//! the same look gives a warning.
 
 use std::time::Duration;
 
@@ -10,12 +11,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::Planner;
-use super::{RestorePlan, Target, plan};
+use super::{Answer, RestorePlan, Target, plan};
 use crate::catalog::{Catalog, PARALLEL_READS};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName, WalName};
 use crate::repository::Repository;
-use crate::repository::versions::State;
+use crate::repository::access::Access;
+use crate::repository::versions::{HINT_TIMEOUT, State};
 use crate::sim::{Rule, omits};
 use crate::window::utc_seconds;
 
@@ -29,45 +31,74 @@ impl Planner {
     /// user has chosen the timeline, so newer ones do not count.
     pub(super) async fn check_end(&self, plan: &RestorePlan, is_named: bool) -> Result<()> {
         let Some(time) = self.repository.as_of().filter(|_| !omits(Rule::BeyondTheEnd)) else { return Ok(()) };
+        let Some((object, state)) = self.beyond(&self.access, plan, is_named).await? else { return Ok(()) };
+        let what = format!(
+            "as of {}, {}. To do without the later writes, run `mainstay restore` with --to-lsn {}",
+            utc_seconds(time),
+            describe(plan, object, &state),
+            plan.landing_lsn
+        );
+        Err(Error::LogCut { what, object, has_expired: state == State::Expired })
+    }
+
+    /// Adds to a plan what the versions in the bucket say against it. A restore needs no right for them, so errors do not count.
+    pub(super) async fn ask_versions(&self, plan: &mut RestorePlan, is_named: bool) {
+        let Some(access) = self.repository.versions().await else { return };
+        let mut found = (None, None);
+        let ask = async {
+            if self.repository.as_of().is_none() && plan.answer == Answer::EndOfArchive {
+                found.0 = self.beyond(&access, plan, is_named).await?;
+            }
+            found.1 = access.state(ObjectName::Repo).await?;
+            Ok::<_, Error>(())
+        };
+        let _ = tokio::time::timeout(HINT_TIMEOUT, ask).await;
+        if let Some((object, state)) = found.0 {
+            let what = format!("{}; see `mainstay runbook backups-deleted`", describe(plan, object, &state));
+            plan.problems.push(what.clone());
+            plan.lost_end = Some(what);
+        }
+        // Scripts empty prefixes on purpose, so this is no problem.
+        if let Some(State::Present { replaced: Some(loss), .. }) = found.1 {
+            plan.notes.push(format!(
+                "an earlier repo.json was {loss}; if this is not the cluster that you mean, use --repository-at with a time before that"
+            ));
+        }
+    }
+
+    /// Returns a log object that follows a plan, on its timeline or a newer one. `versions` is a store of an earlier time.
+    async fn beyond(&self, versions: &Access, plan: &RestorePlan, is_named: bool) -> Result<Option<(WalName, State)>> {
         let mut timelines = vec![plan.timeline];
         if !is_named {
             let history = self.history(plan.timeline)?;
             let fenced = self.catalog.owner.iter().flat_map(|owner| &owner.earlier).map(|earlier| earlier.timeline);
             let older: Vec<_> = history.ranges.iter().map(|range| range.timeline).chain(fenced).collect();
-            timelines.extend(self.access.list_logs().await?.0.into_iter().filter(|timeline| !older.contains(timeline)));
+            timelines.extend(versions.list_logs().await?.0.into_iter().filter(|timeline| !older.contains(timeline)));
         }
         for timeline in timelines {
-            let Some((name, state)) = self.first_beyond(plan, timeline).await? else { continue };
-            let what = match state {
-                State::Deleted(at) => format!("was deleted at {}; choose that time or an earlier one", utc_seconds(at)),
-                State::Present { .. } => {
-                    "lacks the document of its epoch or timeline; choose an earlier time".to_owned()
-                }
-                State::Expired | State::Unwritten => {
-                    "has only its delete marker left, so its time is unknown".to_owned()
-                }
-            };
-            let (url, time, end) = (&plan.url, utc_seconds(time), plan.landing_lsn);
-            let what = format!(
-                "as of {time}, the log in {url} ends at LSN {end}, but the later object {name} {what}. To do without the later \
-                 writes, restore with --to-lsn {end}"
-            );
-            return Err(Error::LogCut { what, object: name, has_expired: state == State::Expired });
+            if let Some(found) = self.first_beyond(versions, plan, timeline).await? {
+                return Ok(Some(found));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the first log object of a timeline that follows a plan, and may have been written before the time of the repository.
-    async fn first_beyond(&self, plan: &RestorePlan, timeline: TimelineId) -> Result<Option<(WalName, State)>> {
+    async fn first_beyond(
+        &self,
+        versions: &Access,
+        plan: &RestorePlan,
+        timeline: TimelineId,
+    ) -> Result<Option<(WalName, State)>> {
         // A new timeline has higher epochs than all that were before it.
         let epoch = plan.pieces.last().map_or(plan.base.at.epoch, |piece| piece.name.epoch);
         let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
         // Objects are written in order, so those of the time come first. Weeks of later ones may follow.
-        let states = self.access.states(Listing::Log(timeline), Some(end)).await?;
+        let states = versions.states(Listing::Log(timeline), Some(end)).await?;
         // What was deleted before the repository was created belongs to an earlier one at the same place.
         let created = match self.catalog.known_timelines().contains(&timeline) || states.is_empty() {
             true => CommitTs(0),
-            false => self.access.written(ObjectName::Repo).await?,
+            false => versions.written(ObjectName::Repo).await?.unwrap_or_default(),
         };
         Ok(states.into_iter().find_map(|(name, state)| {
             let ObjectName::Wal(name) = name else { return None };
@@ -75,12 +106,23 @@ impl Planner {
             let first = if name.epoch == epoch { name.first.max(plan.landing_lsn.next()) } else { name.first };
             let counts = match state {
                 State::Deleted(at) => at > created,
-                State::Present { .. } | State::Expired => true,
+                // A running cluster may have added it since the plan was made.
+                State::Present { .. } => self.repository.as_of().is_some(),
+                State::Expired => true,
                 State::Unwritten => false,
             };
             (counts && first < self.catalog.archive(timeline).epoch_end(name.epoch)).then_some((name, state))
         }))
     }
+}
+
+fn describe(plan: &RestorePlan, object: WalName, state: &State) -> String {
+    let what = match state {
+        State::Deleted(at) => format!("was deleted at {}", utc_seconds(*at)),
+        State::Present { .. } => "lacks the document of its epoch or timeline".to_owned(),
+        State::Expired | State::Unwritten => "has only its delete marker left".to_owned(),
+    };
+    format!("the log in {} ends at LSN {}, but the later object {object} {what}", plan.url, plan.landing_lsn)
 }
 
 /// Fails unless the documents in `catalog` lead to the end of the log, if the repository is one of an earlier time.
@@ -127,7 +169,7 @@ pub fn last_intact<'a>(
             // The accident may have begun before that second, with objects that this plan does not need.
             let (time, plan) = found.as_ref().filter(|_| target == Target::Latest)?;
             let last = plan.pieces.last().map_or(ObjectName::Base(plan.base.id), |piece| ObjectName::Wal(piece.name));
-            let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()?;
+            let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()??;
             let past = repository.at(CommitTs(written.0 + SECOND_US)).ok()?;
             let earlier = plan_intact(&past, target, timeline).await.ok()?;
             found = Some((past.as_of()?, earlier.filter(|earlier| earlier.landing_lsn == plan.landing_lsn)?));

@@ -62,7 +62,7 @@ impl Planner {
             landing.warnings.extend(left.map(|left| left.describe(&self.repository)));
         }
         if let Some(time) = self.repository.as_of() {
-            landing.notes.push(format!("this reads the repository as it was at {}", utc_seconds(time)));
+            landing.target = format!("{} (in the repository as of {})", landing.target, utc_seconds(time));
         }
         let mut plan = self.route(&landing).await?;
         if landing.answer == Answer::EndOfArchive {

@@ -21,7 +21,7 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 
 use crate::names::{ObjectName, WalName};
-use crate::restore::plan::last_intact;
+use crate::restore::plan::{last_intact, plan_with_versions};
 use crate::sim::{OMITTED, Rule};
 use crate::testing::names;
 use crate::{Error, Target, verify};
@@ -135,6 +135,8 @@ impl World {
 
     async fn check(&mut self, tally: &mut Tally) -> Checked {
         let began = self.store.pass(1).await;
+        let lost_end = plan_with_versions(&self.open(), Target::Latest, None, None).await.unwrap().lost_end;
+        ensure(lost_end.is_none(), || format!("prunes and merges look like an accident: {lost_end:?}"))?;
         self.ruin().await;
         let (changes, copies) =
             (self.store.changes.load(Ordering::Relaxed), std::mem::take(&mut *self.store.copies.lock()));

@@ -13,8 +13,8 @@ use super::world::{World, restored_keys};
 use crate::names::{ObjectName, WalName};
 use crate::repository::access::RetryPolicy;
 use crate::repository::versions::Loss;
-use crate::restore::plan::last_intact;
-use crate::testing::{FaultStore, T1, names, range_of};
+use crate::restore::plan::{last_intact, plan_with_versions};
+use crate::testing::{FaultStore, T1, contents, names, range_of};
 use crate::upkeep::copy::{Copier, CopyProgress, Scope};
 use crate::{Error, Repository, RestoreOptions, Result, Target, execute, plan, verify};
 
@@ -108,6 +108,28 @@ async fn a_time_after_the_log_lost_its_end_is_refused_with_a_better_one() {
     assert_eq!((found, plan.landing_lsn.0), (began, *range_of(&last).end()));
     copy(&world.open_at(found).await, &target).await.unwrap();
     assert_eq!(restored_keys(target).await.unwrap().len(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ordinary_restore_says_what_the_versions_show() {
+    let mut world = archived(3).await;
+    let now = async |world: &World| plan_with_versions(&world.open(), Target::Latest, None, None).await.unwrap();
+    world.take_over().await;
+    let intact = now(&world).await;
+    assert!(intact.problems.is_empty() && intact.notes.is_empty(), "{intact}");
+    world.store.pass(1).await;
+    let of_newest = |name: &String| name.contains(&intact.timeline.to_string()) || name.starts_with("owner/");
+    let newest: Vec<_> = names(&world.store.current, "").await.into_iter().filter(of_newest).collect();
+    for lost in [newest, names(&world.store.current, "wal").await] {
+        delete(&world, lost).await;
+        let shorter = now(&world).await;
+        assert!(matches!(&shorter.problems[..], [what] if what.contains("was deleted at")), "{shorter}");
+        assert!(verify(&world.open(), 1.0, |_, _| ()).await.unwrap().findings.iter().any(|f| f.object == "wal/"));
+    }
+    let document = contents(&world.store.current).await.remove("repo.json").unwrap();
+    delete(&world, ["repo.json"]).await;
+    world.store.put(&Path::from("repo.json"), document.into()).await.unwrap();
+    assert!(now(&world).await.notes[0].contains("an earlier repo.json was deleted at"));
 }
 
 #[tokio::test(start_paused = true)]

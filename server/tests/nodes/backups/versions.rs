@@ -178,6 +178,16 @@ fn commands_that_only_read_get_past_a_stray_object_among_the_keys() {
 }
 
 #[test]
+fn a_refused_key_leads_to_the_runbook() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let [key, other] = ["backup.key", "other.key"].map(|name| scratch.join(name).display().to_string());
+    [&key, &other].iter().for_each(|file| _ = succeed(&["backup", "create-key", file]));
+    fill(&scratch, &["--repository", &bucket.url(), "--key-file", &other], &[]);
+    let refused = run(&["restore", "--to-latest", "--prefix", "", "--key-file", &key], &bucket.url());
+    check_refusal(&refused, "another key", 1, &["needs key", "--key-file", "mainstay runbook backups-deleted"]);
+}
+
+#[test]
 fn every_upload_asks_for_the_key_in_kms() {
     const KEY: &str = "arn:aws:kms:eu-west-1:111122223333:key/1";
     let (scratch, bucket) = (Scratch::new(), Bucket::start());

@@ -153,8 +153,8 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
         let http = http(node);
         let blocks = text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
         // `tests/procedures.sh` runs the blocks that need a node's machine, or that change the cluster.
-        let is_procedure =
-            |block: &&str| file == "all-nodes-lost.md" || ["sudo ", "cert renew"].iter().any(|c| block.contains(c));
+        let is_disaster = ["all-nodes-lost.md", "backups-deleted.md"].contains(&file.as_str());
+        let is_procedure = |block: &&str| is_disaster || ["sudo ", "cert renew"].iter().any(|c| block.contains(c));
         for line in blocks
             .filter(|block| !is_procedure(block))
             .flat_map(str::lines)
