@@ -206,14 +206,7 @@ impl TestNode {
 
     /// Promotes this node with `--accept-loss` or `--exercise`.
     pub fn promote(&self, how: &str) {
-        let args = ["cluster", "promote", how, "--yes", "--node", &self.client, "--endpoints", &self.client];
-        let out = mainstay(&args);
-        // A slow sync can outlast the candidacy.
-        if String::from_utf8_lossy(&out.stderr).contains("promote this node again") {
-            succeed(&args);
-        } else {
-            assert!(out.status.success(), "{args:?}: {out:?}");
-        }
+        succeed(&["cluster", "promote", how, "--yes", "--node", &self.client, "--endpoints", &self.client]);
     }
 
     pub fn is_running(&self) -> bool {
