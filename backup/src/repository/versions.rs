@@ -122,7 +122,7 @@ impl std::fmt::Display for Loss {
 
 impl Repository {
     /// Returns this repository as it was before the second that contains `time`, by the clock of the store. The result cannot be
-    /// written, and never shows the current objects instead. Limit its rate or give it patience after this call.
+    /// written, and never shows the current objects instead. It does not inherit a limit on the rate, or the waiting for a store that fails.
     ///
     /// # Errors
     /// `NoVersions` unless the store is S3. Reads fail in the same way if the bucket has never kept versions.

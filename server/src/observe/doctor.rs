@@ -455,7 +455,7 @@ fn protection(Protection { versioning, lock_end }: Protection, now_us: u64) -> S
         Ok(Versioning::Enabled) => "the bucket keeps old versions".to_owned(),
         Ok(Versioning::Suspended) => "the bucket keeps no more versions, because versioning is suspended".to_owned(),
         Ok(Versioning::Off) => {
-            return "the bucket keeps no versions, so deleted backups cannot be brought back".to_owned();
+            return "the bucket keeps no versions, so deleted backups cannot be brought back from it".to_owned();
         }
         Err(e) => unknown("whether the bucket keeps versions", "s3:GetBucketVersioning", e),
     };

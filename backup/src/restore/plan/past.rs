@@ -2,7 +2,7 @@
 //!
 //! A log that has lost its end looks like a shorter one. But a bucket with versions still has the names of the lost objects. So a time
 //! after the start of an accident is an error, and never gives an older state silently \[I11\]. For the repository as it is now,
-//! the same look gives a warning.
+//! the same check gives a warning.
 
 use std::time::Duration;
 
