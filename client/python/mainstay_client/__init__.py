@@ -2,17 +2,27 @@
 
 with Client("db1:7400,db2:7400,db3:7400") as db:
     db.put("order/1", b"paid", ack="archived")
+
+`AsyncClient` has the same calls for asyncio.
 """
 
-from ._client import Client
+from ._async_client import AsyncChanges, AsyncClient, AsyncEntries, AsyncLease, AsyncLock
+from ._client import Changes, Client, Entries, Lease, Lock
 from ._errors import ConditionFailed, Current, Error, Indeterminate, NeverRetry, NotExecuted
-from ._read import Entries, Entry
+from ._read import Entry
 from ._tls import Tls
-from ._watch import Change, Changes, Delete, DeleteRange, Operation, Put
+from ._watch import Change, Delete, DeleteRange, Operation, Put
 from ._write import Ack, Condition, Write, Written
+
+__version__ = "0.7.0"
 
 __all__ = [
     "Ack",
+    "AsyncChanges",
+    "AsyncClient",
+    "AsyncEntries",
+    "AsyncLease",
+    "AsyncLock",
     "Change",
     "Changes",
     "Client",
@@ -25,6 +35,8 @@ __all__ = [
     "Entry",
     "Error",
     "Indeterminate",
+    "Lease",
+    "Lock",
     "NeverRetry",
     "NotExecuted",
     "Operation",

@@ -3,36 +3,34 @@
 import math
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Generic
 
 import grpc
 
 from ._errors import Error, Indeterminate, NotExecuted, can_retry, combine, from_status, unanswered
-from ._node import Connection
 from ._route import Primary, Route
+from ._shell import Call, Canceled, Method, NotSent, Request, Response, Shell
 from ._watchdog import Wait, Watchdog
 
 PAUSE_MIN, _PAUSE_MAX = 0.02, 0.5
 # No retry is sent with less time than this.
 _CALL_TIME_MIN = 0.01
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 
 class Caller:
     """Sends the calls of a client."""
 
-    def __init__(self, route: Route) -> None:
+    def __init__(self, shell: Shell, route: Route) -> None:
+        self.shell = shell
         self.route = route
-        self.watchdog = Watchdog(route)
+        self.watchdog = Watchdog(shell, route)
 
-    def at_primary(
+    async def at_primary(
         self,
         deadline: float,
-        call: Callable[["Attempt"], Response],
+        call: Callable[["Attempt"], Awaitable[Response]],
         *,
         writes: bool = False,
         is_canceled: Callable[[], bool] = lambda: False,
@@ -44,7 +42,7 @@ class Caller:
         term, longest, pause = (-1, -1), 0.0, 0.0
         while True:
             try:
-                primary = self.route.primary(deadline, is_canceled)
+                primary = await self.route.primary(deadline, is_canceled)
             except Error as error:
                 raise combine(failed, error) from None
             if primary.term > term:
@@ -55,7 +53,7 @@ class Caller:
             if failed is not None and deadline - begun < needed:
                 raise failed
             try:
-                return call(Attempt(self, primary, primary.node.connection(), deadline, writes, unknown))
+                return await call(Attempt(self, primary, deadline, writes, unknown))
             except Error as error:
                 unknown += isinstance(error, Indeterminate)
                 failed = combine(failed, error)
@@ -63,76 +61,93 @@ class Caller:
                     raise failed from None
             longest = max(longest, time.monotonic() - begun)
             pause = min(max(2 * pause, PAUSE_MIN), _PAUSE_MAX)
-            time.sleep(max(min(random.uniform(pause / 10, pause), deadline - time.monotonic()), 0))
+            await self.shell.sleep(min(random.uniform(pause / 10, pause), deadline - time.monotonic()))
 
 
-@dataclass
+@dataclass(slots=True)
 class Attempt:
     """One attempt of a call."""
 
     caller: Caller
     primary: Primary
-    connection: Connection
     deadline: float
     writes: bool
     unanswered: int
     """Number of earlier attempts whose outcome is unknown."""
 
-    def send(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    async def send(self, method: Method[Request, Response], request: Request) -> Response:
         timeout = max(self.deadline - time.monotonic(), 0)
-        # Only closing the connection cancels a blocking call. A future would need twice the processor time.
-        return self.wait(lambda: method(request, timeout, self.primary.metadata), self.connection.close, math.inf)
+        call = self.primary.node.connection().call(method, request, timeout, self.primary.metadata)
+        response = await self.receive(call, math.inf)
+        assert response is not None
+        return response
 
-    def open(
-        self, method: "grpc.UnaryStreamMultiCallable[Request, Response]", request: Request
-    ) -> "tuple[Stream[Response], Response]":
+    async def open(self, method: Method[Request, Response], request: Request) -> "tuple[Stream[Response], Response]":
         """Starts a stream, and waits for its first response. Every scan and every watch has one."""
         # A deadline of gRPC would apply to the whole stream.
-        call = self.wait(lambda: method(request, None, self.primary.metadata), self.connection.close, math.inf)
-        stream: Stream[Response] = Stream(self, call)
-        first = stream.next(self.deadline)
+        stream = Stream(self, self.primary.node.connection().call(method, request, None, self.primary.metadata))
+        first = await stream.next(self.deadline)
         if first is None:
             raise NotExecuted(f"{self.primary.node.endpoint} has ended the stream without a response", "BROKEN")
         return stream, first
 
-    def wait(self, receive: Callable[[], Response], cancel: Callable[[], object], deadline: float) -> Response:
-        """Runs a blocking step of gRPC, which the watchdog may cancel. Converts its errors."""
-        endpoint, wait = self.primary.node.endpoint, Wait(self.primary, cancel, deadline, time.monotonic())
+    async def receive(self, call: Call[Response], deadline: float) -> Response | None:
+        """Waits for a response, unless the watchdog cancels the call. Converts the errors."""
+        endpoint, wait = self.primary.node.endpoint, Wait(self.primary, call.cancel, deadline, time.monotonic())
         try:
-            with self.caller.watchdog.watching(wait):
-                return receive()
+            self.caller.watchdog.add(wait)
+            return await call.receive(deadline)
         except grpc.RpcError as status:
-            if status.code() == grpc.StatusCode.CANCELLED and self.connection.is_closed:
-                what = f"{endpoint} has not answered, and the client was closed or has found a newer primary"
-                error = unanswered(what, "BROKEN", writes=self.writes)
-            else:
-                error = from_status(endpoint, status, writes=self.writes)
-        except ValueError:
-            # gRPC refuses to start a call on a closed channel.
-            if not self.connection.is_closed:
-                raise
+            error = from_status(endpoint, status, writes=self.writes)
+        except NotSent:
             error = NotExecuted(f"the connection to {endpoint} was closed", "UNREACHABLE")
+        except Canceled:
+            if time.monotonic() < deadline:
+                # This says nothing about the node. If it was replaced, the route knows that already.
+                what = f"{endpoint} has not answered, and the client was closed or has found a newer primary"
+                raise unanswered(what, "BROKEN", writes=self.writes) from None
+            error = unanswered(f"{endpoint} did not answer in time", "TIMEOUT", writes=self.writes)
+        finally:
+            self.caller.watchdog.remove(wait)
         self.caller.route.failed(self.primary, error)
         raise error
 
 
 @dataclass
 class Stream(Generic[Response]):
-    """The responses of a streaming call. gRPC cancels it when nothing refers to it any more."""
+    """The responses of a streaming call. It ends when nothing refers to it any more."""
 
     attempt: Attempt
-    call: Any
+    call: Call[Response]
     is_interrupted: bool = False
 
-    def next(self, deadline: float) -> Response | None:
+    async def next(self, deadline: float) -> Response | None:
         """Returns the next response, or `None` at the end."""
         if self.is_interrupted:
-            # After Ctrl-C, gRPC may hold a response that it would never return.
             raise NotExecuted("the stream was interrupted", "BROKEN")
-        self.is_interrupted = True
-        response: Response | None = self.attempt.wait(lambda: next(self.call, None), self.close, deadline)
-        self.is_interrupted = False
-        return response
+        try:
+            return await self.attempt.receive(self.call, deadline)
+        except BaseException:
+            # After Ctrl-C or the cancellation of a task, gRPC may hold a response that it would never return.
+            self.is_interrupted = True
+            self.close()
+            raise
 
     def close(self) -> None:
         self.call.cancel()
+
+
+class OneReader:
+    """Guards a scan or a watch. A second reader would get responses twice, or out of order."""
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self._is_read = False
+
+    def __enter__(self) -> None:
+        if self._is_read:
+            raise RuntimeError(f"another task or thread is waiting for this {self._what}; give each one its own")
+        self._is_read = True
+
+    def __exit__(self, *exception: object) -> None:
+        self._is_read = False

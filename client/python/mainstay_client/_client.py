@@ -1,32 +1,18 @@
-"""The client: its settings, and the calls that programs use."""
+"""The blocking client, and the objects that its calls return."""
 
 import os
-import time
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 
-from ._call import Caller
-from ._errors import NeverRetry
-from ._node import MESSAGE_BYTES_MAX, parse_endpoint
-from ._read import Entries, Entry, to_entry
-from ._route import Route
-from ._tls import Tls, from_environment
-from ._values import Bytes, Seconds, prefix_end, to_bytes, to_integer, to_seconds
-from ._watch import Changes
-from ._write import Ack, Condition, Write, Writer, Written
-from .generated.mainstay.v1 import kv_pb2 as kv
-
-# The cluster forgets a session after an hour, and would execute a later retry again.
-_TIMEOUT_MAX = 3600
-
-
-@dataclass(frozen=True)
-class _State:
-    """What a process must not share with one that it forks."""
-
-    process: int
-    caller: Caller
-    writer: Writer
+from ._core import Core
+from ._lease import BaseLease
+from ._lock import BaseLock
+from ._read import Entry, Scan
+from ._settings import Settings
+from ._threads import ThreadShell, run
+from ._tls import Tls
+from ._values import Bytes, Seconds
+from ._watch import Change, Watch
+from ._write import Ack, Condition, Sessions, Write, Written
 
 
 class Client:
@@ -53,19 +39,15 @@ class Client:
         token: str | None = None,
         token_without_tls: bool | None = None,
     ) -> None:
-        if tls is not None and not isinstance(tls, Tls):
-            raise TypeError(f'tls must be a Tls such as Tls("ca.crt"), not {type(tls).__name__}')
-        self._timeout = to_seconds(timeout, "timeout", _TIMEOUT_MAX)
-        self._tls = tls or from_environment()
-        self._endpoints = _endpoints(endpoints, has_tls=self._tls is not None)
-        self._token = _token(token, token_without_tls, has_tls=self._tls is not None)
+        self._settings = Settings(endpoints, timeout, tls, token, token_without_tls)
         self._is_closed = False
-        self._states = [self._new_state()]
+        # By process. A forked child keeps that of its parent: freeing it would close connections that the parent uses.
+        self._cores: dict[int, Core] = {}
 
     def close(self) -> None:
-        """Closes the connections. Calls of other threads fail, and so do later ones."""
+        """Releases the locks and leases, and closes the connections. All other calls fail, now and later."""
         self._is_closed = True
-        self._state().caller.route.close()
+        run(self._core().close())
 
     def __enter__(self) -> "Client":
         return self
@@ -74,23 +56,15 @@ class Client:
         self.close()
 
     def __repr__(self) -> str:
-        return f"Client({','.join(self._endpoints)!r})"
+        return f"Client({','.join(self._settings.endpoints)!r})"
 
     def get(self, key: Bytes, *, timeout: Seconds | None = None) -> Entry | None:
         """Reads a key from the primary. Returns `None` if it does not exist."""
-        found = self.get_many([key], timeout=timeout)
-        return found[0] if found else None
+        return run(self._core().get(key, timeout))
 
     def get_many(self, keys: Iterable[Bytes], *, timeout: Seconds | None = None) -> list[Entry]:
         """Reads several keys at the same position. Returns those that exist, in the order of `keys`."""
-        if isinstance(keys, Bytes):
-            raise TypeError("expected a list of keys, not one key")
-        request, state = kv.GetRequest(keys=[to_bytes(key, "key") for key in keys]), self._state()
-        if request.ByteSize() >= MESSAGE_BYTES_MAX - 2:
-            raise NeverRetry(f"the keys have more than {MESSAGE_BYTES_MAX} bytes; read fewer at once", "LIMIT")
-        with state.writer.settling() as request.settled:
-            read = state.caller.at_primary(self._deadline(timeout), lambda a: a.send(a.connection.get, request))
-        return [to_entry(found) for found in read.found]
+        return run(self._core().get_many(keys, timeout))
 
     def put(
         self,
@@ -98,30 +72,31 @@ class Client:
         value: Bytes,
         *,
         ttl: Seconds | None = None,
+        lease: BaseLease | None = None,
         condition: Condition | None = None,
         ack: Ack = "committed",
         timeout: Seconds | None = None,
     ) -> Written:
-        """Sets a key. With `ttl`, it expires after that many seconds."""
-        return self.write(_only_if(condition).put(key, value, ttl=ttl), ack=ack, timeout=timeout)
+        """Sets a key. It expires after `ttl` seconds, or when `lease` ends."""
+        return run(self._core().put(key, value, ttl, lease, condition, ack, timeout))
 
     def delete(
         self, key: Bytes, *, condition: Condition | None = None, ack: Ack = "committed", timeout: Seconds | None = None
     ) -> Written:
         """Deletes a key. It is no error if the key does not exist."""
-        return self.write(_only_if(condition).delete(key), ack=ack, timeout=timeout)
+        return run(self._core().delete(key, condition, ack, timeout))
 
     def delete_prefix(self, prefix: Bytes, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Deletes all keys that start with `prefix`, in one write."""
-        return self.write(Write().delete_prefix(prefix), ack=ack, timeout=timeout)
+        return run(self._core().delete_prefix(prefix, ack, timeout))
 
     def increment(self, key: Bytes, by: int = 1, *, ack: Ack = "committed", timeout: Seconds | None = None) -> int:
         """Adds to the number in a key, and returns the result. A missing key counts as 0."""
-        return self.write(Write().increment(key, by), ack=ack, timeout=timeout).incremented[0]
+        return run(self._core().increment(key, by, ack, timeout))
 
     def write(self, write: Write, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Executes a batch atomically if its conditions are met. It is executed once, however often it is sent."""
-        return self._state().writer.write(write, ack, self._deadline(timeout))
+        return run(self._core().write(write, ack, timeout))
 
     def scan(
         self,
@@ -133,93 +108,144 @@ class Client:
         reverse: bool = False,
         keys_only: bool = False,
         timeout: Seconds | None = None,
-    ) -> Entries:
+    ) -> "Entries":
         """Returns the keys with a prefix in their order, from `start` up to, but not including, `end`.
 
         All entries are from the moment of this call. The timeout applies to each page.
         """
-        first = to_bytes(prefix, "prefix")
-        request = kv.ScanRequest(
-            start=max(first, to_bytes(start, "start")),
-            end=min(filter(None, [prefix_end(first), to_bytes(end, "end")]), default=b""),
-            limit=0 if limit is None else to_integer(limit, "limit", 1),
-            reverse=reverse,
-            keys_only=keys_only,
-        )
-        state = self._state()
-        with state.writer.settling() as request.settled:
-            return Entries(state.caller, request, self._seconds(timeout))
+        return Entries(self._core().scan(prefix, start, end, limit, reverse, keys_only, timeout))
 
     def watch(
         self, prefix: Bytes = b"", *, after: int | None = None, until: int | None = None, timeout: Seconds | None = None
-    ) -> Changes:
+    ) -> "Changes":
         """Returns the committed changes of the keys with a prefix, each once, also across a failover.
 
         The watch starts after the LSN `after`, or else now, and ends with the LSN `until`. The timeout applies only to
         connecting: to the first time, and to each time after the watch has lost its primary.
         """
-        request = kv.WatchRequest(
-            prefix=to_bytes(prefix, "prefix"),
-            from_lsn=0 if after is None else to_integer(after, "after") + 1,
-            to_lsn=0 if until is None else to_integer(until, "until", 1),
+        return Changes(self._core().watch(prefix, after, until, timeout))
+
+    def lease(self, ttl: Seconds, *, timeout: Seconds | None = None) -> "Lease":
+        """Creates a lease for `put`, and renews it in the background until it is revoked, or the client is closed.
+
+        If this client dies, the cluster deletes the lease's keys after `ttl`, from one second to one day.
+        """
+        return Lease(run(self._core().lease(ttl, timeout)))
+
+    def lock(self, key: Bytes, ttl: Seconds, *, timeout: Seconds | None = None) -> "Lock":
+        """Takes the lock with this key. If this client dies, it is free after `ttl`, from one second to one day.
+
+        This waits for as long as others hold the lock, and waiters have no order. After `timeout`, it raises
+        `NotExecuted`. It also does so if there is no primary for the timeout of the client.
+        """
+        return Lock(run(self._core().lock(key, ttl, timeout)))
+
+    def try_lock(self, key: Bytes, ttl: Seconds, *, timeout: Seconds | None = None) -> "Lock | None":
+        """Takes the lock like `lock`, but returns `None` at once if it has a holder."""
+        held = run(self._core().try_lock(key, ttl, timeout))
+        return None if held is None else Lock(held)
+
+    def _core(self) -> Core:
+        process = os.getpid()
+        return self._cores.get(process) or self._cores.setdefault(
+            process, Core(self._settings, ThreadShell(), Sessions(), is_closed=self._is_closed)
         )
-        return Changes(self._state().caller, request, self._seconds(timeout))
-
-    def _seconds(self, timeout: Seconds | None) -> float:
-        return self._timeout if timeout is None else to_seconds(timeout, "timeout", _TIMEOUT_MAX)
-
-    def _deadline(self, timeout: Seconds | None) -> float:
-        return time.monotonic() + self._seconds(timeout)
-
-    def _new_state(self) -> _State:
-        caller = Caller(Route(self._endpoints, self._tls, self._token))
-        if self._is_closed:
-            caller.route.close()
-        return _State(os.getpid(), caller, Writer(caller))
-
-    def _state(self) -> _State:
-        if self._states[-1].process != os.getpid():
-            # The state of the parent stays in the list. Freeing it would close connections that the parent still uses.
-            self._states.append(self._new_state())
-        return self._states[-1]
 
 
-def _only_if(condition: Condition | None) -> Write:
-    return Write() if condition is None else Write().condition(condition)
+class Entries(Iterator[Entry]):
+    """The entries of a scan, which arrive in pages. After `NotExecuted`, you can continue to iterate."""
+
+    lsn: int
+    """The position of the scanned data. To see every later change, watch `after` it."""
+
+    def __init__(self, scan: Scan) -> None:
+        run(scan.start())
+        assert scan.lsn is not None
+        self._scan, self.lsn = scan, scan.lsn
+
+    def __next__(self) -> Entry:
+        if entry := self._scan.take() or run(self._scan.next()):
+            return entry
+        raise StopIteration
 
 
-def _endpoints(given: str | Iterable[str] | None, *, has_tls: bool) -> list[str]:
-    if given is None:
-        given = os.environ.get("MAINSTAY_ENDPOINTS", "127.0.0.1:7400")
-    endpoints = []
-    for text in given.split(",") if isinstance(given, str) else given:
-        if not isinstance(text, str):
-            raise TypeError(f'an endpoint must be a str such as "db1:7400", not {type(text).__name__}')
-        if text.strip().startswith("https://") and not has_tls:
-            raise ValueError(f"the endpoint {text!r} needs TLS; pass tls=Tls('ca.crt'), or set MAINSTAY_TLS_CA")
-        if endpoint := parse_endpoint(text):
-            endpoints.append(endpoint)
-        elif text.strip():
-            raise ValueError(f"the endpoint {text!r} is not HOST:PORT")
-    if not endpoints:
-        raise ValueError("no endpoint given; pass HOST:PORT or set MAINSTAY_ENDPOINTS")
-    return endpoints
+class Changes(Iterator[Change]):
+    """The changes of a watch. Iterating waits for the next one, and can continue after `NotExecuted`."""
+
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+        run(watch.start())
+
+    @property
+    def lsn(self) -> int:
+        """All changes up to this position were returned. A later watch continues `after` it."""
+        assert self._watch.lsn is not None
+        return self._watch.lsn
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch has ended, after `close` or with its `until`."""
+        return self._watch.is_closed
+
+    def poll(self, timeout: Seconds) -> Change | None:
+        """Waits for the next change. Returns `None` after the timeout, and once when the watch has ended."""
+        return run(self._watch.poll(timeout))
+
+    def close(self) -> None:
+        """Ends the watch. Another thread may call this to end a loop that waits for a change."""
+        self._watch.close()
+
+    def __enter__(self) -> "Changes":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __next__(self) -> Change:
+        if change := run(self._watch.next()):
+            return change
+        raise StopIteration
+
+    def __del__(self) -> None:
+        # After a poll, a task refers to the watch.
+        self.close()
 
 
-def _token(token: str | None, without_tls: bool | None, *, has_tls: bool) -> str | None:
-    if token is None:
-        token = os.environ.get("MAINSTAY_TOKEN", "")
-    if not isinstance(token, str):
-        raise TypeError(f"the token must be a str, not {type(token).__name__}")
-    token = token.replace("\ufeff", "").strip()
-    if not (token.isascii() and token.isprintable()):
-        raise ValueError("the token contains characters that no token has")
-    if without_tls is None:
-        variable = os.environ.get("MAINSTAY_TOKEN_WITHOUT_TLS", "")
-        without_tls = variable.lower() not in ("", "0", "f", "false", "n", "no", "off")
-    if token and not has_tls and not without_tls:
-        raise ValueError(
-            "a token needs TLS, because others could read it; pass tls=Tls('ca.crt'), or token_without_tls=True on a "
-            "network that you trust"
-        )
-    return token or None
+class Lease(BaseLease):
+    """A timer that the client renews. When it ends, the cluster deletes its keys. A `with` block revokes it."""
+
+    def lost(self, timeout: Seconds | None = None) -> bool:
+        """Waits until the lease may have ended, and returns `True`. Returns `False` after the timeout."""
+        return run(self._lease.lost(timeout))
+
+    def revoke(self, *, timeout: Seconds | None = None) -> None:
+        """Ends the lease, and waits until its keys are deleted. If this fails, the lease expires after its TTL."""
+        run(self._lease.revoke(timeout))
+
+    def __enter__(self) -> "Lease":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        run(self._lease.release())
+
+
+class Lock(BaseLock):
+    """A lock that is held. A `with` block releases it.
+
+    A holder can be paused, and then act after it has lost the lock. So a write to the cluster must have `condition`,
+    and anything else that the lock protects must check `token`.
+    """
+
+    def lost(self, timeout: Seconds | None = None) -> bool:
+        """Returns `True` before the cluster can give the lock to another client, or `False` after the timeout."""
+        return run(self._lease.lost(timeout))
+
+    def unlock(self, *, timeout: Seconds | None = None) -> None:
+        """Releases the lock, and waits until others can take it. If this fails, it is free after its TTL."""
+        run(self._lease.revoke(timeout))
+
+    def __enter__(self) -> "Lock":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        run(self._lease.release())

@@ -10,7 +10,7 @@ from .generated.mainstay.v1 import kv_pb2 as kv
 
 # These refusals apply to all attempts of a write. A node looks for an earlier attempt before it reads keys, and then
 # fences those that are still on their way. Other refusals depend on rights and settings, which can change in between.
-_FINAL = {"CONDITION_FAILED", "NOT_A_NUMBER", "LIMIT"}
+_FINAL = {"CONDITION_FAILED", "NOT_A_NUMBER", "LEASE_GONE", "LIMIT"}
 
 # gRPC tells only by these texts that a call has never left the client. If they change, more outcomes count as unknown.
 _NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
@@ -84,8 +84,9 @@ def from_status(endpoint: str, status: grpc.RpcError, *, writes: bool) -> Error:
 
 def _detail(status: grpc.RpcError) -> kv.ErrorDetail | None:
     trailers: Any = status.trailing_metadata()
+    encoded = next((value for name, value in trailers or () if name == "grpc-status-details-bin"), b"")
     try:
-        detail = kv.ErrorDetail.FromString(dict(trailers or ()).get("grpc-status-details-bin", b""))
+        detail = kv.ErrorDetail.FromString(encoded)
     except DecodeError:
         return None
     # The details of a proxy have another format, and so no code.

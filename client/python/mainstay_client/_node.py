@@ -1,16 +1,17 @@
-"""The connection to one node."""
+"""One node: its address, its connection, and the calls that it serves."""
 
 import re
-import socket
+from typing import Any
 
 import grpc
 
+from ._shell import Connection, Method, Options, Shell
 from ._tls import NODE_NAME, Tls
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 MESSAGE_BYTES_MAX = 24 << 20
 
-_OPTIONS: list[tuple[str, int | str]] = [
+_OPTIONS: Options = [
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     # An error can contain a value and a key.
@@ -29,6 +30,29 @@ _OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.http2.max_pings_without_data", 0),
 ]
 
+# By default, gRPC sizes its window with pings. On a slow line, they wait behind a large value until they time out.
+# Older versions ignore a fixed window, and would allow only 64 KiB for each round trip.
+FIXED_WINDOW: Options = []
+if tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 74):
+    FIXED_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 4 << 20)]
+_OPTIONS += FIXED_WINDOW
+
+
+def _method(name: str, request: Any, response: Any, *, is_stream: bool = False) -> Method[Any, Any]:
+    return Method(f"/mainstay.v1.Kv/{name}", request.SerializeToString, response.FromString, is_stream)
+
+
+FIND_PRIMARY: Method[kv.FindPrimaryRequest, kv.FindPrimaryResponse]
+FIND_PRIMARY = _method("FindPrimary", kv.FindPrimaryRequest, kv.FindPrimaryResponse)
+WRITE: Method[kv.WriteRequest, kv.WriteResponse] = _method("Write", kv.WriteRequest, kv.WriteResponse)
+GET: Method[kv.GetRequest, kv.GetResponse] = _method("Get", kv.GetRequest, kv.GetResponse)
+SCAN: Method[kv.ScanRequest, kv.ScanPage] = _method("Scan", kv.ScanRequest, kv.ScanPage, is_stream=True)
+WATCH: Method[kv.WatchRequest, kv.WatchEvent] = _method("Watch", kv.WatchRequest, kv.WatchEvent, is_stream=True)
+GRANT: Method[kv.GrantLeaseRequest, kv.Lease] = _method("GrantLease", kv.GrantLeaseRequest, kv.Lease)
+RENEW: Method[kv.KeepLeaseAliveRequest, kv.Lease] = _method("KeepLeaseAlive", kv.KeepLeaseAliveRequest, kv.Lease)
+REVOKE: Method[kv.RevokeLeaseRequest, kv.RevokeLeaseResponse]
+REVOKE = _method("RevokeLease", kv.RevokeLeaseRequest, kv.RevokeLeaseResponse)
+
 _ENDPOINT = re.compile(r"(?:https?://)?((?:[\w.-]+|\[[0-9A-Fa-f:.]+\]):(\d{1,5}))/?", re.ASCII)
 
 
@@ -38,64 +62,38 @@ def parse_endpoint(text: str) -> str | None:
     return found[1] if found and 0 < int(found[2]) < 1 << 16 else None
 
 
-class Connection:
-    """A channel and its calls. It connects when it is first used, and closes when nothing refers to it any more."""
-
-    def __init__(self, endpoint: str, credentials: grpc.ChannelCredentials | None) -> None:
-        self.credentials = credentials
-        self.is_closed = False
-        target = f"dns:///{endpoint}"
-        if credentials is None:
-            self.channel = grpc.insecure_channel(target, _OPTIONS)
-        else:
-            options = [*_OPTIONS, ("grpc.ssl_target_name_override", NODE_NAME)]
-            self.channel = grpc.secure_channel(target, credentials, options)
-        unary, stream, path = self.channel.unary_unary, self.channel.unary_stream, "/mainstay.v1.Kv/"
-        self.find_primary = unary(
-            f"{path}FindPrimary", kv.FindPrimaryRequest.SerializeToString, kv.FindPrimaryResponse.FromString
-        )
-        self.write = unary(f"{path}Write", kv.WriteRequest.SerializeToString, kv.WriteResponse.FromString)
-        self.get = unary(f"{path}Get", kv.GetRequest.SerializeToString, kv.GetResponse.FromString)
-        self.scan = stream(f"{path}Scan", kv.ScanRequest.SerializeToString, kv.ScanPage.FromString)
-        self.watch = stream(f"{path}Watch", kv.WatchRequest.SerializeToString, kv.WatchEvent.FromString)
-
-    def close(self) -> None:
-        """Cancels all calls."""
-        self.is_closed = True
-        self.channel.close()
-
-
 class Node:
     """A node that the client knows."""
 
-    def __init__(self, endpoint: str, tls: Tls | None) -> None:
+    def __init__(self, shell: Shell, endpoint: str, tls: Tls | None) -> None:
         self.endpoint = endpoint
+        self._shell = shell
         self._tls = tls
-        self._connection: Connection | None = None
+        # The connection of each lane, and the certificates that it has.
+        self._lanes: dict[int, tuple[Connection, grpc.ChannelCredentials | None]] = {}
 
     def connection(self) -> Connection:
-        credentials = self._tls._current() if self._tls else None
-        connection = self._connection
-        if connection is None or connection.is_closed or connection.credentials is not credentials:
-            connection = self._connection = Connection(self.endpoint, credentials)
+        lane, credentials = self._shell.lane(), self._tls._current() if self._tls else None
+        connection, used = self._lanes.get(lane, (None, None))
+        if connection is None or connection.is_closed or used is not credentials:
+            name: Options = [("grpc.ssl_target_name_override", NODE_NAME)] if credentials else []
+            connection = self._shell.connect(f"dns:///{self.endpoint}", credentials, _OPTIONS + name)
+            self._lanes[lane] = connection, credentials
         return connection
 
     def disconnect(self) -> None:
         """Lets the next call resolve the name and connect at once. Calls in progress keep the old connection."""
-        self._connection = None
+        self._lanes = {}
 
-    def close(self) -> None:
-        if connection := self._connection:
-            connection.close()
+    async def close(self) -> None:
+        lanes, self._lanes = self._lanes, {}
+        for connection, _ in lanes.copy().values():
+            await connection.close()
 
-    def requires_tls(self) -> bool:
+    async def requires_tls(self) -> bool:
         """Whether the node refuses this client because it has no TLS. gRPC hides the reason."""
         if self._tls:
             return False
         host, _, port = self.endpoint.rpartition(":")
-        try:
-            with socket.create_connection((host.strip("[]"), int(port)), timeout=0.5) as probe:
-                probe.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-                return b"requires TLS" in probe.recv(256)
-        except (OSError, UnicodeError):
-            return False
+        preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        return b"requires TLS" in await self._shell.exchange(host.strip("[]"), int(port), preface, 0.5)

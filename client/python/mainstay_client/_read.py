@@ -5,9 +5,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
-from ._call import Attempt, Caller, Stream
+from ._call import Attempt, Caller, OneReader, Stream
 from ._errors import Error, can_retry
+from ._node import GET, SCAN
 from ._values import from_unix_us
+from ._write import Sessions
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 
@@ -33,42 +35,53 @@ def to_entry(found: kv.KeyValue) -> Entry:
     return Entry(found.key, found.value, found.version, expires_at)
 
 
-class Entries(Iterator[Entry]):
-    """The entries of a scan, which arrive in pages. After `NotExecuted`, you can continue to iterate."""
+class Scan:
+    """The entries of a scan, which arrive in pages."""
 
-    lsn: int
-    """The position of the scanned data. To see every later change, watch `after` it."""
-
-    def __init__(self, caller: Caller, request: kv.ScanRequest, timeout: float) -> None:
+    def __init__(self, caller: Caller, sessions: Sessions, request: kv.ScanRequest, timeout: float) -> None:
+        self.lsn: int | None = None
         self._caller = caller
+        self._sessions = sessions
         self._timeout = timeout
         # Always the request for the entries that have not arrived yet.
         self._request = request
         self._stream: Stream[kv.ScanPage] | None = None
         self._page: Iterator[kv.KeyValue] = iter(())
         self._is_complete = False
-        self._next_page()
+        self._reader = OneReader("scan")
 
-    def __next__(self) -> Entry:
-        while (found := next(self._page, None)) is None:
-            if self._is_complete:
-                raise StopIteration
-            self._next_page()
-        return to_entry(found)
+    async def start(self) -> None:
+        """Fetches the first page, unless that has happened."""
+        if self.lsn is None and not self._is_complete:
+            with self._reader, self._sessions.settling() as self._request.settled:
+                await self._next_page()
 
-    def _next_page(self) -> None:
+    def take(self) -> Entry | None:
+        """Returns the next entry if it has arrived."""
+        found = next(self._page, None)
+        return None if found is None else to_entry(found)
+
+    async def next(self) -> Entry | None:
+        """Returns the next entry, or `None` at the end."""
+        await self.start()
+        with self._reader:
+            while (entry := self.take()) is None and not self._is_complete:
+                await self._next_page()
+        return entry
+
+    async def _next_page(self) -> None:
         deadline = time.monotonic() + self._timeout
         page = None
         if self._stream is not None:
             try:
-                page = self._stream.next(deadline)
+                page = await self._stream.next(deadline)
             except Error as error:
                 self._stream = None
                 # With `LIMIT`, the node has ended the stream because the program was slow to read it.
                 if not (can_retry(error) or error.code == "LIMIT") or time.monotonic() >= deadline:
                     raise
         if self._stream is None:
-            self._stream, page = self._caller.at_primary(deadline, self._open)
+            self._stream, page = await self._caller.at_primary(deadline, self._open)
         if page is None:
             self._is_complete = True
             return
@@ -88,12 +101,12 @@ class Entries(Iterator[Entry]):
         self._is_complete = (request.reverse and not last) or request.limit == len(page.entries)
         request.limit = max(request.limit - len(page.entries), 0)
 
-    def _open(self, attempt: Attempt) -> tuple[Stream[kv.ScanPage], kv.ScanPage]:
+    async def _open(self, attempt: Attempt) -> tuple[Stream[kv.ScanPage], kv.ScanPage]:
         request = kv.ScanRequest()
         request.CopyFrom(self._request)
         if attempt.primary.is_relay:
             # A relay forwards no streams. It reads its own data, as of an LSN that the primary has confirmed.
             position = kv.GetRequest(at_lsn=request.at_lsn, settled=True)
-            request.at_lsn = attempt.send(attempt.connection.get, position).lsn
+            request.at_lsn = (await attempt.send(GET, position)).lsn
             request.consistency, request.settled = kv.CONSISTENCY_STALE, False
-        return attempt.open(attempt.connection.scan, request)
+        return await attempt.open(SCAN, request)

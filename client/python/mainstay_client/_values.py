@@ -8,6 +8,12 @@ Bytes = str | bytes | bytearray | memoryview
 
 Seconds = float | timedelta
 
+TIMEOUT_MAX = 3600
+"""The longest timeout of a call. The cluster forgets a session after an hour, and would execute a later retry again."""
+
+WAIT_MAX = 1e9
+"""The longest timeout of a wait that is not a call, in seconds."""
+
 
 def to_bytes(data: Bytes, what: str) -> bytes:
     if isinstance(data, str):
@@ -25,6 +31,10 @@ def to_seconds(time: Seconds, what: str, maximum: float) -> float:
     if not 0 < seconds <= maximum:
         raise ValueError(f"{what} must be more than 0 and at most {maximum:.0f} seconds, not {seconds}")
     return seconds
+
+
+def to_timeout(timeout: Seconds | None, default: float) -> float:
+    return default if timeout is None else to_seconds(timeout, "timeout", TIMEOUT_MAX)
 
 
 def to_ttl_ms(ttl: Seconds) -> int:

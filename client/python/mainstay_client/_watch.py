@@ -6,13 +6,14 @@ If a stream breaks, the client opens a new one after the last LSN that it has re
 
 import math
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from ._call import PAUSE_MIN, Caller, Stream
-from ._errors import Error, can_retry
-from ._values import from_unix_us
+from ._call import PAUSE_MIN, Caller, OneReader, Stream
+from ._errors import Error, NeverRetry, can_retry
+from ._node import WATCH
+from ._shell import Task
+from ._values import WAIT_MAX, Seconds, from_unix_us, to_seconds
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 
@@ -54,85 +55,135 @@ class Change:
     operations: tuple[Operation, ...]
 
 
-class Changes(Iterator[Change]):
-    """The changes of a watch. Iterating waits for the next one, and can continue after `NotExecuted`."""
+class Watch:
+    """The changes of a watch."""
 
     def __init__(self, caller: Caller, request: kv.WatchRequest, timeout: float) -> None:
+        self.is_closed = False
         self._caller = caller
         self._timeout = timeout
         # Always the request for the changes that were not returned yet.
         self._request = request
         self._stream: Stream[kv.WatchEvent] | None = None
-        self._is_closed = False
-        # Connect now, so that the watch has every write that the program makes next.
-        if not self._is_complete():
-            self._connect()
+        # A change that was not returned yet.
+        self._event: kv.WatchEvent | None = None
+        # The task that continues to wait after a poll has timed out, and its error.
+        self._fetching: Task | None = None
+        self._error: Error | None = None
+        self._has_reported_end = False
+        self._reader = OneReader("watch")
 
     @property
-    def lsn(self) -> int:
-        """All changes up to this position were returned. A later watch continues `after` it."""
-        return self._request.from_lsn - 1
+    def lsn(self) -> int | None:
+        return self._request.from_lsn - 1 if self._request.from_lsn else None
 
     def close(self) -> None:
-        """Ends the watch. Another thread may call this to end a loop that waits for a change."""
-        self._is_closed = True
-        if stream := self._stream:
+        self.is_closed = True
+        stream, self._stream = self._stream, None
+        if stream:
             stream.close()
 
-    def __enter__(self) -> "Changes":
-        return self
+    async def start(self) -> None:
+        """Connects, so that the watch has every write that the program makes next."""
+        if self._stream is None and self._fetching is None and not self._is_complete():
+            with self._reader:
+                await self._connect()
 
-    def __exit__(self, *exception: object) -> None:
+    async def poll(self, timeout: Seconds) -> Change | None:
+        deadline = time.monotonic() + to_seconds(timeout, "timeout", WAIT_MAX)
+        if self._has_reported_end:
+            # Otherwise, a loop that ignores `closed` would spin.
+            raise NeverRetry("the watch has ended; stop polling when its `closed` is true", "CLOSED")
+        change = await self.next(deadline)
+        self._has_reported_end = change is None and self.is_closed
+        return change
+
+    async def next(self, deadline: float = math.inf) -> Change | None:
+        """Returns the next change, or `None` at the deadline or at the end."""
+        with self._reader:
+            while not self._is_complete():
+                if self._fetching is None and (event := self._event):
+                    change, self._event = _to_change(event), None
+                    self._advance(event)
+                    return change
+                if self._fetching is None and deadline == math.inf:
+                    await self._fetch()
+                elif not await self._fetch_until(deadline):
+                    return None
         self.close()
+        return None
 
-    def __next__(self) -> Change:
+    async def _fetch_until(self, deadline: float) -> bool:
+        """Keeps the stream at the deadline. Connecting again could take longer than each poll has."""
+
+        async def fetch() -> None:
+            try:
+                await self._fetch()
+            except Error as error:
+                self._error = error
+
+        task = self._fetching = self._fetching or self._caller.shell.spawn("watch", object(), fetch)
+        try:
+            if not await task.join(deadline - time.monotonic()):
+                return False
+        except BaseException:
+            task.cancel()
+            raise
+        error, self._error, self._fetching = self._error, None, None
+        if error:
+            raise error
+        return True
+
+    async def _fetch(self) -> None:
+        """Waits until there is a change, or the watch has ended."""
         while not self._is_complete():
-            if self._stream is None:
-                self._connect()
-            elif (event := self._receive(self._stream)) is not None:
-                self._advance(event)
+            if (stream := self._stream) is None:
+                await self._connect()
+            elif (event := await self._receive(stream)) is None:
+                await self._caller.shell.sleep(PAUSE_MIN)
+            elif event.operations:
+                self._event = event
+                return
+            else:
                 # An event without operations only reports progress.
-                if event.operations:
-                    return _to_change(event)
-        self.close()
-        raise StopIteration
+                self._advance(event)
 
     def _is_complete(self) -> bool:
-        return self._is_closed or 0 < self._request.to_lsn < self._request.from_lsn
+        return self.is_closed or 0 < self._request.to_lsn < self._request.from_lsn
 
-    def _receive(self, stream: Stream[kv.WatchEvent]) -> kv.WatchEvent | None:
+    async def _receive(self, stream: Stream[kv.WatchEvent]) -> kv.WatchEvent | None:
         try:
-            event = stream.next(math.inf)
+            event = await stream.next(math.inf)
         except Error as error:
             self._stream = None
-            if not can_retry(error) and not self._is_closed:
+            if not can_retry(error) and not self.is_closed:
                 raise
-        else:
-            if event is not None:
-                return event
+            return None
+        if event is None:
             self._stream = None
-            if self._request.to_lsn and not self._is_closed:
+            if self._request.to_lsn and not self.is_closed:
                 self._request.from_lsn = self._request.to_lsn + 1
-        time.sleep(PAUSE_MIN)
-        return None
+        return event
 
     def _advance(self, event: kv.WatchEvent) -> None:
         self._request.from_lsn = event.lsn + 1
         self._request.history = event.history or self._request.history
 
-    def _connect(self) -> None:
+    async def _connect(self) -> None:
         try:
-            self._stream, start = self._caller.at_primary(
+            self._stream, start = await self._caller.at_primary(
                 time.monotonic() + self._timeout,
-                lambda attempt: attempt.open(attempt.connection.watch, self._request),
-                is_canceled=lambda: self._is_closed,
+                lambda attempt: attempt.open(WATCH, self._request),
+                is_canceled=lambda: self.is_closed,
             )
         except Error:
-            if self._is_closed:
+            if self.is_closed:
                 return
             raise
         # The first event has no operations. It reports the LSN before the start.
         self._advance(start)
+        if self.is_closed:
+            self.close()
 
 
 def _to_change(event: kv.WatchEvent) -> Change:

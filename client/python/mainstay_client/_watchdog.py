@@ -3,18 +3,19 @@
 A primary that is paused or cut off gives no error. Without this, its calls would wait until their timeout.
 """
 
-import threading
+import contextlib
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from ._errors import NeverRetry
 from ._route import SILENCE, Primary, Route
+from ._shell import Shell
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False, slots=True)
 class Wait:
-    """A thread waits for an answer."""
+    """A call waits for an answer."""
 
     primary: Primary
     cancel: Callable[[], object]
@@ -23,37 +24,44 @@ class Wait:
 
 
 class Watchdog:
-    """Has a thread only while there are calls."""
+    """Has a task only while there are calls."""
 
-    def __init__(self, route: Route) -> None:
+    def __init__(self, shell: Shell, route: Route) -> None:
+        self._shell = shell
         self._route = route
-        self._lock = threading.Lock()
         self._waits: set[Wait] = set()
-        self._is_running = self._was_used = False
+        self._was_used = False
+        self._task_key = object()
 
-    @contextmanager
-    def watching(self, wait: Wait) -> Iterator[None]:
-        try:
-            with self._lock:
-                self._waits.add(wait)
-                self._was_used = True
-                if not self._is_running:
-                    threading.Thread(target=self._run, name="mainstay-watchdog", daemon=True).start()
-                    self._is_running = True
-            yield
-        finally:
-            with self._lock:
-                self._waits.discard(wait)
+    def add(self, wait: Wait) -> None:
+        self._waits.add(wait)
+        self._was_used = True
+        self._start()
 
-    def _run(self) -> None:
-        while True:
-            time.sleep(SILENCE)
-            with self._lock:
-                if not self._waits and not self._was_used:
-                    self._is_running = False
-                    return
-                waits, self._was_used = list(self._waits), False
-            now = time.monotonic()
-            for wait in waits:
-                if now >= wait.deadline or (now - wait.begun >= SILENCE and self._route.is_replaced(wait.primary)):
-                    wait.cancel()
+    def remove(self, wait: Wait) -> None:
+        self._waits.discard(wait)
+
+    def _start(self) -> None:
+        # While the interpreter exits, a call still has its deadline.
+        with contextlib.suppress(NeverRetry):
+            self._shell.spawn("watchdog", self._task_key, self._run)
+
+    async def _run(self) -> None:
+        while self._waits or (self._was_used and not self._route.is_closed):
+            self._was_used = False
+            await self._route.until_closed(SILENCE)
+            self._cancel_due(time.monotonic())
+        # From now on, a call starts another task. One that came just before has relied on this one.
+        self._task_key = object()
+        if self._waits:
+            self._start()
+
+    def _cancel_due(self, now: float) -> None:
+        waits = self._waits.copy()
+        if any(now - wait.begun >= SILENCE for wait in waits):
+            self._route.look_for_successor()
+        for wait in waits:
+            is_replaced = now - wait.begun >= SILENCE and self._route.is_replaced(wait.primary)
+            if is_replaced or now >= wait.deadline or self._route.is_closed:
+                self.remove(wait)
+                wait.cancel()

@@ -1,8 +1,7 @@
 """Writes: atomic batches with conditions, and the sessions that make their retries safe."""
 
 import secrets
-import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,7 +9,8 @@ from typing import Literal
 
 from ._call import Attempt, Caller
 from ._errors import Indeterminate, NeverRetry, NotExecuted
-from ._node import MESSAGE_BYTES_MAX
+from ._lease import BaseLease
+from ._node import MESSAGE_BYTES_MAX, WRITE
 from ._values import Bytes, Seconds, from_unix_us, prefix_end, to_bytes, to_integer, to_ttl_ms
 from .generated.mainstay.v1 import kv_pb2 as kv
 
@@ -58,12 +58,21 @@ class Write:
     def __init__(self) -> None:
         self._request = kv.WriteRequest()
 
-    def put(self, key: Bytes, value: Bytes, *, ttl: Seconds | None = None) -> "Write":
-        """Sets a key. With `ttl`, it expires that many seconds after the commit."""
-        ttl_ms = 0 if ttl is None else to_ttl_ms(ttl)
-        self._request.operations.add(
-            put=kv.Put(key=to_bytes(key, "key"), value=to_bytes(value, "value"), ttl_ms=ttl_ms)
-        )
+    def put(self, key: Bytes, value: Bytes, *, ttl: Seconds | None = None, lease: BaseLease | None = None) -> "Write":
+        """Sets a key. It expires `ttl` seconds after the commit, or when `lease` ends.
+
+        If the lease has already ended, the write raises `NeverRetry` with the code `LEASE_GONE`.
+        """
+        put = kv.Put(key=to_bytes(key, "key"), value=to_bytes(value, "value"))
+        if ttl is not None:
+            put.ttl_ms = to_ttl_ms(ttl)
+        if lease is not None:
+            if not isinstance(lease, BaseLease):
+                raise TypeError(f"lease must be a lease from db.lease(ttl), not {type(lease).__name__}")
+            if ttl is not None:
+                raise ValueError("a key cannot have both a ttl and a lease")
+            put.lease = lease.id
+        self._request.operations.add(put=put)
         return self
 
     def delete(self, key: Bytes) -> "Write":
@@ -114,71 +123,69 @@ class Written:
     """The results of the increments, in their order."""
 
 
-class Writer:
-    """Sends the writes of a client, and remembers those with an unknown outcome until a read has settled them."""
+class Sessions:
+    """The sessions of a client in one process. Remembers writes with an unknown outcome until a read settles them."""
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-        self._lock = threading.Lock()
+    def __init__(self) -> None:
         # The cluster remembers only the last write of a session, so concurrent writes need different ones.
-        self._idle_sessions: list[tuple[int, int]] = []
-        self._unknown = self._settled = 0
-
-    def write(self, write: Write, ack: Ack, deadline: float) -> Written:
-        if not isinstance(write, Write):
-            raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
-        if ack not in _ACKS:
-            raise ValueError(f"ack must be one of {', '.join(_ACKS)}, not {ack!r}")
-        # A copy, because other threads may send the same write.
-        request = kv.WriteRequest(ack=_ACKS[ack], replicated=ack == "replicated")
-        request.MergeFrom(write._request)
-        # The session and the number of attempts need some bytes, too.
-        if (size := request.ByteSize() + 32) > MESSAGE_BYTES_MAX:
-            text = f"the write has {size} bytes, but the limit is {MESSAGE_BYTES_MAX}; split it into smaller writes"
-            raise NeverRetry(text, "LIMIT")
-
-        def send(attempt: Attempt) -> kv.WriteResponse:
-            request.unanswered = attempt.unanswered
-            return attempt.send(attempt.connection.write, request)
-
-        with self._session() as (request.session, request.sequence):
-            try:
-                done = self._caller.at_primary(deadline, send, writes=True)
-            except Indeterminate as error:
-                if error.code != "TIMEOUT" or ack not in ("replicated", "archived"):
-                    raise
-                note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
-                raise Indeterminate(f"{error}; {note}", error.code) from None
-            if request.replicated and done.level == "local":
-                text = "the outcome is unknown: the primary is too old to wait for the replicas; upgrade it"
-                raise Indeterminate(text, "INDETERMINATE")
-        time = from_unix_us(done.commit_ts_us)
-        return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))
+        self._idle: list[tuple[int, int]] = []
+        # Each unknown outcome gets a new mark. Reads wait while it is not the one that a read has settled.
+        self._unknown = self._settled = object()
 
     @contextmanager
-    def _session(self) -> Iterator[tuple[int, int]]:
+    def writing(self) -> Iterator[tuple[int, int]]:
         """Yields a session and its next sequence number."""
-        with self._lock:
+        try:
+            session, last = self._idle.pop()
+        except IndexError:
             # Not from `random`: programs seed it, and their workers would then get each other's results.
-            idle = self._idle_sessions
-            session, last = idle.pop() if idle else (secrets.randbits(64) or 1, secrets.randbits(48))
-        is_known = False
+            session, last = secrets.randbits(64) or 1, secrets.randbits(48)
         try:
             yield session, last + 1
-            is_known = True
         except (NotExecuted, NeverRetry):
-            is_known = True
+            raise
+        except BaseException:
+            # Ctrl-C and the cancellation of a task also leave the outcome unknown.
+            self._unknown = object()
             raise
         finally:
-            # An interrupt such as Ctrl-C also leaves the outcome unknown.
-            with self._lock:
-                self._unknown += not is_known
-                self._idle_sessions.append((session, last + 1))
+            self._idle.append((session, last + 1))
 
     @contextmanager
     def settling(self) -> Iterator[bool]:
         """Yields whether a read must wait for writes with an unknown outcome. They could otherwise appear after it."""
         unknown = self._unknown
-        yield unknown > self._settled
-        with self._lock:
-            self._settled = max(self._settled, unknown)
+        yield unknown is not self._settled
+        self._settled = unknown
+
+
+async def execute(caller: Caller, sessions: Sessions, write: Write, ack: Ack, deadline: float) -> Written:
+    if not isinstance(write, Write):
+        raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
+    if ack not in _ACKS:
+        raise ValueError(f"ack must be one of {', '.join(_ACKS)}, not {ack!r}")
+    # A copy, because other threads may send the same write.
+    request = kv.WriteRequest(ack=_ACKS[ack], replicated=ack == "replicated")
+    request.MergeFrom(write._request)
+    # The session and the number of attempts need some bytes, too.
+    if (size := request.ByteSize() + 32) > MESSAGE_BYTES_MAX:
+        text = f"the write has {size} bytes, but the limit is {MESSAGE_BYTES_MAX}; split it into smaller writes"
+        raise NeverRetry(text, "LIMIT")
+
+    def send(attempt: Attempt) -> Awaitable[kv.WriteResponse]:
+        request.unanswered = attempt.unanswered
+        return attempt.send(WRITE, request)
+
+    with sessions.writing() as (request.session, request.sequence):
+        try:
+            done = await caller.at_primary(deadline, send, writes=True)
+        except Indeterminate as error:
+            if error.code != "TIMEOUT" or ack not in ("replicated", "archived"):
+                raise
+            note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
+            raise Indeterminate(f"{error}; {note}", error.code) from None
+        if request.replicated and done.level == "local":
+            text = "the outcome is unknown: the primary is too old to wait for the replicas; upgrade it"
+            raise Indeterminate(text, "INDETERMINATE")
+    time = from_unix_us(done.commit_ts_us)
+    return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))

@@ -15,10 +15,12 @@ BINARY = os.path.abspath(os.environ.get("MAINSTAY_BINARY", ROOT / "target/debug/
 TIMEOUT = 120
 """Seconds for anything that must succeed, even on a busy machine."""
 
+IS_PRIMARY = 'mainstay_role{role="primary"} 1.0'
+
 T = TypeVar("T")
 
 
-def until(check: Callable[[], T]) -> T:
+def until(check: Callable[[], T | None]) -> T:
     """Repeats a check until its result is true."""
     deadline = time.monotonic() + TIMEOUT
     while not (result := check()):
@@ -105,5 +107,5 @@ class Cluster:
 
     def primary(self) -> Node:
         """Waits until every node has caught up, so that the cluster survives the loss of its primary."""
-        wanted = {'mainstay_role{role="primary"} 1.0', "mainstay_tolerated_failures 1.0"}
+        wanted = {IS_PRIMARY, "mainstay_tolerated_failures 1.0"}
         return until(lambda: [node for node in self.nodes if wanted <= set(node.metrics())])[0]

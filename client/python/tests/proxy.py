@@ -24,8 +24,10 @@ class Proxy(grpc.GenericRpcHandler):
         self.gets: list[kv.GetRequest] = []
         """The reads that have passed."""
         self.messages_per_stream: int | None = None
+        self.streams: set[object] = set()
+        """The streams that are open."""
         self._channel: Any = grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)])
-        self._server = grpc.server(ThreadPoolExecutor(16), [self], options=[("grpc.so_reuseport", 0)])
+        self._server = grpc.server(ThreadPoolExecutor(128), [self], options=[("grpc.so_reuseport", 0)])
         self.endpoint = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
 
@@ -64,7 +66,10 @@ class Proxy(grpc.GenericRpcHandler):
 
     def _stream(self, path: str, headers: Any, request: bytes, context: Any) -> Iterator[bytes]:
         call = self._channel.unary_stream(path)(request, None, headers)
-        context.add_callback(call.cancel)
+        if not context.add_callback(call.cancel):
+            call.cancel()
+        self.streams.add(call)
+        call.add_done_callback(self.streams.discard)
         try:
             for number, response in enumerate(call, 1):
                 yield response

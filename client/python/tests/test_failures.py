@@ -5,13 +5,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import NewCluster
+from conftest import Connect, NewCluster
 from nodes import TIMEOUT, mainstay, until
 
-from mainstay_client import Client, Indeterminate, NeverRetry, NotExecuted, Put, Write
+from mainstay_client import Indeterminate, NeverRetry, NotExecuted, Put, Write
 
 
-def test_each_increment_counts_once_while_primaries_are_killed_and_paused(new_cluster: NewCluster) -> None:
+def test_each_increment_counts_once_while_primaries_are_killed_and_paused(
+    connect: Connect, new_cluster: NewCluster
+) -> None:
     cluster = new_cluster(3).start()
     counters = [b"n/0", b"n/1", b"n/2"]
     # For each thread: the counters, and the sums that were acknowledged.
@@ -37,7 +39,7 @@ def test_each_increment_counts_once_while_primaries_are_killed_and_paused(new_cl
         goals = [len(results) + 10 for results in acknowledged]
         until(lambda: all(len(r) >= goal or t.done() for r, goal, t in zip(acknowledged, goals, counting, strict=True)))
 
-    with ThreadPoolExecutor(9) as threads, Client(cluster.endpoints, timeout=TIMEOUT) as db:
+    with ThreadPoolExecutor(9) as threads, connect(cluster.endpoints, timeout=TIMEOUT) as db:
         changes = db.watch("n/")
         watching = threads.submit(watch)
         counting = [threads.submit(count, results) for results in acknowledged]
@@ -65,9 +67,9 @@ def test_each_increment_counts_once_while_primaries_are_killed_and_paused(new_cl
 
 
 @pytest.mark.parametrize("failure", ["kill", "pause"])
-def test_a_scan_continues_at_the_next_primary(new_cluster: NewCluster, failure: str) -> None:
+def test_a_scan_continues_at_the_next_primary(connect: Connect, new_cluster: NewCluster, failure: str) -> None:
     cluster = new_cluster(3).start()
-    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
+    with connect(cluster.endpoints, timeout=TIMEOUT) as db:
         # More than the buffers between node and client hold.
         keys = [f"k/{number:03}".encode() for number in range(200)]
         for key in keys:
@@ -80,19 +82,19 @@ def test_a_scan_continues_at_the_next_primary(new_cluster: NewCluster, failure: 
         assert found + [entry.key for entry in entries] == keys
 
 
-def test_one_endpoint_is_enough_to_find_the_primary(new_cluster: NewCluster) -> None:
+def test_one_endpoint_is_enough_to_find_the_primary(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(3).start()
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
-    with Client(replica.endpoint, timeout=TIMEOUT) as db:
+    with connect(replica.endpoint, timeout=TIMEOUT) as db:
         db.put("a", "1")
         replica.kill()
         assert db.increment("a") == 2
 
 
-def test_errors_tell_not_executed_from_unknown(new_cluster: NewCluster) -> None:
+def test_errors_tell_not_executed_from_unknown(connect: Connect, new_cluster: NewCluster) -> None:
     (node,) = new_cluster(1).nodes
-    with Client(node.endpoint, timeout=TIMEOUT) as db:
+    with connect(node.endpoint, timeout=TIMEOUT) as db:
         with pytest.raises(NotExecuted, match=f"{node.endpoint}") as error:
             db.increment("n", timeout=0.5)
         assert error.value.code == "UNREACHABLE"
@@ -109,9 +111,9 @@ def test_errors_tell_not_executed_from_unknown(new_cluster: NewCluster) -> None:
         assert db.increment("n") == 2
 
 
-def test_closing_ends_a_watch_that_waits_for_a_primary(new_cluster: NewCluster) -> None:
+def test_closing_ends_a_watch_that_waits_for_a_primary(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(1).start()
-    with ThreadPoolExecutor() as threads, Client(cluster.endpoints, timeout=3600) as db:
+    with ThreadPoolExecutor() as threads, connect(cluster.endpoints, timeout=3600) as db:
         changes = db.watch()
         cluster.kill()
         result = threads.submit(list, changes)
@@ -121,9 +123,9 @@ def test_closing_ends_a_watch_that_waits_for_a_primary(new_cluster: NewCluster) 
         assert result.result(TIMEOUT) == []
 
 
-def test_a_timeout_names_the_level_that_a_write_has_waited_for(new_cluster: NewCluster) -> None:
+def test_a_timeout_names_the_level_that_a_write_has_waited_for(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(3, "--mode", "async").start()
-    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
+    with connect(cluster.endpoints, timeout=TIMEOUT) as db:
         db.put("a", "1", ack="replicated")
         for node in cluster.nodes:
             node.pause()
@@ -131,9 +133,9 @@ def test_a_timeout_names_the_level_that_a_write_has_waited_for(new_cluster: NewC
             db.put("a", "2", ack="replicated", timeout=0.5)
 
 
-def test_a_running_client_follows_a_restore(new_cluster: NewCluster) -> None:
+def test_a_running_client_follows_a_restore(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(3).start()
-    with Client(cluster.endpoints, timeout=TIMEOUT) as db, ThreadPoolExecutor() as threads:
+    with connect(cluster.endpoints, timeout=TIMEOUT) as db, ThreadPoolExecutor() as threads:
         db.put("order/1", "paid", ack="archived")
         good = db.write(Write().increment("orders")).lsn
         changes = db.watch("order/")
@@ -158,18 +160,20 @@ def test_a_running_client_follows_a_restore(new_cluster: NewCluster) -> None:
         assert error.value.code == "LOG_GONE"
 
 
-def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(new_cluster: NewCluster) -> None:
+def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(
+    connect: Connect, new_cluster: NewCluster
+) -> None:
     cluster = new_cluster(1)
     # A repository would keep the node from leading with old data.
     cluster.nodes[0].args.clear()
     data = cluster.nodes[0].data
     cluster.start().kill()
     image = shutil.copytree(data, data.with_name("image"))
-    with Client(cluster.start().endpoints, timeout=TIMEOUT) as earlier:
+    with connect(cluster.start().endpoints, timeout=TIMEOUT) as earlier:
         earlier.put("a", "0")
     # Each start raises the epoch.
     cluster.kill()
-    with Client(cluster.start().endpoints, timeout=TIMEOUT) as db:
+    with connect(cluster.start().endpoints, timeout=TIMEOUT) as db:
         db.put("a", "1")
         cluster.kill()
         with pytest.raises(NotExecuted):
@@ -185,13 +189,15 @@ def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(ne
             return str(error.value)
 
         until(lambda: "set back to older disks, and the application needs a new client" in refusal())
-    with Client(cluster.endpoints, timeout=TIMEOUT) as new:
+    with connect(cluster.endpoints, timeout=TIMEOUT) as new:
         assert new.get("a") is None
 
 
-def test_a_client_never_returns_to_an_old_timeline_or_another_cluster(new_cluster: NewCluster) -> None:
+def test_a_client_never_returns_to_an_old_timeline_or_another_cluster(
+    connect: Connect, new_cluster: NewCluster
+) -> None:
     old, restored = new_cluster(1).start(), new_cluster(1)
-    with Client([old.endpoints, restored.endpoints], timeout=TIMEOUT) as db:
+    with connect([old.endpoints, restored.endpoints], timeout=TIMEOUT) as db:
         db.put("a", "1", ack="archived")
         old.kill()
         (node,) = restored.nodes
@@ -213,14 +219,14 @@ def test_a_client_never_returns_to_an_old_timeline_or_another_cluster(new_cluste
         until(lambda: refuses("belongs to cluster"))
 
 
-def test_a_watch_notices_that_the_disk_was_set_back(new_cluster: NewCluster) -> None:
+def test_a_watch_notices_that_the_disk_was_set_back(connect: Connect, new_cluster: NewCluster) -> None:
     (node,) = new_cluster(1).nodes
     node.args, copy = [], node.data.with_name("copy")
     node.start()
     node.kill()
     shutil.copytree(node.data, copy)
     node.start()
-    with Client(node.endpoint, timeout=TIMEOUT) as db, db.watch() as changes:
+    with connect(node.endpoint, timeout=TIMEOUT) as db, db.watch() as changes:
         db.put("a", "lost")
         next(changes)
         node.kill()

@@ -1,15 +1,18 @@
 """Reads, writes, scans and watches on one node."""
 
 import asyncio
+import inspect
 import pickle
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from datetime import timedelta
 from typing import Any
 
 import pytest
+from conftest import Connect
 from nodes import TIMEOUT, until
 
+import mainstay_client
 from mainstay_client import (
     Ack,
     Client,
@@ -102,10 +105,12 @@ def test_the_largest_keys_and_values_work(db: Client) -> None:
         (lambda db: db.write(Write()), NeverRetry, "no operation"),
         (lambda db: db.get_many("text"), TypeError, "list"),
         (lambda db: db.scan(limit=0), ValueError, "limit"),
-        (lambda db: Client("db1"), ValueError, "HOST:PORT"),
-        (lambda db: Client("https://db1:7400"), ValueError, "needs TLS"),
-        (lambda db: Client([]), ValueError, "no endpoint"),
-        (lambda db: Client("db1:7400", token="secret"), ValueError, "needs TLS"),
+        (lambda db: db.watch().poll(0), ValueError, "timeout"),
+        (lambda db: db.lock("a", 0.5), ValueError, "at least 1 second"),
+        (lambda db: db.try_lock("a", timedelta(days=2)), ValueError, "at most 86400"),
+        (lambda db: db.lock(b"a" * 65536, 10), NeverRetry, "65535"),
+        (lambda db: db.put("a", "1", lease=7), TypeError, "db.lease"),
+        (lambda db: db.put("a", "1", lease=db.lease(10), ttl=10), ValueError, "both"),
     ],
 )
 def test_bad_input_changes_nothing(db: Client, call: Callable[[Client], object], error: Any, says: str) -> None:
@@ -113,6 +118,20 @@ def test_bad_input_changes_nothing(db: Client, call: Callable[[Client], object],
     with pytest.raises(error, match=says):
         call(db)
     assert keys(db) == [b"text"]
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "token", "says"),
+    [
+        ("db1", None, "HOST:PORT"),
+        ("https://db1:7400", None, "needs TLS"),
+        ([], None, "no endpoint"),
+        ("db1:7400", "secret", "needs TLS"),
+    ],
+)
+def test_bad_settings_fail_at_once(connect: Connect, endpoints: object, token: str | None, says: str) -> None:
+    with pytest.raises(ValueError, match=says):
+        connect(endpoints, token=token)
 
 
 def test_a_scan_returns_its_range(db: Client) -> None:
@@ -155,6 +174,28 @@ def test_a_watch_continues_a_scan(db: Client) -> None:
     assert list(db.watch(after=end, until=end)) == []
 
 
+def test_a_poll_times_out_and_misses_nothing(db: Client) -> None:
+    with db.watch("k/") as changes:
+        assert changes.poll(0.05) is None
+        written = [db.put("k/1", str(number)).lsn for number in range(50)]
+        # The watch may have received a change meanwhile, but it has not returned it.
+        assert changes.lsn < written[0]
+        assert next(changes).lsn == written[0]
+        assert [until(lambda: changes.poll(0.000_1)).lsn for _ in written[1:]] == written[1:]
+        assert (changes.poll(0.05), changes.closed) == (None, False)
+    assert (changes.poll(3600), changes.closed) == (None, True)
+    with pytest.raises(NeverRetry, match="stop polling"):
+        changes.poll(3600)
+
+
+def test_a_watch_refuses_a_second_reader(db: Client) -> None:
+    with ThreadPoolExecutor() as threads, db.watch() as changes:
+        readers = [threads.submit(next, changes) for _ in range(2)]
+        (refused,), (waiting,) = wait(readers, TIMEOUT, FIRST_COMPLETED)
+        assert "give each one its own" in str(refused.exception())
+        assert db.put("a", "1").lsn == waiting.result(TIMEOUT).lsn
+
+
 def test_closing_ends_a_watch_of_another_thread(db: Client) -> None:
     closed, abandoned = db.watch("quiet/"), db.watch("quiet/")
     with ThreadPoolExecutor() as threads:
@@ -166,6 +207,16 @@ def test_closing_ends_a_watch_of_another_thread(db: Client) -> None:
         assert isinstance(results[1].exception(TIMEOUT), NeverRetry)
     with pytest.raises(NeverRetry, match="closed"):
         db.get("a")
+
+
+def test_both_clients_have_the_same_calls() -> None:
+    def calls(kind: type) -> dict[str, object]:
+        members = {name: getattr(kind, name) for name in dir(kind) if not name.startswith("_")}
+        return {name: callable(each) and inspect.signature(each).parameters for name, each in members.items()}
+
+    assert inspect.signature(Client) == inspect.signature(mainstay_client.AsyncClient)
+    for name in ("Client", "Changes", "Lease", "Lock"):
+        assert calls(getattr(mainstay_client, name)) == calls(getattr(mainstay_client, f"Async{name}"))
 
 
 def test_an_async_program_uses_threads(db: Client) -> None:

@@ -1,26 +1,19 @@
 """Whole programs: workers that are forked, programs that exit, and the examples of the manual."""
 
-import os
+import contextlib
 import re
-import subprocess
-import sys
+import signal
+import socket
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from conftest import NewCluster
-from nodes import ROOT, TIMEOUT, Cluster
+from nodes import ROOT, TIMEOUT, Cluster, Node, until
+from programs import PACKAGE, Programs, run
 
+import mainstay_client
 from mainstay_client import Client
-
-PACKAGE = ROOT / "client/python"
-
-
-def run(cluster: Cluster, *args: str | Path) -> str:
-    env = {**os.environ, "MAINSTAY_ENDPOINTS": cluster.endpoints, "PYTHONPATH": str(PACKAGE)}
-    done = subprocess.run([sys.executable, *args], env=env, capture_output=True, text=True, timeout=TIMEOUT)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
 
 WORKERS = """
 import multiprocessing, random
@@ -42,21 +35,47 @@ print(Client().increment("n"))
 
 @pytest.mark.parametrize("client", ["db", "Client()"])
 @pytest.mark.parametrize("before", ["", "db.put('a', '1')", "with Client() as first: first.put('a', '1')"])
-def test_forked_workers_have_their_own_sessions(db: Client, shared: Cluster, before: str, client: str) -> None:
-    assert run(shared, "-c", WORKERS.format(before=before, client=client)) == "81\n"
+def test_forked_workers_have_their_own_sessions(empty: Cluster, before: str, client: str) -> None:
+    assert run(empty, "-c", WORKERS.format(before=before, client=client)) == "81\n"
 
 
-def test_a_program_forks_right_after_a_call(db: Client, shared: Cluster, new_cluster: NewCluster) -> None:
+def test_a_program_forks_right_after_a_call(empty: Cluster, new_cluster: NewCluster) -> None:
     # The client still waits for the answer of this node when the call returns.
     (silent,) = new_cluster(1).start().nodes
     silent.pause()
-    before = f"db = Client('{shared.endpoints},{silent.endpoint}'); db.get('a')"
-    assert run(shared, "-c", WORKERS.format(before=before, client="Client()")) == "81\n"
+    before = f"db = Client('{empty.endpoints},{silent.endpoint}'); db.get('a')"
+    assert run(empty, "-c", WORKERS.format(before=before, client="Client()")) == "81\n"
 
 
-def test_a_program_exits_without_closing_anything(db: Client, shared: Cluster) -> None:
+LEADER = """
+import os, sys
+from mainstay_client import Client
+
+db = Client()
+with db.lock("lock", ttl=5) as lock:
+    for _ in range(20):
+        if (child := os.fork()) == 0:
+            assert not lock.is_alive
+            db.increment("n")
+            db.put("a", "1", condition=lock.condition)
+            lock.unlock()
+            db.close()
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    # The renewals continue after the forks.
+    assert not lock.lost(6)
+    db.put("a", "2", condition=lock.condition)
+"""
+
+
+def test_the_children_of_a_holder_use_its_condition_but_cannot_release_its_lock(empty: Cluster) -> None:
+    run(empty, "-c", LEADER)
+
+
+def test_a_program_exits_without_closing_anything(empty: Cluster) -> None:
     program = "import mainstay_client as m; db = m.Client(); watch, scan = db.watch(), db.scan(); db.put('a', '1')"
-    run(shared, "-c", program)
+    run(empty, "-c", program)
+    run(empty, "-c", f"{program}; db.lock('lock', 60); quiet = db.watch('quiet'); quiet.poll(0.01)")
 
 
 INTERRUPTED = """
@@ -75,24 +94,58 @@ assert [next(changes).lsn for _ in written] == written
 """
 
 
-def test_a_watch_continues_after_an_interrupt(db: Client, shared: Cluster) -> None:
-    run(shared, "-c", INTERRUPTED)
+def test_a_watch_continues_after_an_interrupt(empty: Cluster) -> None:
+    run(empty, "-c", INTERRUPTED)
+
+
+SERVICE = "# service.py"
+
+
+def examples(page: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 @pytest.mark.parametrize("page", ["client/python/README.md", "docs/guides/python.md"])
-def test_the_examples_of_a_page_run(db: Client, shared: Cluster, page: str) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
-    assert "b'order/1' b'paid'\n" in run(shared, "-c", "\n".join(blocks))
+def test_the_examples_of_a_page_run(empty: Cluster, page: str) -> None:
+    program = "\n".join(block for block in examples(page) if not block.startswith(SERVICE))
+    assert "b'order/1' b'paid'\n" in run(empty, "-c", program)
 
 
-def test_the_example_sells_each_seat_once(db: Client, shared: Cluster) -> None:
-    for number in range(1, 10):
-        db.put(f"seat/{number:02}", "Ada")
-    printed = [run(shared, ROOT / "examples/tickets.py", buyer, shared.endpoints) for buyer in ("Zoe", "Bob")]
+def test_the_service_of_the_guide_survives_its_leader_and_the_primary(new_cluster: NewCluster, tmp_path: Path) -> None:
+    cluster = new_cluster(3).start()
+    (service,) = (block for block in examples("docs/guides/python.md") if block.startswith(SERVICE))
+    # These nodes never start. They only reserve ports.
+    reserved = [Node(tmp_path, number) for number in range(2)]
+    ports = [int(node.endpoint.rpartition(":")[2]) for node in reserved]
+
+    def ask(port: int, text: str) -> str | None:
+        with contextlib.suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port), TIMEOUT) as s:
+            s.sendall(f"{text}\n".encode())
+            return s.makefile().read()
+        return None
+
+    with Programs(cluster) as programs, ThreadPoolExecutor(20) as threads:
+        first = programs.start("-c", service, str(ports[0]))
+        assert first.line().startswith("leading")
+        second = programs.start("-c", service, str(ports[1]))
+        assert until(lambda: ask(ports[1], "hello")) == "HELLO\n"
+        primary = cluster.primary()
+        answers = threads.map(lambda number: ask(ports[1], f"job {number}"), range(100))
+        first.send_signal(signal.SIGKILL)
+        primary.kill()
+        assert list(answers) == [f"JOB {number}\n" for number in range(100)]
+        assert second.line().startswith("leading")
+
+
+def test_the_example_sells_each_seat_once(empty: Cluster) -> None:
+    with Client(empty.endpoints, timeout=TIMEOUT) as db:
+        for number in range(1, 10):
+            db.put(f"seat/{number:02}", "Ada")
+    printed = [run(empty, ROOT / "examples/tickets.py", buyer, empty.endpoints) for buyer in ("Zoe", "Bob")]
     assert printed == ["seat/10 sold to Zoe\n", "no seat for Bob\n"]
 
 
 def test_the_package_has_the_version_of_the_server() -> None:
     files = [PACKAGE / "pyproject.toml", ROOT / "Cargo.toml"]
     package, server = (re.findall(r'^version = "(.*)"', file.read_text(), re.MULTILINE) for file in files)
-    assert package == server
+    assert package == server == [mainstay_client.__version__]

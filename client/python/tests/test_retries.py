@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import grpc
 import pytest
-from conftest import NewCluster
+from conftest import Connect, NewCluster
 from nodes import TIMEOUT, Cluster
 from proxy import Lost, Proxy, Send
 
@@ -20,9 +20,9 @@ def proxy(shared: Cluster) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def remote(db: Client, proxy: Proxy) -> Iterator[Client]:
+def remote(connect: Connect, db: Client, proxy: Proxy) -> Iterator[Client]:
     """A client of the same node as `db`, through the proxy."""
-    with Client(proxy.endpoint, timeout=TIMEOUT) as client:
+    with connect(proxy.endpoint, timeout=TIMEOUT) as client:
         yield client
 
 
@@ -102,7 +102,7 @@ def test_a_broken_scan_resumes_in_its_state(
     assert found == sorted(keys, reverse=reverse)[:limit]
 
 
-def test_a_call_leaves_a_silent_primary_whose_connection_stays_open(new_cluster: NewCluster) -> None:
+def test_a_call_leaves_a_silent_primary_whose_connection_stays_open(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(3).start()
     primary = cluster.primary()
     ended = threading.Event()
@@ -117,15 +117,15 @@ def test_a_call_leaves_a_silent_primary_whose_connection_stays_open(new_cluster:
         proxies = {node: stack.enter_context(Proxy(node.endpoint)) for node in cluster.nodes}
         stack.callback(ended.set)
         proxies[primary].writes.append(fall_silent)
-        db = stack.enter_context(Client([proxy.endpoint for proxy in proxies.values()], timeout=TIMEOUT))
+        db = stack.enter_context(connect([proxy.endpoint for proxy in proxies.values()], timeout=TIMEOUT))
         assert [db.increment("n"), db.increment("n")] == [1, 2]
 
 
-def test_a_client_works_through_one_replica(new_cluster: NewCluster) -> None:
+def test_a_client_works_through_one_replica(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(3).start()
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
-    with Proxy(replica.endpoint) as proxy, Client(proxy.endpoint, timeout=TIMEOUT) as db, db.watch() as changes:
+    with Proxy(replica.endpoint) as proxy, connect(proxy.endpoint, timeout=TIMEOUT) as db, db.watch() as changes:
         assert db.increment("n") == 1
         proxy.writes.append(lose_response)
         assert db.increment("n") == 2

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from conftest import Connect
 from nodes import TIMEOUT, Cluster, Node, mainstay, until
 
 from mainstay_client import Client, NeverRetry, NotExecuted, Tls
@@ -43,20 +44,22 @@ def may_write(db: Client, key: str) -> bool:
     return True
 
 
-def test_a_token_has_the_rights_of_its_user(node: Node, certs: Path, token: str, tmp_path: Path) -> None:
+def test_a_token_has_the_rights_of_its_user(
+    connect: Connect, node: Node, certs: Path, token: str, tmp_path: Path
+) -> None:
     # As PowerShell saves it.
     (tmp_path / "ca.crt").write_text((certs / "ca.crt").read_text(), "utf-16", newline="\r\n")
-    with Client(node.endpoint, tls=Tls(tmp_path / "ca.crt"), token=token) as db:
+    with connect(node.endpoint, tls=Tls(tmp_path / "ca.crt"), token=token) as db:
         assert [may_write(db, "app/1"), may_write(db, "secret")] == [True, False]
         assert [entry.key for entry in db.scan("app/")] == [b"app/1"]
         assert token.strip() not in repr(db)
-    with Client(node.endpoint, tls=Tls(certs / "ca.crt"), token="wrong") as db, pytest.raises(NeverRetry) as error:
+    with connect(node.endpoint, tls=Tls(certs / "ca.crt"), token="wrong") as db, pytest.raises(NeverRetry) as error:
         db.get("app/1")
     assert error.value.code == "UNAUTHENTICATED"
 
 
 def test_the_variables_of_the_command_line_apply(
-    node: Node, certs: Path, token: str, shared: Cluster, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, node: Node, certs: Path, token: str, shared: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(certs.parent))
     secure = {"ENDPOINTS": f" {node.endpoint}, "}
@@ -68,14 +71,16 @@ def test_the_variables_of_the_command_line_apply(
         with monkeypatch.context() as patch:
             for name, value in variables.items():
                 patch.setenv(f"MAINSTAY_{name}", value)
-            with Client() as db:
+            with connect() as db:
                 assert may_write(db, "secret") == is_admin
 
 
-def test_a_client_follows_its_certificate_files(node: Node, certs: Path, token: str, tmp_path: Path) -> None:
+def test_a_client_follows_its_certificate_files(
+    connect: Connect, node: Node, certs: Path, token: str, tmp_path: Path
+) -> None:
     for ending in ("crt", "key"):
         shutil.copy(certs / f"app.{ending}", tmp_path / f"own.{ending}")
-    with Client(node.endpoint, tls=Tls(certs / "ca.crt", tmp_path / "own.crt")) as db:
+    with connect(node.endpoint, tls=Tls(certs / "ca.crt", tmp_path / "own.crt")) as db:
         assert not may_write(db, "secret")
         shutil.copy(certs / "alice.crt", tmp_path / "own.crt")
         with pytest.raises(ValueError, match=r"own\.key"):
@@ -85,7 +90,7 @@ def test_a_client_follows_its_certificate_files(node: Node, certs: Path, token: 
 
 
 def test_wrong_settings_fail_at_once_and_say_what_to_change(
-    node: Node, certs: Path, shared: Cluster, tmp_path: Path
+    connect: Connect, node: Node, certs: Path, shared: Cluster, tmp_path: Path
 ) -> None:
     mainstay("cert", "create-ca", directory=tmp_path)
     plain, tls = shared.nodes[0], Tls(certs / "ca.crt")
@@ -98,7 +103,7 @@ def test_wrong_settings_fail_at_once_and_say_what_to_change(
         (plain.peer, None, "port for clients"),
     ]:
         # The test would time out before the client.
-        with Client(endpoint, tls=settings, timeout=3600) as db, pytest.raises(NotExecuted, match=says):
+        with connect(endpoint, tls=settings, timeout=3600) as db, pytest.raises(NotExecuted, match=says):
             db.put("a", "1")
     with pytest.raises(ValueError, match="PEM"):
         Tls(node.log)

@@ -1,0 +1,124 @@
+"""The calls of both clients. `Client` runs these coroutines on the caller's thread, and `AsyncClient` awaits them."""
+
+import math
+import time
+from collections.abc import Iterable
+
+from ._call import Caller
+from ._errors import NeverRetry
+from ._lease import BaseLease, KeptLease, Leases, to_lease_ttl
+from ._lock import Held, Locker
+from ._node import GET, MESSAGE_BYTES_MAX
+from ._read import Entry, Scan, to_entry
+from ._route import Route
+from ._settings import Settings
+from ._shell import Shell
+from ._values import WAIT_MAX, Bytes, Seconds, prefix_end, to_bytes, to_integer, to_seconds, to_timeout
+from ._watch import Watch
+from ._write import Ack, Condition, Sessions, Write, Written, execute
+from .generated.mainstay.v1 import kv_pb2 as kv
+
+
+class Core:
+    """A client in one process, and on one event loop. A process must not share it with one that it forks."""
+
+    def __init__(self, settings: Settings, shell: Shell, sessions: Sessions, *, is_closed: bool) -> None:
+        self.route = Route(shell, settings.endpoints, settings.tls, settings.token)
+        self.route.is_closed = is_closed
+        self._timeout = settings.timeout
+        self._sessions = sessions
+        self._caller = Caller(shell, self.route)
+        self._leases = Leases(self._caller, settings.timeout)
+
+    async def close(self) -> None:
+        try:
+            await self._leases.close()
+        finally:
+            await self.route.close()
+        await self._caller.shell.finish()
+
+    async def get(self, key: Bytes, timeout: Seconds | None) -> Entry | None:
+        found = await self.get_many([key], timeout)
+        return found[0] if found else None
+
+    async def get_many(self, keys: Iterable[Bytes], timeout: Seconds | None) -> list[Entry]:
+        if isinstance(keys, Bytes):
+            raise TypeError("expected a list of keys, not one key")
+        request = kv.GetRequest(keys=[to_bytes(key, "key") for key in keys])
+        if request.ByteSize() >= MESSAGE_BYTES_MAX - 2:
+            raise NeverRetry(f"the keys have more than {MESSAGE_BYTES_MAX} bytes; read fewer at once", "LIMIT")
+        with self._sessions.settling() as request.settled:
+            read = await self._caller.at_primary(self._deadline(timeout), lambda attempt: attempt.send(GET, request))
+        return [to_entry(found) for found in read.found]
+
+    async def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Seconds | None,
+        lease: BaseLease | None,
+        condition: Condition | None,
+        ack: Ack,
+        timeout: Seconds | None,
+    ) -> Written:
+        return await self.write(_only_if(condition).put(key, value, ttl=ttl, lease=lease), ack, timeout)
+
+    async def delete(self, key: Bytes, condition: Condition | None, ack: Ack, timeout: Seconds | None) -> Written:
+        return await self.write(_only_if(condition).delete(key), ack, timeout)
+
+    async def delete_prefix(self, prefix: Bytes, ack: Ack, timeout: Seconds | None) -> Written:
+        return await self.write(Write().delete_prefix(prefix), ack, timeout)
+
+    async def increment(self, key: Bytes, by: int, ack: Ack, timeout: Seconds | None) -> int:
+        return (await self.write(Write().increment(key, by), ack, timeout)).incremented[0]
+
+    async def write(self, write: Write, ack: Ack, timeout: Seconds | None) -> Written:
+        return await execute(self._caller, self._sessions, write, ack, self._deadline(timeout))
+
+    def scan(
+        self,
+        prefix: Bytes,
+        start: Bytes,
+        end: Bytes,
+        limit: int | None,
+        reverse: bool,
+        keys_only: bool,
+        timeout: Seconds | None,
+    ) -> Scan:
+        first = to_bytes(prefix, "prefix")
+        request = kv.ScanRequest(
+            start=max(first, to_bytes(start, "start")),
+            end=min(filter(None, [prefix_end(first), to_bytes(end, "end")]), default=b""),
+            limit=0 if limit is None else to_integer(limit, "limit", 1),
+            reverse=reverse,
+            keys_only=keys_only,
+        )
+        return Scan(self._caller, self._sessions, request, to_timeout(timeout, self._timeout))
+
+    def watch(self, prefix: Bytes, after: int | None, until: int | None, timeout: Seconds | None) -> Watch:
+        request = kv.WatchRequest(
+            prefix=to_bytes(prefix, "prefix"),
+            from_lsn=0 if after is None else to_integer(after, "after") + 1,
+            to_lsn=0 if until is None else to_integer(until, "until", 1),
+        )
+        return Watch(self._caller, request, to_timeout(timeout, self._timeout))
+
+    async def lease(self, ttl: Seconds, timeout: Seconds | None) -> KeptLease:
+        return await self._leases.grant(to_lease_ttl(ttl), self._deadline(timeout))
+
+    async def lock(self, key: Bytes, ttl: Seconds, timeout: Seconds | None) -> Held:
+        seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", WAIT_MAX)
+        return await self._locker(key, ttl, time.monotonic() + seconds).lock()
+
+    async def try_lock(self, key: Bytes, ttl: Seconds, timeout: Seconds | None) -> Held | None:
+        return await self._locker(key, ttl, self._deadline(timeout)).try_lock()
+
+    def _locker(self, key: Bytes, ttl: Seconds, deadline: float) -> Locker:
+        return Locker(self._leases, self._sessions, to_bytes(key, "key"), to_lease_ttl(ttl), deadline)
+
+    def _deadline(self, timeout: Seconds | None) -> float:
+        return time.monotonic() + to_timeout(timeout, self._timeout)
+
+
+def _only_if(condition: Condition | None) -> Write:
+    return Write() if condition is None else Write().condition(condition)

@@ -1,0 +1,141 @@
+"""Calls in signal handlers and destructors, and under gevent."""
+
+import pytest
+from conftest import NewCluster
+from nodes import TIMEOUT, Cluster
+from programs import Programs, run
+
+from mainstay_client import Client
+
+# A signal can arrive before any line. A trace function runs the handler before each one, also in gRPC and `threading`.
+EVERY_LINE = """
+import sys
+from mainstay_client import Client, NotExecuted
+
+db = Client(timeout=120)
+start = db.put("n", "0").lsn
+changes = db.watch("n")
+seen, failed = set(), set()
+
+def write(place):
+    assert db.increment("n") == len(seen)
+
+def stream(place):
+    try:
+        assert next(db.scan("n", timeout=1)).value == b"0"
+        assert changes.poll(0.001) is None
+    except NotExecuted:
+        # Streams need a mutex that gRPC has for the whole process.
+        failed.add(place)
+
+def handler(frame, event, argument):
+    if (place := (frame.f_code, frame.f_lineno)) not in seen:
+        seen.add(place)
+        {call}(place)
+    return handler
+
+sys.settrace(handler)
+db.put("a", "1")
+assert db.get("a").value == b"1"
+assert [entry.value for entry in db.scan("a")] == [b"1"]
+with db.lock("lock", 60), db.watch("a", after=start) as own:
+    assert next(own).operations[0].value == b"1"
+sys.settrace(None)
+assert len(failed) < len(seen) / 10, failed
+print(len(seen))
+"""
+
+
+@pytest.mark.parametrize("call", ["write", "stream"])
+def test_a_call_ends_in_the_middle_of_another_one(empty: Cluster, call: str) -> None:
+    assert int(run(empty, "-c", EVERY_LINE.format(call=call))) > 300
+
+
+TERMINATED = """
+import signal
+from mainstay_client import Client, NeverRetry
+
+handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+db = Client(timeout=120)
+lock = db.lock("lock", 3600)
+assert handlers == [signal.getsignal(number) for number in signal.valid_signals()]
+signal.signal(signal.SIGALRM, lambda *_: db.close())
+try:
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    {call}
+except NeverRetry as error:
+    print(error.code, Client().get("lock"))
+"""
+
+
+@pytest.mark.parametrize("call", ["next(db.watch('quiet'))", "db.lock('lock', 3600)", "while True: db.get('a')"])
+def test_a_signal_handler_closes_the_client(empty: Cluster, call: str) -> None:
+    assert run(empty, "-c", TERMINATED.format(call=call)) == "CLOSED None\n"
+
+
+DESTRUCTOR = """
+import threading, time
+from mainstay_client import Client, NeverRetry
+
+class Resource:
+    def __init__(self):
+        self.db, self.unused = Client(timeout=3600), Client(timeout=3600)
+        self.db.put("a", "1")
+        self.lock, self.changes = self.db.lock("lock", 3600), self.db.watch()
+
+    def __del__(self):
+        self.db.delete("a")
+        for needs_thread in (self.db.scan, lambda: self.unused.get("a")):
+            try:
+                needs_thread()
+            except NeverRetry as error:
+                print(error.code)
+        self.db.close()
+
+resource = Resource()
+while {waits} and any(thread.name == "mainstay-watchdog" for thread in threading.enumerate()):
+    time.sleep(0.02)
+"""
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_destructor_at_exit_works_or_raises(empty: Cluster, waits: bool) -> None:
+    assert run(empty, "-c", DESTRUCTOR.format(waits=waits)) == "CLOSED\nCLOSED\n"
+    with Client(empty.endpoints, timeout=TIMEOUT) as db:
+        assert list(db.scan()) == []
+
+
+GEVENT = """
+{early}
+from gevent import monkey
+monkey.patch_all()
+import gevent, gevent.socket, sys
+from mainstay_client import Client
+
+db = Client(timeout=120)
+lock = db.lock("lock", 3600)
+changes = db.watch("n")
+watcher = gevent.spawn(lambda: [next(changes).operations[0].value for _ in range(50)])
+with gevent.Timeout(0.2, False):
+    next(db.watch("quiet"))
+print("ready")
+gevent.socket.wait_read(sys.stdin.fileno())
+# More than gevent's pool has threads.
+writers = [gevent.spawn(db.increment, "n") for _ in range(50)]
+assert sorted(writer.get() for writer in writers) == list(range(1, 51))
+assert watcher.get() == [b"%d" % n for n in range(1, 51)]
+assert changes.poll(0.05) is None
+lock.unlock()
+"""
+
+
+@pytest.mark.parametrize("early", ["", "import mainstay_client"])
+def test_greenlets_watch_and_write_through_a_failover(new_cluster: NewCluster, early: str) -> None:
+    cluster = new_cluster(3).start()
+    # Without pings, only the search for a new primary can end the calls to the paused one.
+    no_pings = "from mainstay_client import _node; _node._OPTIONS[:] = [o for o in _node._OPTIONS if '_ms' not in o[0]]"
+    with Programs(cluster) as programs:
+        program = programs.start("-c", GEVENT.format(early=early).replace("db = ", f"{no_pings}\ndb = "))
+        assert program.line() == "ready"
+        cluster.primary().pause()
+        program.finish()
