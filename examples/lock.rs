@@ -20,8 +20,8 @@ async fn main() -> Result<(), Error> {
     };
     println!("holding with token {}", lock.token());
 
-    // A thread of its own, because the runtime would wait for a blocked read when the program ends.
     let (end, ended) = oneshot::channel();
+    #[expect(clippy::disallowed_methods, reason = "the runtime would wait for a blocked read when the program ends")]
     std::thread::spawn(move || end.send(std::io::stdin().lines().map_while(Result::ok).count()));
     tokio::select! {
         _ = ended => {}
