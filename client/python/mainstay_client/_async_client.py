@@ -5,11 +5,12 @@ import os
 from collections.abc import AsyncIterator, Coroutine, Generator, Iterable
 from typing import Any, TypeVar
 
-from ._asyncio import AsyncShell
+from ._asyncio import AsyncShell, check_fork
 from ._core import Core
 from ._lease import BaseLease
 from ._lock import BaseLock
 from ._read import Entry, Scan
+from ._route import Route
 from ._settings import Settings
 from ._tls import Tls
 from ._values import Bytes, Seconds
@@ -38,16 +39,12 @@ class AsyncClient:
         self._settings = Settings(endpoints, timeout, tls, token, token_without_tls)
         self._is_closed = False
         # By process. A forked child keeps those of its parent: freeing them would close connections that it uses.
-        self._processes: dict[int, tuple[Sessions, dict[asyncio.AbstractEventLoop, Core]]] = {}
+        self._processes: dict[int, _Loops] = {}
 
     async def close(self) -> None:
         """Releases the locks and leases, and closes the connections. All other calls fail, now and later."""
         self._is_closed = True
-        own = self._core()
-        for loop, core in self._processes[os.getpid()][1].copy().items():
-            if core is not own and loop.is_running():
-                asyncio.run_coroutine_threadsafe(core.close(), loop)
-        await own.close()
+        await self._loops().close()
 
     async def __aenter__(self) -> "AsyncClient":
         return self
@@ -142,17 +139,51 @@ class AsyncClient:
         return None if held is None else AsyncLock(held)
 
     def _core(self) -> Core:
-        """Each event loop needs its own connections and tasks."""
-        loop, process = asyncio.get_running_loop(), os.getpid()
-        sessions, cores = self._processes.get(process) or self._processes.setdefault(process, (Sessions(), {}))
-        if (core := cores.get(loop)) is None:
-            core = Core(self._settings, AsyncShell(loop), sessions, is_closed=self._is_closed)
-            for earlier_loop, earlier in cores.copy().items():
-                core.route.inherit(earlier.route)
-                if earlier_loop.is_closed():
-                    cores.pop(earlier_loop, None)
-            cores[loop] = core
-        return core
+        return self._loops().core(self._is_closed)
+
+    def _loops(self) -> "_Loops":
+        process = os.getpid()
+        return self._processes.get(process) or self._processes.setdefault(process, _Loops(self._settings))
+
+
+class _Loops:
+    """A client in one process. Each event loop has its own connections, tasks and leases, which end with it."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._sessions = Sessions()
+        self._cores: dict[asyncio.AbstractEventLoop, Core] = {}
+        self._newest: Route | None = None
+
+    def core(self, is_closed: bool) -> Core:
+        loop = asyncio.get_running_loop()
+        if core := self._cores.get(loop):
+            return core
+        if not is_closed:
+            check_fork()
+        shell = AsyncShell(loop)
+        new = Core(self._settings, shell, self._sessions, is_closed=is_closed)
+        if self._newest:
+            new.route.inherit(self._newest)
+        # A program that closes its loop by hand may not have let it end the core.
+        for other in self._cores.copy():
+            if other.is_closed():
+                self._cores.pop(other, None)
+        self._cores[loop], self._newest = new, new.route
+
+        async def end() -> None:
+            self._cores.pop(loop, None)
+            await new.close()
+
+        shell.at_loop_end(end)
+        return new
+
+    async def close(self) -> None:
+        own = asyncio.get_running_loop()
+        for loop, core in self._cores.copy().items():
+            if loop is not own and loop.is_running():
+                asyncio.run_coroutine_threadsafe(core.close(), loop)
+        await self.core(is_closed=True).close()
 
 
 class AsyncEntries(AsyncIterator[Entry]):

@@ -7,28 +7,72 @@ ended, and a `CancelledError` always means that the program has canceled its tas
 import asyncio
 import contextlib
 import contextvars
+import gc
+import os
+import threading
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from typing import Any, Generic
 
 import grpc
 import grpc.aio
 
-from ._shell import Canceled, Metadata, Method, NotSent, Options, Request, Response, Shell, Task, Work
+from ._shell import (
+    Canceled,
+    Metadata,
+    Method,
+    NotSent,
+    Options,
+    Request,
+    Response,
+    Shell,
+    Task,
+    Work,
+    keep_grpc_running,
+)
 
 # Some event loops accept no infinite delay.
 _WAIT_MAX = 86_400.0
+# gRPC reports the end of a canceled call to its loop a moment later, and logs an error if the loop is closed by then.
+_LINGER = 0.02
+# Time for the thread of `grpc.aio` to end before a fork.
+_POLLER_TIMEOUT = 0.5
+
+# Whether this process, or one before it, was forked while it had connections of `grpc.aio`.
+_is_orphaned = _is_orphaning = False
 
 
 class AsyncShell(Shell):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__()
-        self._loop = loop
+        self.loop = loop
+        self.canceled_at = -_LINGER
+        self._until_loop_end: AsyncGenerator[None, None] | None = None
+
+    def at_loop_end(self, work: Work) -> None:
+        """Runs the work at the end of `asyncio.run`, unless `finish` comes first.
+
+        That function closes all generators after it has canceled all tasks. A task would show up in programs.
+        """
+
+        async def wait() -> AsyncGenerator[None, None]:
+            try:
+                yield
+            finally:
+                if self._until_loop_end:
+                    self._until_loop_end = None
+                    await work()
+
+        self._until_loop_end = wait()
+        with contextlib.suppress(StopIteration):
+            self._until_loop_end.asend(None).send(None)
 
     def connect(self, target: str, credentials: grpc.ChannelCredentials | None, options: Options) -> "_Connection":
+        keep_grpc_running()
         if credentials is None:
-            return _Connection(self._loop, grpc.aio.insecure_channel(target, options))
-        return _Connection(self._loop, grpc.aio.secure_channel(target, credentials, options))
+            return _Connection(self, grpc.aio.insecure_channel(target, options))
+        return _Connection(self, grpc.aio.secure_channel(target, credentials, options))
 
     async def exchange(self, host: str, port: int, request: bytes, timeout: float) -> bytes:
         async def exchange() -> bytes:
@@ -43,13 +87,20 @@ class AsyncShell(Shell):
             return b""
 
     def waiter(self) -> "_Waiter":
-        return _Waiter(self._loop)
+        return _Waiter(self.loop)
 
     def _start(self, name: str, work: Work, done: Callable[[], None], task: Task) -> None:
         # The task serves many calls, so it must not keep the context variables of the first one.
-        running = contextvars.Context().run(self._loop.create_task, work(), name=name)
+        running = contextvars.Context().run(self.loop.create_task, work(), name=name)
         running.add_done_callback(lambda _: done())
         task.cancel = running.cancel
+
+    async def finish(self) -> None:
+        if waiting := self._until_loop_end:
+            self._until_loop_end = None
+            await waiting.aclose()
+        await super().finish()
+        await asyncio.sleep(self.canceled_at + _LINGER - time.monotonic())
 
 
 class _Waiter:
@@ -70,9 +121,9 @@ class _Waiter:
 
 
 class _Connection:
-    def __init__(self, loop: asyncio.AbstractEventLoop, channel: grpc.aio.Channel) -> None:
+    def __init__(self, shell: AsyncShell, channel: grpc.aio.Channel) -> None:
         self.is_closed = False
-        self.loop = loop
+        self.shell, self.loop = shell, shell.loop
         self._channel = channel
         self._stubs: dict[Method[Any, Any], Any] = {}
         # Older versions of gRPC do not cancel a stream when its channel closes.
@@ -126,6 +177,9 @@ class _Call(Generic[Response]):
             self._call.cancel()
             pending.cancel()
             raise
+        finally:
+            if self._call.cancelled():
+                self._connection.shell.canceled_at = time.monotonic()
 
     def _decoded(self, response: Response | None) -> Response:
         """gRPC only logs a response that it cannot decode."""
@@ -140,6 +194,7 @@ class _Call(Generic[Response]):
     def cancel(self) -> None:
         self._is_canceled = True
         if self._call is not None and not self._call.done():
+            self._connection.shell.canceled_at = time.monotonic()
             # The garbage collector can get here on any thread, and after the end of the loop.
             with contextlib.suppress(RuntimeError):
                 self._connection.loop.call_soon_threadsafe(self._call.cancel)
@@ -159,3 +214,35 @@ class _Stream(_Call[Response]):
 
     def __del__(self) -> None:
         self.cancel()
+
+
+def check_fork() -> None:
+    """The child of a fork lacks the thread that `grpc.aio` has for all its connections. It would hang or crash."""
+    if _is_orphaned:
+        raise RuntimeError(
+            "this process was forked while its parent used grpc.aio, so AsyncClient cannot work in it; fork before or "
+            'after asyncio.run, or start the process with "spawn"'
+        )
+
+
+def _pollers() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if "_poll_wrapper" in thread.name]
+
+
+def _before_fork() -> None:
+    global _is_orphaning
+    if _pollers():
+        # The thread ends with the last object of a call, and gRPC keeps those in cycles.
+        gc.collect()
+    for poller in _pollers():
+        poller.join(_POLLER_TIMEOUT)
+    _is_orphaning = bool(_pollers())
+
+
+def _after_fork_in_child() -> None:
+    global _is_orphaned
+    _is_orphaned |= _is_orphaning
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

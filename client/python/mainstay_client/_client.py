@@ -136,7 +136,7 @@ class Client:
         """Takes the lock with this key. If this client dies, it is free after `ttl`, from one second to one day.
 
         This waits for as long as others hold the lock, and waiters have no order. After `timeout`, it raises
-        `NotExecuted`. It also does so if there is no primary for the timeout of the client.
+        `NotExecuted`. Without one, it does so if there is no primary for the timeout of the client.
         """
         return Lock(run(self._core().lock(key, ttl, timeout)))
 

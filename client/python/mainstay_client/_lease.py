@@ -14,7 +14,7 @@ from ._call import Attempt, Caller
 from ._errors import Error, NeverRetry
 from ._node import GRANT, RENEW, REVOKE
 from ._shell import Signal
-from ._values import WAIT_MAX, Seconds, to_seconds, to_timeout, to_ttl_ms
+from ._values import Seconds, to_seconds, to_timeout, to_ttl_ms, to_wait
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 _TTL_MIN, _TTL_MAX = 1, 86_400
@@ -98,7 +98,7 @@ class KeptLease:
         return not self._is_lost
 
     async def lost(self, timeout: Seconds | None) -> bool:
-        deadline = time.monotonic() + (math.inf if timeout is None else to_seconds(timeout, "timeout", WAIT_MAX))
+        deadline = time.monotonic() + (math.inf if timeout is None else to_wait(timeout))
         while self.is_alive():
             if (left := deadline - time.monotonic()) <= 0:
                 return False

@@ -1,10 +1,12 @@
 """Locks: a key with a lease, which only one client at a time can create. `proto/README.md` states the rules."""
 
+import math
 import time
 from typing import NamedTuple
 
 from ._errors import ConditionFailed, Error, Indeterminate, NeverRetry, NotExecuted
 from ._lease import BaseLease, KeptLease, Leases
+from ._values import TIMEOUT_MAX
 from ._watch import Delete, DeleteRange, Watch
 from ._write import Condition, Sessions, Write, execute
 from .generated.mainstay.v1 import kv_pb2 as kv
@@ -81,7 +83,7 @@ class Locker:
         now = time.monotonic()
         if now >= self._deadline:
             raise NotExecuted(f"the lock {self._key!r} was not taken in time", "TIMEOUT")
-        return min(self._deadline, now + self._leases.timeout)
+        return min(self._deadline, now + (self._leases.timeout if self._deadline == math.inf else TIMEOUT_MAX))
 
     async def _claim(self) -> Held | None:
         """Returns `None` if the key exists."""

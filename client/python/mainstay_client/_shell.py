@@ -6,6 +6,7 @@ A signal handler or a destructor can start a call in the middle of another one o
 a mutex: it shares state through single operations on attributes, lists, sets and dicts, and waits only for a `Signal`.
 """
 
+import functools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Hashable
@@ -13,6 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
+
+from . import _gevent
 
 FINISH_TIMEOUT = 4.0
 """Seconds to wait for background tasks before the client closes, or before the process forks."""
@@ -24,6 +27,14 @@ Received = TypeVar("Received", covariant=True)
 Metadata = tuple[tuple[str, str], ...]
 Options = list[tuple[str, int | str]]
 Work = Callable[[], Coroutine[Any, Any, None]]
+
+
+@functools.cache
+def keep_grpc_running() -> grpc.Channel:
+    """After its last channel, gRPC shuts down on another thread. A child that is forked meanwhile cannot start it."""
+    # It has no calls, so it never connects.
+    create = functools.partial(grpc.insecure_channel, "unused.invalid:1")
+    return _gevent.open_channel(create) if _gevent.is_in_use() else create()
 
 
 class Canceled(Exception):

@@ -1,11 +1,10 @@
 """The shell of the blocking client. Its coroutines never suspend, and its tasks are threads.
 
-It also deals with what can happen to a thread: a call that interrupts another one, a fork, the exit of the interpreter,
-and gevent, which turns threads into greenlets.
+It also deals with what can happen to a thread: a call that interrupts another one, a fork, and the exit of the
+interpreter.
 """
 
 import contextlib
-import functools
 import os
 import socket
 import sys
@@ -17,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import grpc
 
+from . import _gevent
 from ._errors import NeverRetry
 from ._shell import (
     FINISH_TIMEOUT,
@@ -31,6 +31,7 @@ from ._shell import (
     Signal,
     Task,
     Work,
+    keep_grpc_running,
 )
 
 T = TypeVar("T")
@@ -38,8 +39,6 @@ T = TypeVar("T")
 # A signal can reach another thread, and the main thread runs its handler only when it wakes up.
 _SIGNAL_INTERVAL = 0.1
 _FORK_INTERVAL = 0.005
-# With gevent, each connection with calls needs a thread of a pool that has 10 by default, and creates them on demand.
-_GEVENT_THREADS = 256
 
 # For each thread in a call: the number of calls that it has interrupted.
 _DEPTHS: dict[int, int] = {}
@@ -86,6 +85,7 @@ class ThreadShell(Shell):
 
         if sys.is_finalizing():
             raise _exiting()
+        keep_grpc_running()
         return _Connection(self, channel)
 
     async def exchange(self, host: str, port: int, request: bytes, timeout: float) -> bytes:
@@ -150,11 +150,11 @@ class _Waiter:
 class _Connection:
     def __init__(self, shell: Shell, channel: Callable[[], grpc.Channel]) -> None:
         self.is_closed = False
-        self.has_gevent = _prepare_gevent()
+        self.has_gevent = _gevent.is_in_use()
         self.shell = shell
-        self._channel = channel()
+        self._channel = _gevent.open_channel(channel) if self.has_gevent else channel()
         # The exiting interpreter stops threads that may hold a mutex of that channel, and cannot create another one.
-        self._for_exit = channel()
+        self._for_exit = None if self.has_gevent else channel()
         self._stubs: dict[Method[Any, Any], Any] = {}
 
     def call(
@@ -165,7 +165,7 @@ class _Connection:
 
     def stub(self, method: Method[Any, Any]) -> Any:
         if sys.is_finalizing():
-            if method.is_stream or self.has_gevent:
+            if method.is_stream or self._for_exit is None:
                 raise _exiting()
             return self._for_exit.unary_unary(method.path, method.encode, method.decode)
         if method not in self._stubs:
@@ -184,8 +184,11 @@ class _Connection:
 
     def abort(self) -> None:
         async def close() -> None:
-            self._channel.close()
-            self._for_exit.close()
+            if self._for_exit is None:
+                _gevent.close_channel(self._channel)
+            else:
+                self._channel.close()
+                self._for_exit.close()
 
         self.is_closed = True
         if _lane() == 0 and not sys.is_finalizing():
@@ -300,24 +303,6 @@ class _Stream(Generic[Response]):
 
     def __del__(self) -> None:
         self.cancel()
-
-
-def _prepare_gevent() -> bool:
-    """Returns whether threads are greenlets. gRPC would then block all of them, unless it knows about gevent."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
-        return False
-    _init_gevent()
-    return True
-
-
-@functools.cache
-def _init_gevent() -> None:
-    from grpc.experimental.gevent import init_gevent
-
-    init_gevent()
-    pool = sys.modules["gevent"].get_hub().threadpool
-    pool.maxsize = max(pool.maxsize, _GEVENT_THREADS)
 
 
 @contextlib.contextmanager

@@ -1,7 +1,7 @@
 """Converts and checks the arguments of calls."""
 
 import math
-from datetime import datetime, timedelta, timezone
+from datetime import date, datetime, timedelta, timezone
 
 Bytes = str | bytes | bytearray | memoryview
 """A key or a value. A text is encoded as UTF-8."""
@@ -13,6 +13,8 @@ TIMEOUT_MAX = 3600
 
 WAIT_MAX = 1e9
 """The longest timeout of a wait that is not a call, in seconds."""
+
+_UNIX_DAY = date(1970, 1, 1).toordinal()
 
 
 def to_bytes(data: Bytes, what: str) -> bytes:
@@ -37,6 +39,12 @@ def to_timeout(timeout: Seconds | None, default: float) -> float:
     return default if timeout is None else to_seconds(timeout, "timeout", TIMEOUT_MAX)
 
 
+def to_wait(timeout: Seconds) -> float:
+    """Accepts 0. That still waits a moment, so that a loop with it lets the client's tasks run."""
+    is_zero = timeout in (0, timedelta(0)) and timeout is not False
+    return 0.001 if is_zero else to_seconds(timeout, "timeout", WAIT_MAX)
+
+
 def to_ttl_ms(ttl: Seconds) -> int:
     """Rounds up, because 0 means that the key does not expire."""
     return max(math.ceil(to_seconds(ttl, "ttl", 1e11) * 1000), 1)
@@ -57,4 +65,10 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def from_unix_us(time_us: int) -> datetime:
-    return datetime.fromtimestamp(0, timezone.utc) + timedelta(microseconds=time_us)
+    # Some versions of Python 3.13 crash if a destructor creates a `timedelta` while the interpreter exits.
+    seconds, microsecond = divmod(time_us, 1_000_000)
+    days, second = divmod(seconds, 86_400)
+    day = date.fromordinal(_UNIX_DAY + days)
+    return datetime(
+        day.year, day.month, day.day, second // 3600, second // 60 % 60, second % 60, microsecond, timezone.utc
+    )

@@ -13,7 +13,7 @@ from ._call import PAUSE_MIN, Caller, OneReader, Stream
 from ._errors import Error, NeverRetry, can_retry
 from ._node import WATCH
 from ._shell import Task
-from ._values import WAIT_MAX, Seconds, from_unix_us, to_seconds
+from ._values import Seconds, from_unix_us, to_wait
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 
@@ -90,7 +90,7 @@ class Watch:
                 await self._connect()
 
     async def poll(self, timeout: Seconds) -> Change | None:
-        deadline = time.monotonic() + to_seconds(timeout, "timeout", WAIT_MAX)
+        deadline = time.monotonic() + to_wait(timeout)
         if self._has_reported_end:
             # Otherwise, a loop that ignores `closed` would spin.
             raise NeverRetry("the watch has ended; stop polling when its `closed` is true", "CLOSED")

@@ -205,11 +205,40 @@ async def count():
 def work(_):
     return [n for _ in range(3) for n in asyncio.run(count())]
 
+before = work(0)
 with multiprocessing.get_context("fork").Pool(2) as pool:
-    sums = [n for sums in pool.map(work, range(2)) for n in sums] + work(0)
-assert sorted(sums) == list(range(1, 91)), sums
+    sums = before + [n for sums in pool.map(work, range(2)) for n in sums] + work(0)
+assert sorted(sums) == list(range(1, 121)), sums
+
+lock = asyncio.run(db.lock("lock", 3600))
+assert not lock.is_alive and asyncio.run(db.get("lock")) is None
 """
 
 
 def test_one_client_serves_several_loops_and_workers(empty: Cluster) -> None:
     run(empty, "-c", LOOPS)
+
+
+FORKED = """
+import asyncio, os
+# The handlers of gRPC itself may crash in this child.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+from mainstay_client import AsyncClient
+
+async def main():
+    await db.get("a")
+    if os.fork() == 0:
+        try:
+            asyncio.run(db.get("a"))
+        except RuntimeError as error:
+            print(error, flush=True)
+        os._exit(0)
+    os.wait()
+
+db = AsyncClient()
+asyncio.run(main())
+"""
+
+
+def test_a_child_that_was_forked_in_a_running_loop_gets_a_clear_error(empty: Cluster) -> None:
+    assert 'start the process with "spawn"' in run(empty, "-c", FORKED)

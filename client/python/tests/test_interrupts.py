@@ -115,15 +115,15 @@ from mainstay_client import Client
 db = Client(timeout=120)
 lock = db.lock("lock", 3600)
 changes = db.watch("n")
-watcher = gevent.spawn(lambda: [next(changes).operations[0].value for _ in range(50)])
+watcher = gevent.spawn(lambda: [next(changes).operations[0].value for _ in range(300)])
 with gevent.Timeout(0.2, False):
     next(db.watch("quiet"))
 print("ready")
 gevent.socket.wait_read(sys.stdin.fileno())
 # More than gevent's pool has threads.
-writers = [gevent.spawn(db.increment, "n") for _ in range(50)]
-assert sorted(writer.get() for writer in writers) == list(range(1, 51))
-assert watcher.get() == [b"%d" % n for n in range(1, 51)]
+writers = [gevent.spawn(db.increment, "n") for _ in range(300)]
+assert sorted(writer.get() for writer in writers) == list(range(1, 301))
+assert watcher.get() == [b"%d" % n for n in range(1, 301)]
 assert changes.poll(0.05) is None
 lock.unlock()
 """
@@ -139,3 +139,27 @@ def test_greenlets_watch_and_write_through_a_failover(new_cluster: NewCluster, e
         assert program.line() == "ready"
         cluster.primary().pause()
         program.finish()
+
+
+GEVENT_WORKERS = """
+from gevent import monkey
+monkey.patch_all()
+import os, sys
+from mainstay_client import Client
+
+db = Client(timeout=120)
+for number in range(10):
+    db.increment("n")
+    if number % 2:
+        db.close()
+        db = Client(timeout=120)
+    if (child := os.fork()) == 0:
+        db.increment("n")
+        sys.exit()
+    assert os.waitpid(child, 0)[1] == 0
+print(db.increment("n"))
+"""
+
+
+def test_workers_under_gevent_connect_and_exit_after_their_parent_has_made_calls(empty: Cluster) -> None:
+    assert run(empty, "-c", GEVENT_WORKERS) == "21\n"

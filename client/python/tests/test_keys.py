@@ -105,7 +105,7 @@ def test_the_largest_keys_and_values_work(db: Client) -> None:
         (lambda db: db.write(Write()), NeverRetry, "no operation"),
         (lambda db: db.get_many("text"), TypeError, "list"),
         (lambda db: db.scan(limit=0), ValueError, "limit"),
-        (lambda db: db.watch().poll(0), ValueError, "timeout"),
+        (lambda db: db.watch().poll(-1), ValueError, "timeout"),
         (lambda db: db.lock("a", 0.5), ValueError, "at least 1 second"),
         (lambda db: db.try_lock("a", timedelta(days=2)), ValueError, "at most 86400"),
         (lambda db: db.lock(b"a" * 65536, 10), NeverRetry, "65535"),
@@ -181,7 +181,7 @@ def test_a_poll_times_out_and_misses_nothing(db: Client) -> None:
         # The watch may have received a change meanwhile, but it has not returned it.
         assert changes.lsn < written[0]
         assert next(changes).lsn == written[0]
-        assert [until(lambda: changes.poll(0.000_1)).lsn for _ in written[1:]] == written[1:]
+        assert [until(lambda: changes.poll(0)).lsn for _ in written[1:]] == written[1:]
         assert (changes.poll(0.05), changes.closed) == (None, False)
     assert (changes.poll(3600), changes.closed) == (None, True)
     with pytest.raises(NeverRetry, match="stop polling"):

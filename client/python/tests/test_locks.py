@@ -22,7 +22,7 @@ HOUR = 3600
 
 def test_a_lock_has_one_holder_and_a_rising_token(db: Client) -> None:
     with db.lock("lock", HOUR) as first:
-        assert (first.is_alive, first.lost(0.01), db.try_lock("lock", HOUR)) == (True, False, None)
+        assert (first.is_alive, first.lost(0), db.try_lock("lock", HOUR)) == (True, False, None)
         with pytest.raises(NotExecuted, match="lock") as error:
             db.lock("lock", HOUR, timeout=0.5)
         assert error.value.code == "TIMEOUT"
@@ -135,6 +135,17 @@ def test_a_lock_survives_a_failover(connect: Connect, new_cluster: NewCluster) -
         db.put("a", "1", condition=lock.condition)
         lock.unlock()
         assert db.try_lock("lock", HOUR)
+
+
+def test_the_timeout_of_a_lock_overrides_that_of_the_client(connect: Connect, new_cluster: NewCluster) -> None:
+    cluster = new_cluster(1)
+    with ThreadPoolExecutor() as threads, connect(cluster.endpoints, timeout=0.1) as db:
+        waiting = threads.submit(db.lock, "lock", HOUR, timeout=TIMEOUT)
+        for _ in range(3):
+            with pytest.raises(NotExecuted, match="no primary"):
+                db.lock("lock", HOUR)
+        cluster.start()
+        assert waiting.result(TIMEOUT).is_alive
 
 
 def test_a_lock_needs_replicas_in_mode_async(connect: Connect, new_cluster: NewCluster) -> None:
