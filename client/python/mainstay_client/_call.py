@@ -11,7 +11,7 @@ import grpc
 
 from ._errors import Error, Indeterminate, NotExecuted, can_retry, combine, from_status, unanswered
 from ._route import Primary, Route
-from ._shell import Call, Canceled, Method, NotSent, Request, Response, Shell
+from ._shell import Call, Canceled, Method, NotSent, Request, Response, Shell, Signal
 from ._watchdog import Wait, Watchdog
 
 PAUSE_MIN, _PAUSE_MAX = 0.02, 0.5
@@ -137,17 +137,30 @@ class Stream(Generic[Response]):
         self.call.cancel()
 
 
-class OneReader:
-    """Guards a scan or a watch. A second reader would get responses twice, or out of order."""
+class Turns:
+    """Lets the readers of a scan or a watch take turns. Otherwise, they would get responses twice."""
 
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._is_read = False
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._changed = Signal(shell)
+        # `setdefault` takes the turn in one operation.
+        self._reader: dict[None, object] = {}
 
-    def __enter__(self) -> None:
-        if self._is_read:
-            raise RuntimeError(f"another task or thread is waiting for this {self._what}; give each one its own")
-        self._is_read = True
+    async def run(self, read: Callable[[], Awaitable[Response]], deadline: float = math.inf) -> Response | None:
+        """Returns `None` if this reader does not get its turn before the deadline."""
+        if self._reader and self._shell.lane():
+            # The turn may be that of the interrupted call, which cannot go on.
+            raise RuntimeError("this scan or watch is being read; a signal handler or a destructor needs its own")
+        me = object()
 
-    def __exit__(self, *exception: object) -> None:
-        self._is_read = False
+        def is_mine() -> bool:
+            return self._reader.setdefault(None, me) is me
+
+        try:
+            if is_mine() or await self._changed.wait(is_mine, deadline - time.monotonic()):
+                return await read()
+            return None
+        finally:
+            if self._reader.get(None) is me:
+                self._reader.clear()
+                self._changed.notify()

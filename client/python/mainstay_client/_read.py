@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
-from ._call import Attempt, Caller, OneReader, Stream
+from ._call import Attempt, Caller, Stream, Turns
 from ._errors import Error, can_retry
 from ._node import GET, SCAN
 from ._values import from_unix_us
@@ -48,12 +48,15 @@ class Scan:
         self._stream: Stream[kv.ScanPage] | None = None
         self._page: Iterator[kv.KeyValue] = iter(())
         self._is_complete = False
-        self._reader = OneReader("scan")
+        self._turns = Turns(caller.shell)
 
     async def start(self) -> None:
         """Fetches the first page, unless that has happened."""
+        await self._turns.run(self._start)
+
+    async def _start(self) -> None:
         if self.lsn is None and not self._is_complete:
-            with self._reader, self._sessions.settling() as self._request.settled:
+            with self._sessions.settling() as self._request.settled:
                 await self._next_page()
 
     def take(self) -> Entry | None:
@@ -63,10 +66,12 @@ class Scan:
 
     async def next(self) -> Entry | None:
         """Returns the next entry, or `None` at the end."""
-        await self.start()
-        with self._reader:
-            while (entry := self.take()) is None and not self._is_complete:
-                await self._next_page()
+        return await self._turns.run(self._next)
+
+    async def _next(self) -> Entry | None:
+        await self._start()
+        while (entry := self.take()) is None and not self._is_complete:
+            await self._next_page()
         return entry
 
     async def _next_page(self) -> None:

@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from ._call import PAUSE_MIN, Caller, OneReader, Stream
+from ._call import PAUSE_MIN, Caller, Stream, Turns
 from ._errors import Error, NeverRetry, can_retry
 from ._node import WATCH
 from ._shell import Task
@@ -71,7 +71,7 @@ class Watch:
         self._fetching: Task | None = None
         self._error: Error | None = None
         self._has_reported_end = False
-        self._reader = OneReader("watch")
+        self._turns = Turns(caller.shell)
 
     @property
     def lsn(self) -> int | None:
@@ -85,9 +85,13 @@ class Watch:
 
     async def start(self) -> None:
         """Connects, so that the watch has every write that the program makes next."""
-        if self._stream is None and self._fetching is None and not self._is_complete():
-            with self._reader:
+
+        async def start() -> None:
+            if self._stream is None and self._fetching is None and not self._is_complete():
                 await self._connect()
+
+        if self._stream is None:
+            await self._turns.run(start)
 
     async def poll(self, timeout: Seconds) -> Change | None:
         deadline = time.monotonic() + to_wait(timeout)
@@ -100,16 +104,18 @@ class Watch:
 
     async def next(self, deadline: float = math.inf) -> Change | None:
         """Returns the next change, or `None` at the deadline or at the end."""
-        with self._reader:
-            while not self._is_complete():
-                if self._fetching is None and (event := self._event):
-                    change, self._event = _to_change(event), None
-                    self._advance(event)
-                    return change
-                if self._fetching is None and deadline == math.inf:
-                    await self._fetch()
-                elif not await self._fetch_until(deadline):
-                    return None
+        return await self._turns.run(lambda: self._next(deadline), deadline)
+
+    async def _next(self, deadline: float) -> Change | None:
+        while not self._is_complete():
+            if self._fetching is None and (event := self._event):
+                change, self._event = _to_change(event), None
+                self._advance(event)
+                return change
+            if self._fetching is None and deadline == math.inf:
+                await self._fetch()
+            elif not await self._fetch_until(deadline):
+                return None
         self.close()
         return None
 

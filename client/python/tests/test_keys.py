@@ -2,9 +2,10 @@
 
 import asyncio
 import inspect
+import itertools
 import pickle
 from collections.abc import Callable
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -188,12 +189,15 @@ def test_a_poll_times_out_and_misses_nothing(db: Client) -> None:
         changes.poll(3600)
 
 
-def test_a_watch_refuses_a_second_reader(db: Client) -> None:
-    with ThreadPoolExecutor() as threads, db.watch() as changes:
-        readers = [threads.submit(next, changes) for _ in range(2)]
-        (refused,), (waiting,) = wait(readers, TIMEOUT, FIRST_COMPLETED)
-        assert "give each one its own" in str(refused.exception())
-        assert db.put("a", "1").lsn == waiting.result(TIMEOUT).lsn
+def test_readers_that_share_a_scan_or_a_watch_get_each_result_once(db: Client) -> None:
+    start = db.put("start", "").lsn
+    written = [db.put(f"k/{number:02}", bytes(70_000)).lsn for number in range(40)]
+    entries, changes = db.scan("k/"), db.watch("k/", after=start, until=written[-1])
+    with ThreadPoolExecutor(4) as threads:
+        scanned = threads.map(lambda _: [entry.version for entry in entries], range(4))
+        assert sorted(itertools.chain(*scanned)) == written
+        watched = threads.map(lambda _: [change.lsn for change in changes], range(4))
+        assert sorted(itertools.chain(*watched)) == written
 
 
 def test_closing_ends_a_watch_of_another_thread(db: Client) -> None:
