@@ -55,6 +55,24 @@ stopped_alone() {
   rm "$dir/stops"
 }
 
+# Stands in for `kubectl exec [-it] POD -- COMMAND`, and answers a question with yes.
+kubectl() {
+  if [ "$1" != exec ]; then command kubectl "$@"; return; fi
+  shift
+  [ "$1" != -it ] || shift
+  local words=("${@:3}")
+  echo yes | script -qec "$(printf '%q ' sh "$dir/$1.exec" "${words[@]/#\/data/$dir/$1/data}")" /dev/null
+}
+
+# follow TEXT [SED-SCRIPT]: runs the code block of the guide that contains the text, and prints its output only if it fails.
+follow() {
+  local commands
+  commands=$(awk -v RS='```' -v text="$1" '/^sh\n/ && index($0, text) { print substr($0, 4) }' "$here/../../docs/guides/kubernetes.md")
+  [ -n "$commands" ]
+  export -f kubectl
+  dir=$dir timeout 300 bash -ec "$(sed "${2:-}" <<<"$commands")" >"$dir/follow.log" 2>&1 || { cat "$dir/follow.log"; return 1; }
+}
+
 mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
 for release in 3da5262 582d390 bd2be677 c9acc92e bc845af0; do
@@ -74,22 +92,29 @@ start_store 1
 start_apiserver
 eventually kubectl get namespace default
 spawn controllers kube-controller-manager --kubeconfig="$KUBECONFIG" --secure-port=0 --leader-elect=false \
-  --controllers=statefulset,serviceaccount --flex-volume-plugin-dir="$dir/plugins"
+  --controllers=statefulset,serviceaccount,pvc-protection --flex-volume-plugin-dir="$dir/plugins"
 # Not with `spawn`: after SIGTERM, it ends the processes of its pods.
 python3 -B "$here/kubelet.py" "$dir" >"$dir/kubelet.log" 2>&1 &
 before_finish="kill $!"
 
-helm lint --quiet --strict "$chart"
+helm lint --quiet --strict "$chart" --set tlsSecret=tls
 helm install plain "$chart" --set settings.listen.insecure=true,primaryService=false,replicas=1 >/dev/null
 kubectl get statefulset plain -o json | grep '"1=plain-1.plain:7401"' >/dev/null
 eventually kubectl auth can-i --quiet get statefulsets/plain --subresource scale --as system:serviceaccount:default:default
 for wrong in replicas=17 replicas=many voters=4; do
-  { helm template "$chart" --set $wrong 2>&1 || true; } | grep -q "${wrong%=*} must be"
+  { helm template "$chart" --set tlsSecret=tls,$wrong 2>&1 || true; } | grep -q "${wrong%=*} must be"
 done
-ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
+for wrong in replicas=3 settings.listen.insecure=false; do
+  { helm template "$chart" --set $wrong 2>&1 || true; } | grep -q "would not start without TLS"
+done
+for right in credentialsSecret=variables settings.tls.cert=/node.crt 'settings.listen\.insecure=true'; do
+  helm template "$chart" --set "$right" >/dev/null
+done
+same "$(helm install unknown "$chart" --dry-run=client --set tlsSecret=tls,afinity.a=b | grep -o 'has no value [^,]*')" 'has no value `afinity`'
+ok "the apiserver accepts the chart, and the chart rejects wrong numbers and nodes that would not start"
 
 # A node runs with the key variables of the chart. Its Secrets are files in the directories that the chart mounts.
-keyed=$(helm template "$chart" --set keySecret=backup-secret,copyKeySecret=copy-secret)
+keyed=$(helm template "$chart" --set tlsSecret=tls,keySecret=backup-secret,copyKeySecret=copy-secret)
 for name in backup copy; do
   grep -qF "{ name: $name-key, secret: { secretName: \"$name-secret\", defaultMode: 0440 } }" <<<"$keyed"
   grep -qF "{ name: $name-key, mountPath: /$name-key, readOnly: true }" <<<"$keyed"
@@ -109,21 +134,26 @@ for repository in first second; do
   { "$MAINSTAY" backup list --repository "file://$dir/$repository" 2>&1 || true; } | grep "is encrypted" >/dev/null
 done
 for twice in keySecret=key,settings.archive.key_file=/key copyKeySecret=key,settings.copy.key_file=/key; do
-  { helm template "$chart" --set $twice 2>&1 || true; } | grep "${twice%%=*} sets" >/dev/null
+  { helm template "$chart" --set tlsSecret=tls,$twice 2>&1 || true; } | grep "${twice%%=*} sets" >/dev/null
 done
 ok "the keys from Secrets encrypt the repository and its copy"
 
 kubectl create namespace strict >/dev/null
 kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted >/dev/null
+kubectl create priorityclass databases --value 1000 >/dev/null
 echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull], serviceAccountAnnotations: { role: backup },
-  keySecret: backup-secret, copyKeySecret: copy-secret,
+  tlsSecret: tls, keySecret: backup-secret, copyKeySecret: copy-secret, settings: { listen.etcd: 0.0.0.0 },
+  nodeSelector: { ssd: true }, podAnnotations: { prometheus.io/port: 7402 }, priorityClassName: databases,
   tolerations: [{ key: database, operator: Exists }], podLabels: { azure.workload.identity/use: true }, replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
 eventually kubectl get pod strict-1 -n strict
 same "$(kubectl get pod strict-1 -n strict -o json | jq -r '.spec | [.containers[].image, .imagePullSecrets[0].name, .tolerations[0].key] | unique | join(" ")')" \
   "database pull registry:5000/mainstay:$("$MAINSTAY" --version | cut -d' ' -f2)"
 same "$(kubectl get serviceaccount strict -n strict -o 'jsonpath={.metadata.annotations.role}')" backup
 same "$(kubectl get pods -n strict -l azure.workload.identity/use=true -o name)" pod/strict-1
-ok "a restricted namespace accepts the pods, and they have their labels and an image with a tag"
+same "$(kubectl get pod strict-1 -n strict -o json | jq -c '[.spec.nodeSelector.ssd, .metadata.annotations["prometheus.io/port"], .spec.priority]')" \
+  '["true","7402",1000]'
+same "$(kubectl get services -n strict -o 'jsonpath={.items[*].spec.ports[?(@.name=="etcd")].port}')" "2379 2379 2379"
+ok "a restricted namespace accepts the pods, and they have their labels, their placement, etcd's port and an image with a tag"
 
 kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
 echo "settings: { archive.repository: 'file://$dir/orders' }" |
@@ -147,12 +177,16 @@ for release in 582d390 bd2be677 c9acc92e bc845af0; do
   rm -f "$dir/stops"
   # A new value restarts the pods, even if the two charts make the same ones.
   upgrade --set settings.storage.scrub_rate=$((++rate))MiB
+  [[ $(selected orders-read) = *orders-1* ]]
   eventually runs 3
   eventually has_members "1:voter 2:voter 3:voter"
   stopped_alone "orders-3 orders-2 orders-1"
   ok "an installation of $release is upgraded, one pod after the other"
 done
 
+upgrade
+# A pod of a parent chart.
+kubectl run shop --image shop --labels app.kubernetes.io/instance=orders >/dev/null
 same "$(selected orders-read)" "orders-1 orders-2 orders-3"
 scale 5
 eventually has_members "1:voter 2:voter 3:voter 4:learner 5:learner"
@@ -192,6 +226,22 @@ eventually runs 3
 eventually has_members "1:voter 2:voter 3:voter"
 ok "a primary hands over and leaves, and a dead pod is removed"
 
+at 2 user create shop --role read-write >/dev/null
+at 2 put mistake value --ack archived >/dev/null
+kubectl delete pvc data-orders-{4,5} >/dev/null
+# The primary must not need to have told Kubernetes, as in a new installation.
+kubectl patch configmap orders-cluster -p '{"data":null}' >/dev/null
+follow 'kubectl delete pvc'
+for n in 1 2 3; do eventually grep "this pod has lost the data of its cluster" "$dir/orders-$n.log"; done
+follow '-- mainstay restore' "s|s3://my-bucket/prod|file://$dir/orders|; s|--to-latest|--before mistake|"
+follow 'user confirm'
+eventually has_members "1:voter 2:voter 3:voter"
+eventually selects_the_primary
+same "$(at 3 scan '' -o json | jq -r .key | xargs)" "first second"
+at 3 put third value --ack archived >/dev/null
+rm "$dir"/orders-?.log
+ok "the procedure of the manual restores three pods to the moment before a mistake"
+
 scale 0
 eventually runs 0
 scale 3
@@ -200,7 +250,7 @@ eventually has_members "1:voter 2:voter 3:voter"
 scale 2
 eventually runs 2
 eventually has_members "1:voter 2:voter"
-for key in first second; do eventually at 2 get $key; done
+for key in first second third; do eventually at 2 get $key; done
 ok "the data and the members survive a time without pods"
 
 touch "$dir/orders-1.dead"

@@ -4,7 +4,7 @@ Each container is a local process with the pod's command and environment. Only a
 loopback address of its own, and its volumes are in DIR. DIR/image contains the binary.
 
 The machine of a pod is dead while the file DIR/POD.dead exists. DIR/stops gets a line for each node that is stopped, with the
-other pods that are down at that moment.
+other pods that are down at that moment. DIR/POD.exec runs a command with the environment of the pod's node.
 """
 
 import base64
@@ -13,6 +13,8 @@ import http.client
 import os
 import random
 import re
+import shlex
+import shutil
 import signal
 import ssl
 import subprocess
@@ -30,6 +32,8 @@ NETWORK = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
 PROBE_TLS = ssl._create_unverified_context()
 end = threading.Event()
 down = set()
+# The UID of each claim by its name. A new claim gets an empty volume.
+claims = {}
 
 
 def kill(process):
@@ -67,8 +71,14 @@ class Pod:
     def mount(self):
         for mount in self.node["volumeMounts"]:
             path = self.root / mount["mountPath"].lstrip("/")
-            path.mkdir(parents=True, exist_ok=True)
             volume = next(v for v in self.spec["volumes"] if v["name"] == mount["name"])
+            if "persistentVolumeClaim" in volume:
+                name = volume["persistentVolumeClaim"]["claimName"]
+                uid = api.get(f"/api/v1/namespaces/default/persistentvolumeclaims/{name}")["metadata"]["uid"]
+                if claims.setdefault(name, uid) != uid:
+                    claims[name] = uid
+                    shutil.rmtree(path)
+            path.mkdir(parents=True, exist_ok=True)
             if "secret" in volume:
                 for name, data in api.get(f"/api/v1/namespaces/default/secrets/{volume['secret']['secretName']}")["data"].items():
                     (path / name).write_bytes(base64.b64decode(data))
@@ -169,6 +179,8 @@ class Pod:
         try:
             api.post(f"{PODS}/{self.name}/binding", self.name, target={"name": f"machine-{self.number}"})
             self.mount()
+            variables = [f"{name}={value}" for name, value in self.environment(self.node).items()]
+            (DIR / f"{self.name}.exec").write_text(f'exec env -i {shlex.join(variables)} "$@"')
             while not self.is_deleted.is_set() and not end.is_set():
                 self.kill_all() if self.is_dead() else self.start_containers()
                 self.report(bool(self.processes) and self.probe())
@@ -186,7 +198,7 @@ signal.signal(signal.SIGTERM, lambda *_: end.set())
 pods = {}
 try:
     while not end.wait(0.3):
-        for pod in api.get(f"{PODS}?labelSelector=app.kubernetes.io/instance=orders")["items"]:
+        for pod in api.get(f"{PODS}?labelSelector=app.kubernetes.io/instance=orders,apps.kubernetes.io/pod-index")["items"]:
             uid = pod["metadata"]["uid"]
             if "deletionTimestamp" not in pod["metadata"]:
                 pods[uid] = pods.get(uid) or Pod(pod)

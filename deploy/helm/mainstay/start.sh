@@ -1,5 +1,7 @@
 # Starts the node. The first pods create the cluster, and the others join it.
 
+say() { [ "$1" = "${said:-}" ] || echo "$1" >&2; said=$1; }
+
 # Does on the primary what pods cannot do themselves: a dead pod does not leave, and a learner does not know that it should vote.
 adjust_members() {
   local wanted node part caught_up
@@ -26,27 +28,39 @@ list_others() {
     done
 }
 
-# Returns when the only founder may start. With an empty volume, it would create a second cluster.
+# Succeeds if the node of another founder runs.
+another_founder_runs() {
+  local peer
+  for peer in ${MAINSTAY__NODE__PEERS//,/ }; do
+    peer=${peer#*=}
+    curl --silent --insecure --max-time 2 --output /dev/null "${CHECK_URL%%:*}://${peer%:*}:7402/livez" && return
+  done
+  return 1
+}
+
+# Returns when a founder may start. If all founders started with empty volumes, they would create a second cluster.
 find_cluster() {
   local others answer
   while true; do
-    if ((VOTERS > 1)) && others=$(list_others) && [ -n "$others" ]; then
+    if [[ $MAINSTAY__NODE__PEERS != *,* ]] && ((VOTERS > 1)) && others=$(list_others) && [ -n "$others" ]; then
       # The release has grown from one pod.
       export MAINSTAY__NODE__JOIN=$others
       unset MAINSTAY__NODE__PEERS
       return
     fi
-    [ ! -e "$MAINSTAY__NODE__DATA/IDENTITY" ] || return 0
+    if [ -e "$MAINSTAY__NODE__DATA/IDENTITY" ] || another_founder_runs; then return; fi
     answer=$(ask_api "$CLUSTER_URL")
     if [[ $answer != *200 ]]; then
-      echo "this pod has no data, and the API does not say whether its cluster exists" >&2
+      # Several founders can do without the API. A repository then keeps them from creating a second cluster.
+      [[ $MAINSTAY__NODE__PEERS != *,* ]] || return 0
+      say "this pod has no data, and the API does not say whether its cluster exists"
     elif [[ $answer = *'"exists":"true"'* ]]; then
-      echo "this pod has lost the data of its cluster; run 'mainstay restore --data $MAINSTAY__NODE__DATA' in it," \
-        "or start an empty cluster with: kubectl patch configmap ${CLUSTER_URL##*/} -p '{\"data\":null}'" >&2
+      say "this pod has lost the data of its cluster, and waits for a pod that has it. If none has, run 'mainstay restore --data \
+$MAINSTAY__NODE__DATA' in one pod, or start an empty cluster with: kubectl patch configmap ${CLUSTER_URL##*/} -p '{\"data\":null}'"
     else
       return
     fi
-    sleep 3
+    sleep 1
   done
 }
 
@@ -65,7 +79,7 @@ fi
 if [[ ,$MAINSTAY__NODE__PEERS != *,$me=* ]]; then
   export MAINSTAY__NODE__JOIN=$(sed -E 's/[0-9]+=//g' <<<"$MAINSTAY__NODE__PEERS")
   unset MAINSTAY__NODE__PEERS
-elif [[ $MAINSTAY__NODE__PEERS != *,* ]]; then
+else
   find_cluster
 fi
 if ((me > VOTERS)); then export MAINSTAY__NODE__PART=learner; fi

@@ -11,8 +11,8 @@ replicas: null
 # down to the new number.
 voters: 3
 
-# A Secret with ca.crt and the certificates and keys from `mainstay cert create-node`. Without it, the nodes start only with
-# the setting `listen.insecure: true`. Then everybody in this network can read and write all keys.
+# A Secret with ca.crt and the certificates and keys from `mainstay cert create-node`. Without it, the chart needs the
+# setting `listen.insecure: true`. Then everybody in this network can read and write all keys.
 tlsSecret: ""
 # If true, each pod uses the files with its name, such as orders-1.crt and orders-1.key. If false, all use node.crt and node.key.
 certificatePerPod: false
@@ -21,6 +21,7 @@ certificatePerPod: false
 primaryService: true
 
 # Any keys that `mainstay config print` lists, nested or with dots: `archive.repository: s3://my-bucket/prod`.
+# `listen.etcd: 0.0.0.0` turns on the etcd API, and adds its port to the Services.
 settings: {}
 
 # A Secret with environment variables for the repository, such as AWS_ACCESS_KEY_ID.
@@ -34,13 +35,16 @@ copyKeySecret: ""
 serviceAccountAnnotations: {}
 # More labels for the pods. Azure's workload identity needs `azure.workload.identity/use: "true"`.
 podLabels: {}
+podAnnotations: {}
 
 # If true, the pods spread over the zones, and each node gets the zone of its machine as `node.zone`. This adds a ClusterRole that
 # lets the pods read Nodes.
 zones: false
+nodeSelector: {}
 tolerations: []
+priorityClassName: ""
 
-# The disk of each node.
+# The disk of each node. The nodes do not encrypt it, so choose a class that does.
 storage: 10Gi
 storageClass: null
 

@@ -13,3 +13,12 @@
 - { name: {{ $key | replace "." "__" | upper }}, value: {{ quote $value }} }
 {{- end }}
 {{- end }}
+
+{{/* The port of the setting listen.etcd, or nothing if that is not set. */}}
+{{- define "mainstay.etcdPort" }}
+{{- range include "mainstay.variables" (list "mainstay" (default dict .Values.settings)) | fromYamlArray }}
+{{- if and (eq .name "MAINSTAY__LISTEN__ETCD") .value }}
+{{- regexFind `[0-9\]]:[0-9]+$` .value | splitList ":" | last | default 2379 }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -6,6 +6,12 @@
 {{- $founders := min 3 $voters (default 3 $replicas) | int }}
 {{- $checkUrl := printf "%s://127.0.0.1:7402/primary" (ternary "http" "https" (empty .Values.tlsSecret)) }}
 {{- $settings := include "mainstay.variables" (list "mainstay" (default dict .Values.settings)) }}
+{{- $etcdPort := include "mainstay.etcdPort" . }}
+{{- $insecure := regexMatch `name: MAINSTAY__LISTEN__INSECURE, value: " *true` $settings }}
+{{- /* The Secret with credentials can hold any variable, so the chart cannot know what it sets. */}}
+{{- if not (or .Values.tlsSecret .Values.credentialsSecret $insecure (contains "name: MAINSTAY__TLS__CERT," $settings)) }}
+{{- fail "the nodes would not start without TLS; set tlsSecret, or settings.listen.insecure=true to let everybody in the network read and write" }}
+{{- end }}
 {{- if and .Values.keySecret (contains "name: MAINSTAY__ARCHIVE__KEY_FILE," $settings) }}
 {{- fail "keySecret sets archive.key_file; remove that key from settings" }}
 {{- end }}
@@ -25,6 +31,9 @@ spec:
     - { name: client, port: 7400 }
     - { name: peer, port: 7401 }
     - { name: http, port: 7402 }
+    {{- with $etcdPort }}
+    - { name: etcd, port: {{ . }} }
+    {{- end }}
 ---
 # All nodes that have caught up, also while the cluster has no primary.
 apiVersion: v1
@@ -32,10 +41,13 @@ kind: Service
 metadata:
   name: {{ $name }}-read
 spec:
-  selector: { app.kubernetes.io/instance: {{ $name }} }
+  selector: {{ include "mainstay.runningNodes" . }}
   ports:
     - { name: client, port: 7400 }
     - { name: http, port: 7402 }
+    {{- with $etcdPort }}
+    - { name: etcd, port: {{ . }} }
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -43,7 +55,7 @@ metadata:
   name: {{ $name }}
 spec:
   maxUnavailable: 1
-  selector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
+  selector: { matchLabels: {{ include "mainstay.runningNodes" . }} }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -61,14 +73,24 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/instance: {{ $name }}
-        {{- range $label, $value := omit (default dict .Values.podLabels) "app.kubernetes.io/instance" "mainstay/role" }}
+        mainstay/cluster: {{ quote $name }}
+        {{- range $label, $value := omit (default dict .Values.podLabels) "app.kubernetes.io/instance" "mainstay/cluster" "mainstay/role" }}
         {{ quote $label }}: {{ quote $value }}
         {{- end }}
-      annotations: { kubectl.kubernetes.io/default-container: mainstay }
+      annotations:
+        {{- range $key, $value := merge (dict) (default dict .Values.podAnnotations) (dict "kubectl.kubernetes.io/default-container" "mainstay") }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
     spec:
       serviceAccountName: {{ include "mainstay.account" . }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: [{{ range . }}{ name: {{ quote . }} }, {{ end }}]
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: { {{ range $label, $value := . }}{{ quote $label }}: {{ quote $value }}, {{ end }}}
       {{- end }}
       {{- with .Values.tolerations }}
       tolerations: {{ toJson . }}
@@ -78,7 +100,7 @@ spec:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
-          labelSelector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
+          labelSelector: { matchLabels: {{ include "mainstay.nodes" . }} }
       {{- end }}
       automountServiceAccountToken: false
       # A pod stops within seconds, unless it waits for another voter that is behind.
@@ -89,18 +111,23 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
-              labelSelector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
+              labelSelector: { matchLabels: {{ include "mainstay.nodes" . }} }
       containers:
         - name: mainstay
           image: {{ include "mainstay.image" . | quote }}
           securityContext: {{ include "mainstay.restricted" . }}
           command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "start.sh") | toJson }}]
+          # Commands such as `report` write their files here.
+          workingDir: /data
           lifecycle:
             preStop: { exec: { command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "stop.sh") | toJson }}] } }
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }
             - { name: http, containerPort: 7402 }
+            {{- with $etcdPort }}
+            - { name: etcd, containerPort: {{ . }} }
+            {{- end }}
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - name: MAINSTAY__NODE__ID
@@ -112,6 +139,8 @@ spec:
             - { name: MAINSTAY__LISTEN__PEER, value: "0.0.0.0:7401" }
             - { name: MAINSTAY__LISTEN__HTTP, value: "0.0.0.0:7402" }
             - { name: MAINSTAY__LISTEN__ADVERTISE, value: $(POD).{{ $name }}.{{ .Release.Namespace }}.svc }
+            # `restore --prefix` and the drill keep plain data there, so it must be as safe as the node's own.
+            - { name: TMPDIR, value: /data }
             # For start.sh and stop.sh.
             - { name: MAINSTAY_ENDPOINTS, value: "127.0.0.1:7400" }
             - { name: VOTERS, value: {{ quote $voters }} }

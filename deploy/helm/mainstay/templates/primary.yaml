@@ -12,6 +12,9 @@ spec:
   ports:
     - { name: client, port: 7400 }
     - { name: http, port: 7402 }
+    {{- with include "mainstay.etcdPort" . }}
+    - { name: etcd, port: {{ . }} }
+    {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
