@@ -1,5 +1,6 @@
 //! `mainstay user`: the users of a cluster and their tokens.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read, Write};
 
 use anyhow::Context;
@@ -211,7 +212,14 @@ pub(crate) async fn run(global: &Global, command: UserCommand) -> anyhow::Result
         }
         UserCommand::Token(a) => return token(global, &client, &a.name).await,
         UserCommand::Password(a) => {
-            client.set_password(&a.name, &read_password()?).await?;
+            let password = read_password()?;
+            client.set_password(&a.name, &password).await?;
+            if let Some(weakness) = weakness(&password) {
+                eprint(format!(
+                    "warning: this password is easy to guess, because it has {weakness}; create a better one with \
+                     `openssl rand -base64 24`, or use a token"
+                ));
+            }
             format!("set the password of {}", a.name)
         }
         UserCommand::Revoke(a) => {
@@ -266,6 +274,15 @@ fn read_password() -> anyhow::Result<String> {
     let text = std::io::stdin().take(4096).read_to_end(&mut bytes).and_then(|_| file::decode(&bytes));
     let text = text.context("cannot read the password from stdin")?;
     Ok(text.lines().next().unwrap_or_default().trim_end_matches('\r').to_owned())
+}
+
+/// Says why a password is weak. It is only a warning, because a program that moves in from etcd may be unable to change its own.
+fn weakness(password: &str) -> Option<&'static str> {
+    // NIST SP 800-63B asks for this length if there is no second factor.
+    if password.chars().count() < 15 {
+        return Some("fewer than 15 characters");
+    }
+    (password.chars().collect::<BTreeSet<_>>().len() < 6).then_some("fewer than 6 different characters")
 }
 
 /// Prints what was done.

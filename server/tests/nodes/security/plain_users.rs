@@ -77,9 +77,15 @@ async fn the_administrator_s_token_confirms_users_after_a_restore() {
     let run = |args: &[&str]| succeed(&[args, &login[..], &["--token-without-tls"]].concat());
     run(&["user", "create", "app", "--role", "read-write"]);
     let mut set = std::process::Command::new(crate::support::BINARY);
-    std::fs::write(scratch.join("password"), "open sesame\n").unwrap();
     set.args(["user", "password", "app", "--token-without-tls"]).args(login);
-    assert!(set.stdin(std::fs::File::open(scratch.join("password")).unwrap()).output().unwrap().status.success());
+    for (password, is_weak) in
+        [("a", true), ("abababababababab", true), ("open, sesame! 17", false), ("open sesame", true)]
+    {
+        std::fs::write(scratch.join("password"), format!("{password}\n")).unwrap();
+        let out = set.stdin(std::fs::File::open(scratch.join("password")).unwrap()).output().unwrap();
+        assert!(out.status.success(), "{out:?}");
+        assert_eq!(String::from_utf8_lossy(&out.stderr).contains("easy to guess"), is_weak, "{password}: {out:?}");
+    }
     run(&["backup", "create"]);
     cluster.node(1).kill();
     cluster.node(1).data = scratch.join("restored");
