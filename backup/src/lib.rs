@@ -25,6 +25,7 @@ pub mod evidence;
 pub mod key_map;
 pub mod names;
 pub mod owner;
+pub mod plural;
 pub mod repository;
 pub mod restore;
 mod sim;

@@ -12,6 +12,8 @@ use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::path::Path;
 use ulid::Ulid;
 
+use crate::plural::counted_as;
+
 /// BLAKE3 hash of an object's content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContentHash(pub [u8; 32]);
@@ -382,7 +384,8 @@ impl fmt::Display for UnknownNames {
         let more = if self.0.len() < UNKNOWN_MAX { "" } else { " or more" };
         let shown = self.iter().take(UNKNOWN_SHOWN).map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
         let dots = if self.0.len() > UNKNOWN_SHOWN { ", …" } else { "" };
-        write!(f, "{}{more} objects have names that this program does not understand: {shown}{dots}", self.0.len())
+        let objects = counted_as(format!("{}{more}", self.0.len()), "object has a name", "objects have names");
+        write!(f, "{objects} that this program does not understand: {shown}{dots}")
     }
 }
 

@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use tokio::time::Instant;
 
@@ -24,8 +25,8 @@ impl Unit {
     fn show(self, n: u64) -> String {
         match self {
             Unit::Bytes => size::bytes(n),
-            Unit::Records => format!("{n} records"),
-            Unit::Names => format!("{n} names listed"),
+            Unit::Records => counted(n, "record"),
+            Unit::Names => format!("{} listed", counted(n, "name")),
         }
     }
 

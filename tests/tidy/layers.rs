@@ -26,7 +26,7 @@ const NODE: [&str; 21] = [
 ];
 
 /// The same for `backup/src`.
-const BACKUP: [&str; 21] = [
+const BACKUP: [&str; 22] = [
     "tests",
     "testing",
     "decoders",
@@ -45,6 +45,7 @@ const BACKUP: [&str; 21] = [
     "author",
     "key_map",
     "duration",
+    "plural",
     "timers",
     "sim",
     "system",

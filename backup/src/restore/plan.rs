@@ -35,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::Piece;
 use crate::catalog::settings::Settings;
 use crate::error::{Error, Result};
+use crate::plural::counted;
 use crate::repository::Repository;
 use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::spelling::{number, text, text_option};
@@ -200,12 +201,21 @@ impl fmt::Display for RestorePlan {
             let bytes: u64 = self.pieces.iter().map(|p| p.bytes).sum();
             writeln!(
                 f,
-                "  fetch     what {tables} tables have of the prefix, and {objects} log objects of {bytes} bytes"
+                "  fetch     keys with the prefix from {}, and {} of {}",
+                counted(tables, "table"),
+                counted(objects, "log object"),
+                counted(bytes, "byte")
             )?;
         } else {
-            writeln!(f, "  fetch     {tables} tables, {objects} log objects, {} bytes", self.fetch_bytes())?;
+            writeln!(
+                f,
+                "  fetch     {}, {}, {}",
+                counted(tables, "table"),
+                counted(objects, "log object"),
+                counted(self.fetch_bytes(), "byte")
+            )?;
         }
-        writeln!(f, "  replay    {} records", self.records)?;
+        writeln!(f, "  replay    {}", counted(self.records, "record"))?;
         write!(
             f,
             "  lands at  LSN {} ({}) on timeline {}",

@@ -13,6 +13,7 @@ use crate::catalog::Piece;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
+use crate::plural::counted;
 use crate::repository::wal_object::WalObject;
 use crate::restore::plan::RestorePlan;
 
@@ -121,8 +122,11 @@ impl<S: Store> Replayer<S> {
         let at = self.store.position();
         if (at.lsn, at.ts, self.records) != (plan.landing_lsn, plan.landing_ts, plan.records) {
             return Err(Error::Unverified(format!(
-                "it ends at LSN {} after {} records, but the plan says LSN {} after {}",
-                at.lsn, self.records, plan.landing_lsn, plan.records
+                "it ends at LSN {} after {}, but the plan says LSN {} after {}",
+                at.lsn,
+                counted(self.records, "record"),
+                plan.landing_lsn,
+                plan.records
             )));
         }
         Ok(())

@@ -7,6 +7,7 @@ use mainstay_backup::upkeep::prune::{Pruned, prune as run_prune};
 use mainstay_backup::upkeep::retention::Policy;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::{COPY_KEEP, KEEP};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
@@ -153,10 +154,11 @@ fn text(report: &Report) -> String {
     let tables = pruned.tables;
     let log = pruned.log;
     format!(
-        "{table}\n{done} {old} base backups, {more}{} tables ({}) and {} log objects ({})",
-        tables.objects,
+        "{table}\n{done} {}, {more}{} ({}) and {} ({})",
+        counted(old, "base backup"),
+        counted(tables.objects, "table"),
         size::bytes(tables.bytes),
-        log.objects,
+        counted(log.objects, "log object"),
         size::bytes(log.bytes)
     )
 }

@@ -6,6 +6,7 @@ use mainstay_backup::{Finding, Repository, Verified, verify};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::size;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -103,8 +104,10 @@ async fn archived_by_cluster(
 fn text(o: &VerifyReport<'_>) -> String {
     let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps } = o.verified;
     let mut out = format!(
-        "{}: {bases} base backups, {objects} log objects and tables; read {objects_read} of them, {}, in {:.1} s\n",
+        "{}: {}, {}; read {objects_read} of them, {}, in {:.1} s\n",
         o.repository,
+        counted(bases, "base backup"),
+        counted_as(objects, "log object or table", "log objects and tables"),
         size::bytes(*bytes_read),
         o.seconds
     );

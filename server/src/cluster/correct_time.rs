@@ -3,6 +3,7 @@
 use clap::Args;
 use mainstay_client::CorrectTimeResponse;
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::size;
 use mainstay_status::offset_text;
 use serde_json::json;
@@ -33,8 +34,8 @@ fn describe(c: CorrectTimeResponse, is_done: bool) -> String {
     let more = if c.more { "at least " } else { "" };
     let (keys, wait) = (c.expiring_keys, size::millis(c.offset_ms.unsigned_abs().saturating_mul(10)));
     let effect = match (c.offset_ms < 0, is_done) {
-        (true, false) => format!("setting it forward lets {more}{keys} keys expire at once"),
-        (true, true) => format!("it was set forward, and {more}{keys} keys have expired"),
+        (true, false) => format!("setting it forward lets {more}{} expire at once", counted(keys, "key")),
+        (true, true) => format!("it was set forward, and {more}{} expired", counted_as(keys, "key has", "keys have")),
         (false, false) => format!("it would run 10 % slow for {wait}, and times to live would last that much longer"),
         (false, true) => format!("it runs 10 % slow for {wait}"),
     };

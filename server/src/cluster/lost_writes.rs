@@ -6,6 +6,7 @@ use std::path::Path;
 use clap::Args;
 use mainstay_client::{Change, Client, LostChanges, LostWrites, Operation};
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_status::recovery::{self, Described};
 use serde::Serialize;
@@ -243,7 +244,7 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
         }
     }
     out.flush()?;
-    output::eprint(format!("exported {writes} lost writes"));
+    output::eprint(format!("exported {}", counted(writes, "lost write")));
     Ok(is_whole)
 }
 

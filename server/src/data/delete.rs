@@ -5,6 +5,7 @@ use anyhow::Context;
 use clap::{ArgGroup, Args};
 use mainstay_client::{Client, Scan, Write, Written};
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::{counted, counted_as};
 use serde::Serialize;
 
 use super::bulk::Bulk;
@@ -99,7 +100,9 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
     };
     if args.dry_run {
         let keys = count(&client, start, end).await?;
-        output::print(global.output, &Counted { dry_run: true, keys }, || format!("would delete {keys} keys"))?;
+        output::print(global.output, &Counted { dry_run: true, keys }, || {
+            format!("would delete {}", counted(keys, "key"))
+        })?;
         return Ok(Exit::Ok);
     }
     if let Some(question) = question
@@ -143,7 +146,9 @@ impl Drop for Parts<'_> {
 /// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
 async fn in_parts(bulk: &Bulk, args: &DeleteArgs, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
     let (mut parts, mut last) = (Parts { args, keys: 0, lsns: None }, None);
-    let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
+    let partly = |deleted| {
+        format!("{} deleted; run the command again to delete the others", counted_as(deleted, "key was", "keys were"))
+    };
     // Each part begins with the last key of the one before. So `undo` and `restore` know that they belong together.
     let mut write = Write::new();
     while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(parts.keys))? {

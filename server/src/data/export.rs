@@ -7,6 +7,7 @@ use clap::Args;
 use mainstay_client::Metadata;
 use mainstay_node::codes::Exit;
 use mainstay_node::service::prefix_end;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::format::text::base64;
 use serde::Serialize;
@@ -118,12 +119,12 @@ pub(crate) async fn run(global: &Global, args: ExportArgs) -> anyhow::Result<Exi
         records += 1;
         bytes += (entry.key.len() + entry.value.len()) as u64;
         if records.is_multiple_of(1024) {
-            progress.update(bytes, 0, || format!("{records} records"));
+            progress.update(bytes, 0, || counted(records, "record"));
         }
     }
     out.flush()?;
     progress.clear();
     let at = entries.lsn();
-    output::eprint(format!("exported {records} records, {}, as of LSN {at}", size::bytes(bytes)));
+    output::eprint(format!("exported {}, {}, as of LSN {at}", counted(records, "record"), size::bytes(bytes)));
     Ok(Exit::Ok)
 }

@@ -14,6 +14,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Lsn, Position};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::text::{Text, escaped};
 use mainstay_status::format::{size, time};
 use serde::Serialize;
@@ -423,18 +424,24 @@ fn describe(c: &Checked, path: &Path) -> String {
     let records = c.records;
     let tails = c.cut_tails;
     let bytes = size::bytes(c.bytes);
-    format!("{}: {segments} segments, {tails} cut tails, {records} records{range}, {bytes} read", path.display())
+    format!(
+        "{}: {}, {}, {}{range}, {bytes} read",
+        path.display(),
+        counted(segments, "segment"),
+        counted(tails, "cut tail"),
+        counted(records, "record")
+    )
 }
 
 fn notes(check: &LogCheck) -> Vec<String> {
     let mut out = Vec::new();
     if let Some(u) = &check.unfinished {
         out.push(format!(
-            "torn tail, or a write in progress: {} at offset {} (LSN {}), {} bytes that were never acknowledged",
+            "torn tail, or a write in progress: {} at offset {} (LSN {}), {} never acknowledged",
             u.path.display(),
             u.offset,
             u.lsn,
-            u.bytes
+            counted_as(u.bytes, "byte that was", "bytes that were")
         ));
     }
     if let Some(cut) = check.cut {

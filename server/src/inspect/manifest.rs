@@ -11,6 +11,7 @@ use mainstay_engine::inspect::{self, ManifestEdit, ManifestView, PlacedTable};
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
@@ -176,7 +177,7 @@ fn state(format: Format, v: &ManifestView, identity: Option<(String, String)>) -
 }
 
 fn text(s: &State) -> String {
-    let mut out = format!("{}: format {}, {} edits, {}", s.file, s.format, s.edits, size::bytes(s.bytes));
+    let mut out = format!("{}: format {}, {}, {}", s.file, s.format, counted(s.edits, "edit"), size::bytes(s.bytes));
     if let Some((cluster, timeline)) = s.cluster.as_ref().zip(s.timeline.as_ref()) {
         out.push_str(&format!("\ncluster {cluster}, timeline {timeline}"));
     }
@@ -232,7 +233,7 @@ fn edit(out: &mut impl Write, format: Format, e: &ManifestEdit) -> anyhow::Resul
     for t in &edit.added {
         let level = level(t.level);
         let bytes = size::bytes(t.bytes);
-        writeln!(out, "    add {} level {level}, {bytes}, {} entries", t.id, t.entries)?;
+        writeln!(out, "    add {} level {level}, {bytes}, {}", t.id, counted(t.entries, "entry"))?;
     }
     if let Some(f) = &edit.flushed {
         writeln!(out, "    flushed: epoch {}, LSN {} ({})", f.epoch, f.lsn, f.commit_time)?;
@@ -274,6 +275,7 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
             "the last edit, at offset {at}, is incomplete: an unfinished write that the next start ignores, or damage"
         )
     });
-    let summary = format!("{}: {} edits, {} tables listed", path.display(), checked.edits, checked.tables);
+    let summary =
+        format!("{}: {}, {} listed", path.display(), counted(checked.edits, "edit"), counted(checked.tables, "table"));
     print_verdict(format, path, checked, &summary, notes.into_iter().collect(), &findings)
 }

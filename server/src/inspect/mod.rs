@@ -15,6 +15,7 @@ use mainstay_engine::fs::Fs;
 use mainstay_engine::fs::os::OsFs;
 use mainstay_engine::inspect::Finding;
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
 use super::failure::Hint;
@@ -131,8 +132,7 @@ fn print_verdict<T: Serialize>(
         out.extend(findings.iter().map(|f| format!("damage: {f}\n")));
         match findings.len() {
             0 => out + "ok: no damage found",
-            1 => out + "damaged: in 1 place",
-            n => out + &format!("damaged: in {n} places"),
+            n => out + &format!("damaged: in {}", counted(n, "place")),
         }
     })?;
     Ok(if ok { Exit::Ok } else { Exit::NegativeVerdict })

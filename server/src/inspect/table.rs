@@ -14,6 +14,7 @@ use mainstay_engine::table::table_name;
 use mainstay_engine::value::Value;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::text::{Text, escaped};
 use mainstay_status::format::{size, time};
 use serde::Serialize;
@@ -247,7 +248,7 @@ fn text(p: &Properties) -> String {
     if let Some(lsn) = p.superseded_lsn {
         out.push_str(&format!("superseded: by records up to LSN {lsn}\n"));
     }
-    out.push_str(&format!("data: {blocks} blocks, {raw} before compression\n"));
+    out.push_str(&format!("data: {}, {raw} before compression\n", counted(blocks, "block")));
     for r in &p.ranges {
         let end = r.end.as_deref().unwrap_or("the end");
         out.push_str(&format!("range delete: {} to {end} below LSN {}\n", r.start, r.lsn));
@@ -295,14 +296,15 @@ fn blocks(format: Format, view: &TableView) -> anyhow::Result<Exit> {
                 let BlockLine { number, offset, bytes, raw_bytes, codec, entries, separator } = line;
                 writeln!(
                     out,
-                    "block {number}  offset {offset}  {bytes} B  {codec} {raw_bytes} B  {entries} entries  up to {separator}"
+                    "block {number}  offset {offset}  {bytes} B  {codec} {raw_bytes} B  {}  up to {separator}",
+                    counted(entries, "entry")
                 )?;
             }
         }
     }
     out.flush()?;
     if damaged > 0 {
-        anyhow::bail!("{damaged} blocks are damaged");
+        anyhow::bail!("{} damaged", counted_as(damaged, "block is", "blocks are"));
     }
     Ok(Exit::Ok)
 }
@@ -387,9 +389,12 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
     };
     let mut notes = Vec::new();
     if check.unnamed > 0 {
-        notes.push(format!("{} table files are not in the manifest; the next start deletes them", check.unnamed));
+        notes.push(format!(
+            "the next start deletes {} that the manifest does not list",
+            counted(check.unnamed, "table file")
+        ));
     }
-    let summary = format!("{}: {} tables, {} read", path.display(), check.tables, size::bytes(check.bytes));
+    let summary = format!("{}: {}, {} read", path.display(), counted(check.tables, "table"), size::bytes(check.bytes));
     let checked = Checked { tables: check.tables, bytes: check.bytes, unnamed: check.unnamed };
     print_verdict(format, path, checked, &summary, notes, &check.findings)
 }

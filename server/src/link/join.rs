@@ -9,6 +9,7 @@ use clap::Args;
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::Invitation;
+use mainstay_status::format::plural::counted_as;
 use mainstay_status::format::text::{base64, unbase64};
 use mainstay_status::format::{size, time};
 use mainstay_status::links::{name, warnings};
@@ -122,8 +123,8 @@ pub(super) async fn join(global: &Global, client: &Client, args: JoinArgs) -> an
         let kept =
             if joined.kept_data { "; this cluster was in the group already, so it has kept its data" } else { "" };
         format!(
-            "linked with {link}: {} keys were pulled or deleted here, {} received{kept}",
-            c.differences,
+            "linked with {link}: {} pulled or deleted here, {} received{kept}",
+            counted_as(c.differences, "key was", "keys were"),
             size::bytes(c.bytes)
         )
     })?;

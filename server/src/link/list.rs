@@ -2,6 +2,7 @@
 
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::links::{Link, Links, at_most, warnings};
 use mainstay_status::{attention, judge_links};
@@ -33,10 +34,12 @@ pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit
 }
 
 fn row(link: &Link) -> Vec<String> {
-    let state = link.compared_keys.map_or_else(|| link.state.clone(), |keys| format!("{}, {keys} keys", link.state));
+    let state = link
+        .compared_keys
+        .map_or_else(|| link.state.clone(), |keys| format!("{}, {}", link.state, counted(keys, "key")));
     let lacks = match link.rpo_ms.zip(link.rpo_records) {
         Some((_, 0)) => "nothing".to_owned(),
-        Some((ms, writes)) => format!("{}, {writes} writes", at_most(ms)),
+        Some((ms, writes)) => format!("{}, {}", at_most(ms), counted(writes, "write")),
         None => "unknown".to_owned(),
     };
     let behind = link.behind_ms.map_or_else(|| "unknown".to_owned(), size::millis);

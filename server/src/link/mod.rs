@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::{LinkComparison, ListLinksResponse};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::links::name;
 use serde::Serialize;
@@ -123,7 +124,12 @@ async fn compare(global: &Global, client: &Client, link: &str) -> anyhow::Result
     client.compare_link(link).await?;
     let c = until_compared(global, client, link).await?;
     output::print(global.output, &Compared::new(link, c), || {
-        format!("compared {} keys with {link}: {} differed, {} received", c.keys, c.differences, size::bytes(c.bytes))
+        format!(
+            "compared {} with {link}: {} differed, {} received",
+            counted(c.keys, "key"),
+            c.differences,
+            size::bytes(c.bytes)
+        )
     })?;
     Ok(Exit::Ok)
 }

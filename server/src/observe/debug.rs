@@ -10,6 +10,7 @@ use mainstay_client::Client;
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_status::{Answer, Overview, ask};
 use serde::Serialize;
@@ -83,7 +84,7 @@ pub(crate) async fn run(global: &Global, command: DebugCommand) -> anyhow::Resul
     write(&args.file, &serde_json::to_vec_pretty(&bundle)?)?;
     output::print(global.output, &written, || {
         let missing = if missing > 0 { format!("; {missing} did not answer") } else { String::new() };
-        format!("wrote {} with {} nodes{missing}", written.file, written.nodes)
+        format!("wrote {} with {}{missing}", written.file, counted(written.nodes, "node"))
     })?;
     Ok(if missing > 0 { Exit::Warnings } else { Exit::Ok })
 }

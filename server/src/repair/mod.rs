@@ -10,6 +10,7 @@ use futures::Stream;
 use mainstay_client::{Client, DamagedTable, ListDamageResponse, StatusResponse};
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::{ArchiveStatus, Member, PeerStatus};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::format::text::{escaped, hex, shell_word};
 use mainstay_status::repository_address;
@@ -205,7 +206,7 @@ impl NodeDamage {
         let who = self.node.map_or_else(String::new, |n| format!("node {n} at "));
         let mut out = format!("{who}{}: ", self.addr);
         if let Some(Read { files, files_gone, bytes, unread_files, .. }) = &self.read {
-            out += &format!("{files} files checked, {}; ", size::bytes(*bytes));
+            out += &format!("{} checked, {}; ", counted(files, "file"), size::bytes(*bytes));
             if *files_gone > 0 {
                 out += &format!("deleted meanwhile: {files_gone}; ");
             }
@@ -225,8 +226,10 @@ impl NodeDamage {
             let id = &t.id;
             let size = size::bytes(t.bytes);
             out += &format!(
-                "\n  table {id}  {level}  {size}  {} entries, {keys}, LSN {} to {}",
-                t.entries, t.min_lsn, t.max_lsn
+                "\n  table {id}  {level}  {size}  {}, {keys}, LSN {} to {}",
+                counted(t.entries, "entry"),
+                t.min_lsn,
+                t.max_lsn
             );
             out += &format!("\n    {}", t.what);
             if let Some(source) = &t.repaired_from {
@@ -298,7 +301,7 @@ async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut Re
     let seen = read.files + read.files_gone + read.unread_files;
     match total {
         Some(total) if seen >= total => Ok(()),
-        Some(total) => anyhow::bail!("the scrub ended after {seen} of {total} files"),
+        Some(total) => anyhow::bail!("the scrub ended after {seen} of {}", counted(total, "file")),
         None => anyhow::bail!("the scrub ended before it read a file"),
     }
 }
@@ -423,10 +426,14 @@ fn exit_code(report: &Report, dry_run: bool) -> anyhow::Result<Exit> {
     }
     let left: usize = report.nodes.iter().map(|n| n.tables.iter().filter(|t| t.repaired_from.is_none()).count()).sum();
     let other: usize = report.nodes.iter().map(|n| n.other.len()).sum();
-    let other = if other > 0 { format!(", {other} other files") } else { String::new() };
+    let other = if other > 0 { format!(", {}", counted(other, "other file")) } else { String::new() };
     let next: Vec<String> = report.nodes.iter().filter_map(|n| n.next.clone()).collect();
-    Err(Hint { what: format!("still damaged: {left} tables{other}"), next: next.join("\n      "), exit: Exit::Failed }
-        .into())
+    Err(Hint {
+        what: format!("still damaged: {}{other}", counted(left, "table")),
+        next: next.join("\n      "),
+        exit: Exit::Failed,
+    }
+    .into())
 }
 
 /// Adds advice to the nodes whose damage remains.

@@ -4,6 +4,7 @@ use mainstay_proto::v1::{FailoverLoss, MaxLag};
 use serde::Serialize;
 
 use super::facts::Primary;
+use crate::format::plural::counted_as;
 use crate::format::{size, time};
 
 /// The bound of mode `async`.
@@ -81,8 +82,9 @@ pub fn failover_loss_text(loss: &FailoverLoss) -> String {
             format!("took over without node {from}, which has returned; nothing was lost, unless its disk was set back")
         }
         Some(records) => format!(
-            "took over without node {from}, which has returned; {records} records were lost, including any that were not \
-             acknowledged yet; `mainstay cluster lost-writes` shows them"
+            "took over without node {from}, which has returned; {} lost, including any that were not \
+             acknowledged yet; `mainstay cluster lost-writes` shows them",
+            counted_as(records, "record was", "records were")
         ),
     }
 }

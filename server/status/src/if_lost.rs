@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::facts::{Lost, Primary};
 use super::failovers::amount;
 use super::{Loss, objectives};
+use crate::format::plural::counted;
 use crate::format::{size, time};
 
 /// The cost of one loss in JSON.
@@ -77,7 +78,7 @@ fn all_nodes(p: &Primary) -> [String; 3] {
     let data = match loss {
         Loss::Nothing => "safe".to_owned(),
         Loss::Last { ms: Some(ms), .. } => format!("{} at risk", size::millis(ms)),
-        Loss::Last { records, ms: None } => format!("{records} records at risk"),
+        Loss::Last { records, ms: None } => format!("{} at risk", counted(records, "record")),
         Loss::Everything(_) => "all at risk".to_owned(),
         Loss::Unknown(_) => "unknown".to_owned(),
     };

@@ -3,6 +3,7 @@
 use mainstay_proto::v1::{LinkStatus, LinkedCluster, ListLinksResponse};
 use serde::Serialize;
 
+use crate::format::plural::counted;
 use crate::format::size;
 
 /// The links of a cluster.
@@ -117,7 +118,7 @@ fn sentence(here: &str, link: &LinkStatus) -> String {
     let outcome = match link.rpo_ms.zip(link.rpo_records) {
         Some((_, 0)) => "would miss no committed write".to_owned(),
         Some((ms, 1)) => format!("would miss at most the last {} (1 write)", at_most(ms)),
-        Some((ms, writes)) => format!("would miss at most the last {} ({writes} writes)", at_most(ms)),
+        Some((ms, writes)) => format!("would miss at most the last {} ({})", at_most(ms), counted(writes, "write")),
         None => "may miss any write: it has not confirmed what it has".to_owned(),
     };
     format!("If region {here} died now, {there} {outcome}.")

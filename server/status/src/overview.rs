@@ -7,6 +7,7 @@ use super::facts::{Facts, NodeFacts, Primary, Replica, Repository};
 use super::{
     Answer, Finding, Level, Verdict, attention, failovers, if_lost, judge, links, objectives, sentences, spares, zones,
 };
+use crate::format::plural::counted;
 use crate::format::time::now_us;
 
 /// The state of a cluster.
@@ -258,8 +259,8 @@ impl Row {
         match (self.lag_records, self.lag_unknown) {
             (0, true) => "?".to_owned(),
             (0, false) if self.lag_ms == 0 => "-".to_owned(),
-            (records, true) => format!("{records} rec ?"),
-            (records, false) => format!("{records} rec {}", crate::format::size::millis(self.lag_ms)),
+            (records, true) => format!("{}, age unknown", counted(records, "record")),
+            (records, false) => format!("{}, {}", counted(records, "record"), crate::format::size::millis(self.lag_ms)),
         }
     }
 }
@@ -285,7 +286,10 @@ mod tests {
         primary(&mut facts).replicas[0].lag_ms = None;
         let shown = Overview::of(&facts);
         assert_eq!((shown.archive_lag_ms, shown.archive_lag_records), (None, Some(20)));
-        assert_eq!(shown.nodes.iter().map(Row::lag).collect::<Vec<_>>(), ["-", "10 rec ?", "10 rec 3 ms"]);
+        assert_eq!(
+            shown.nodes.iter().map(Row::lag).collect::<Vec<_>>(),
+            ["-", "10 records, age unknown", "10 records, 3 ms"]
+        );
         _ = facts.endpoints.remove(0);
         let shown = Overview::of(&facts);
         assert_eq!(

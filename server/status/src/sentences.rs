@@ -3,6 +3,7 @@
 use super::Loss;
 use super::facts::{Facts, Primary, Repository, Standby, TestRestore};
 use super::failovers::amount;
+use crate::format::plural::counted;
 use crate::format::size;
 
 /// Time for which a repaired loss is shown, in milliseconds.
@@ -40,12 +41,11 @@ fn survival(p: &Primary) -> String {
     let up = p.replicas.iter().filter(|r| r.is_connected).count() + 1;
     let mode = p.mode_text();
     let degraded = if p.is_degraded { ", degraded" } else { "" };
-    let state = format!("mode {mode}{degraded}, {up} of {all} nodes connected");
+    let state = format!("mode {mode}{degraded}, {up} of {} connected", counted(all, "node"));
     let nodes = match p.survived_failures() {
         _ if p.outage.is_some() => return format!("Outage: the primary cannot commit writes now (mode {mode})."),
         0 => return format!("Survives no node failure now ({state})."),
-        1 => "1 node".to_owned(),
-        n => format!("{n} nodes"),
+        n => counted(n, "node"),
     };
     let how = match p.bound {
         Some(bound) => {
@@ -70,7 +70,7 @@ fn loss(p: &Primary) -> String {
 pub(super) fn primary_loss(p: &Primary) -> String {
     match p.primary_loss() {
         _ if p.replicas.is_empty() => "there is no replica".to_owned(),
-        Loss::Last { records, .. } => format!("the last {records} records would be lost"),
+        Loss::Last { records, .. } => format!("the last {} would be lost", counted(records, "record")),
         _ => "no acknowledged write would be lost".to_owned(),
     }
 }
@@ -84,9 +84,9 @@ fn loss_text(loss: Loss, name: &str, repository: Option<&Repository>) -> String 
     match loss {
         Loss::Nothing => format!("nothing acknowledged would be lost{place}"),
         Loss::Last { records, ms: Some(ms) } => {
-            format!("the last {} would be lost, {records} records{place}", size::millis(ms))
+            format!("the last {} would be lost, {}{place}", size::millis(ms), counted(records, "record"))
         }
-        Loss::Last { records, ms: None } => format!("the last {records} records would be lost{place}"),
+        Loss::Last { records, ms: None } => format!("the last {} would be lost{place}", counted(records, "record")),
         Loss::Everything(why) => format!("everything would be lost: {why}"),
         Loss::Unknown(why) => format!("everything may be lost: {why}{place}"),
     }
@@ -158,7 +158,7 @@ mod tests {
             headline(&cluster(3))[0],
             "Survives the failure of any 1 node now, without an operator and without loss (mode quorum, 3 of 3 nodes connected)."
         );
-        assert_eq!(headline(&cluster(1))[0], "Survives no node failure now (mode quorum, 1 of 1 nodes connected).");
+        assert_eq!(headline(&cluster(1))[0], "Survives no node failure now (mode quorum, 1 of 1 node connected).");
         let mut facts = cluster(3);
         _ = facts.endpoints.remove(0);
         assert!(headline(&facts)[0].contains("writes wait until"));

@@ -13,6 +13,7 @@ use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::{Member, NodeId};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -133,7 +134,7 @@ pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool, even
                 let bytes = bytes(pruned.tables.bytes + pruned.log.bytes);
                 events.emit(
                     Kind::BackupsDeleted,
-                    format!("deleted {old} old base backups, and {bytes} that only they needed"),
+                    format!("deleted {}, and {bytes} that no other backup needs", counted(old, "old base backup")),
                 );
             }
         }

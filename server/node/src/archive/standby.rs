@@ -30,6 +30,7 @@ use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
+use mainstay_status::format::plural::counted;
 use mainstay_tasks::{blocking, spawn_blocking};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -335,8 +336,9 @@ impl Standby {
             )
         } else if lacking > 0 {
             format!(
-                "this standby was not promoted, because it lacks {lacking} archived records and cannot read them: {error}. Try \
-                 again when the repository is back. To give up these records, restart the standby and promote it again"
+                "this standby was not promoted, because it cannot read {} that it lacks: {error}. Try \
+                 again when the repository is back. To give up these records, restart the standby and promote it again",
+                counted(lacking, "archived record")
             )
         } else {
             tracing::warn!(%error, "promoting the standby without the end of the archive");
@@ -482,7 +484,7 @@ impl Standby {
         let what = match records_between(applied.0, progress.archive_end.0) {
             _ if progress.error.is_some() => "cannot follow the archive; `mainstay status` says why".to_owned(),
             0 => "looking for the end of the archive".to_owned(),
-            left => format!("catching up with the archive: {left} records left"),
+            left => format!("catching up with the archive: {} left", counted(left, "record")),
         };
         Some(if progress.promotions > 0 { format!("{what}; a promotion is waiting") } else { what })
     }
@@ -513,7 +515,10 @@ async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<Str
     let step = step.clone();
     let progress = Arc::new(move |phase: Phase, done: u64, total: u64| {
         if phase == Phase::Replay {
-            step.send_replace(format!("replaying the log of earlier timelines: {done} of {total} records"));
+            step.send_replace(format!(
+                "replaying the log of earlier timelines: {done} of {}",
+                counted(total, "record")
+            ));
         }
     });
     let engine = config.engine_options();

@@ -9,6 +9,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
+use mainstay_status::format::plural::counted;
 use mainstay_tasks::blocking;
 
 use super::seen::{Ranges, Until};
@@ -168,18 +169,18 @@ fn check_invitation(view: &View, now: CommitTs, secret: &str) -> Result<(), Fail
     Ok(())
 }
 
-fn check_empty(view: &View, now: CommitTs, counted: usize) -> Result<(), Failure> {
+fn check_empty(view: &View, now: CommitTs, limit: usize) -> Result<(), Failure> {
     let mut keys = 0;
     let mut all = view.scan(Keyspace::USER, b"", b"", false);
-    while keys < counted
+    while keys < limit
         && let Some(entry) = all.next_entry()?
     {
         keys += usize::from(Value::decode(entry.envelope).is_ok_and(|value| !value.expired_at(now)));
     }
-    let number = if keys == counted { format!("at least {keys}") } else { keys.to_string() };
-    let noun = if keys == 1 { "key" } else { "keys" };
+    let more = if keys == limit { "at least " } else { "" };
     let text = format!(
-        "this cluster has {number} {noun}, and a cluster joins without data; export what you need, then join with --replace"
+        "this cluster has {more}{}, and a cluster joins without data; export what you need, then join with --replace",
+        counted(keys, "key")
     );
     if keys == 0 { Ok(()) } else { Err(Failure::bad(text)) }
 }

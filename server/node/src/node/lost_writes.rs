@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mainstay_engine::log::CutTail;
 use mainstay_replication::driver::Driver;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use tokio_util::sync::CancellationToken;
 
@@ -29,9 +30,9 @@ async fn report_tails(node: &Node, driver: &Driver) {
         let Some((lost, first)) = node.lost_file(path).await else { continue };
         let time = size::millis(lost.ts.0.saturating_sub(first.0).div_ceil(1000));
         let text = format!(
-            "the cluster continued without {} writes of this node ({}, written within {time}), which may have been \
+            "the cluster continued without {} of this node ({}, written within {time}), which may have been \
              acknowledged; `mainstay cluster lost-writes` shows them",
-            lost.writes,
+            counted(lost.writes, "write"),
             size::bytes(bytes)
         );
         node.host.events.emit(Kind::WritesLost, text);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_status::format::plural::counted;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::events::{Details, Events, HandOverCause, Kind};
@@ -77,8 +78,9 @@ pub(super) fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Resul
     let records = at_risk(driver).max(given_up);
     anyhow::ensure!(
         records == 0,
-        "this node has stopped before the replicas had its last {records} records, which may be acknowledged. They are not \
-         archived, and are lost if the other nodes elect a primary before this one returns; `mainstay cluster lost-writes` then shows them"
+        "this node has stopped before the replicas had its last {}, which may be acknowledged. They are not \
+         archived, and are lost if the other nodes elect a primary before this one returns; `mainstay cluster lost-writes` then shows them",
+        counted(records, "record")
     );
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::HOOK_WAITS;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_tasks::spawn_blocking;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -174,7 +175,9 @@ pub(super) fn call_for_events(
                         format!("the hook failed for the event {}: {why}", event.event)
                     }
                     Ok(_) => continue,
-                    Err(RecvError::Lagged(n)) => format!("the hook is too slow, so it has missed up to {n} events"),
+                    Err(RecvError::Lagged(n)) => {
+                        format!("the hook is too slow, so it has missed up to {}", counted(n, "event"))
+                    }
                     Err(RecvError::Closed) => return,
                 };
                 if new.len() < events::WAITING_MAX / 2 {

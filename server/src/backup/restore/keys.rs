@@ -14,6 +14,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Env};
 use mainstay_node::codes::Exit;
 use mainstay_node::service::metadata::Portable;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, time};
 use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -77,11 +78,13 @@ pub(super) async fn restore_and_print(
         printed
     });
     let (printed, expired) = printing.await??;
-    output::eprint(format!("printed {printed} keys, as of LSN {}; fetched {bytes} for them", plan.landing_lsn));
+    output::eprint(format!(
+        "printed {}, as of LSN {}; fetched {bytes} for them",
+        counted(printed, "key"),
+        plan.landing_lsn
+    ));
     if expired > 0 {
-        output::eprint(format!(
-            "left out {expired} keys that existed then, because their time to live has ended since"
-        ));
+        output::eprint(format!("left out {} that existed then, but expired since", counted(expired, "key")));
     }
     Ok(plan)
 }

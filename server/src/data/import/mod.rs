@@ -22,6 +22,7 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use mainstay_backup::Pace;
 use mainstay_client::{Error, Write, Written};
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::size;
 use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
@@ -185,9 +186,8 @@ pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exi
         parallel: usize::from(args.parallel),
         input: input.boxed(),
     };
-    let (tally, failure) = import
-        .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
-        .await;
+    let (tally, failure) =
+        import.run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || counted(t.records, "record"))).await;
     progress.clear();
     // After another failure, waiting would hardly succeed, but the message must not count writes that are in doubt.
     match failure {
@@ -202,21 +202,26 @@ pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exi
             Ok(if tally.degraded { Exit::Warnings } else { Exit::Ok })
         }
         Some(Failure::Interrupted) => {
-            output::eprint(format!("interrupted: {} records were imported; run it again to import all", tally.records));
+            output::eprint(format!(
+                "interrupted: {} imported; run it again to import all",
+                counted_as(tally.records, "record was", "records were")
+            ));
             Ok(Exit::Interrupted)
         }
         Some(Failure::Input(error)) => {
             let imported = tally.records;
             anyhow::bail!(
-                "line {}: {} (the batch with this line was not imported; the {imported} records before it were)",
+                "line {}: {} (the batch with this line was not imported; the {})",
                 error.line,
-                error.what
+                error.what,
+                counted_as(imported, "record before it was", "records before it were")
             )
         }
         Some(Failure::Batch { first_line, last_line, error }) => {
             let imported = tally.records;
             let what = format!(
-                "lines {first_line} to {last_line} were not acknowledged; all lines before {first_line} were imported ({imported} records in total)"
+                "lines {first_line} to {last_line} were not acknowledged; all lines before {first_line} were imported ({} in total)",
+                counted(imported, "record")
             );
             Err(anyhow::Error::new(error).context(what))
         }
@@ -235,8 +240,8 @@ fn text(s: &Summary) -> String {
         if t.left_out > 0 { format!("; left out {} because of --if-absent", t.left_out) } else { String::new() };
     let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
     format!(
-        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{degraded}",
-        t.records,
+        "imported {}{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{degraded}",
+        counted(t.records, "record"),
         size::bytes(t.bytes),
         s.seconds,
         s.records_per_second,

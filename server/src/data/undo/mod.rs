@@ -16,6 +16,7 @@ use clap::{ArgGroup, Args};
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
@@ -221,11 +222,12 @@ async fn carry_out(
     if args.dry_run {
         let all = put + deleted + kept;
         output::eprint(format!(
-            "the values at LSN {then} differ in {all} keys: {put} to put, {deleted} to delete{keeping}"
+            "the values at LSN {then} differ in {}: {put} to put, {deleted} to delete{keeping}",
+            counted(all, "key")
         ));
         return Ok(Exit::Ok);
     }
-    let question = format!("Put {put} keys and delete {deleted}, as they were at LSN {then}{keeping}?");
+    let question = format!("Put {} and delete {deleted}, as they were at LSN {then}{keeping}?", counted(put, "key"));
     if put + deleted > 0 && !output::confirm(&question, args.yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
@@ -234,11 +236,22 @@ async fn carry_out(
     output::print(global.output, &done, || match done.lsn {
         0 => "nothing was changed".to_owned(),
         lsn => {
-            format!("put {} keys and deleted {}, as they were at LSN {then}; last LSN {lsn}", done.put, done.deleted)
+            format!(
+                "put {} and deleted {}, as they were at LSN {then}; last LSN {lsn}",
+                counted(done.put, "key"),
+                done.deleted
+            )
         }
     })?;
     if done.lease_ended > 0 {
-        output::eprint(format!("{} keys were left as they are, because their leases have ended", done.lease_ended));
+        output::eprint(format!(
+            "{} ended",
+            counted_as(
+                done.lease_ended,
+                "key was left as it is, because its lease has",
+                "keys were left as they are, because their leases have"
+            )
+        ));
     }
     Ok(if done.changed_meanwhile > 0 || done.keeps_wrong_value { Exit::Warnings } else { Exit::Ok })
 }

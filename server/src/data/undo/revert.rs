@@ -1,6 +1,7 @@
 //! Writes the old values back, and names each key that it leaves alone.
 
 use mainstay_client::{Client, Write};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use serde::Serialize;
 
@@ -105,7 +106,7 @@ impl Revert<'_> {
         mut batch: Vec<Difference>,
         done: &mut UndoReport,
     ) -> anyhow::Result<()> {
-        let stopped = |done: &UndoReport| format!("stopped after {} keys", done.put + done.deleted);
+        let stopped = |done: &UndoReport| format!("stopped after {}", counted(done.put + done.deleted, "key"));
         self.catch_up().await.map_err(|e| e.context(stopped(done)))?;
         batch.iter_mut().for_each(|difference| self.mark(difference));
         loop {

@@ -7,3 +7,5 @@ pub mod size;
 pub mod table;
 pub mod text;
 pub mod time;
+
+pub use mainstay_backup::plural;

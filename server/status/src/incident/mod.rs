@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::Overview;
 use crate::events::{Level, Merged};
 use crate::format::escape::markdown;
+use crate::format::plural::{counted, counted_as};
 use crate::format::size::millis_up;
 use crate::format::time::utc_seconds;
 use crate::recovery::Described;
@@ -248,7 +249,7 @@ impl fmt::Display for Report {
             self.cluster
         )?;
         let (n, total) = (self.interruptions.len(), millis_up(self.measured_ms));
-        let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
+        let count = counted(n, "interruption");
         let clients = match (n, self.is_complete() && self.doubtful_us.is_empty()) {
             (0, true) => "The nodes report no time in which clients could not write.".to_owned(),
             (0, false) => "It is not known how long clients could not write.".to_owned(),
@@ -282,7 +283,7 @@ impl Report {
     fn loss(&self) -> String {
         // Two recoveries can have lost the same writes.
         if let Some(writes) = self.recoveries.iter().filter_map(|r| r.lost_writes_at_least).max() {
-            return format!("At least {writes} writes of clients are lost.");
+            return format!("At least {} lost.", counted_as(writes, "write of a client is", "writes of clients are"));
         }
         let text = match self.lost.iter().any(|l| l.may_be_acknowledged) {
             true => "Acknowledged writes may be lost.",

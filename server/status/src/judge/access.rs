@@ -1,6 +1,7 @@
 //! The rules for access: applications can log in, and a cluster is only as closed as its most open node.
 
 use crate::facts::{Facts, NodeFacts, Primary, Reported};
+use crate::format::plural::counted_as;
 use crate::{Finding, Kind};
 
 /// Names the nodes that do not check users if another one does, and those that give callers without a user other roles.
@@ -29,8 +30,7 @@ pub(super) fn differences(facts: &Facts) -> Vec<Finding> {
 pub(super) fn suspended_users(node: &NodeFacts, primary: &Primary) -> Option<Finding> {
     let users = match primary.suspended_users {
         Reported::Known(0) => return None,
-        Reported::Known(1) => "1 user is".to_owned(),
-        Reported::Known(n) => format!("{n} users are"),
+        Reported::Known(n) => counted_as(n, "user is", "users are"),
         Reported::OlderRelease => return Some(super::older_release(node, "whether users are suspended")),
         Reported::Unknown => {
             let text = format!("node {} could not read from its disk whether users are suspended", node.id);

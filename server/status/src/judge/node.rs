@@ -1,6 +1,7 @@
 //! The rules for what a node says about itself, whatever its role is.
 
 use crate::facts::{NodeFacts, Primary, Remote, Role, Standby};
+use crate::format::plural::counted_as;
 use crate::format::size;
 use crate::{Finding, HOOK_WAITS, Kind};
 
@@ -11,7 +12,9 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
     let id = node.id;
     let mut out = Vec::new();
     let kind = if node.damaged_files > 0 { Kind::DataDamaged } else { Kind::NodeInTrouble };
-    let damage = || (node.damaged_files > 0).then(|| format!("{} files are damaged", node.damaged_files));
+    let damage = || {
+        (node.damaged_files > 0).then(|| format!("{} damaged", counted_as(node.damaged_files, "file is", "files are")))
+    };
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
@@ -44,10 +47,10 @@ fn remote_text(r: &Remote) -> String {
         (None, Some(ms)) => format!("it is fetching them, which takes about {} more", size::millis(ms)),
     };
     format!(
-        "{} tables ({}) are still in {}, and this node needs the repository to read them; {left}",
-        r.tables,
-        size::bytes(r.bytes),
-        r.repository
+        "{} still in {} ({}), and this node needs the repository for that data; {left}",
+        counted_as(r.tables, "table is", "tables are"),
+        r.repository,
+        size::bytes(r.bytes)
     )
 }
 

@@ -149,8 +149,8 @@ fn log_table_and_manifest_are_printed_beside_an_open_store_and_nothing_changes()
         assert_eq!(json(&[part, data, "--verify"])[0]["ok"], true);
     }
     let checkpoint = test_store.checkpoint.to_str().unwrap();
-    says(&["table", checkpoint, "--verify"], 0, &["1 tables"]);
-    says(&["manifest", checkpoint, "--verify"], 0, &["1 tables listed"]);
+    says(&["table", checkpoint, "--verify"], 0, &[": 1 table,"]);
+    says(&["manifest", checkpoint, "--verify"], 0, &["1 table listed"]);
     assert!(file_states(&test_store.data) == before, "looking changed something");
     assert_eq!(test_store.store.committed().get().0, 41);
 }
@@ -228,7 +228,7 @@ fn the_blocks_of_a_table_are_whole_in_json() {
     flip(Path::new(table), blocks[1]["offset"].as_u64().unwrap() + 20);
     let o = inspect(&["table", table, "--blocks", "-o", "json"]);
     assert_eq!((o.status.code(), String::from_utf8(o.stdout).unwrap().lines().count()), (Some(1), blocks.len() - 1));
-    assert!(String::from_utf8_lossy(&o.stderr).contains("1 blocks are damaged"));
+    assert!(String::from_utf8_lossy(&o.stderr).contains("1 block is damaged"));
 }
 
 #[test]

@@ -216,7 +216,7 @@ async fn a_new_standby_that_may_only_read_reports_each_step_and_continues_after_
     let status = json(&["status", "--endpoints", &standby.client], &[3]);
     assert!(status["sentences"][1].as_str().unwrap().contains("does not have everything"), "{status}");
     let promote = standby.run(&["cluster", "promote", "--accept-loss", "--yes", "--node", &standby.client]);
-    let says = ["archived records and cannot read them", "warning: ", "It has the writes up to"];
+    let says = ["because it cannot read ", " archived record", "warning: ", "It has the writes up to"];
     check_refusal(&promote, "a standby that is behind", 1, &says);
     standby.stop();
 

@@ -262,7 +262,7 @@ fn a_table_is_repaired_only_with_a_good_copy() {
     let damaged = std::fs::read(&h.path).unwrap();
 
     let none = mainstay(&["repair", "--endpoints", &at]);
-    let says = ["still damaged: 1 tables", "no replicas and no base backup", "--from", "can be read (before "];
+    let says = ["still damaged: 1 table\n", "no replicas and no base backup", "--from", "can be read (before "];
     check_refusal(&none, "nobody has a copy", 1, &says);
     assert!(String::from_utf8_lossy(&none.stdout).contains("no repository is configured"), "{none:?}");
     let good = scratch.join("good.table");
@@ -362,7 +362,7 @@ fn a_node_that_does_not_start_can_be_repaired() {
         &without,
         "nobody has a copy",
         1,
-        &["still damaged: 1 tables", "delete the data directory", "restore"],
+        &["still damaged: 1 table\n", "delete the data directory", "restore"],
     );
     check_refusal(&mainstay(&["repair", "--data", "/nonexistent"]), "no directory", 5, &["is not the data directory"]);
     let strange = ["repair", "--data", &data, "--table", "00000000000000000000000000000007"];

@@ -21,6 +21,7 @@ use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
 use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
+use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
 
@@ -257,7 +258,7 @@ fn trouble(store: &Store, damaged: &[String]) -> Option<String> {
 /// Describes the damage that reads, compaction and the scrub have found.
 fn damage(all: &[String]) -> Option<String> {
     let first = without_advice(all.first()?);
-    let more = if all.len() > 1 { format!(" (and {} more files)", all.len() - 1) } else { String::new() };
+    let more = if all.len() > 1 { format!(" (and {})", counted(all.len() - 1, "more file")) } else { String::new() };
     Some(format!(
         "damage on this node's disk: {first}{more}; reads of the damaged data fail; run `mainstay repair` to replace \
          it with a good copy"

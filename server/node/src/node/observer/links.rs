@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_proto::v1::{LinkStatus, StatusResponse};
+use mainstay_status::format::plural::counted;
 use mainstay_status::links::{compared_keys, name};
 
 use super::{Alarm, Events, MISSING_AFTER};
@@ -53,7 +54,7 @@ impl Links {
                 Some(true) => out.push((Kind::LinkCompares, format!("this cluster compares its keys with {there}"))),
                 Some(false) => {
                     let c = comparison.unwrap_or_default();
-                    let text = format!("compared {} keys with {there}; {} differed", c.keys, c.differences);
+                    let text = format!("compared {} with {there}; {} differed", counted(c.keys, "key"), c.differences);
                     out.push((Kind::LinkCompared, text));
                 }
                 None => {}

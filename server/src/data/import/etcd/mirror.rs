@@ -11,6 +11,7 @@ use mainstay_client::{ErrorClass, ReadOptions};
 use mainstay_node::codes::Exit;
 use mainstay_proto::etcd::event::EventType;
 use mainstay_proto::etcd::{KeyValue, WatchResponse};
+use mainstay_status::format::plural::counted;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -137,8 +138,9 @@ impl<'a> Mirror<'a> {
         }
         progress.clear();
         output::eprint(format!(
-            "copied {keys} keys and {} leases, as of revision {revision}",
-            self.target.leases.count()
+            "copied {} and {}, as of revision {revision}",
+            counted(keys, "key"),
+            counted(self.target.leases.count(), "lease")
         ));
         Ok(revision)
     }

@@ -16,6 +16,7 @@ use clap::Args;
 use mainstay_backup::Pace;
 use mainstay_client::{Client, Scan};
 use mainstay_node::codes::Exit;
+use mainstay_status::format::plural::counted;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -148,11 +149,15 @@ async fn wait_for_abort(finish: &CancellationToken) -> std::io::Result<()> {
 fn text(summary: &Summary) -> String {
     let Summary { revision, later_revisions, put, deleted, leases, last_lsn, .. } = summary;
     let mut lines = vec![format!(
-        "imported etcd up to revision {revision}: {put} puts, {deleted} deletes, {leases} leases; last LSN {last_lsn}"
+        "imported etcd up to revision {revision}: {}, {}, {}; last LSN {last_lsn}",
+        counted(put, "put"),
+        counted(deleted, "delete"),
+        counted(leases, "lease")
     )];
     if *later_revisions > 0 {
         lines.push(format!(
-            "warning: etcd has {later_revisions} later revisions; stop the programs that write to it, and import again with --replace"
+            "warning: etcd has {}; stop the programs that write to it, and import again with --replace",
+            counted(later_revisions, "later revision")
         ));
     }
     lines.extend(summary.degraded.then(|| "warning: the cluster is degraded".to_owned()));
