@@ -47,8 +47,8 @@ const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 5] = [
         Kind::TimeDiffers,
         (Kind::TimeAgrees, "the time of the cluster agrees with its machines again"),
     ),
-    (status::Kind::RpoAtRisk, OBJECTIVE_PATIENCE, Kind::RpoAtRisk, (Kind::RpoMet, "the objective is met again")),
-    (status::Kind::RtoAtRisk, OBJECTIVE_PATIENCE, Kind::RtoAtRisk, (Kind::RtoMet, "the objective is met again")),
+    (status::Kind::RpoAtRisk, OBJECTIVE_PATIENCE, Kind::RpoAtRisk, (Kind::RpoMet, "the RPO is no longer at risk")),
+    (status::Kind::RtoAtRisk, OBJECTIVE_PATIENCE, Kind::RtoAtRisk, (Kind::RtoMet, "the RTO is no longer at risk")),
 ];
 /// Used parts of the disk that are reported, in percent.
 const DISK_STEPS: [u64; 3] = [80, 90, 95];
@@ -361,8 +361,10 @@ mod tests {
         assert_eq!(kinds(&o.compare(with(0, 0), None, at(0))), [Kind::RoleChanged]);
         assert_eq!(kinds(&o.compare(with(9_000, 0), None, at(1))), []);
         assert_eq!(kinds(&o.compare(with(9_000, 50_000), None, at(3))), [Kind::RpoAtRisk]);
-        assert_eq!(kinds(&o.compare(with(0, 50_000), None, at(5))), [Kind::RpoMet, Kind::RtoAtRisk]);
-        assert_eq!(kinds(&o.compare(with(0, 1), None, at(6))), [Kind::RtoMet]);
+        let events = o.compare(with(0, 50_000), None, at(5));
+        assert_eq!(kinds(&events), [Kind::RpoMet, Kind::RtoAtRisk]);
+        assert_eq!(events[0].1, "the RPO is no longer at risk");
+        assert_eq!(o.compare(with(0, 1), None, at(6)), [(Kind::RtoMet, "the RTO is no longer at risk".to_owned())]);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use mainstay_replication::survival::{Outage, Survival};
 
 use crate::facts::{Member, NodeFacts, Primary, Replica};
 use crate::failovers::amount;
+use crate::format::plural::counted;
 use crate::format::size;
 use crate::{Finding, Kind};
 
@@ -95,8 +96,9 @@ fn redundancy(node: &NodeFacts, p: &Primary) -> Option<Finding> {
         return Some(super::older_release(node, "how many failures the cluster should survive"));
     };
     let now = p.survived_failures();
-    let mut text =
-        format!("the cluster survives {now} of the {possible} node failures that its members and mode allow");
+    let survived =
+        if now == 0 { "no node failure".to_owned() } else { format!("only {}", counted(now, "node failure")) };
+    let mut text = format!("the cluster survives {survived} now, but should survive {possible}");
     for member in voters().filter(|m| m.caught_up == Some(false)) {
         let lag =
             p.replicas.iter().find(|r| r.id == member.id && r.is_connected && r.lag_records > 0).map(|r| r.lag_ms);
