@@ -23,6 +23,7 @@ use mainstay_node::archive::StoredSettings;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
 use mainstay_node::service::system_keys::SystemKey;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, text, time};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -548,18 +549,29 @@ fn summarize(
     }
 }
 
+/// A restore cannot know the mode of the new cluster, which depends on the settings and the members that it gets later.
+fn mode_advice(old: Option<&str>) -> String {
+    match old {
+        Some("quorum") => "the old cluster had mode quorum, which is the default".to_owned(),
+        Some(mode) => format!(
+            "if the mode differs from the old one after the other nodes have joined, run `mainstay cluster mode {mode}`"
+        ),
+        None => "the backup does not say which mode the old cluster had; the default is quorum".to_owned(),
+    }
+}
+
 fn text(l: &Summary, contents: &Contents, is_trial: bool) -> String {
     let Phases { locate, fetch, replay, open } = l.phases;
     let mut lines = vec![
         format!(
-            "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
+            "restored {} to LSN {} ({}), {} replayed, {} fetched, in {:.2} s \
              (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})",
             l.data,
             l.lsn,
             l.commit_time,
-            l.records,
+            counted(l.records, "record"),
             size::bytes(l.bytes),
-            l.seconds,
+            l.seconds
         ),
         format!("new timeline {} begins at LSN {}; run it with `{}`", l.timeline, l.first_lsn, l.start_command),
     ];
@@ -572,11 +584,7 @@ fn text(l: &Summary, contents: &Contents, is_trial: bool) -> String {
     } else {
         lines.extend(l.start_note.clone());
         lines.push(CONFIGURED_ADVICE.to_owned());
-        lines.push(match l.mode.as_deref() {
-            Some("quorum") => "the old cluster had mode quorum, as this one has".to_owned(),
-            Some(mode) => format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"),
-            None => "the mode is quorum; the backup does not say which one the old cluster had".to_owned(),
-        });
+        lines.push(mode_advice(l.mode.as_deref()));
         if !l.preferred_zones.is_empty() {
             let zones = text::shell_word(&l.preferred_zones.join(","));
             lines.push(format!(
@@ -613,6 +621,15 @@ mod tests {
     fn parse(more: &[&str]) -> Result<String, clap::Error> {
         let all = [&["x", "--repository", "file:///r", "--data", "d"], more].concat();
         TestCli::try_parse_from(all).map(|j| format!("{:?}", j.args.target()))
+    }
+
+    #[test]
+    fn the_advice_does_not_claim_to_know_the_new_mode() {
+        let advice = mode_advice(Some("sync"));
+        assert!(
+            advice.starts_with("if the mode differs") && advice.ends_with("`mainstay cluster mode sync`"),
+            "{advice}"
+        );
     }
 
     #[test]

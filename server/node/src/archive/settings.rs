@@ -314,7 +314,7 @@ impl BackupSettings {
         let flags = flags.map(|flags| format!("warning: it lacks settings of the old cluster; restart it with{flags}"));
         let mode = old.mode().filter(|mode| *mode != "quorum");
         let mode = mode
-            .map(|mode| format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"));
+            .map(|mode| format!("if the mode differs from the old one after the other nodes have joined, run `mainstay cluster mode {mode}`"));
         [flags, old.omissions(url).filter(|_| old.values.len() > 1), mode].into_iter().flatten().collect()
     }
 
