@@ -16,7 +16,7 @@ macro_rules! pages {
 }
 
 const OVERVIEW: &str = include_str!("../../embedded/runbooks/README.md");
-const PAGES: &[(&str, &str)] = pages![
+pub(crate) const PAGES: &[(&str, &str)] = pages![
     "all-nodes-lost",
     "archive-behind",
     "archive-diverged",

@@ -59,6 +59,7 @@ pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exi
     for note in layers.warnings().chain(config.warnings()) {
         tracing::warn!(target: "mainstay::cli::server", "{note}");
     }
+    mainstay_node::console::serve_runbooks(crate::observe::runbook::PAGES);
     let ended = mainstay_node::run(config).await;
     #[cfg(feature = "otel")]
     mainstay_node::net::otel::finish().await;

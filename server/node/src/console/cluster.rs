@@ -7,6 +7,7 @@ use std::time::Duration;
 use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member};
 use mainstay_status::facts::{Archive, Facts, Primary, TestRestore};
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::millis;
 use mainstay_status::recovery::{self, Described};
 use mainstay_status::{Loss, Overview, primary};
@@ -263,7 +264,7 @@ impl ArchiveView {
 fn short(loss: Loss) -> String {
     match loss {
         Loss::Nothing => "nothing".to_owned(),
-        Loss::Last { records, ms: None | Some(0) } => format!("{records} records"),
+        Loss::Last { records, ms: None | Some(0) } => counted(records, "record"),
         Loss::Last { ms: Some(ms), .. } => format!("the last {}", millis(ms)),
         Loss::Everything(_) => "everything".to_owned(),
         Loss::Unknown(_) => "unknown".to_owned(),

@@ -39,10 +39,30 @@ function shape(name, attributes, ...children) {
   return e;
 }
 
+// Returns the parts of a message. A command between backticks becomes code, and one that prints a runbook links to it.
+// Keys and values are not messages: they must be shown as they are.
+function message(text) {
+  return text.split(/`([^`]+)`/).map((part, i) => {
+    if (i % 2 === 0) return document.createTextNode(part);
+    const code = element("code", part);
+    const runbook = part.match(/^mainstay runbook ([a-z-]+)$/)?.[1];
+    if (!runbook) return code;
+    const link = Object.assign(element("a"), { href: `runbooks/${runbook}`, target: "_blank" });
+    link.append(code);
+    return link;
+  });
+}
+
+function messageElement(name, text, className) {
+  const e = element(name, undefined, className);
+  e.append(...message(text));
+  return e;
+}
+
 // Returns a cell of a table, with a second line if there is a note.
 function cell(content, className = "", note = "") {
   const td = element("td", undefined, className);
-  td.append(content, ...(note ? [element("span", note, "quiet")] : []));
+  td.append(content, ...(note ? [messageElement("span", note, "quiet")] : []));
   return td;
 }
 
@@ -64,6 +84,7 @@ function fill(parent, children) {
 }
 
 const setText = (id, text) => fill($(id), [document.createTextNode(text)]);
+const setMessage = (id, text) => fill($(id), message(text));
 const setRows = (id, rows) => fill($(id).tBodies[0], rows);
 
 class Refused extends Error {}
@@ -90,9 +111,9 @@ async function request(path, { method = "GET", timeout = READ_TIMEOUT, raw = fal
   }
   const text = await response.text();
   if (response.ok) return JSON.parse(text, raw ? undefined : visible);
-  let message = text;
-  try { message = JSON.parse(text, visible).error; } catch { /* The text itself is the message. */ }
-  throw Object.assign(new (response.status === 504 ? Unknown : Refused)(message.trim()), { status: response.status });
+  let reason = text;
+  try { reason = JSON.parse(text, visible).error; } catch { /* The text itself is the message. */ }
+  throw Object.assign(new (response.status === 504 ? Unknown : Refused)(reason.trim()), { status: response.status });
 }
 
 const why = (e) => (e instanceof Refused ? e.message : "this node does not answer");
@@ -144,6 +165,14 @@ const ago = (us) => `${duration(Math.max(0, Date.now() - us / 1000))} ago`;
 
 // The cluster
 
+// Only a linked cluster has a name. The start of its ID tells any other one apart.
+function showName(view, level) {
+  const name = view.links?.name || view.cluster.slice(0, 8);
+  setText("name", name && `cluster ${name}`);
+  $("name").title = view.cluster;
+  document.title = `${{ good: "", warning: "(!) ", bad: "(!!) " }[level]}Mainstay ${name}`;
+}
+
 function showVerdict(view) {
   const [survival, loss] = view.sentences;
   const [sentence, details] = survival.split(/ \((?=mode )/);
@@ -152,10 +181,10 @@ function showVerdict(view) {
   // Green would suggest that a single node or a standby survives a failure.
   $("verdict").className = level === "good" && !(view.bounded_loss ?? view).survives_node_failures ? "" : level;
   setText("survival", sentence.replace(/\.$/, "") + ".");
-  setText("state", [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
-  const notes = view.findings.filter((finding) => finding.level === "note").map((note) => element("li", note.text, "quiet"));
-  fill($("attention"), [...view.attention.map((text) => element("li", text)), ...notes]);
-  document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
+  setMessage("state", [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
+  const notes = view.findings.filter((finding) => finding.level === "note").map((note) => messageElement("li", note.text, "quiet"));
+  fill($("attention"), [...view.attention.map((text) => messageElement("li", text)), ...notes]);
+  showName(view, level);
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
   $("next").hidden = !lacksPrimary;
   if (lacksPrimary) showNextStep(view);
@@ -176,7 +205,7 @@ function showNextStep({ members, mode }) {
   else if (!gone.length) step = "All voters answer, so an election should end within seconds. If it does not, check that the nodes reach each other on their ports for peers.";
   else if (hasMajority && mode === "quorum") step = "Wait a few seconds for the election. If it does not end, check that the nodes reach each other on their ports for peers.";
   else if (!down.length) step = "A node that has lost its data cannot prove that no write is missing. If no election ends within seconds, the cluster needs your decision.";
-  setText("next-step", `${step} “mainstay runbook no-primary” has the details.`);
+  setMessage("next-step", `${step} \`mainstay runbook no-primary\` has the details.`);
   $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length || !left.length || (hasMajority && mode === "quorum");
   setText("last-resort", "Only if the data of every missing node is gone forever, promote a remaining node. This can lose acknowledged writes:");
   const destroyed = hasMajority ? "" : ` --destroyed ${gone.map((m) => m.id)}`;
@@ -196,7 +225,7 @@ function showFacts(view) {
     if (ms) return `${name} objective: ${span(ms)}`;
     return archive ? `no ${name} objective` : view.loss ? "no repository" : "";
   };
-  fact("failures", view.survives_node_failures ?? "–");
+  fact("failures", view.survives_node_failures === null ? "–" : count(view.survives_node_failures, "node"));
   fact("loss-primary", primary);
   const limit = bound && (bound.max_lag_ms ? span(bound.max_lag_ms) : size(bound.max_lag_bytes));
   setText("bound", limit ? `bound: ${limit}` : "of acknowledged writes");
@@ -224,7 +253,7 @@ function showOffline(error) {
   const { view } = state;
   const since = view ? ` The page shows the state of ${duration(Date.now() - state.answered)} ago.` : "";
   const node = view ? `Node ${view.node}, which serves this page,` : "This node";
-  setText("connection", `${node} ${error instanceof Refused ? `answers: ${error.message}` : "does not answer"}.${since}`);
+  setMessage("connection", `${node} ${error instanceof Refused ? `answers: ${error.message}` : "does not answer"}.${since}`);
   fill($("others"), (view?.members ?? []).filter((m) => m.id !== view.node && m.role).map((m) =>
     consoleLink(m, `Open the console of node ${m.id}`) ??
     element("span", `Node ${m.id} (${m.addr}) serves its console ${m.console ? "only on its own machine" : "at an unknown address"}.`)));
@@ -245,7 +274,7 @@ function nodeRow(member) {
   const link = member.role && member.id !== state.view.node ? consoleLink(member, name) : null;
   const part = ["learner", "spare", "joining"].includes(member.part) ? member.part : "";
   const role = cell(member.role ?? "does not answer", member.role ? "" : "bad-text", part);
-  if (member.trouble) role.append(element("span", member.trouble, "warning-text"));
+  if (member.trouble) role.append(messageElement("span", member.trouble, "warning-text"));
   const data = member.data_bytes === null ? cell("–", "number") : cell(size(member.data_bytes), "number", `${size(member.log_bytes)} of log`);
   let disk = cell("–", "number");
   if (member.disk_size_bytes && member.disk_free_bytes !== null) {
@@ -276,7 +305,7 @@ function showLinks({ links, link_objective_ms: objective }) {
 
 function showLosses(table) {
   $("losses-section").hidden = !table.length;
-  setRows("losses", table.map((cells) => row(...cells.map((text) => cell(text)))));
+  setRows("losses", table.map((cells) => row(...cells.map((text) => messageElement("td", text)))));
 }
 
 function showNodes(members) {
@@ -301,7 +330,7 @@ function charts() {
   const percentiles = (kind) => [["median", "p50_us"], ["p99", "p99_us"]]
     .map(([name, field], color) => ({ name, color, at: (p) => (p[kind]?.[field] ?? NaN) / 1000 }));
   const replicas = [...new Set(state.points.flatMap((p) => Object.keys(p.replica_lag_ms)))].sort((a, b) => a - b);
-  const lags = replicas.map((id, i) => ({ name: `node ${id}:`, color: i % 4, at: (p) => p.replica_lag_ms[id] }));
+  const lags = replicas.map((id, i) => ({ name: `node ${id}`, color: i % 4, at: (p) => p.replica_lag_ms[id] }));
   const archive = [{ name: "", color: 0, at: (p) => p.archive_lag_ms }];
   const { view } = state;
   const whyNoArchive = view.standby_of ? "a standby does not archive" : view.loss && !view.archive && "no repository";
@@ -393,6 +422,14 @@ function drawChart(chart, [from, to], marks) {
   };
 }
 
+// Names each line of a chart, with its value at a point. A line keeps its name while it has no value.
+function legend(chart, point) {
+  const value = (s) => (point && Number.isFinite(s.at(point)) ? chart.format(s.at(point)) : "");
+  const listed = chart.series.filter((s) => value(s) || (s.name && stretches(s).length));
+  const keys = listed.map((s) => element("span", [s.name, value(s)].filter(Boolean).join(": "), `series-${s.color}`));
+  return listed.some(value) ? keys : [...keys, element("span", (point && chart.none?.(point)) || "unknown")];
+}
+
 function showCharts() {
   if (!state.view || !state.step) return;
   const newest = state.points.at(-1);
@@ -405,10 +442,7 @@ function showCharts() {
   const marks = failovers().filter((f) => f.at >= from && f.at <= to);
   for (const chart of charts()) {
     drawChart(chart, [from, to], marks);
-    const known = chart.series.filter((s) => shown && Number.isFinite(s.at(shown)));
-    const values = known.map((s) => element("span", `${s.name} ${chart.format(s.at(shown))}`.trim(), `series-${s.color}`));
-    const none = element("span", (shown && chart.none?.(shown)) || "unknown");
-    fill($(`${chart.id}-chart`).querySelector("span"), values.length ? values : [none]);
+    fill($(`${chart.id}-chart`).querySelector("span"), legend(chart, shown));
   }
   const recent = state.points.slice(-3);
   const silent = state.view.members.filter((m) => m.role && recent.length === 3 && !recent.some((p) => p.nodes.includes(m.id)));
@@ -475,7 +509,7 @@ function describeBackups(view, backups) {
   if (!repository && view.repository) return [`This node does not use ${view.repository}. The console of the primary lists the backups.`, "unknown", ""];
   if (!repository && !view.loss) return ["This node knows no repository.", "unknown", ""];
   const nothing = ["none", "nothing can be restored"];
-  if (!repository) return ["No repository is configured. Start the nodes with --repository to back up every write.", ...nothing];
+  if (!repository) return ["No repository is configured. Start the nodes with `--repository` to back up every write.", ...nothing];
   if (!backups.window_us) return [`There is no base backup in ${repository} yet.`, ...nothing];
   const whole = gaps.length ? "" : " The archive has no gaps in the last 24 hours.";
   return [`${count(bases.length, "base backup")} in ${repository}.${backups.isOld ? " The repository is slow to answer, so this list may be old." : whole}`];
@@ -486,10 +520,10 @@ function showBackups() {
   if (!view) return;
   const range = restoreWindow();
   const [summary, length, since] = describeBackups(view, backups);
-  setText("backups", summary);
+  setMessage("backups", summary);
   setText("window", range ? duration((range[1] - range[0]) / 1000) : length);
   setText("window-from", range ? `since ${time(range[0])}` : since);
-  setText("test-restore", testRestore(view.archive));
+  setMessage("test-restore", testRestore(view.archive));
   $("test-restore").className = view.archive?.test_restore?.error ? "bad-text" : "";
   $("backup-actions").hidden = !view.archive && !range;
   $("backup").hidden = !view.archive;
@@ -509,7 +543,7 @@ function showBackups() {
 function showRecoveries({ recoveries }) {
   $("recoveries-section").hidden = !recoveries.length;
   setRows("recoveries", recoveries.toReversed().map((r) =>
-    row(cell(time(r.began_us)), cell(r.text, r.rpo.is_met === false || r.rto.is_met === false ? "bad-text" : ""))));
+    row(cell(time(r.began_us)), messageElement("td", r.text, r.rpo.is_met === false || r.rto.is_met === false ? "bad-text" : ""))));
 }
 
 function localTime(us) {
@@ -668,12 +702,12 @@ async function showHistory(keys, isNewest) {
   const found = await request(`v1/history?${query}`, { raw: true }).catch((error) => ({ error }));
   if (!isNewest()) return;
   const isOld = state.view.members.some((m) => m.role === "primary" && m.id !== state.view.node) && found.error?.status === 404;
-  if (found.error) return setText("history-note", `The history cannot be read: ${isOld ? "the primary runs an older release; use “mainstay history”" : why(found.error)}`);
+  if (found.error) return setMessage("history-note", `The history cannot be read: ${isOld ? "the primary runs an older release; use `mainstay history`" : why(found.error)}`);
   const { changes, more, complete_since_us: since } = found;
   $("history").tBodies[0].replaceChildren(...changes.map((change) => changeRow(keys, change, since)));
   $("history").hidden = !changes.length;
-  const limit = more ? "“mainstay history” lists older changes." : since ? `Changes before ${time(since)} may be missing. A restore reaches further back.` : "";
-  setText("history-note", `${changes.length ? "" : "No changes were found. "}${limit}`);
+  const limit = more ? "`mainstay history` lists older changes." : since ? `Changes before ${time(since)} may be missing. A restore reaches further back.` : "";
+  setMessage("history-note", `${changes.length ? "" : "No changes were found. "}${limit}`);
 }
 
 // Shows the value and the history of a key, or the changes of all keys with a prefix.
@@ -703,7 +737,7 @@ function showEvents({ events }) {
   $("no-events").hidden = events.length > 0;
   setRows("events", events.slice(-EVENTS_SHOWN).reverse().map((e) => {
     const when = Object.assign(cell(time(e.time_us)), { title: new Date(e.time_us / 1000).toISOString() });
-    return row(when, cell(e.nodes.join(", "), "quiet"), cell(e.text, { warning: "warning-text", error: "bad-text" }[e.level]));
+    return row(when, cell(e.nodes.join(", "), "quiet"), messageElement("td", e.text, { warning: "warning-text", error: "bad-text" }[e.level]));
   }));
 }
 
@@ -711,7 +745,7 @@ function showEvents({ events }) {
 
 let hiding;
 function tell(text) {
-  $("result").textContent = text;
+  setMessage("result", text);
   $("result").hidden = false;
   clearTimeout(hiding);
   hiding = setTimeout(() => { $("result").hidden = true; }, 10000);

@@ -8,10 +8,10 @@ mod cluster;
 mod health;
 mod trend;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::from_fn;
@@ -34,6 +34,23 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const DAY_US: u64 = 24 * 3_600_000_000;
+
+/// The name and the text of each runbook.
+static RUNBOOKS: OnceLock<&[(&str, &str)]> = OnceLock::new();
+
+/// Lets the console serve these runbooks. The binary embeds them, so that a change of the manual does not rebuild the node.
+pub fn serve_runbooks(pages: &'static [(&'static str, &'static str)]) {
+    RUNBOOKS.get_or_init(|| pages);
+}
+
+async fn runbook(Path(name): Path<String>) -> Response {
+    let headers = [(CONTENT_TYPE, "text/plain; charset=utf-8"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    match RUNBOOKS.get().and_then(|pages| pages.iter().find(|(known, _)| *known == name)) {
+        Some((_, text)) => (headers, *text).into_response(),
+        None => (StatusCode::NOT_FOUND, headers, "this node has no such runbook; `mainstay runbook` lists them\n")
+            .into_response(),
+    }
+}
 
 /// Returns metrics and health checks.
 pub(crate) fn monitoring(node: Node) -> Router {
@@ -73,6 +90,7 @@ pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
         .route("/", file("text/html; charset=utf-8", include_str!("index.html")))
         .route("/console.css", file("text/css; charset=utf-8", include_str!("console.css")))
         .route("/console.js", file("text/javascript; charset=utf-8", include_str!("console.js")))
+        .route("/runbooks/{name}", get(runbook))
         .with_state(Arc::new(Cluster::new(node)))
 }
 

@@ -78,6 +78,8 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         "/mainstay.v1.Links/ListLinks" => Action::Observe,
         // The page itself contains no data. It asks for a token if the requests below need one.
         "/" | "/console.css" | "/console.js" if reads => return None,
+        // These are pages of the manual, and a link cannot send a token.
+        _ if reads && path.starts_with("/runbooks/") => return None,
         "/v1/cluster" | "/v1/trend" | "/v1/events" | "/v1/backups" if reads => Action::Observe,
         "/v1/backups" => Action::Backup,
         "/metrics" | "/mainstay.v1.Admin/Status" | "/mainstay.v1.Admin/Diagnose" => Action::Observe,
@@ -214,6 +216,8 @@ mod tests {
             assert_eq!(action(&Method::GET, path), Some(Action::Administer), "{path}");
         }
         assert_eq!(action(&Method::POST, "/"), Some(Action::Administer));
+        let of_runbook = [Method::GET, Method::POST].map(|method| action(&method, "/runbooks/no-primary"));
+        assert_eq!(of_runbook, [None, Some(Action::Administer)]);
     }
 
     #[test]

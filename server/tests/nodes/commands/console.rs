@@ -84,6 +84,15 @@ async fn check_keys(browser: &Browser, cluster: &Cluster) {
     assert!(client.get("..").await.unwrap().is_some());
 }
 
+/// Checks the legend of an idle chart, and that a message can contain code, but no HTML.
+fn check_texts(browser: &Browser) {
+    let idle = "(state.points.unshift({ time_us: 0, replica_lag_ms: {}, writes: { p50_us: 1, p99_us: 2 } }), \
+                legend(charts()[1], { writes: {} }).map((key) => key.textContent))";
+    assert_eq!(browser.value(idle), serde_json::json!(["median", "p99", "no writes"]));
+    let shown = browser.value("messageElement('p', '<b> `<i>` `mainstay runbook //x` `').innerHTML");
+    assert_eq!(shown, "&lt;b&gt; <code>&lt;i&gt;</code> <code>mainstay runbook //x</code> `");
+}
+
 async fn check_backups(browser: &Browser, scratch: &Scratch) {
     browser.until_text("#rpo", "RPO objective: 10 min").await;
     browser.until_text("#rto", "RTO objective: 1 h").await;
@@ -114,11 +123,16 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     let replica = cluster.nodes.iter().find(|n| n.id != old).unwrap();
     browser.open(&format!("http://{}/", http(replica)));
     browser.until_text("#survival", "Survives the failure of any 1 node now").await;
+    browser.until_text("#failures", "1 node").await;
     assert_eq!(browser.value("document.querySelectorAll('#nodes tbody tr').length"), 3);
     let nodes = browser.until_text("#nodes tbody", "primary").await;
     assert!(["replica", env!("CARGO_PKG_VERSION"), "of log"].iter().all(|text| nodes.contains(text)), "{nodes}");
+    let id = json(&["status", "--endpoints", &cluster.endpoint_list()], &[0, 3])["cluster"].as_str().unwrap()[..8]
+        .to_owned();
+    browser.until_text("#name", &format!("cluster {id}")).await;
     browser.until_text("#losses tbody", "resume by themselves").await;
     check_keys(&browser, &cluster).await;
+    check_texts(&browser);
     check_backups(&browser, &scratch).await;
 
     let mut us = TestNode::new(&abroad, 1, &[]);
@@ -127,6 +141,7 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     std::fs::write(abroad.join("invitation"), invitation).unwrap();
     succeed(&["link", "join", abroad.join("invitation").to_str().unwrap(), "--name", "us", "--endpoints", &us.client]);
     browser.until_text("#links tbody", &us.client).await;
+    browser.until_text("#name", "cluster eu").await;
 
     let to: u64 = browser.value("document.querySelector('#target').value").as_str().unwrap().parse().unwrap();
     let last = cluster.nodes.iter().find(|n| n.id != old && n.id != to).unwrap();
@@ -148,6 +163,7 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     browser.until_text("#survival", "Survives no node failure now").await;
     assert_eq!(browser.value("document.querySelector('#verdict').className"), "warning");
     browser.until_text("#nodes tbody", "does not answer").await;
+    browser.until_text("#attention a[href$=node-lost]", "mainstay runbook node-lost").await;
     // The page is new, and the node that took the first samples is gone.
     browser.until_text("#writes-chart .failover", &format!("node {to}")).await;
     browser.until_text("#lag-chart svg", " ms").await;
@@ -158,6 +174,15 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     browser.until_text("#next-step", &format!("Start node {}", old.min(to))).await;
     browser.until_text("#next-step", "not all may be needed").await;
     browser.until_text("#promote", &format!("--destroyed {},{}", old.min(to), old.max(to))).await;
+}
+
+#[test]
+fn a_node_serves_the_runbooks_that_the_console_links_to() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    assert_eq!(get(&node, "/runbooks/no-primary"), (200, succeed(&["runbook", "no-primary"])));
+    assert_eq!(get(&node, "/runbooks/other").0, 404);
 }
 
 #[tokio::test(flavor = "multi_thread")]
