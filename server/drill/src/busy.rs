@@ -1,5 +1,7 @@
 //! Notices that this machine is too busy to measure latencies. Then they show the wait for a processor, and not the cluster.
 
+use mainstay_status::format::plural::counted;
+
 use super::measure::{Sample, SampleKind};
 use super::system::Ticks;
 
@@ -21,6 +23,14 @@ pub(super) fn why(ticks: Option<(Ticks, Ticks)>, samples: &[Sample]) -> Option<S
     Some(format!("a tenth of the writes were sent at least {} ms late", late_us / 1000))
 }
 
+/// Sums up [`why`] for all runs of a comparison. `report.json` has the reason of each.
+pub(super) fn warning(runs: &[Option<&str>]) -> Option<String> {
+    let first = runs.iter().flatten().next()?;
+    let (busy, all) = (runs.iter().flatten().count(), counted(runs.len(), "run"));
+    let example = if busy > 1 { "for example, " } else { "" };
+    Some(format!("This machine was too busy in {busy} of {all}, so do not compare the latencies: {example}{first}."))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -34,5 +44,14 @@ mod tests {
         assert_eq!(why(idle(40), &late(1_000)), None);
         assert_eq!(why(idle(5), &late(1_000)).unwrap(), "its processors were 95 % busy");
         assert!(why(None, &late(9_000)).unwrap().contains("9 ms late"));
+    }
+
+    #[test]
+    fn the_warning_gives_one_reason() {
+        assert_eq!(warning(&[None, None]), None);
+        assert_eq!(
+            warning(&[None, Some("a"), Some("b")]).unwrap(),
+            "This machine was too busy in 2 of 3 runs, so do not compare the latencies: for example, a."
+        );
     }
 }

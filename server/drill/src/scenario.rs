@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
+use mainstay_status::format::plural::{counted, counted_as};
 use serde_json::Value;
 
 use super::checker::{Comparison, Contents, Expected, Found, compare, rpo};
@@ -302,9 +303,9 @@ impl ScenarioRun<'_> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
         super::scratch::wait_for_full_recovery(&client, self.options.nodes, self.archives(), STEP_TIMEOUT).await?;
-        self.mark(format!("{} nodes are up in mode {}", cluster.nodes.len(), self.mode));
+        self.mark(format!("{} up in mode {}", counted_as(cluster.nodes.len(), "node is", "nodes are"), self.mode));
         self.work.preload(&client).await?;
-        self.mark(format!("{} records are loaded", self.options.records));
+        self.mark(format!("{} loaded", counted_as(self.options.records, "record is", "records are")));
         if self.options.sabotage == Some(Sabotage::SkipLedgerWrites) {
             self.work.skip_ledger();
         }
@@ -333,7 +334,11 @@ impl ScenarioRun<'_> {
 
     async fn measure_rate(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
         let load = self.start_load(endpoints)?;
-        let begun = self.mark(format!("load: {} clients, {} writes/s", self.options.clients, self.writes_per_second));
+        let begun = self.mark(format!(
+            "load: {}, {} writes/s",
+            counted(self.options.clients, "client"),
+            self.writes_per_second
+        ));
         tokio::time::sleep(how_long).await;
         self.work.check()?;
         let now = self.clock.us();
@@ -427,7 +432,7 @@ impl ScenarioRun<'_> {
         self.end_load(load).await;
         let stale = self.work.stale_reads();
         if let Some(first) = stale.first() {
-            self.broken.push(format!("{} reads are stale; {first}", stale.len()));
+            self.broken.push(format!("{} stale; {first}", counted_as(stale.len(), "read is", "reads are")));
         }
         if self.options.sabotage == Some(Sabotage::LoseAcked) {
             lose_acked(client, &preload_key(0)).await?;
@@ -473,8 +478,10 @@ impl ScenarioRun<'_> {
                 let id = node.id;
                 let has = theirs.len();
                 let more = found.len();
-                self.broken
-                    .push(format!("node {id} has {has} keys, and the primary has {more}; {differ} of these differ"));
+                self.broken.push(format!(
+                    "node {id} has {}, and the primary has {more}; {differ} of these differ",
+                    counted(has, "key")
+                ));
             }
         }
         self.replicas_agree = Some(agree);
@@ -586,7 +593,7 @@ impl ScenarioRun<'_> {
             pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
         }
         if let Some(own) = self.own_report {
-            self.results.push(own.beside(&rpo, self.rto.first_write_s));
+            self.results.push(own.beside(&rpo, self.rto.sustained_s));
             self.broken.extend(own.contradictions(&rpo, tally(&recorded).3));
         }
         let acked_before_fault =

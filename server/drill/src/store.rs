@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use mainstay_backup::repository::scratch::Scratch;
+use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
 use super::Scenario;
@@ -60,8 +61,12 @@ impl ScratchStore {
         let url = self.prefix.url();
         match self.prefix.remove().await {
             Ok((0, _)) => None,
-            Ok((left, None)) => Some(format!("{left} objects under {url} could not be removed; delete them")),
-            Ok((left, Some(e))) => Some(format!("{left} objects under {url} could not be removed; delete them: {e}")),
+            Ok((left, None)) => {
+                Some(format!("{} under {url} could not be removed; delete them", counted(left, "object")))
+            }
+            Ok((left, Some(e))) => {
+                Some(format!("{} under {url} could not be removed; delete them: {e}", counted(left, "object")))
+            }
             Err(e) => Some(format!("{url} could not be removed; delete it if it exists: {e}")),
         }
     }

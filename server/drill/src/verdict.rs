@@ -1,6 +1,7 @@
 //! Decides whether a run passed, by comparing measurements with objectives. A check that was not
 //! made never counts as passed.
 
+use mainstay_status::format::plural::{counted, counted_as};
 use serde::Serialize;
 
 use super::checker::{Counts, Rpo};
@@ -74,20 +75,39 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     let rpo = &facts.rpo;
     match objectives.allowed_loss {
         Allowed::Nothing => {
-            must(rpo.writes == 0, format!("{} acknowledged writes are lost; none may be", rpo.writes));
-            must(resurrected == 0, format!("{resurrected} deleted keys reappeared"));
+            must(
+                rpo.writes == 0,
+                format!(
+                    "{} lost; none may be",
+                    counted_as(rpo.writes, "acknowledged write is", "acknowledged writes are")
+                ),
+            );
+            must(resurrected == 0, format!("{} reappeared", counted(resurrected, "deleted key")));
         }
         Allowed::Tail => {
             let text =
                 format!("lost {:.3} s of acknowledged writes, objective {} s", rpo.seconds, objectives.rpo_seconds);
             must(rpo.seconds <= objectives.rpo_seconds, text);
-            must(rpo.after_fault == 0, format!("{} writes acknowledged after the fault are lost", rpo.after_fault));
+            must(
+                rpo.after_fault == 0,
+                format!(
+                    "{} lost",
+                    counted_as(
+                        rpo.after_fault,
+                        "write acknowledged after the fault is",
+                        "writes acknowledged after the fault are"
+                    )
+                ),
+            );
         }
     }
     must(facts.prefix_rule_holds, "an earlier write is lost, but a later one is not".to_owned());
-    must(phantom == 0, format!("{phantom} keys exist that nobody wrote or that must not exist"));
-    must(torn == 0, format!("{torn} writes are incomplete"));
-    must(wrong == 0, format!("{wrong} values differ from what was written"));
+    must(
+        phantom == 0,
+        format!("{} that nobody wrote or that must not exist", counted_as(phantom, "key exists", "keys exist")),
+    );
+    must(torn == 0, format!("{} incomplete", counted_as(torn, "write is", "writes are")));
+    must(wrong == 0, format!("{} from what was written", counted_as(wrong, "value differs", "values differ")));
     match facts.rto_s {
         Some(s) => {
             let text = format!("service was back after {s:.3} s, objective {} s", objectives.rto_seconds);

@@ -35,7 +35,19 @@ fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
     let linked = report["linked_runs"].as_array().map_or(0, Vec::len);
     let has_modes = runs.iter().any(|run| run["scenario"] == "modes");
     assert_eq!(page.matches("class=\"narrow\"><svg").count(), runs.len() + linked + usize::from(has_modes));
-    let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains("acknowledged writes are lost");
+    // A phone shows the timeline of a run only if that has not passed.
+    let passed = runs.iter().chain(report["linked_runs"].as_array().into_iter().flatten());
+    assert_eq!(page.matches("<details>").count(), passed.filter(|run| run["verdict"] == "pass").count());
+    assert!(runs.is_empty() || page.contains("Each scratch cluster started with 500 records"), "{page}");
+    assert!(runs.is_empty() || page.contains("<th>RPO result</th>") && page.contains("<th>RTO result</th>"), "{page}");
+    if runs.iter().any(|run| run["costs"]["too_busy"].is_string()) {
+        let warning = page.find("class=\"warning\">This machine was too busy");
+        assert!(
+            warning.is_some() && warning < page.find("<svg") && printed.contains("warning: This machine"),
+            "{page}"
+        );
+    }
+    let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains(" lost; none may be");
     if runs.iter().any(has_lost) {
         assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");
     } else if report["verdict"] == "pass" && !runs.is_empty() {
@@ -266,7 +278,10 @@ fn without_proc_the_drill_asks_lsof_or_says_what_it_skips() {
 
 #[test]
 fn a_lost_acknowledged_write_fails_the_drill() {
-    fails(&["primary-crash", "--sabotage", "lose-acked"], &["acknowledged writes are lost"]);
+    fails(
+        &["primary-crash", "--sabotage", "lose-acked"],
+        &["acknowledged write is lost", "acknowledged writes are lost"],
+    );
 }
 
 #[test]

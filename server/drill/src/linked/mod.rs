@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use mainstay_client::{Client, Side, Switching};
+use mainstay_status::format::plural::{counted, counted_as};
 
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
@@ -128,7 +129,7 @@ async fn run_once(
     };
     let clients = [client(&eu, &us)?, client(&us, &eu)?];
     let writers = run.ledger.start_writers(&clients, options.clients, options.writes_per_second, run.report.seed);
-    run.mark(format!("load: {} clients, {} writes/s", options.clients, options.writes_per_second));
+    run.mark(format!("load: {}, {} writes/s", counted(options.clients, "client"), options.writes_per_second));
     tokio::time::sleep(options.duration / 4).await;
     let mut backup = None;
     if fault == Fault::Restore {
@@ -200,7 +201,7 @@ impl<'a> LinkedRun<'a> {
                 .await?;
         }
         let delay = DELAY.as_millis();
-        self.mark(format!("two clusters of {} nodes are linked, {delay} ms apart", self.options.nodes));
+        self.mark(format!("two clusters of {} are linked, {delay} ms apart", counted(self.options.nodes, "node")));
         Ok(())
     }
 
@@ -232,7 +233,7 @@ impl<'a> LinkedRun<'a> {
             }
             Fault::Restore => lose_region(cluster).await?,
         }
-        let broken_us = self.mark(format!("status: us would miss at most {ms} ms, {writes} writes"));
+        let broken_us = self.mark(format!("status: us would miss at most {ms} ms, {}", counted(writes, "write")));
         if fault != Fault::Cut {
             self.mark("SIGKILL to all nodes of eu");
             let moved = |a: &&Attempt| a.region == 0 && a.side == Side::Fallback && a.reply == Reply::Acked;
@@ -296,7 +297,10 @@ impl<'a> LinkedRun<'a> {
         self.report.lost = Some(gone.len());
         let unexpected = gone.iter().filter(|a| must_survive(a, lost)).count();
         if unexpected > 0 {
-            self.report.reasons.push(format!("{unexpected} acknowledged writes are lost that had to survive"));
+            self.report.reasons.push(format!(
+                "{} lost that had to survive",
+                counted_as(unexpected, "acknowledged write is", "acknowledged writes are")
+            ));
         }
         let mut wrong = Vec::new();
         for client in &self.clients {

@@ -1,5 +1,6 @@
 //! The result of a run with linked clusters. A value that was not measured is `null`.
 
+use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
 use super::writes::{Attempt, Reply};
@@ -77,8 +78,10 @@ impl LinkedReport {
         self.missed = Some(Tail { seconds: oldest_ms as f64 / 1e3, writes: count });
         self.missed_after_status = missed.len() - ages_us.len();
         if oldest_ms > ms || count > writes {
-            self.reasons
-                .push(format!("us missed {oldest_ms} ms and {count} writes, but status said {ms} ms and {writes}"));
+            self.reasons.push(format!(
+                "us missed {oldest_ms} ms and {}, but status said {ms} ms and {writes}",
+                counted(count, "write")
+            ));
         }
     }
 

@@ -13,6 +13,7 @@ use mainstay_client::{Client, StatusResponse};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_proto::v1::Member;
 use mainstay_status as status;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -53,7 +54,7 @@ impl Options {
         let voters = count(primary, &["voter", "witness"]);
         let max_down = self.max_down;
         if 2 * usize::try_from(max_down)? >= voters {
-            bail!("a cluster of {voters} voters does not survive the failure of {max_down} of them");
+            bail!("a cluster of {} does not survive the failure of {max_down} of them", counted(voters, "voter"));
         }
         if self.faults.is_empty() && !can_switch_over(primary) {
             bail!("a switchover needs two voters with data, and there are no --faults");

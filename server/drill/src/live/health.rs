@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mainstay_client::{Client, StatusResponse};
+use mainstay_status::format::plural::counted;
 use mainstay_status::{self as status, Answer};
 use tokio::time::Instant;
 
@@ -50,7 +51,11 @@ pub(super) fn examine(answers: &[Answer], lsn: u64, failures: u32) -> Result<Hea
     }
     if primary.tolerated_failures < failures {
         let survived = primary.tolerated_failures;
-        return Err(format!("it survives the failure of {survived} nodes in mode {}, not of {failures}", primary.mode));
+        return Err(format!(
+            "it survives the failure of {} in mode {}, not of {failures}",
+            counted(survived, "node"),
+            primary.mode
+        ));
     }
     Ok(Healthy { primary: primary.clone(), starts })
 }

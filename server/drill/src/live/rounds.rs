@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_client::{Client, ErrorClass, Scan, Write};
 use mainstay_engine::rng::{OsRng, Rng};
+use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -117,7 +118,7 @@ impl<'a> Rounds<'a> {
         }
         // Write nothing that could not be deleted at the end.
         client.write(delete(&prefix)).await.with_context(|| format!("cannot write keys under {prefix}"))?;
-        progress(format!("writing {} times a second under {prefix}", options.writes_per_second));
+        progress(format!("writing {} a second under {prefix}", counted(options.writes_per_second, "time")));
         let tally = Tally::new(&prefix, options.clients, options.writes_per_second)?;
         let mut rounds = Self {
             options,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
+use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::time;
 use serde::Serialize;
 
@@ -229,14 +230,18 @@ impl Tally {
     pub(super) fn failures(&self) -> Vec<String> {
         let Counts { lost, resurrected, phantom, torn, wrong, .. } = self.sum.counts;
         let all = [
-            (lost, "acknowledged writes are lost"),
-            (resurrected, "deleted keys reappeared"),
-            (phantom, "keys exist that nobody wrote, or whose write was refused"),
-            (torn, "writes are incomplete"),
-            (wrong, "values differ from what was written"),
-            (self.sum.stale_reads, "reads were stale"),
+            (lost, "acknowledged write is lost", "acknowledged writes are lost"),
+            (resurrected, "deleted key reappeared", "deleted keys reappeared"),
+            (
+                phantom,
+                "key exists that nobody wrote, or whose write was refused",
+                "keys exist that nobody wrote, or whose write was refused",
+            ),
+            (torn, "write is incomplete", "writes are incomplete"),
+            (wrong, "value differs from what was written", "values differ from what was written"),
+            (self.sum.stale_reads, "read was stale", "reads were stale"),
         ];
-        all.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect()
+        all.iter().filter(|(n, ..)| *n > 0).map(|(n, one, many)| counted_as(n, one, many)).collect()
     }
 
     /// Returns a line of progress, if one is due.
@@ -245,7 +250,7 @@ impl Tally {
             self.progress_us = self.end_us;
             let Measurements { acked, failed, .. } = self.sum;
             let seconds = self.end_us / 1_000_000;
-            format!("{seconds:>5} s  {acked} writes acknowledged, {failed} failed, {} lost", self.lost())
+            format!("{seconds:>5} s  {} acknowledged, {failed} failed, {} lost", counted(acked, "write"), self.lost())
         })
     }
 

@@ -36,7 +36,7 @@ impl Table {
     pub fn html(&self) -> Markup {
         let cell = |(text, title): (&String, &&str)| {
             let class = JUDGMENTS.into_iter().find(|word| word == text).or((text.len() > SHORT_CELL).then_some("long"));
-            html! { td class=[class] data-title=(title) { @if *title == "time" { time { (text) } } @else { (text) } } }
+            html! { td class=[class] data-title=(title) { @if *title == "time" { time { (text) } } @else { (with_code(text)) } } }
         };
         html! {
             @if !self.rows.is_empty() {
@@ -45,9 +45,17 @@ impl Table {
                     tbody { @for row in &self.rows { tr { @for pair in row.iter().zip(self.head) { (cell(pair)) } } } }
                 } }
             }
-            @for remark in &self.remarks { p.note { (remark) } }
+            @for remark in &self.remarks { p.note { (with_code(remark)) } }
         }
     }
+}
+
+/// Escapes a message, and shows the parts between backticks as code.
+pub fn with_code(text: &str) -> Markup {
+    if !text.matches('`').count().is_multiple_of(2) {
+        return html! { (text) };
+    }
+    html! { @for (i, part) in text.split('`').enumerate() { @if i % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
 pub const fn met(is_met: Option<bool>) -> &'static str {
@@ -100,4 +108,15 @@ pub fn write_report(
     let json = write_json(dir, report)?;
     let html = std::path::absolute(write_file(dir, "report.html", page()?.as_bytes())?)?;
     Ok(format!("\n\nreport: {}\nopen in a browser: {}", json.display(), html.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_shown_as_code_and_stays_escaped() {
+        assert_eq!(with_code("<a> `<b>` c").into_string(), "&lt;a&gt; <code>&lt;b&gt;</code> c");
+        assert_eq!(with_code("a ` <b>").into_string(), "a ` &lt;b&gt;");
+    }
 }

@@ -1,5 +1,6 @@
 //! The tables and remarks of a drill. The terminal and `report.html` show the same ones.
 
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 
 use crate::Scenario;
@@ -30,7 +31,9 @@ pub fn text(report: &DrillReport) -> String {
         table.remarks.push(format!("verdict: {}", report.verdict.as_str()));
         table
     });
-    let tables = [Some(scenarios(report)), Some(modes(&report.runs)), restore, report.comparison.as_ref().map(changes)];
+    let busy = too_busy(&report.runs).map(|why| Table { remarks: vec![format!("warning: {why}")], ..Table::default() });
+    let changes = report.comparison.as_ref().map(changes);
+    let tables = [Some(scenarios(report)), busy, Some(modes(&report.runs)), restore, changes];
     tables.iter().flatten().filter(|table| !table.is_empty()).map(Table::text).collect::<Vec<_>>().join("\n\n")
 }
 
@@ -86,7 +89,10 @@ fn remarks(r: &RunReport) -> Vec<String> {
         gap.map(|s| format!("no write was acknowledged for {s:.2} s after service was back, while nodes returned"));
     let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
     let later = r.later_writes.map(|n| {
-        format!("the restored node lacks the {n} writes after the mistake; `mainstay undo --write` would keep them")
+        format!(
+            "the restored node lacks the {} after the mistake; `mainstay undo --write` would keep them",
+            counted(n, "write")
+        )
     });
     let all = gap.into_iter().chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
@@ -121,7 +127,16 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.verdict.as_str().to_owned(),
         ]
     };
-    Table { head, rows: runs.iter().map(row).collect(), remarks: Vec::new() }
+    let meaning = "The RTO is judged by SUSTAINED, when reads and writes succeed again at 90 % of the earlier rate; for fat-finger, \
+                   by FIRST WRITE. A longer pause of writes after that counts instead. At RE-PROTECTED, all copies have caught up.";
+    let remarks = (!runs.is_empty()).then(|| meaning.to_owned()).into_iter().collect();
+    Table { head, rows: runs.iter().map(row).collect(), remarks }
+}
+
+/// Returns the warning that belongs above the comparison of the modes, if the machine was too busy for it.
+pub(crate) fn too_busy(runs: &[RunReport]) -> Option<String> {
+    let reasons: Vec<_> = runs.iter().filter_map(|r| Some(r.costs.as_ref()?.too_busy.as_deref())).collect();
+    crate::busy::warning(&reasons)
 }
 
 /// Returns the comparison of the replication modes, with a row for each run.
@@ -158,11 +173,6 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
             "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
         ),
     ];
-    let busy: Vec<_> =
-        runs.iter().filter_map(|(r, costs)| Some(format!("{}: {}", r.mode, costs.too_busy.as_ref()?))).collect();
-    if !busy.is_empty() {
-        notes.insert(0, format!("This machine was too busy to compare the latencies ({}).", busy.join("; ")));
-    }
     notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
     Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use mainstay_client::{Client, LossPolicy};
 use mainstay_replication::policy::MaxLag;
+use mainstay_status::format::plural::counted;
 use mainstay_status::max_lag::max_lag_message;
 use rustix::process::Signal;
 
@@ -37,8 +38,8 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     pauses.sort_by(f64::total_cmp);
     if let (Some(median), Some(longest)) = (pauses.get(pauses.len() / 2), pauses.last()) {
         run.note(format!(
-            "pause of writes in {} failovers: median {median:.2} s, longest {longest:.2} s",
-            pauses.len()
+            "pause of writes in {}: median {median:.2} s, longest {longest:.2} s",
+            counted(pauses.len(), "failover")
         ));
     }
     if run.options.sabotage == Some(Sabotage::LoseAcked) {
@@ -92,7 +93,7 @@ async fn kill(
     let at = run.mark("all nodes and the archive have caught up");
     run.rto.reprotected_s = Some(run.since_fault(at));
     if let Some(records) = primary(client).await.and_then(|(_, s)| s.failover_loss?.records) {
-        run.mark(format!("the cluster reports {records} lost records"));
+        run.mark(format!("the cluster reports {}", counted(records, "lost record")));
     }
     run.end_recovery(what);
     Ok(())
@@ -140,8 +141,8 @@ pub(super) fn judge(
         most_bytes = most_bytes.max(bytes);
     }
     run.note(format!(
-        "{} failovers lost acknowledged writes, at most {:.3} s and {most_bytes} bytes each; the bound is {max_lag}",
-        epochs.len(),
+        "{} lost acknowledged writes, at most {:.3} s and {most_bytes} bytes each; the bound is {max_lag}",
+        counted(epochs.len(), "failover"),
         rpo.seconds
     ));
     Some(rpo)

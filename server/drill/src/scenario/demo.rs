@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use anyhow::Context;
 use mainstay_client::{Client, ReadOptions, Scan};
+use mainstay_status::format::plural::counted_as;
 use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
@@ -147,7 +148,7 @@ impl<'a> DemoCluster<'a> {
         }
         let back_us = self.run.clock.us();
         Ok(AccidentReport {
-            accident: format!("{} records are deleted by mistake", plan.len()),
+            accident: format!("{} deleted by mistake", counted_as(plan.len(), "record is", "records are")),
             back_after_s: Some((back_us - begun_us) as f64 / 1e6),
             restored_records: Some(plan.len() as u64),
             ..AccidentReport::default()

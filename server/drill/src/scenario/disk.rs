@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_client::Client;
 use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_status::format::plural::counted;
 
 use super::failover::new_primary;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
@@ -68,7 +69,10 @@ pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> 
     run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     let gap_s = longest_gap(&samples, filled_us, run.clock.us()) as f64 / 1e6;
     let failed = samples.iter().filter(|s| s.kind != SampleKind::Read && s.epoch.is_none()).count();
-    run.result(format!("with the full disk, {failed} writes failed, and writes paused for up to {gap_s:.2} s"));
+    run.result(format!(
+        "with the full disk, {} failed, and writes paused for up to {gap_s:.2} s",
+        counted(failed, "write")
+    ));
 
     run.mark("there is space again");
     volume.free(node)?;

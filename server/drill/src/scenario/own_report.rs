@@ -1,6 +1,7 @@
 //! Checks the cluster's own report of a recovery against the drill's ledger.
 
 use anyhow::Context;
+use mainstay_status::format::plural::counted_as;
 use serde::{Deserialize, Serialize};
 
 use super::{STEP_TIMEOUT, ScenarioRun};
@@ -65,12 +66,12 @@ pub(super) async fn read(
 }
 
 impl OwnReport {
-    /// Returns the figures of both, side by side.
-    pub(super) fn beside(&self, ledger: &Rpo, first_write_s: Option<f64>) -> String {
-        let first_write = first_write_s.map_or_else(|| "none".to_owned(), |s| format!("{s:.2} s"));
+    /// Returns the figures of both, side by side, and says why their RTOs differ.
+    pub(super) fn beside(&self, ledger: &Rpo, sustained_s: Option<f64>) -> String {
+        let sustained = sustained_s.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.2} s"));
         format!(
-            "RPO {:.2} s in the ledger, at most {:.2} s in the cluster's report; RTO {first_write} until the first write, {:.2} s in the \
-             report",
+            "RPO {:.2} s in the ledger, at most {:.2} s in the cluster's own report. RTO {sustained} until clients have sustained \
+             service; the cluster's report counts until the new cluster owns the repository and accepts writes: {:.2} s",
             ledger.seconds, self.rpo_at_most_s, self.rto_s
         )
     }
@@ -85,8 +86,12 @@ impl OwnReport {
                 .then(|| format!("at most {rpo_at_most_s:.2} s were lost, but the ledger has {lost_s:.2} s")),
             (rpo_at_least_s > lost_s + dying_s + SLACK_S)
                 .then(|| format!("at least {rpo_at_least_s:.2} s were lost, but the ledger has {lost_s:.2} s")),
-            (lost_writes_at_least > lost + unknown)
-                .then(|| format!("at least {lost_writes_at_least} writes were lost, but the ledger has {lost}")),
+            (lost_writes_at_least > lost + unknown).then(|| {
+                format!(
+                    "at least {} lost, but the ledger has {lost}",
+                    counted_as(lost_writes_at_least, "write was", "writes were")
+                )
+            }),
             (!(earliest - SLACK_S..=latest + SLACK_S).contains(&(rto_s + dying_s))).then(|| {
                 format!("the outage took {rto_s:.2} s, but it ended between {earliest:.2} s and {latest:.2} s")
             }),
@@ -111,6 +116,8 @@ mod tests {
             back_s: (1.5, 3.0),
         };
         assert_eq!(good.contradictions(&ledger, 2), [""; 0]);
+        let both = good.beside(&ledger, Some(2.5));
+        assert!(both.contains("RTO 2.50 s until clients") && both.contains("accepts writes: 2.00 s"), "{both}");
         for wrong in [
             OwnReport { rpo_at_most_s: 0.5, ..good },
             OwnReport { rpo_at_least_s: 1.2, ..good },

@@ -77,30 +77,23 @@ pub(crate) fn modes(runs: &[RunReport]) -> anyhow::Result<Markup> {
     let least = power(latencies().fold(1e3, f64::min).max(0.01).log10().floor()) / 1.5;
     let most = latencies().fold(least * 15.0, f64::max) * 2.0;
     let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.3;
-    in_two_widths(340, |area, _| {
+    in_two_widths(340, |area, labels| {
         let mut chart = ChartBuilder::on(area);
         chart.margin(12).x_label_area_size(44).y_label_area_size(56);
         let mut chart = chart.build_cartesian_2d((least..most).log_scale(), -top / 12.0..top)?;
         let mut mesh = chart.configure_mesh();
         mesh.x_desc("median write latency in ms (logarithmic)").y_desc("acknowledged writes lost");
-        mesh.x_label_formatter(&f64::to_string).y_label_formatter(&|n| format!("{n:.0}")).y_labels(6);
+        mesh.x_label_formatter(&f64::to_string).y_label_formatter(&|n| format!("{n:.0}")).x_labels(labels).y_labels(6);
         mesh.label_style(FONT).bold_line_style(GRID).light_line_style(TRANSPARENT).draw()?;
         chart.draw_series(
             modes.iter().map(|m| PathElement::new([(m.median_ms, m.lost), (m.slow_ms, m.lost)], WRITES.mix(0.3))),
         )?;
-        let healthy =
-            chart.draw_series(modes.iter().map(|m| Circle::new((m.median_ms, m.lost), 6, WRITES.filled())))?;
-        healthy.label("healthy replicas").legend(|(x, y)| Circle::new((x + 10, y), 6, WRITES.filled()));
-        let slow =
-            chart.draw_series(modes.iter().map(|m| Circle::new((m.slow_ms, m.lost), 4, FAULT.stroke_width(2))))?;
-        slow.label("the near replica is slow").legend(|(x, y)| Circle::new((x + 10, y), 4, FAULT.stroke_width(2)));
+        chart.draw_series(modes.iter().map(|m| Circle::new((m.median_ms, m.lost), 6, WRITES.filled())))?;
+        chart.draw_series(modes.iter().map(|m| Circle::new((m.slow_ms, m.lost), 4, FAULT.stroke_width(2))))?;
         // A slow replica gets a label of its own only where it makes a difference.
         let slow = modes.iter().filter(|m| m.slow_ms > 1.5 * m.median_ms).map(|m| (m.name, (m.slow_ms, m.lost), FAULT));
         let points = modes.iter().map(|m| (m.name, (m.median_ms, m.lost), WRITES)).chain(slow);
-        label(area, points.map(|(name, point, color)| (name, chart.backend_coord(&point), color)))?;
-        let mut legend = chart.configure_series_labels();
-        legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).draw()?;
-        Ok(())
+        label(area, points.map(|(name, point, color)| (name, chart.backend_coord(&point), color)))
     })
 }
 

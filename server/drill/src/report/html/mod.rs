@@ -2,14 +2,16 @@
 
 mod charts;
 
+use mainstay_status::format::plural::counted;
+use mainstay_status::format::size;
 use maud::{Markup, html};
 
 use super::table::{self, seconds, to_the_second};
 use crate::linked::report::{LinkedReport, Tail};
 use crate::live::chaos::ChaosReport;
 use crate::page::chart::{BLUE, RED, legend};
-use crate::page::{Table, card, met, page};
-use crate::report::{DrillReport, RecoveryStep, RunReport};
+use crate::page::{Table, card, met, page, with_code};
+use crate::report::{Dataset, DrillReport, RecoveryStep, RunReport};
 use crate::restore::{Basis, Check, RestoreReport};
 use crate::{Allowed, Scenario, Verdict, linked};
 
@@ -24,18 +26,18 @@ pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
     let host = &report.host;
     let build = if host.debug_build { ", without optimization" } else { "" };
     let about = format!(
-        "Begun at {} with Mainstay {}{build}, on {} ({}, {} processors): {}.",
+        "Begun at {} with Mainstay {}{build}, on {} ({}, {}): {}.",
         to_the_second(&report.begun),
         report.version,
         host.os,
         host.architecture,
-        host.cpus,
+        counted(host.cpus, "processor"),
         host.note
     );
     let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
     let body = html! {
         @if let Some(restore) = &report.restore { (restored(restore)) }
-        @if !report.runs.is_empty() { (objectives(&report.runs)) }
+        @if !report.runs.is_empty() { p { (data_size(&report.runs)) } (objectives(&report.runs)) }
         @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) }
         @if let Some(comparison) = &report.comparison {
             h2 { "Changes since the earlier drill" }
@@ -44,6 +46,8 @@ pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
         @if !modes.is_empty() {
             section {
                 h2 { "Replication modes: latency against loss" }
+                @if let Some(why) = table::too_busy(&report.runs) { p.warning { (why) } }
+                (legend([("dot: healthy replicas", BLUE), ("ring: the near replica is slow", RED)]))
                 (charts::modes(&report.runs)?)
                 (modes.html())
             }
@@ -65,7 +69,7 @@ pub fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> String {
     let judge = |is_kept: bool| if is_kept { (report.verdict == Verdict::Pass).then_some(true) } else { Some(false) };
     let body = html! {
         .objectives {
-            (card(RPO, &format!("{lost} writes"), "no loss", judge(lost == 0), "Acknowledged writes that were missing."))
+            (card(RPO, &counted(lost, "write"), "no loss", judge(lost == 0), "Acknowledged writes that were missing."))
             (card(RTO, &seconds(Some(gap)), &format!("{rto_seconds} s"), judge(gap <= rto_seconds), "The longest time without an acknowledged write."))
         }
         h2 { "Faults" }
@@ -103,6 +107,9 @@ fn restored(report: &RestoreReport) -> Markup {
         ),
     };
     html! {
+        @if let Some((keys, bytes)) = report.keys.zip(report.fetched_bytes) {
+            p { "The drill fetched " (size::bytes(bytes)) ", and restored " (counted(keys, "key")) "." }
+        }
         .objectives {
             (card(title, report.rpo, note))
             (card(RTO, report.rto, "From the start of the restore until its node had served a read and a write."))
@@ -129,6 +136,16 @@ fn meets_rto(run: &RunReport) -> Option<bool> {
     judge(run, run.recovery_s.is_some_and(is_within) && run.rto.longest_gap_after_s.is_none_or(is_within))
 }
 
+/// Says how much data the runs had, because the time of a restore depends on it.
+fn data_size(runs: &[RunReport]) -> String {
+    let most = |of: fn(&Dataset) -> u64| runs.iter().map(|r| of(&r.dataset)).max().unwrap_or(0);
+    format!(
+        "Each scratch cluster started with {}, and ended with at most {} of keys and values. More data takes longer to restore.",
+        counted(most(|d| d.records), "record"),
+        size::bytes(most(|d| d.bytes_found))
+    )
+}
+
 /// Returns the objectives beside the measurements: first the worst of all runs, then each run.
 fn objectives(runs: &[RunReport]) -> Markup {
     let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
@@ -140,13 +157,21 @@ fn objectives(runs: &[RunReport]) -> Markup {
         }
     };
     let loss = |r: &RunReport| match r.rpo.writes {
-        0 => r.later_writes.map_or_else(|| "nothing".to_owned(), |n| format!("only the {n} writes after the mistake")),
-        1 => "1 write".to_owned(),
-        writes => format!("{:.2} s ({writes} writes)", r.rpo.seconds),
+        0 => r
+            .later_writes
+            .map_or_else(|| "nothing".to_owned(), |n| format!("{} after the mistake", counted(n, "write"))),
+        // A single write spans no time.
+        1 => counted(1, "write"),
+        writes => format!("{:.2} s ({})", r.rpo.seconds, counted(writes, "write")),
     };
     let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
     let outage = |r: &RunReport| r.recovery_s.map(|s| s.max(r.rto.longest_gap_after_s.unwrap_or(0.0)));
-    let time = |r: &RunReport| outage(r).map_or_else(|| "not in time".to_owned(), |s| seconds(Some(s)));
+    let time = |r: &RunReport| {
+        outage(r).map_or_else(
+            || "not in time".to_owned(),
+            |s| seconds(Some(s)) + if Some(s) > r.recovery_s { " (a later pause)" } else { "" },
+        )
+    };
     let worst = |meets: fn(&RunReport) -> Option<bool>, figure: &dyn Fn(&RunReport) -> f64| {
         let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
         runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
@@ -168,12 +193,13 @@ fn objectives(runs: &[RunReport]) -> Markup {
         ]
     };
     let table = Table {
-        head: &["scenario", "mode", "RPO objective", "lost", "result", "RTO objective", "back after", "result", "verdict"],
+        head: &["scenario", "mode", "RPO objective", "lost", "RPO result", "RTO objective", "back after", "RTO result", "verdict"],
         rows: runs.iter().map(row).collect(),
         remarks: vec![
             "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
              Service is back when reads and writes succeed again at 90 % of the earlier rate; after a mistaken delete, at the \
-             first write of the restored node. A run also fails on a wrong value, a stale read, or a node that does not return."
+             first write of the restored node. If a later pause of writes was longer, that counts instead. A run also fails on a wrong \
+             value, a stale read, or a node that does not return."
                 .to_owned(),
         ],
     };
@@ -206,14 +232,22 @@ fn explained(fault: &str, must_hold: &str) -> Markup {
     html! { p { "The fault: " (fault) "; what must hold: " (must_hold) "." } }
 }
 
-fn heading(scenario: &str, mode: &str, seed: u64, verdict: Verdict) -> Markup {
-    html! { h3 { (scenario) ", " (mode) ", seed " (seed) ": " span class=(verdict.as_str()) { (verdict.as_str()) } } }
+/// Returns the section of a run. A phone shows only its heading at first, if it has passed.
+fn run_section(scenario: &str, mode: &str, seed: u64, verdict: Verdict, body: &Markup) -> Markup {
+    let word = verdict.as_str();
+    html! {
+        details open[verdict != Verdict::Pass] {
+            summary { h3 { (scenario) ", " (mode) ", seed " (seed) ": " span class=(word) { (word) } } }
+            (body)
+        }
+    }
 }
 
 /// Returns the objectives of linked clusters. Their RPO is what `status` has promised.
 fn linked_objectives(runs: &[LinkedReport]) -> Markup {
-    let tail =
-        |t: Option<Tail>| t.map_or_else(|| "-".to_owned(), |t| format!("{:.2} s ({} writes)", t.seconds, t.writes));
+    let tail = |t: Option<Tail>| {
+        t.map_or_else(|| "-".to_owned(), |t| format!("{:.2} s ({})", t.seconds, counted(t.writes, "write")))
+    };
     let worst = |figure: fn(&LinkedReport) -> f64| {
         runs.iter().max_by(|a, b| a.verdict.cmp(&b.verdict).then(figure(a).total_cmp(&figure(b))))
     };
@@ -238,14 +272,12 @@ fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
     let fault = run.fault_at_s.map(|at| (at, [run.first_write_s, None, run.converged_at_s.map(|end| end - at)]));
     let end = run.series.last().map_or(0.0, |step| step.at_s).max(run.converged_at_s.or(run.fault_at_s).unwrap_or(0.0))
         + 0.25;
-    Ok(html! {
-        section {
-            (heading(run.scenario, &run.mode, run.seed, run.verdict))
-            @for [_, fault, must_hold] in linked::LIST.iter().filter(|[name, ..]| *name == run.scenario) { (explained(fault, must_hold)) }
-            p.note { "The writes of both regions together." }
-            (charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?)
-        }
-    })
+    let body = html! {
+        @for [_, fault, must_hold] in linked::LIST.iter().filter(|[name, ..]| *name == run.scenario) { (explained(fault, must_hold)) }
+        p.note { "The writes of both regions together." }
+        (charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?)
+    };
+    Ok(run_section(run.scenario, &run.mode, run.seed, run.verdict, &body))
 }
 
 fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
@@ -253,22 +285,20 @@ fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
     let faults: Vec<_> = run.faults_at_s.iter().copied().zip(lengths).collect();
     let origin = run.faults_at_s.first().copied().unwrap_or(0.0);
     let end = run.timeline.last().map_or(1.0, |event| event.at_s);
-    Ok(html! {
-        section {
-            (heading(run.scenario, &run.mode, run.seed, run.verdict))
-            @if let Some(about) = Scenario::named(run.scenario).map(Scenario::about) { (explained(about.fault, about.must_hold)) }
-            p.note {
-                (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
-                (run.load.writes_per_second) " writes per second."
-                @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
-            }
-            @for reason in &run.reasons { p.fail { (reason) } }
-            (charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?)
-            (steps(&run.steps))
-            ul.events {
-                @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s - origin))) } (event.event) } }
-                @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
-            }
+    let body = html! {
+        @if let Some(about) = Scenario::named(run.scenario).map(Scenario::about) { (explained(about.fault, about.must_hold)) }
+        p.note {
+            (counted(run.nodes, "node")) ", " (counted(run.dataset.records, "record")) ", "
+            (counted(run.load.clients, "client")) ", " (counted(run.load.writes_per_second, "write")) " per second."
+            @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
         }
-    })
+        @for reason in &run.reasons { p.fail { (with_code(reason)) } }
+        (charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?)
+        (steps(&run.steps))
+        ul.events {
+            @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s - origin))) } (event.event) } }
+            @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
+        }
+    };
+    Ok(run_section(run.scenario, &run.mode, run.seed, run.verdict, &body))
 }
