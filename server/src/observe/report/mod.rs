@@ -32,7 +32,9 @@ Examples:
   mainstay report ./audit --since 2026-10-01 --until 2026-11-01 --repository s3://bucket/prod
 
 The history is in the repository, so --repository is enough when all nodes are gone. Running nodes add their newest records.
-Exit code 4 if an objective was missed; 3 if a part of the history cannot be read.")]
+
+Exit code 4 if an objective was missed; 3 if a part of the history cannot be read; otherwise 0. The code is also 0 if the \
+verdict is unknown, so a script that needs proof must check that `verdict` in report.json is `met`.")]
 pub struct ReportArgs {
     /// Directory for report.html and report.json
     dir: PathBuf,
@@ -52,6 +54,9 @@ struct Report {
     verdict: &'static str,
     /// The verdict in one sentence, with the period that it covers.
     headline: String,
+    /// A warning if that period is much shorter than the requested one.
+    #[serde(skip)]
+    short_period: Option<String>,
     cluster: String,
     repository: String,
     /// The version of this program.
@@ -116,6 +121,7 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     let report = Report {
         verdict: mainstay_drill::page::met(is_met),
         headline: page::headline(&period, shares_disk(&nodes, &repository)),
+        short_period: page::short_period(&period, request),
         cluster,
         repository: repository.url().to_owned(),
         version: env!("CARGO_PKG_VERSION"),

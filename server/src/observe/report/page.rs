@@ -3,11 +3,12 @@
 use mainstay_backup::evidence::objectives::Entry;
 use mainstay_backup::evidence::recovery::Achieved;
 use mainstay_drill::page::chart::{BLUE, GRAY, PINK, RED, legend};
-use mainstay_drill::page::{Table, card, met, page};
+use mainstay_drill::page::{Table, card, met, page, with_code};
 use mainstay_status::events::Kind;
+use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::{bytes, millis, millis_up};
 use mainstay_status::format::time::utc_seconds;
-use mainstay_status::period::{Outcome, Period, is};
+use mainstay_status::period::{Outcome, Period, Request, is};
 use mainstay_status::recovery::Described;
 use maud::{Markup, html};
 
@@ -83,13 +84,19 @@ fn worst(o: &Outcome) -> String {
     }
 }
 
+/// A prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
+fn worst_rto(o: &Outcome) -> String {
+    let is_prediction = o.worst_source == Some("monitoring") && o.unrestorable_ms == 0;
+    if is_prediction && matches!(o.worst_ms, Some(..1_000)) { "about 1 s or less".to_owned() } else { worst(o) }
+}
+
 fn objective(o: &Outcome) -> String {
     let earlier: Vec<_> = o.earlier_objectives_ms.iter().copied().map(millis).collect();
     let earlier = if earlier.is_empty() { String::new() } else { format!(" (earlier {})", earlier.join(", ")) };
     o.objective_ms.map_or_else(|| "none".to_owned(), millis) + &earlier
 }
 
-fn outcome_card(title: &str, o: &Outcome, monitored: &str) -> Markup {
+fn outcome_card(title: &str, o: &Outcome, worst: &str, monitored: &str) -> Markup {
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
         "monitoring" => format!("The worst value is {monitored}. "),
         "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
@@ -102,18 +109,47 @@ fn outcome_card(title: &str, o: &Outcome, monitored: &str) -> Markup {
     let source = source.unwrap_or_default();
     let note = format!("{source}Met in {met} of the period, missed in {missed}, unknown in {unknown}.{why}");
     let note = note.replace(" %", "\u{a0}%");
-    card(title, &worst(o), &objective(o), o.is_met, &note)
+    card(title, worst, &objective(o), o.is_met, &note)
 }
 
-/// Returns a table of events. `figure` gives the cell between the time and the text.
-fn events(head: &'static [&'static str], entries: &[Entry], figure: impl Fn(&Entry) -> String) -> Markup {
+/// Returns a table of events, if there are any. `figure` gives the cell between the time and the text.
+fn events(head: &'static [&'static str], entries: &[Entry], figure: impl Fn(&Entry) -> String) -> Option<Markup> {
     let rows = entries.iter().map(|e| vec![utc_seconds(e.time_us), figure(e), e.text.clone()]).collect();
-    let remarks = entries.is_empty().then(|| "None is recorded.".to_owned());
-    Table { head, rows, remarks: remarks.into_iter().collect() }.html()
+    (!entries.is_empty()).then(|| Table { head, rows, remarks: Vec::new() }.html())
+}
+
+/// Returns a section for each kind of event that is recorded, and one sentence for all other kinds.
+fn history(p: &Period) -> Markup {
+    let pause = |e: &Entry| e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)));
+    let result = |e: &Entry| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
+        _ if e.is_only_listed => "does not count".to_owned(),
+        true => "fail".to_owned(),
+        false => "pass".to_owned(),
+    };
+    let by_node = |entries| events(&["time", "node", "what happened"], entries, |e| e.node.to_string());
+    let recoveries = html! {
+        @for r in &p.recoveries { section { h3 { (utc_seconds(r.record.began_us)) ": " (r.what()) } (list(r.lines())) } }
+    };
+    let sections = [
+        ("Recoveries", (!p.recoveries.is_empty()).then_some(recoveries)),
+        ("Failovers and restarts", events(&["time", "without writes", "what happened"], &p.failovers, pause)),
+        ("Test restores and drills of the backups", events(&["time", "restore", "what happened"], &p.tests, result)),
+        ("Failed backups", by_node(&p.failed_backups)),
+        ("Damage to the repositories", by_node(&p.losses_of_objects)),
+    ];
+    let empty: Vec<_> =
+        sections.iter().filter(|(_, body)| body.is_none()).map(|(title, _)| title.to_lowercase()).collect();
+    html! {
+        @for (title, body) in &sections { @if let Some(body) = body { h2 { (title) } (body) } }
+        @if !empty.is_empty() {
+            h2 { "Nothing recorded" }
+            p { "This period has no record of: " (empty.join("; ")) "." }
+        }
+    }
 }
 
 fn list<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
-    html! { dl { @for (name, value) in lines { dt { (name) } dd { (value) } } } }
+    html! { dl { @for (name, value) in lines { dt { (name) } dd { (with_code(&value)) } } } }
 }
 
 fn points(period: &Period, tested: fn(&Entry) -> Option<u64>, achieved: fn(&Described) -> Achieved) -> Vec<Point> {
@@ -162,6 +198,20 @@ pub(super) fn headline(p: &Period, shares_disk: Option<bool>) -> String {
     format!("In the {} from {}, {verdict}{disk}.", millis((p.to_us - p.from_us) / 1000), period(p))
 }
 
+/// Warns if the period is more than a tenth shorter than the requested one, because the backups began later.
+pub(super) fn short_period(p: &Period, request: Request) -> Option<String> {
+    const DAY_MS: u64 = 86_400_000;
+    let length = |ms: u64| if ms < 2 * DAY_MS { millis(ms) } else { counted(ms / DAY_MS, "day") };
+    let (covered_ms, requested_ms) = ((p.to_us - p.from_us) / 1000, (request.to_us - request.from_us) / 1000);
+    (p.from_us.saturating_sub(request.from_us) / 1000 > requested_ms / 10).then(|| {
+        format!(
+            "This report covers only {} of the requested {}. It says nothing about the time before the backups began.",
+            length(covered_ms),
+            length(requested_ms)
+        )
+    })
+}
+
 /// Describes the backups at the time of the report.
 fn backups(report: &Report) -> [(&'static str, String); 6] {
     let b = &report.backups;
@@ -187,16 +237,12 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
 pub(super) fn html(report: &Report) -> anyhow::Result<String> {
     let p = &report.period;
     let keys = |name| legend([(name, BLUE), ("objective", RED), ("missed", PINK), ("unknown", GRAY)]);
-    let result = |e: &Entry| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
-        _ if e.is_only_listed => "does not count",
-        true => "fail",
-        false => "pass",
-    };
     let body = html! {
+        @if let Some(warning) = &report.short_period { p.warning { (warning) } }
         p { b { (report.headline) } }
         .objectives {
-            (outcome_card("RPO: how much could be lost?", &p.rpo, "an exposure"))
-            (outcome_card("RTO: how long would a recovery take?", &p.rto, "a prediction"))
+            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "an exposure"))
+            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "a prediction"))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {
@@ -211,24 +257,12 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
             (chart::draw(p, |span| &span.rto, &points(p, |entry| entry.rto_ms, |r| r.rto))?)
             p.note { "A dot is the measured time of a test restore, a drill or a recovery, and a ring is an upper bound." }
         }
-        h2 { "Recoveries" }
-        @if p.recoveries.is_empty() { p.note { "None is recorded." } }
-        @for r in &p.recoveries { section { h3 { (utc_seconds(r.record.began_us)) ": " (r.what()) } (list(r.lines())) } }
-        h2 { "Failovers and restarts" }
-        (events(&["time", "without writes", "what happened"], &p.failovers, |e| {
-            e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)))
-        }))
-        h2 { "Test restores and drills of the backups" }
-        (events(&["time", "restore", "what happened"], &p.tests, |e| result(e).to_owned()))
-        h2 { "Failed backups" }
-        (events(&["time", "node", "what happened"], &p.failed_backups, |e| e.node.to_string()))
-        h2 { "Damage to the repositories" }
-        (events(&["time", "node", "what happened"], &p.losses_of_objects, |e| e.node.to_string()))
+        (history(p))
         h2 { "The backups at " (utc_seconds(report.made_us)) }
         (list(backups(report)))
         h2 { "About this report" }
         (list([
-            ("cluster", report.cluster.clone()),
+            ("cluster ID", report.cluster.clone()),
             ("repository", report.repository.clone()),
             ("period", period(p)),
             ("version", format!("Mainstay {}", report.version)),
@@ -243,25 +277,65 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
 
 pub(super) fn text(report: &Report) -> String {
     let p = &report.period;
-    let row = |(name, o): (&str, &Outcome)| {
+    let row = |(name, o, worst): (&str, &Outcome, String)| {
         let shares = [o.met_share, o.missed_share, o.unknown_share].map(percent);
-        [&[name.to_owned(), objective(o), worst(o)][..], &shares, &[met(o.is_met).to_owned()]].concat()
+        [&[name.to_owned(), objective(o), worst][..], &shares, &[met(o.is_met).to_owned()]].concat()
     };
-    let outcomes = [("RPO", &p.rpo), ("RTO", &p.rto)];
+    let outcomes = [("RPO", &p.rpo, worst(&p.rpo)), ("RTO", &p.rto, worst_rto(&p.rto))];
     let reasons = outcomes
         .iter()
-        .filter(|(_, o)| !o.reasons.is_empty())
-        .map(|(name, o)| format!("{name}: {}", o.reasons.join("; ")));
+        .filter(|(_, o, _)| !o.reasons.is_empty())
+        .map(|(name, o, _)| format!("{name}: {}", o.reasons.join("; ")));
     let recoveries = p.recoveries.iter().map(|r| format!("{}: {}", utc_seconds(r.record.began_us), r.text));
     let problems = report.problems.iter().map(|problem| format!("warning: {problem}"));
     let remarks = reasons.chain(recoveries).chain(problems).chain([format!("sources: {}", sources(report))]).collect();
     let head = &["for", "objective", "worst", "met", "missed", "unknown", "verdict"];
-    format!("{}\n\n{}", report.headline, Table { head, rows: outcomes.map(row).into(), remarks }.text())
+    let mut top = vec![report.headline.clone()];
+    top.extend(report.short_period.iter().map(|warning| format!("warning: {warning}")));
+    if p.is_met().is_none() && report.problems.is_empty() {
+        top.push("warning: The verdict is unknown, which does not mean met. The exit code is 0 for both.".to_owned());
+    }
+    format!("{}\n\n{}", top.join("\n"), Table { head, rows: outcomes.map(row).into(), remarks }.text())
 }
 
 #[cfg(test)]
 mod tests {
+    use mainstay_backup::evidence::objectives::History;
+
     use super::*;
+
+    const DAY_US: u64 = 86_400_000_000;
+
+    /// Returns a period without evidence, for which 30 days were requested.
+    fn month(created_us: u64) -> (Period, Request) {
+        let request = Request { from_us: 0, to_us: 30 * DAY_US, ends_now: false, created_us };
+        (Period::new(request, History::default(), Vec::new()), request)
+    }
+
+    #[test]
+    fn a_much_shorter_period_gets_a_warning() {
+        let warning = |(period, request)| short_period(&period, request);
+        assert_eq!([warning(month(0)), warning(month(DAY_US))], [None, None]);
+        for (created_us, covered) in [(10 * DAY_US, "20 days"), (30 * DAY_US - 5_000_000, "5.0 s")] {
+            let said = warning(month(created_us)).unwrap();
+            assert!(said.contains(&format!("only {covered} of the requested 30 days")), "{said}");
+        }
+    }
+
+    #[test]
+    fn only_a_measured_restore_is_shown_in_milliseconds() {
+        let of = |source| worst_rto(&Outcome { worst_ms: Some(2), worst_source: Some(source), ..Outcome::default() });
+        assert_eq!(["monitoring", "drill"].map(of), ["about 1 s or less", "2 ms"]);
+    }
+
+    #[test]
+    fn one_sentence_names_all_that_is_not_recorded() {
+        let (mut period, _) = month(0);
+        period.failed_backups.push(Entry { text: "<b>".to_owned(), ..Entry::default() });
+        let page = history(&period).into_string();
+        assert!(page.starts_with("<h2>Failed backups</h2>") && page.contains("&lt;b&gt;"), "{page}");
+        assert!(page.contains("no record of: recoveries; failovers") && !page.contains("failed backups"), "{page}");
+    }
 
     #[test]
     fn a_share_is_never_rounded_to_all_or_nothing() {

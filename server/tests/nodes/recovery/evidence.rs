@@ -66,6 +66,11 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
         "{:#}",
         silent["rpo"]
     );
+    let dir = scratch.join("report").display().to_string();
+    let text = succeed(&["report", &dir, "--until", "now", "--repository", &url, "--endpoints", &node.client]);
+    assert!(text.contains("The exit code is 0 for both") && text.contains("of the requested"), "{text}");
+    let page = std::fs::read_to_string(scratch.join("report/report.html")).unwrap();
+    assert!(page.contains("<p class=\"warning\">This report covers only"), "{page}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
