@@ -133,7 +133,7 @@ impl Auditor {
                     let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
                     let what = match e.unusable_object() {
                         Some(ObjectName::Timeline(_) | ObjectName::Epoch(..)) => {
-                            format!("no audit is possible: {e}{next}")
+                            format!("the repository cannot be checked: {e}{next}")
                         }
                         _ => format!("nothing can be restored: {e}{next}"),
                     };

@@ -552,11 +552,10 @@ fn summarize(
 /// A restore cannot know the mode of the new cluster, which depends on the settings and the members that it gets later.
 fn mode_advice(old: Option<&str>) -> String {
     match old {
-        Some("quorum") => "the old cluster had mode quorum, which is the default".to_owned(),
         Some(mode) => format!(
             "if the mode differs from the old one after the other nodes have joined, run `mainstay cluster mode {mode}`"
         ),
-        None => "the backup does not say which mode the old cluster had; the default is quorum".to_owned(),
+        None => "the backup does not say which mode the old cluster had".to_owned(),
     }
 }
 
@@ -625,11 +624,12 @@ mod tests {
 
     #[test]
     fn the_advice_does_not_claim_to_know_the_new_mode() {
-        let advice = mode_advice(Some("sync"));
-        assert!(
-            advice.starts_with("if the mode differs") && advice.ends_with("`mainstay cluster mode sync`"),
-            "{advice}"
-        );
+        // Not even quorum is safe to assume, because two nodes and a witness start in mode sync.
+        for mode in ["sync", "quorum"] {
+            let advice = mode_advice(Some(mode));
+            let command = format!("`mainstay cluster mode {mode}`");
+            assert!(advice.starts_with("if the mode differs") && advice.ends_with(&command), "{advice}");
+        }
     }
 
     #[test]

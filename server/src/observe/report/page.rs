@@ -36,8 +36,8 @@ const METHODS: [(&str, &str); 9] = [
     ),
     (
         "damage",
-        "The cluster audits its repository every 30 minutes: it checks that all files of a restore are there. A time in which the \
-         repository could not be restored misses both objectives. The time between the last good audit and the discovery of damage is \
+        "Every 30 minutes, the cluster checks that its repository has all files of a restore. A time in which the \
+         repository could not be restored misses both objectives. The time between the last good check and the discovery of damage is \
          unknown. If the cluster could not use the repository for longer than the RTO, that objective is unknown, too.",
     ),
     (
@@ -230,7 +230,7 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
         ("retention", setting(&b.keep, "nothing is deleted")),
         ("encryption", if b.is_encrypted { "by Mainstay, before the upload" } else { "none by Mainstay" }.to_owned()),
         ("second repository", setting(&b.copy, "none")),
-        ("last good audit", report.period.audited_us.map_or_else(|| "none is recorded".to_owned(), audit)),
+        ("last good repository check", report.period.audited_us.map_or_else(|| "none is recorded".to_owned(), audit)),
     ]
 }
 
