@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
-use mainstay_engine::Env;
 use mainstay_node::codes::Exit;
 use url::Url;
 
@@ -101,8 +100,12 @@ fn alerts(runbook_url: Option<&Url>) -> String {
     ALERTS.lines().map(with_link).collect()
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "other users must read these files, but the store's directories are private"
+)]
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    Env::real().fs.create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]

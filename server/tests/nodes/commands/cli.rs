@@ -298,6 +298,9 @@ fn completions_and_man_pages_cover_all_commands() {
     let page = std::fs::read_to_string(man.join("mainstay-cluster-switchover.1")).unwrap();
     assert!(page.starts_with(".") && page.contains("Examples"), "{page}");
     assert!(man.join("mainstay.1").exists());
+    let usual = dir.path().join("usual");
+    std::fs::create_dir(&usual).unwrap();
+    assert_eq!(man.metadata().unwrap().permissions(), usual.metadata().unwrap().permissions());
 }
 
 #[test]
