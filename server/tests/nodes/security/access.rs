@@ -322,6 +322,7 @@ async fn secrets_appear_nowhere() {
         audit.iter().any(|l| l["who"].as_str() == who && l["what"] == what && l["result"] == result)
     };
     assert!(has(Some("admin"), "Users/CreateUser", "ok"), "{audit:#?}");
+    assert!(audit.iter().any(|l| l["detail"] == r#"user "app", role "read-write", 1 prefix"#), "{audit:#?}");
     assert!(has(Some("admin"), "Users/RevokeTokens", "ok"), "{audit:#?}");
     assert!(audit.iter().any(|l| l["result"] == "PERMISSION_DENIED" && l["who"].as_str().unwrap().starts_with("app:")));
     assert!(has(None, "Kv/Pipeline", "UNAUTHENTICATED"), "{audit:#?}");

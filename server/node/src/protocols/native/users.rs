@@ -1,6 +1,7 @@
 //! The gRPC service for managing users, `mainstay.v1.Users`. It only converts messages.
 
 use mainstay_proto::v1;
+use mainstay_status::format::plural::counted;
 use tonic::{Request, Response, Status};
 
 use super::{noted, status};
@@ -15,7 +16,11 @@ type Answer<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl v1::users_server::Users for UsersApi {
     async fn create_user(&self, request: Request<v1::CreateUserRequest>) -> Answer<v1::CreateUserResponse> {
-        let r = noted(request, |r| format!("user {:?}, role {:?}", r.name, r.role))?;
+        // A prefix is a part of a key, so the audit log gets only their number.
+        let r = noted(request, |r| {
+            let keys = if r.prefixes.is_empty() { "all keys".to_owned() } else { counted(r.prefixes.len(), "prefix") };
+            format!("user {:?}, role {:?}, {keys}", r.name, r.role)
+        })?;
         let prefixes = r.prefixes.into_iter().map(Into::into).collect();
         self.0.create_user(&r.name, &r.role, prefixes, r.replace).await.map_err(status)?;
         Ok(Response::new(v1::CreateUserResponse {}))
