@@ -55,8 +55,8 @@ find_cluster() {
       [[ $MAINSTAY__NODE__PEERS != *,* ]] || return 0
       say "this pod has no data, and the API does not say whether its cluster exists"
     elif [[ $answer = *'"exists":"true"'* ]]; then
-      say "this pod has lost the data of its cluster, and waits for a pod that has it. If none has, run 'mainstay restore --data \
-$MAINSTAY__NODE__DATA' in one pod, or start an empty cluster with: kubectl patch configmap ${CLUSTER_URL##*/} -p '{\"data\":null}'"
+      say "this pod has lost the data of its cluster, and waits for a pod that has it. If none has, run 'mainstay restore --to-latest \
+--data $MAINSTAY__NODE__DATA --repository URL' in this pod, or start an empty cluster with: kubectl patch configmap ${CLUSTER_URL##*/} -p '{\"data\":null}'"
     else
       return
     fi

@@ -44,8 +44,9 @@ nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 
-# The disk of each node. The nodes do not encrypt it, so choose a class that does.
+# The size of each node's disk, which an upgrade cannot change.
 storage: 10Gi
+# The nodes do not encrypt their disks, so choose a class that does.
 storageClass: null
 
 resources:

@@ -1,4 +1,6 @@
 {{- $name := .Release.Name }}
+{{- /* Kubernetes adds 11 characters to it for a label of the pods, and would create none. */}}
+{{- if gt (len $name) 52 }}{{ fail "the name of the release can have at most 52 characters" }}{{ end }}
 {{- $certificate := ternary "/tls/$(POD).crt" "/tls/node.crt" (default false .Values.certificatePerPod) }}
 {{- $replicas := include "mainstay.replicas" . | int }}
 {{- $voters := include "mainstay.voters" . | int }}
@@ -84,7 +86,7 @@ spec:
     spec:
       serviceAccountName: {{ include "mainstay.account" . }}
       {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: [{{ range . }}{ name: {{ quote . }} }, {{ end }}]
+      imagePullSecrets: [{{ range . }}{ name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }} }, {{ end }}]
       {{- end }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
@@ -171,7 +173,7 @@ spec:
             {{- end }}
             {{- $settings | indent 12 }}
           {{- with .Values.credentialsSecret }}
-          envFrom: [{ secretRef: { name: {{ . }} } }]
+          envFrom: [{ secretRef: { name: {{ quote . }} } }]
           {{- end }}
           readinessProbe:
             httpGet: { path: "/readyz?exclude=primary", port: http, scheme: {{ if .Values.tlsSecret }}HTTPS{{ else }}HTTP{{ end }} }
@@ -206,7 +208,7 @@ spec:
         {{- end }}
       volumes:
         {{- with .Values.tlsSecret }}
-        - { name: tls, secret: { secretName: {{ . }}, defaultMode: 0440 } }
+        - { name: tls, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
         {{- with .Values.keySecret }}
         - { name: backup-key, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
