@@ -16,6 +16,8 @@ dpkg-deb --extract "$files/mainstay_${version}"_*.deb package
 cmp mainstay package/usr/bin/mainstay
 cmp THIRD-PARTY-LICENSES package/usr/share/doc/mainstay/THIRD-PARTY-LICENSES
 grep -q '^======== ring ' THIRD-PARTY-LICENSES
+grep -q gimli THIRD-PARTY-LICENSES-RUST.html
+if find package ! -perm -o=r | grep .; then exit 1; fi
 helm template "$files/mainstay-$version.tgz" --set tlsSecret=tls | grep "image: \"mainstay:$version\"" >/dev/null
 python3 -m venv python
 python/bin/pip install --quiet --disable-pip-version-check "$files"/mainstay_client-*.whl
