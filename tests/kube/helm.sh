@@ -142,13 +142,13 @@ ok "the keys from Secrets encrypt the repository and its copy"
 kubectl create namespace strict >/dev/null
 kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted >/dev/null
 kubectl create priorityclass databases --value 1000 >/dev/null
-echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull, { name: pull }], serviceAccountAnnotations: { role: backup },
+echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull, { name: push }], serviceAccountAnnotations: { role: backup },
   tlsSecret: 2027, keySecret: backup-secret, copyKeySecret: copy-secret, settings: { listen.etcd: 0.0.0.0 },
   nodeSelector: { ssd: true }, podAnnotations: { prometheus.io/port: 7402 }, priorityClassName: databases,
   tolerations: [{ key: database, operator: Exists }], podLabels: { azure.workload.identity/use: true }, replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
 eventually kubectl get pod strict-1 -n strict
 same "$(kubectl get pod strict-1 -n strict -o json | jq -r '.spec | [.containers[].image, .imagePullSecrets[].name, .tolerations[0].key] | unique | join(" ")')" \
-  "database pull registry:5000/mainstay:$("$MAINSTAY" --version | cut -d' ' -f2)"
+  "database pull push registry:5000/mainstay:$("$MAINSTAY" --version | cut -d' ' -f2)"
 same "$(kubectl get serviceaccount strict -n strict -o 'jsonpath={.metadata.annotations.role}')" backup
 same "$(kubectl get pods -n strict -l azure.workload.identity/use=true -o name)" pod/strict-1
 same "$(kubectl get pod strict-1 -n strict -o json | jq -c '[.spec.nodeSelector.ssd, .metadata.annotations["prometheus.io/port"], .spec.priority]')" \
