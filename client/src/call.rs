@@ -17,6 +17,10 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::{CALL_TIME_MIN, Kind, Pass, Place, Queue};
 use crate::route::{Primary, SILENCE};
 
+/// A refused change is not sent again with less time than this. Most refusals last until the timeout, and a short stall during
+/// the last attempt would replace their reason with "unknown".
+const REFUSED_MARGIN: Duration = Duration::from_millis(500);
+
 /// The attempts of a call.
 struct Attempts<'a> {
     client: &'a Client,
@@ -103,7 +107,8 @@ impl Attempts<'_> {
         // If there may not be enough time for another attempt, return the error now. A timeout would make the outcome
         // unknown, although we know that the call was not executed.
         let is_too_late = |e: &mut Error| match e.class() {
-            ErrorClass::NotExecuted => left <= self.longest * 2,
+            ErrorClass::NotExecuted if e.code() == "REFUSED" => left <= REFUSED_MARGIN.max(self.longest * 2),
+            ErrorClass::NotExecuted => left <= CALL_TIME_MIN.max(self.longest * 2),
             _ => left < CALL_TIME_MIN,
         };
         if let Some(error) = self.failed.take_if(is_too_late) {

@@ -227,6 +227,23 @@ async fn a_slowly_rejected_write_ends_as_not_executed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_is_not_repeated_just_before_the_timeout() {
+    let fake = Fake::start("primary", 1, Act::Hang);
+    fake.script.first.lock().unwrap().push(Act::Fail(Code::FailedPrecondition, "REFUSED", "not_executed"));
+    // The pause before the second attempt ends less than half a second before the timeout.
+    let pause = Duration::from_millis(2550);
+    let retry = mainstay_client::Retry { pause, pause_max: pause, jitter: 0.0, ..Default::default() };
+    let client = Client::builder()
+        .endpoints([fake.addr.as_str()])
+        .timeout(Duration::from_secs(3))
+        .retry(retry)
+        .connect()
+        .unwrap();
+    let e = client.put("k", "v").await.unwrap_err();
+    assert_eq!((e.class(), e.code(), fake.writes()), (ErrorClass::NotExecuted, "REFUSED", 1), "{e}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_timeout_names_the_error_of_the_previous_attempt() {
     let fake = Fake::start("primary", 1, Act::Hang);
     fake.script.first.lock().unwrap().push(Act::NotReady);
