@@ -82,6 +82,7 @@ fn a_promotion_that_knows_no_other_cluster_reports_the_writes_of_that_one() {
         w.create(&[1], &[]).await;
         w.cut_power(&[1]);
         w.replace(&[4], LATEST, true).await;
+        let other = w.timeline(4);
         w.cut_power(&[4]);
         w.set_down(FIRST, true);
         w.start(&[1]);
@@ -89,6 +90,10 @@ fn a_promotion_that_knows_no_other_cluster_reports_the_writes_of_that_one() {
         w.promote(&[1], &[], None).await;
         w.set_down(FIRST, false);
         w.until_warned(&[1], &["left behind"]).await;
+        // Until the new timeline has its first upload, a restore takes the other one, and so leaves nothing behind.
+        let early = w.try_restore(LATEST).await.unwrap().plan;
+        assert_eq!(early.problems.is_empty(), Some(early.landing_timeline) == other, "{early:?}");
+        w.archived(&[1]).await;
         assert!(w.try_restore(LATEST).await.unwrap().plan.problems[0].contains("left behind"));
     });
 }
