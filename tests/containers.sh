@@ -25,6 +25,9 @@ eventually() {
   done
 }
 
+# Podman cleans up after each `exec` with a delay, and writes to its directories then.
+podman_has_ended() { ! pgrep -f -- "$dir/"; }
+
 configure_podman() {
   mkdir "$DOCKER_CONFIG"
   echo {} >"$DOCKER_CONFIG/config.json"
@@ -67,7 +70,7 @@ import_images() {
 }
 
 if [ -z "${CONTAINERS_TEST_DIR:-}" ]; then
-  trap 'rm -rf "$dir"' EXIT
+  trap 'eventually podman_has_ended; rm -rf "$dir"' EXIT
   install -s "${1:?name the binary}" "$dir/mainstay"
   mkdir "$dir/checkout"
   git -C "$root" ls-files -z | tar -cC "$root" --null -T - | tar -xC "$dir/checkout"
