@@ -75,7 +75,7 @@ follow() {
 
 mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
-for release in 3da5262 582d390 bd2be677 c9acc92e bc845af0; do
+for release in 3da5262 582d390 bd2be677 c9acc92e bc845af0 e130c006; do
   mkdir "$dir/$release"
   if ! git -C "$here/../.." archive "$release:deploy/helm/mainstay" | tar -x -C "$dir/$release"; then
     echo "left out: the chart of $release, because the history does not go back to it"
@@ -171,7 +171,7 @@ stopped_alone "orders-3 orders-2 orders-1"
 ok "an installation of 3da5262 is upgraded, one pod after the other"
 
 rate=1
-for release in 582d390 bd2be677 c9acc92e bc845af0; do
+for release in 582d390 bd2be677 c9acc92e bc845af0 e130c006; do
   # The chart of the next release takes over the installation, with its own defaults and the values that were set.
   helm get values orders -o yaml | helm upgrade orders "$dir/$release" --reset-values --values - >/dev/null
   eventually runs 3
