@@ -102,3 +102,13 @@ async fn data_directories_of_bc845af0_open_with_all_records() {
 fn a_repository_of_bc845af0_is_restored_to_its_last_record() {
     check_repository("bc845af0");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directories_of_e130c006_open_with_all_records() {
+    check_directories("e130c006", &["ada"]).await;
+}
+
+#[test]
+fn a_repository_of_e130c006_is_restored_to_its_last_record() {
+    check_repository("e130c006");
+}

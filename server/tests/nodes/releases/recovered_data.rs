@@ -6,11 +6,20 @@
 //! `db` has the same keys as the cluster, and `db-bucket` is its repository. Its program has crashed.
 //!
 //! The sample of bc845af0 has three owners with their records of exposure, and a `Db` with small segments.
+//!
+//! The cluster of e130c006 began with a rollback to a restore point. It prefers zones, and has moved to its repository from another
+//! one. Its `unstarted` is a restore to the last write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_backup::Backups;
-use mainstay_engine::Db;
+use mainstay_backup::catalog::settings::{self, Settings};
+use mainstay_backup::evidence::recovery::Recovery;
+use mainstay_backup::owner::Keeps;
+use mainstay_backup::supervisor::of_store::begun_recovery;
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::store::Store;
+use mainstay_engine::{Db, Env, Options, value};
 use serde_json::Value;
 
 use super::data::{check_records, unpack};
@@ -92,6 +101,47 @@ fn the_records_of_bc845af0_prove_what_they_proved_to_that_release() {
     let report = json(&at(&TestNode::new(&sample, 1, &[]).client, &command), &[0]);
     assert!(report["verdict"] == "met" && measured_seconds(&report) == 21, "{report:#}");
     assert_eq!([&report["rpo"]["worst_ms"], &report["failovers"][0]["rto_ms"]], [144, 177]);
+}
+
+fn open_store(sample: &Scratch, name: &str) -> Store {
+    Store::open_embedded(Env::real(), &sample.join(name), &Options::default()).unwrap()
+}
+
+#[test]
+fn a_replica_of_e130c006_knows_what_its_restore_was_meant_to_keep() {
+    let sample = Scratch::new();
+    unpack(&sample, "e130c006");
+    assert!(!sample.join("node2/RECOVERY").exists(), "the record must come from the system key `d`");
+    let recovery = begun_recovery(&open_store(&sample, "node2")).unwrap();
+    assert!(recovery.keeps == Some(Keeps::Target) && recovery.target.contains("before-mistake"), "{recovery:?}");
+}
+
+#[tokio::test]
+async fn a_restore_of_e130c006_keeps_its_decision_when_this_version_serves_it() {
+    let sample = Scratch::new();
+    let expected = unpack(&sample, "e130c006");
+    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    node.data = sample.join("unstarted");
+    let left = Recovery::left_in(&*Env::real().fs, &node.data).unwrap();
+    node.start();
+    check_records(&node.client, &expected);
+    node.archived("new").await;
+    until("the removal of the file", async || node.data.join("RECOVERY").exists(), |exists| !exists).await;
+    node.stop();
+    let stored = begun_recovery(&open_store(&sample, "unstarted")).unwrap();
+    assert_eq!((stored.keeps, stored.began_us), (Some(Keeps::All), left.began_us));
+}
+
+#[test]
+fn the_stored_settings_of_e130c006_have_the_preferred_zones_and_the_time_of_the_move() {
+    let sample = Scratch::new();
+    unpack(&sample, "e130c006");
+    let found = open_store(&sample, "node2").get(Keyspace::SYSTEM, settings::KEY).unwrap().unwrap();
+    let stored: Settings = serde_json::from_slice(value::Value::decode(&found.envelope).unwrap().data).unwrap();
+    assert_eq!(stored.moved_us, Some(1_798_916_517_763_176));
+    let data = sample.join("restored").display().to_string();
+    let summary = json(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data], &[0]);
+    assert_eq!(summary["preferred_zones"], serde_json::json!(["a", "b"]), "{summary:#}");
 }
 
 #[test]

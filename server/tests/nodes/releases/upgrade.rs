@@ -169,6 +169,12 @@ async fn a_rolling_upgrade_from_bc845af0_keeps_the_stored_settings_and_the_copy_
     upgrade_with_backups(super::binary("bc845af0")).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release e130c006"]
+async fn a_rolling_upgrade_from_e130c006_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
+    upgrade_with_backups(super::binary("e130c006")).await;
+}
+
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
 async fn upgrade_with_backups(released: PathBuf) {
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
