@@ -119,6 +119,11 @@ async fn zones_spares_and_bounded_loss_keep_their_fields_and_metrics() {
     let mut seen = Seen::default();
     seen.run(&endpoints, "cluster prefer-zones", "a,b");
     seen.run(&endpoints, "cluster spare-after", "1h");
+    seen.run(&endpoints, "cluster mode", "sync --min-in-sync 1");
+    let of_sync = ["status", "GET /v1/cluster"]
+        .map(|document| ["min_in_sync", "if_lost[].zone"].map(|field| format!("{document}.{field}")));
+    let of_sync: Vec<_> = of_sync.iter().flatten().map(String::as_str).chain(["mainstay_min_in_sync"]).collect();
+    seen.until(&of_sync, |seen| cluster.nodes.iter().for_each(|node| seen.monitor(node))).await;
     for (bound, field) in [("1MiB", "max_lag_bytes"), ("5s", "max_lag_ms")] {
         seen.run(&endpoints, "cluster mode", &format!("async --loss auto --max-lag {bound}"));
         let fields = ["status", "GET /v1/cluster"].map(|document| format!("{document}.bounded_loss.{field}"));
@@ -193,6 +198,8 @@ async fn users_http_and_objectives_keep_their_fields_and_metrics() {
     let predicted =
         ["status.predicted_restore_ms", "GET /v1/cluster.predicted_restore_ms", "mainstay_predicted_rto_seconds"];
     seen.until(&predicted, |seen| seen.monitor(&node)).await;
+    let judged = ["status.rpo_met", "status.rto_met", "GET /v1/cluster.rpo_met", "GET /v1/cluster.rto_met"];
+    seen.until(&judged, |seen| seen.monitor(&node)).await;
     seen.until(&["mainstay_oldest_restorable_timestamp_seconds"], |seen| seen.monitor(&node)).await;
     USER_COMMANDS.iter().for_each(|(name, args)| seen.run(&node.client, name, args));
     REQUESTS.iter().for_each(|(line, body)| seen.request(&http(&node), line, body));
