@@ -349,7 +349,7 @@ tests:
           - exp_labels: { severity: warning, job: db, instance: a }
             exp_annotations:
               summary: The objective recovery.rto is violated, or nearly
-              description: Restoring everything would take 90% of the time that recovery.rto allows.
+              description: A restore of one node would take 90% of the time that recovery.rto allows.
               runbook: mainstay runbook restore-too-slow
     promql_expr_test:
       - <<: *firing

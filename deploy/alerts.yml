@@ -289,7 +289,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The objective recovery.rto is violated, or nearly
-          description: Restoring everything would take {{ $value | humanizePercentage }} of the time that recovery.rto allows.
+          description: A restore of one node would take {{ $value | humanizePercentage }} of the time that recovery.rto allows.
           runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayRtoViolated
@@ -298,7 +298,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The objective recovery.rto is violated
-          description: Restoring everything would take {{ $value | humanizeDuration }}.
+          description: A restore of one node would take {{ $value | humanizeDuration }}.
           runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayTestRestoreFailed

@@ -84,7 +84,7 @@ fn all_nodes(p: &Primary) -> [String; 3] {
     };
     let writes = match (loss, p.archive.as_ref().and_then(|archive| objectives::rto(loss, archive).1)) {
         (Loss::Everything(why), _) => format!("stop: {why}"),
-        (_, Some(ms)) => format!("after a restore of about {}", size::millis(ms.max(1000))),
+        (_, Some(ms)) => format!("after a restore (about {} for one node)", size::millis(ms.max(1000))),
         (_, None) => "after a restore of unknown duration".to_owned(),
     };
     ["all nodes".to_owned(), data, writes]
@@ -137,7 +137,7 @@ mod tests {
                 ["zone a", "safe", "resume by themselves"],
                 ["zone b", "safe", "resume by themselves after 30s"],
                 ["zone c", "safe", "continue"],
-                ["all nodes", "850 ms at risk", "after a restore of about 12.0 s"]
+                ["all nodes", "850 ms at risk", "after a restore (about 12.0 s for one node)"]
             ]
         );
         let json = serde_json::to_string(&entries(&p)[1]).unwrap();

@@ -55,8 +55,8 @@ pub(super) fn rto(loss: Loss, archive: &Archive) -> Figure {
         _ if repository.error.is_some() => unknown("the repository is failing"),
         (_, None) => unknown("the time of a restore is not measured"),
         // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
-        (_, Some(ms @ ..1_000)) => ("a restore would take about 1 s or less".to_owned(), Some(ms)),
-        (_, Some(ms)) => (format!("a restore would take about {}", size::millis(ms)), Some(ms)),
+        (_, Some(ms @ ..1_000)) => ("a restore of one node would take about 1 s or less".to_owned(), Some(ms)),
+        (_, Some(ms)) => (format!("a restore of one node would take about {}", size::millis(ms)), Some(ms)),
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
     fn an_objective_is_met_only_by_a_known_figure() {
         let sentences = [
             "RPO: a restore would lose 850 ms now; the objective of 10.0 s is met.",
-            "RTO: a restore would take about 3 min; the objective of 15 min is met.",
+            "RTO: a restore of one node would take about 3 min; the objective of 15 min is met.",
         ];
         assert_eq!(with(|_| ()).sentences, sentences);
         let met = |change| {
@@ -112,6 +112,9 @@ mod tests {
         assert!(with(|a| a.repository.is_gone = true).sentences[0].ends_with("is NOT met."));
         assert!(with(|a| a.is_diverged = true).sentences[1].ends_with("cannot be checked."));
         let without = with(|a| a.rto_ms = None);
-        assert_eq!(without.sentences[1], "RTO: a restore would take about 3 min; no objective is set (recovery.rto).");
+        assert_eq!(
+            without.sentences[1],
+            "RTO: a restore of one node would take about 3 min; no objective is set (recovery.rto)."
+        );
     }
 }

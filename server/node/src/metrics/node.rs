@@ -186,7 +186,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary, archive: &A
     m.gauge("rto_objective_seconds", "The objective recovery.rto", archive.rto_ms.map(seconds));
     m.gauge(
         "predicted_rto_seconds",
-        "Predicted time to restore everything from the repository, by the measured speed for a part of it",
+        "Predicted time to restore one node from the repository, by the measured speed for a part of the data",
         archive.predicted_restore_ms.map(seconds),
     );
 }

@@ -30,9 +30,10 @@ const METHODS: [(&str, &str); 9] = [
     ),
     (
         "predicted restore",
-        "The time to download the newest base backup and to replay the log after it. It follows from their size and the number of \
-         requests, at the speed of a sample that the cluster restores each day. It leaves out the time to decide, to get a machine and \
-         to start a node.",
+        "The time for one node to download the newest base backup and to replay the log after it. It follows from their size and the \
+         number of requests, at the speed of a sample that the cluster restores each day. It leaves out the time to decide, to get a \
+         machine and to start a node. It also leaves out the transfer of the data to a second node, which a cluster of several nodes \
+         needs before it accepts writes.",
     ),
     (
         "damage",
@@ -42,11 +43,12 @@ const METHODS: [(&str, &str); 9] = [
     ),
     (
         "test restore",
-        "The cluster restores its newest backup by itself, at a limited rate. So its time is shown, but not compared with the objective.",
+        "The cluster restores its newest backup by itself, on one node and at a limited rate. So its time is shown, but not compared \
+         with the objective.",
     ),
     (
         "drill",
-        "An operator restores the backups at full speed, and writes to a node on the result. A drill of another repository, or one that \
+        "An operator restores one node from the backups at full speed, and writes to it. A drill of another repository, or one that \
          could not start, is listed but does not count.",
     ),
     (
@@ -102,6 +104,7 @@ fn outcome_card(title: &str, o: &Outcome, worst: &str, monitored: &str) -> Marku
         "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
             "The worst value is that of a recovery, from a time that an operator has typed. ".to_owned()
         }
+        "drill" => "The worst value is that of a drill, which restores one node. ".to_owned(),
         source => format!("The worst value is that of a {source}. "),
     });
     let [met, missed, unknown] = [o.met_share, o.missed_share, o.unknown_share].map(percent);
@@ -133,7 +136,10 @@ fn history(p: &Period) -> Markup {
     let sections = [
         ("Recoveries", (!p.recoveries.is_empty()).then_some(recoveries)),
         ("Failovers and restarts", events(&["time", "without writes", "what happened"], &p.failovers, pause)),
-        ("Test restores and drills of the backups", events(&["time", "restore", "what happened"], &p.tests, result)),
+        (
+            "Test restores and drills of the backups",
+            events(&["time", "restore of one node", "what happened"], &p.tests, result),
+        ),
         ("Failed backups", by_node(&p.failed_backups)),
         ("Damage to the repositories", by_node(&p.losses_of_objects)),
     ];
@@ -242,7 +248,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         p { b { (report.headline) } }
         .objectives {
             (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "an exposure"))
-            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "a prediction"))
+            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "a prediction for one node"))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {
@@ -253,9 +259,12 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         }
         section {
             h2 { "Time of a restore" }
-            (keys("predicted"))
+            (keys("predicted for one node"))
             (chart::draw(p, |span| &span.rto, &points(p, |entry| entry.rto_ms, |r| r.rto))?)
-            p.note { "A dot is the measured time of a test restore, a drill or a recovery, and a ring is an upper bound." }
+            p.note {
+                "A dot is the measured time of a test restore, a drill or a recovery, and a ring is an upper bound. "
+                "Test restores and drills restore one node."
+            }
         }
         (history(p))
         h2 { "The backups at " (utc_seconds(report.made_us)) }

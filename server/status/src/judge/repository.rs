@@ -122,6 +122,6 @@ fn lag(archive: &Archive) -> Option<Finding> {
 fn restore_time(archive: &Archive) -> Option<Finding> {
     let (ms, rto) = archive.predicted_restore_ms.zip(archive.rto_ms).filter(|(ms, rto)| *ms > rto / 4 * 3)?;
     let (takes, allowed) = (size::millis(ms), size::millis(rto));
-    let text = format!("a restore would take about {takes}; the objective recovery.rto allows {allowed}");
+    let text = format!("a restore of one node would take about {takes}; the objective recovery.rto allows {allowed}");
     Some(Finding::new(Kind::RtoAtRisk, text))
 }
