@@ -1,6 +1,7 @@
-//! Compares what was read back with the ledger, and puts every write into one class. These are pure
-//! functions. A value is correct only if it equals, byte for byte, what a recorded write put under
-//! that key.
+//! Compares what was read back with the ledger, in pure functions.
+//!
+//! Each write puts a key of its own, its *receipt*, which nothing overwrites or deletes. So the receipts show which writes a
+//! cluster has, and in which order. A replay of those writes decides what every key must be.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -8,7 +9,10 @@ use std::ops::Bound;
 use serde::Serialize;
 
 use super::ledger::{Attempt, Change, Reply, fnv};
-use super::workload::{content, writer_of};
+use super::workload::{HOT_KEYS, HotRead, hot_key, receipt_key, writer_of};
+
+/// Maximum number of findings that are described.
+const FINDINGS_MAX: usize = 20;
 
 /// A value that was read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,10 +28,9 @@ pub(super) type Contents = BTreeMap<String, Found>;
 /// The state to compare with.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Expected {
-    pub(super) seed: u64,
     /// The last LSN of the state. Later writes must be absent. `None` means that all writes count.
     pub(super) upto: Option<u64>,
-    /// Last epoch before the fault. The prefix rule applies to writes up to this epoch.
+    /// Last epoch before the fault. The prefix rule applies to all epochs up to this one together, and to each later one alone.
     pub(super) epoch_before: u64,
 }
 
@@ -38,9 +41,9 @@ pub struct Counts {
     pub(super) present: u64,
     /// Acknowledged writes that later writes have replaced.
     pub(super) superseded: u64,
-    /// Acknowledged writes that are missing.
+    /// Acknowledged writes whose receipt or data is missing.
     pub lost: u64,
-    /// Keys that exist although their delete was acknowledged.
+    /// Keys that exist although the cluster has the receipt of their delete.
     pub(super) resurrected: u64,
     /// Keys that nobody wrote, or whose write was refused or came after the target.
     pub(super) phantom: u64,
@@ -56,14 +59,16 @@ pub struct Counts {
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Comparison {
-    pub(super) counts: Counts,
+pub struct Comparison {
+    pub counts: Counts,
     /// IDs of the lost writes.
-    pub(super) lost: BTreeSet<u64>,
+    pub lost: BTreeSet<u64>,
     /// Lowest LSN of a lost write.
     pub(super) first_lost_lsn: Option<u64>,
     /// Writes after the first lost one that are visible. They break the prefix rule.
     pub(super) holes: u64,
+    /// Reads that missed a write which was acknowledged before they began, and is not lost.
+    pub(super) stale_reads: u64,
     /// The first findings as text.
     pub(super) findings: Vec<String>,
 }
@@ -75,230 +80,212 @@ impl Comparison {
     }
 
     fn add_finding(&mut self, text: impl FnOnce() -> String) {
-        if self.findings.len() < 20 {
+        if self.findings.len() < FINDINGS_MAX {
             self.findings.push(text());
         }
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Present,
-    Superseded,
-    Lost,
+/// The last change to a key, among the writes that have a receipt.
+#[derive(Clone, Copy)]
+struct LastChange {
+    /// The position of the write in the ledger.
+    write: usize,
+    lsn: u64,
+    /// The hash of the value, or `None` for a delete.
+    hash: Option<u64>,
 }
 
-/// All changes to a key.
-#[derive(Debug, Default)]
-struct History {
-    /// For each LSN, the hash of the value that was put, or `None` for a delete.
-    acked: BTreeMap<u64, Option<u64>>,
-    unknown_deletes: bool,
+/// What the data shows of one write.
+#[derive(Clone, Copy, Default)]
+struct Evidence {
+    receipt_lsn: Option<u64>,
+    /// Whether a key other than its receipt is as this write has left it.
+    is_visible: bool,
+    /// Whether its receipt exists without its data, or its data without its receipt.
+    is_torn: bool,
 }
 
 struct Comparer<'a> {
     expected: Expected,
-    attempts: BTreeMap<u64, &'a Attempt>,
-    histories: BTreeMap<&'a str, History>,
-    found: &'a Contents,
+    writes: Vec<(&'a Attempt, Evidence)>,
     out: Comparison,
 }
 
-/// Compares the keys that were read back with the ledger.
-pub(super) fn compare(attempts: &[Attempt], found: &Contents, expected: Expected) -> Comparison {
-    let mut comparer = Comparer {
-        expected,
-        attempts: attempts.iter().map(|a| (a.id, a)).collect(),
-        histories: BTreeMap::new(),
-        found,
-        out: Comparison::default(),
-    };
-    comparer.build_histories(attempts);
-    for (key, f) in found {
-        comparer.value(key, f);
+/// Compares the reads of the load, and the keys that were read back, with the ledger. `attempts` are in the order of their IDs.
+pub(super) fn compare(attempts: &[Attempt], reads: &[HotRead], found: &Contents, expected: Expected) -> Comparison {
+    debug_assert!(attempts.is_sorted_by_key(|a| a.id));
+    let receipt_lsn = |a: &Attempt| found.get(&receipt_key(a.id)).map(|receipt| receipt.version);
+    let writes = attempts.iter().map(|a| (a, Evidence { receipt_lsn: receipt_lsn(a), ..Evidence::default() }));
+    let mut comparer = Comparer { expected, writes: writes.collect(), out: Comparison::default() };
+    let mut found = found.iter().peekable();
+    for (key, last) in comparer.replay() {
+        while let Some((other, value)) = found.next_if(|(other, _)| other.as_str() < key) {
+            comparer.check_stray_value(other, value);
+        }
+        comparer.check_key(key, last, found.next_if(|(other, _)| *other == key).map(|(_, value)| value));
     }
-    for attempt in attempts {
-        comparer.attempt(attempt);
-    }
-    comparer.prefix(attempts);
+    found.for_each(|(key, value)| comparer.check_stray_value(key, value));
+    comparer.classify_writes();
+    comparer.check_prefix_rule();
+    comparer.check_reads(reads);
     comparer.out
 }
 
+impl Expected {
+    /// Says why a write must have left no trace, if it must not. `lsn` is where it was found.
+    fn forbids(self, a: &Attempt, lsn: u64) -> Option<String> {
+        if let Reply::Refused { code } = &a.reply {
+            return Some(format!("write {} was refused ({code}), but it happened", a.id));
+        }
+        (!self.includes(lsn)).then(|| format!("write {} is at LSN {lsn}, after the target", a.id))
+    }
+
+    fn includes(self, lsn: u64) -> bool {
+        self.upto.is_none_or(|upto| lsn <= upto)
+    }
+}
+
 impl<'a> Comparer<'a> {
-    /// Returns the LSN of an acknowledged write, if it belongs to the expected state.
-    fn counts(&self, a: &Attempt) -> Option<u64> {
-        a.acked().map(|(_, lsn)| lsn).filter(|lsn| self.expected.upto.is_none_or(|upto| *lsn <= upto))
-    }
-
-    fn build_histories(&mut self, attempts: &'a [Attempt]) {
-        let keys: BTreeSet<&'a str> = attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
-        for a in attempts {
-            let lsn = self.counts(a);
-            let unknown = matches!(a.reply, Reply::Unknown { .. });
-            for change in &a.changes {
-                let touched: Vec<&'a str> = match change {
-                    Change::Put { key, .. } | Change::Delete { key } => vec![key],
-                    Change::DeleteRange { start, end } => keys.range(start.as_str()..end.as_str()).copied().collect(),
-                };
-                let put = if let Change::Put { hash, .. } = change { Some(*hash) } else { None };
-                for key in touched {
-                    let history = self.histories.entry(key).or_default();
-                    if let Some(lsn) = lsn {
-                        history.acked.insert(lsn, put);
-                    } else if unknown && put.is_none() {
-                        history.unknown_deletes = true;
+    /// Applies the writes that have a receipt, in the order of the log.
+    fn replay(&self) -> BTreeMap<&'a str, LastChange> {
+        let mut log: Vec<_> =
+            self.writes.iter().enumerate().filter_map(|(write, (a, e))| Some((e.receipt_lsn?, write, *a))).collect();
+        log.sort_by_key(|(lsn, ..)| *lsn);
+        let mut state = BTreeMap::new();
+        for (lsn, write, attempt) in log {
+            let delete = LastChange { write, lsn, hash: None };
+            for change in &attempt.changes {
+                match change {
+                    Change::Put { key, hash, .. } => {
+                        _ = state.insert(&**key, LastChange { hash: Some(*hash), ..delete })
+                    }
+                    Change::Delete { key } => _ = state.insert(key, delete),
+                    Change::DeleteRange { start, end } => {
+                        let range = (Bound::Included(start.as_str()), Bound::Excluded(end.as_str()));
+                        state.range_mut::<str, _>(range).for_each(|(_, last)| *last = delete);
                     }
                 }
             }
         }
+        state
     }
 
-    /// Checks whether a recorded write put this value there, at the acknowledged LSN.
-    fn value(&mut self, key: &str, f: &Found) {
-        let Some(history) = self.histories.get(key) else {
+    fn check_key(&mut self, key: &str, last: LastChange, found: Option<&Found>) {
+        let Some((_, evidence)) = self.writes.get_mut(last.write) else { return };
+        match (last.hash, found) {
+            (None, None) => evidence.is_visible = true,
+            (None, Some(f)) if f.version < last.lsn => {
+                self.out.counts.resurrected += 1;
+                self.out
+                    .add_finding(|| format!("{key}: deleted at LSN {}, but version {} exists", last.lsn, f.version));
+            }
+            // Only receipts are empty.
+            (Some(hash), Some(f)) if f.version == last.lsn && fnv(&f.value) == hash => {
+                evidence.is_visible |= !f.value.is_empty();
+            }
+            (_, Some(f)) if f.version >= last.lsn => {
+                if !self.find_writer_without_receipt(key, f) {
+                    self.out.counts.wrong += 1;
+                    self.out
+                        .add_finding(|| format!("{key}: no recorded write put this value there at LSN {}", f.version));
+                }
+            }
+            // The key is missing, or has an older value.
+            _ => evidence.is_torn = true,
+        }
+    }
+
+    /// Checks a key that no write with a receipt has touched.
+    fn check_stray_value(&mut self, key: &str, found: &Found) {
+        if !self.find_writer_without_receipt(key, found) {
             self.out.counts.phantom += 1;
-            return self.out.add_finding(|| format!("{key}: nobody wrote this key"));
-        };
-        let last_delete = history.acked.iter().next_back().filter(|(_, put)| put.is_none()).map(|(lsn, _)| *lsn);
-        // A later write may have put the value of an earlier one back.
-        let put_back = || history.acked.get(&f.version).is_some_and(|put| *put == Some(fnv(&f.value)));
-        let writer = writer_of(&f.value).and_then(|id| self.attempts.get(&id).copied());
-        let wrote = writer.filter(|a| a.changes.iter().any(|c| matches!(c, Change::Put { key: k, .. } if k == key)));
-        let Some(writer) = wrote.filter(|a| content(self.expected.seed, a.id, key) == f.value) else {
-            self.out.counts.wrong += 1;
-            return self.out.add_finding(|| format!("{key}: no recorded write put this value there"));
-        };
-        match &writer.reply {
-            Reply::Refused { code } => {
-                self.out.counts.phantom += 1;
-                return self
-                    .out
-                    .add_finding(|| format!("{key}: write {} was refused ({code}), but it happened", writer.id));
-            }
-            Reply::Acked { lsn, .. } if self.expected.upto.is_some_and(|upto| *lsn > upto) => {
-                self.out.counts.phantom += 1;
-                return self.out.add_finding(|| format!("{key}: written at LSN {lsn}, after the target"));
-            }
-            Reply::Acked { lsn, .. } if *lsn != f.version && !put_back() => {
-                self.out.counts.wrong += 1;
-                return self.out.add_finding(|| format!("{key}: acknowledged at LSN {lsn}, found at {}", f.version));
-            }
-            Reply::Acked { .. } | Reply::Unknown { .. } => {}
-        }
-        if let Some(lsn) = last_delete.filter(|lsn| f.version < *lsn) {
-            self.out.counts.resurrected += 1;
-            self.out.add_finding(|| format!("{key}: deleted at LSN {lsn}, but it exists (version {})", f.version));
+            self.out.add_finding(|| format!("{key}: nobody wrote this key"));
         }
     }
 
-    fn states(&self, lsn: u64, change: &Change) -> Vec<State> {
-        let keys: Vec<&str> = match change {
-            Change::Put { key, .. } | Change::Delete { key } => vec![key],
-            Change::DeleteRange { start, end } => {
-                let range = (Bound::Included(start.as_str()), Bound::Excluded(end.as_str()));
-                self.histories.range::<str, _>(range).map(|(k, _)| *k).collect()
+    /// Returns whether a write without a receipt has put this value, and marks that write as torn.
+    fn find_writer_without_receipt(&mut self, key: &str, found: &Found) -> bool {
+        let at = writer_of(&found.value).and_then(|id| self.writes.binary_search_by_key(&id, |(a, _)| a.id).ok());
+        let Some((attempt, evidence)) = at.and_then(|at| self.writes.get_mut(at)) else { return false };
+        let is_writer = evidence.receipt_lsn.is_none() && attempt.changes.contains(&Change::put(key, &found.value));
+        evidence.is_torn |= is_writer;
+        is_writer
+    }
+
+    fn classify_writes(&mut self) {
+        let out = &mut self.out;
+        for &(a, Evidence { receipt_lsn, is_visible, is_torn }) in &self.writes {
+            if is_torn {
+                out.counts.torn += 1;
+                out.add_finding(|| format!("write {} is incomplete: only a part of {} is visible", a.id, names(a)));
             }
-        };
-        let puts = matches!(change, Change::Put { .. });
-        keys.into_iter().map(|key| self.state(key, lsn, puts)).collect()
-    }
-
-    /// Returns the state of an acknowledged change to a key.
-    fn state(&self, key: &str, lsn: u64, puts: bool) -> State {
-        let history = self.histories.get(key);
-        let above = (Bound::Excluded(lsn), Bound::Unbounded);
-        let later = |deletes_only: bool| {
-            history.is_some_and(|h| h.acked.range(above).any(|(_, put)| !(deletes_only && put.is_some())))
-        };
-        match self.found.get(key) {
-            Some(f) if f.version == lsn && puts => State::Present,
-            Some(f) if f.version > lsn => State::Superseded,
-            Some(_) => State::Lost,
-            None if puts => {
-                let excused = later(true) || history.is_some_and(|h| h.unknown_deletes);
-                if excused { State::Superseded } else { State::Lost }
-            }
-            // A missing key only proves the delete if nothing was put there later.
-            None if later(false) => State::Superseded,
-            None => State::Present,
-        }
-    }
-
-    /// Whether a put of this write is visible. Deletes do not count: a missing key looks the same
-    /// if the delete never happened.
-    fn put_seen(&self, a: &Attempt, lsn: u64) -> bool {
-        let puts = a.changes.iter().filter(|c| matches!(c, Change::Put { .. }));
-        puts.flat_map(|c| self.states(lsn, c)).any(|s| s == State::Present)
-    }
-
-    fn attempt(&mut self, a: &'a Attempt) {
-        match a.reply {
-            Reply::Refused { .. } => {}
-            Reply::Unknown { .. } => self.unknown(a),
-            Reply::Acked { lsn, .. } if self.counts(a).is_some() => {
-                let states: Vec<State> = a.changes.iter().flat_map(|c| self.states(lsn, c)).collect();
-                if states.contains(&State::Lost) {
-                    self.out.counts.lost += 1;
-                    self.out.lost.insert(a.id);
-                    self.out.first_lost_lsn = Some(self.out.first_lost_lsn.map_or(lsn, |f| f.min(lsn)));
-                    self.out.add_finding(|| format!("write {} acknowledged at LSN {lsn} is lost: {}", a.id, names(a)));
-                    if self.put_seen(a, lsn) {
-                        self.torn(a);
-                    }
-                } else if states.contains(&State::Present) {
-                    self.out.counts.present += 1;
-                } else {
-                    self.out.counts.superseded += 1;
-                }
-            }
-            // After the target: must be absent, which `value` checks.
-            Reply::Acked { .. } => {}
-        }
-    }
-
-    fn unknown(&mut self, a: &'a Attempt) {
-        let puts = a.changes.iter().filter_map(|c| match c {
-            Change::Put { key, .. } => Some(key.as_str()),
-            Change::Delete { .. } | Change::DeleteRange { .. } => None,
-        });
-        let mut visible = 0;
-        let mut missing = 0;
-        for key in puts {
-            let history = self.histories.get(key);
-            // Another write may have replaced it.
-            let covered = history.is_some_and(|h| !h.acked.is_empty() || h.unknown_deletes);
-            match self.found.get(key) {
-                Some(f) if writer_of(&f.value) == Some(a.id) => visible += 1,
-                _ if covered => {}
-                _ => missing += 1,
-            }
-        }
-        if visible > 0 && missing > 0 {
-            self.torn(a);
-        }
-        if visible > 0 {
-            self.out.counts.unknown_landed += 1;
-        } else {
-            self.out.counts.unknown_absent += 1;
-        }
-    }
-
-    fn torn(&mut self, a: &Attempt) {
-        self.out.counts.torn += 1;
-        self.out.add_finding(|| format!("write {} is incomplete: only a part of {} is visible", a.id, names(a)));
-    }
-
-    /// Checks the prefix rule: no write of the same history after the first lost one may be visible.
-    fn prefix(&mut self, attempts: &'a [Attempt]) {
-        let Some(first) = self.out.first_lost_lsn else { return };
-        for a in attempts {
-            let Some((epoch, lsn)) = a.acked() else { continue };
-            if epoch > self.expected.epoch_before || lsn <= first || self.counts(a).is_none() {
+            if let Some(why) = receipt_lsn.and_then(|lsn| self.expected.forbids(a, lsn)) {
+                out.counts.phantom += 1;
+                out.add_finding(|| why);
                 continue;
             }
-            if self.put_seen(a, lsn) {
-                self.out.holes += 1;
-                self.out.add_finding(|| format!("LSN {first} is lost, but the later LSN {lsn} is not"));
+            match (&a.reply, receipt_lsn) {
+                (Reply::Refused { .. }, _) => {}
+                (Reply::Unknown { .. }, Some(_)) => out.counts.unknown_landed += 1,
+                (Reply::Unknown { .. }, None) => out.counts.unknown_absent += 1,
+                (Reply::Acked { lsn, .. }, Some(at)) if at != *lsn => {
+                    out.counts.wrong += 1;
+                    out.add_finding(|| format!("write {}: acknowledged at LSN {lsn}, found at {at}", a.id));
+                }
+                (Reply::Acked { lsn, .. }, _) if !self.expected.includes(*lsn) => {}
+                (Reply::Acked { lsn, .. }, _) if receipt_lsn.is_none() || is_torn => {
+                    out.counts.lost += 1;
+                    out.lost.insert(a.id);
+                    out.first_lost_lsn = Some(out.first_lost_lsn.map_or(*lsn, |first| first.min(*lsn)));
+                    out.add_finding(|| format!("write {} acknowledged at LSN {lsn} is lost: {}", a.id, names(a)));
+                }
+                (Reply::Acked { .. }, _) if is_visible => out.counts.present += 1,
+                (Reply::Acked { .. }, _) => out.counts.superseded += 1,
+            }
+        }
+    }
+
+    /// Counts the writes that have survived although an earlier one of the same history is lost.
+    fn check_prefix_rule(&mut self) {
+        let position = |a: &Attempt| a.acked().map(|(epoch, lsn)| (epoch.max(self.expected.epoch_before), lsn, a.id));
+        let mut log: Vec<_> = self.writes.iter().filter_map(|(a, _)| position(a)).collect();
+        log.retain(|(_, lsn, _)| self.expected.includes(*lsn));
+        log.sort_unstable();
+        for history in log.chunk_by(|a, b| a.0 == b.0) {
+            let mut first_lost = None;
+            for (_, lsn, id) in history {
+                if self.out.lost.contains(id) {
+                    first_lost.get_or_insert(lsn);
+                } else if let Some(first) = first_lost {
+                    self.out.holes += 1;
+                    self.out.add_finding(|| format!("LSN {first} is lost, but the later LSN {lsn} is not"));
+                }
+            }
+        }
+    }
+
+    /// Counts the stale reads. A read may miss a lost write, because that counts as a loss already.
+    fn check_reads(&mut self, reads: &[HotRead]) {
+        let mut reads: Vec<_> = reads.iter().collect();
+        reads.sort_by_key(|read| read.sent_us);
+        let mut writes: Vec<_> =
+            self.writes.iter().map(|(a, _)| *a).filter(|a| !self.out.lost.contains(&a.id)).collect();
+        writes.sort_by_key(|a| a.replied_us);
+        let mut writes = writes.into_iter().filter_map(|a| Some((a, a.acked()?.1))).peekable();
+        let mut newest: BTreeMap<String, u64> = (0..HOT_KEYS).map(|n| (hot_key(n), 0)).collect();
+        for read in reads {
+            while let Some((a, lsn)) = writes.next_if(|(a, _)| a.replied_us < read.sent_us) {
+                for key in a.changes.iter().filter_map(key_of) {
+                    newest.get_mut(key).into_iter().for_each(|newest| *newest = lsn.max(*newest));
+                }
+            }
+            if let Some(((key, lsn), seen)) = newest.iter().zip(&read.versions).find(|((_, lsn), seen)| seen < lsn) {
+                let at_s = read.sent_us as f64 / 1e6;
+                self.out.stale_reads += 1;
+                self.out.add_finding(|| {
+                    format!("a read sent at {at_s:.3} s shows {key} of LSN {seen}; LSN {lsn} was acknowledged before")
+                });
             }
         }
     }
@@ -350,5 +337,7 @@ pub(super) fn rpo(attempts: &[Attempt], c: &Comparison, faults_us: &[u64]) -> Rp
     }
 }
 
+#[cfg(test)]
+mod calibration;
 #[cfg(test)]
 mod tests;

@@ -31,6 +31,12 @@ pub(super) enum Change {
     DeleteRange { start: String, end: String },
 }
 
+impl Change {
+    pub(super) fn put(key: &str, value: &[u8]) -> Self {
+        Self::Put { key: key.to_owned(), hash: fnv(value), bytes: value.len() as u64 }
+    }
+}
+
 /// The reply to a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "snake_case")]
@@ -83,13 +89,13 @@ struct Job {
 
 /// The open ledger. Entries that arrive during a sync are written together in the next one.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub struct Ledger {
     jobs: mpsc::Sender<Job>,
     path: PathBuf,
 }
 
 impl Ledger {
-    pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
+    pub fn create(path: &Path) -> anyhow::Result<Self> {
         let file = std::fs::File::options().write(true).create_new(true).open(path);
         let file = file.with_context(|| format!("cannot create the ledger {}", path.display()))?;
         let (jobs, waiting) = mpsc::channel(WAITING_MAX);

@@ -7,10 +7,10 @@
 
 mod busy;
 mod catalog;
-mod checker;
+pub mod checker;
 pub mod comparison;
 mod fault;
-mod ledger;
+pub mod ledger;
 pub mod linked;
 pub mod live;
 pub mod measure;
@@ -28,7 +28,7 @@ pub(crate) mod strategies;
 pub mod system;
 mod verdict;
 mod volume;
-mod workload;
+pub mod workload;
 
 pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;

@@ -18,7 +18,7 @@ pub(crate) const SERIES_STEP_US: u64 = 250_000;
 pub struct Clock(Instant);
 
 impl Clock {
-    pub(super) fn start() -> Self {
+    pub fn start() -> Self {
         Self(Instant::now())
     }
 

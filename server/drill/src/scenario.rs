@@ -427,13 +427,9 @@ impl ScenarioRun<'_> {
         self.check_gap(end_us);
     }
 
-    /// Ends the load of a cluster that must have lost nothing. Checks its reads and its nodes, and reads all keys.
+    /// Ends the load, reads all keys, and checks the nodes.
     async fn conclude(&mut self, cluster: &mut Cluster, client: &Client, load: Load) -> anyhow::Result<ReadBack> {
         self.end_load(load).await;
-        let stale = self.work.stale_reads();
-        if let Some(first) = stale.first() {
-            self.broken.push(format!("{} stale; {first}", counted_as(stale.len(), "read is", "reads are")));
-        }
         if self.options.sabotage == Some(Sabotage::LoseAcked) {
             lose_acked(client, &preload_key(0)).await?;
         }
@@ -570,11 +566,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Compares what was read back with the ledger.
-    fn judge(
-        &mut self,
-        seed: u64,
-        ReadBack { found, upto }: &ReadBack,
-    ) -> anyhow::Result<(Recorded, Comparison, Facts)> {
+    fn judge(&mut self, ReadBack { found, upto }: &ReadBack) -> anyhow::Result<(Recorded, Comparison, Facts)> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if self.recoveries.is_empty() {
             self.end_first_write();
@@ -582,10 +574,14 @@ impl ScenarioRun<'_> {
             self.rto = Rto::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
-        let compared =
-            compare(&recorded.attempts, found, Expected { seed, upto: *upto, epoch_before: self.epoch_before });
+        let compared = compare(
+            &recorded.attempts,
+            &self.work.reads(),
+            found,
+            Expected { upto: *upto, epoch_before: self.epoch_before },
+        );
         self.check_standby(compared.first_lost_lsn);
-        let bounded = bounded_loss::judge(self, &recorded.attempts, found, &compared);
+        let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
         let ends_us = self.destroyed_us.map_or_else(|| self.faults_us.clone(), |us| vec![us]);
         let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &ends_us));
         if let Some(pitr) = &mut self.pitr {
@@ -602,6 +598,7 @@ impl ScenarioRun<'_> {
             acked_before_fault,
             counts: compared.counts.clone(),
             rpo,
+            stale_reads: compared.stale_reads,
             prefix_rule_holds: compared.prefix_rule_holds(),
             // With load after the recovery, service is back when it is sustained.
             rto_s: match self.scenario {
@@ -615,7 +612,7 @@ impl ScenarioRun<'_> {
     }
 
     fn evaluate(mut self, seed: u64, read_back: &ReadBack, archive_size: (u64, u64)) -> anyhow::Result<RunReport> {
-        let (recorded, compared, facts) = self.judge(seed, read_back)?;
+        let (recorded, compared, facts) = self.judge(read_back)?;
         let objectives = Objectives {
             allowed_loss: self.allowed(),
             rpo_seconds: self.options.rpo_seconds,
@@ -715,7 +712,7 @@ fn tally(recorded: &Recorded) -> (u64, u64, u64, u64) {
 }
 
 /// Reads all keys with one scan. Starts again if the scan fails.
-async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(Contents, u64)> {
+pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(Contents, u64)> {
     let mut last = None;
     for _ in 0..5 {
         match try_read_all(client, options).await {

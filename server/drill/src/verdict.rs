@@ -54,6 +54,7 @@ pub(super) struct Facts {
     pub(super) acked_before_fault: u64,
     pub(super) counts: Counts,
     pub(super) rpo: Rpo,
+    pub(super) stale_reads: u64,
     pub(super) prefix_rule_holds: bool,
     /// Recovery time to compare with the objective; `None` if service did not come back in time.
     pub(super) rto_s: Option<f64>,
@@ -82,7 +83,6 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
                     counted_as(rpo.writes, "acknowledged write is", "acknowledged writes are")
                 ),
             );
-            must(resurrected == 0, format!("{} reappeared", counted(resurrected, "deleted key")));
         }
         Allowed::Tail => {
             let text =
@@ -101,6 +101,8 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
             );
         }
     }
+    must(resurrected == 0, format!("{} reappeared", counted(resurrected, "deleted key")));
+    must(facts.stale_reads == 0, format!("{} stale", counted_as(facts.stale_reads, "read is", "reads are")));
     must(facts.prefix_rule_holds, "an earlier write is lost, but a later one is not".to_owned());
     must(
         phantom == 0,
@@ -146,6 +148,8 @@ mod tests {
         for allowed in [Allowed::Nothing, Allowed::Tail] {
             assert_eq!(verdict(allowed, |_| {}), Verdict::Pass);
             assert_eq!(verdict(allowed, |f| f.counts.phantom = 1), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.counts.resurrected = 1), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.stale_reads = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.counts.torn = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.counts.wrong = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.prefix_rule_holds = false), Verdict::Fail);
@@ -165,7 +169,6 @@ mod tests {
         assert_eq!(verdict(Allowed::Nothing, lose(0.0)), Verdict::Fail);
         assert_eq!(verdict(Allowed::Tail, lose(4.9)), Verdict::Pass);
         assert_eq!(verdict(Allowed::Tail, lose(5.1)), Verdict::Fail);
-        assert_eq!(verdict(Allowed::Nothing, |f| f.counts.resurrected = 1), Verdict::Fail);
     }
 
     #[test]

@@ -1,22 +1,25 @@
 //! The load: clients that write at a fixed rate, and one that reads. Keys and values are derived
 //! from the seed and the write's ID, so that each value identifies its writer. A slow reply does
 //! not delay later writes. Each write is recorded in the ledger before it is sent, and again before
-//! it counts as acknowledged. A deleted key is never written again.
+//! it counts as acknowledged. It also puts a receipt for the checker, which no plan may touch.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Context;
-use mainstay_client::{Client, Entry as Value, ErrorClass, ReadOptions, Write, Written};
+use mainstay_client::{Client, ErrorClass, ReadOptions, Write, Written};
+use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::ledger::{Change, Entry, Ledger, Reply, fnv};
+use super::checker::{Comparison, Expected, compare, key_of};
+use super::ledger::{self, Change, Entry, Ledger, Reply, fnv};
 use super::measure::{Clock, Sample, SampleKind};
+use super::scenario::read_all;
 
 /// Timeout of a write or read, including retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +30,7 @@ const READ_EVERY: Duration = Duration::from_millis(25);
 /// Time between two calls to an old primary.
 const OLD_PRIMARY_EVERY: Duration = Duration::from_millis(50);
 /// Number of keys that are overwritten continually.
-const HOT_KEYS: u64 = 32;
+pub(super) const HOT_KEYS: u64 = 32;
 /// Records per write while loading the data set.
 const PRELOAD_BATCH: u64 = 50;
 /// With [`Workload::skip_ledger`]: one in this many writes is not recorded.
@@ -65,15 +68,21 @@ pub(super) fn preload_key(n: u64) -> String {
     format!("pre/{n:08}")
 }
 
-fn hot_key(n: u64) -> String {
+/// Returns the key of the empty value that proves that a cluster has write `id`.
+pub(super) fn receipt_key(id: u64) -> String {
+    format!("receipt/{id:010}")
+}
+
+pub(super) fn hot_key(n: u64) -> String {
     format!("hot/{:02}", n % HOT_KEYS)
 }
 
-/// Returns the keys for which a read returned an older version than was acknowledged before the read began.
-fn stale<'a>(acknowledged: &'a BTreeMap<String, u64>, read: &[Value]) -> Vec<(&'a str, u64, u64)> {
-    let seen = |key: &str| read.iter().find(|e| e.key == key.as_bytes()).map_or(0, |e| e.version);
-    let compared = acknowledged.iter().map(|(key, lsn)| (key.as_str(), *lsn, seen(key)));
-    compared.filter(|(_, lsn, seen)| seen < lsn).collect()
+/// A successful read of all hot keys.
+#[derive(Clone, Debug)]
+pub(super) struct HotRead {
+    pub(super) sent_us: u64,
+    /// The version of each hot key in the order of the keys, or 0 if it was missing.
+    pub(super) versions: Vec<u64>,
 }
 
 /// A planned change.
@@ -86,15 +95,6 @@ pub(super) enum Plan {
     DeleteRange(String, String),
 }
 
-impl Plan {
-    fn hot_key(&self) -> Option<&str> {
-        match self {
-            Plan::Put(key) if key.starts_with("hot/") => Some(key),
-            _ => None,
-        }
-    }
-}
-
 /// The prefixes of all keys in the cluster. The ledger has the keys without them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Prefixes {
@@ -105,7 +105,7 @@ pub(super) struct Prefixes {
 
 /// State shared by all clients of a drill.
 #[derive(Debug)]
-pub(super) struct Workload {
+pub struct Workload {
     pub(super) clock: Clock,
     pub(super) ledger: Ledger,
     prefixes: Prefixes,
@@ -113,9 +113,7 @@ pub(super) struct Workload {
     records: u64,
     next_id: AtomicU64,
     samples: Mutex<Vec<Sample>>,
-    /// LSN of the newest acknowledged write of each hot key.
-    hot: Mutex<BTreeMap<String, u64>>,
-    stale_reads: Mutex<Vec<String>>,
+    reads: Mutex<Vec<HotRead>>,
     /// Acknowledged keys that can be deleted, each only once.
     deletable: Mutex<VecDeque<String>>,
     failure: Mutex<Option<String>>,
@@ -123,7 +121,7 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn new(clock: Clock, ledger: Ledger, seed: u64, records: u64) -> Arc<Self> {
+    pub fn new(clock: Clock, ledger: Ledger, seed: u64, records: u64) -> Arc<Self> {
         Self::under(Prefixes::default(), clock, ledger, seed, records)
     }
 
@@ -136,8 +134,7 @@ impl Workload {
             records,
             next_id: AtomicU64::new(1),
             samples: Mutex::default(),
-            hot: Mutex::default(),
-            stale_reads: Mutex::default(),
+            reads: Mutex::default(),
             deletable: Mutex::default(),
             failure: Mutex::default(),
             skip_ledger: AtomicBool::new(false),
@@ -159,9 +156,32 @@ impl Workload {
         samples.iter().filter(|s| s.done_us >= us).copied().collect()
     }
 
-    /// Returns descriptions of stale reads.
-    pub(super) fn stale_reads(&self) -> Vec<String> {
-        self.stale_reads.lock().clone()
+    pub(super) fn reads(&self) -> Vec<HotRead> {
+        self.reads.lock().clone()
+    }
+
+    /// Compares a cluster with the ledger while the load may continue. Keys that the ledger does not name are ignored.
+    /// Also returns the number of acknowledged writes.
+    ///
+    /// # Errors
+    /// Fails if the cluster or the ledger cannot be read.
+    pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<(Comparison, u64)> {
+        self.check()?;
+        let (begun_us, reads) = (self.clock.us(), self.reads());
+        let (mut found, _) = read_all(client, ReadOptions::default()).await.context("cannot read the data")?;
+        let path = self.ledger.path().to_owned();
+        let comparing = spawn_blocking(move || {
+            let mut attempts = ledger::read_so_far(&path)?.attempts;
+            // The scan may rightly lack these. Its LSN cannot decide that, because a loss sets it back.
+            for late in attempts.iter_mut().filter(|a| a.replied_us > begun_us) {
+                late.reply = Reply::Unknown { code: String::new() };
+            }
+            let keys: HashSet<&str> = attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
+            found.retain(|key, _| keys.contains(key.as_str()));
+            let acked = attempts.iter().filter(|a| a.acked().is_some()).count() as u64;
+            Ok((compare(&attempts, &reads, &found, Expected::default()), acked))
+        });
+        comparing.await?
     }
 
     /// Fails if the drill itself failed, for example because the ledger could not be written.
@@ -211,12 +231,6 @@ impl Workload {
         let sent_us = self.clock.us();
         let result = client.write(write).await;
         let at_us = self.clock.us();
-        if let Ok(w) = &result {
-            let mut hot = self.hot.lock();
-            for key in plan.iter().filter_map(Plan::hot_key) {
-                hot.entry(key.to_owned()).and_modify(|lsn| *lsn = w.lsn.max(*lsn)).or_insert(w.lsn);
-            }
-        }
         let outcome = match &result {
             Ok(w) => Reply::Acked { epoch: w.epoch, lsn: w.lsn, level: w.level.clone(), commit_ts_us: w.commit_ts_us },
             Err(e) if e.class() == ErrorClass::Indeterminate => Reply::Unknown { code: e.code().to_owned() },
@@ -228,18 +242,18 @@ impl Workload {
         Ok((result, (sent_us - begun_us) + (self.clock.us() - at_us)))
     }
 
-    fn build(&self, id: u64, plan: &[Plan]) -> (Write, Vec<Change>) {
+    pub(super) fn build(&self, id: u64, plan: &[Plan]) -> (Write, Vec<Change>) {
         let mut write = Write::new();
         let mut changes = Vec::new();
         for one in plan.iter().cloned() {
             match one {
                 Plan::Put(key) => {
                     let value = content(self.seed, id, &key);
-                    changes.push(Change::Put { key: key.clone(), hash: fnv(&value), bytes: value.len() as u64 });
+                    changes.push(Change::put(&key, &value));
                     write = write.put(self.full(&key), value);
                 }
                 Plan::PutBack(key, value) => {
-                    changes.push(Change::Put { key: key.clone(), hash: fnv(&value), bytes: value.len() as u64 });
+                    changes.push(Change::put(&key, &value));
                     write = write.put(self.full(&key), value);
                 }
                 Plan::Delete(key) => {
@@ -252,7 +266,9 @@ impl Workload {
                 }
             }
         }
-        (write, changes)
+        let receipt = receipt_key(id);
+        changes.push(Change::put(&receipt, b""));
+        (write.put(self.full(&receipt), ""), changes)
     }
 
     /// Loads the data set.
@@ -280,7 +296,7 @@ impl Workload {
     }
 
     /// Chooses the changes of a write: new keys, hot keys, batches, or a delete of an older key.
-    fn plan(&self, id: u64) -> Vec<Plan> {
+    pub(super) fn plan(&self, id: u64) -> Vec<Plan> {
         let mut next = random(self.seed.rotate_left(17) ^ id);
         let unique = || Plan::Put(format!("uni/{id:010}"));
         match next() % 100 {
@@ -296,7 +312,7 @@ impl Workload {
         }
     }
 
-    fn acknowledged(&self, id: u64, plan: &[Plan]) {
+    pub(super) fn acknowledged(&self, id: u64, plan: &[Plan]) {
         if let [Plan::Put(key)] = plan
             && key.starts_with("uni/")
             && id.is_multiple_of(4)
@@ -308,7 +324,8 @@ impl Workload {
         }
     }
 
-    async fn planned(&self, client: &Client, number: u32, intended_us: u64) {
+    /// Sends the next write of the load, which was due at `intended_us`, as client `number`.
+    pub async fn write_next(&self, client: &Client, number: u32, intended_us: u64) {
         let id = self.id();
         let plan = self.plan(id);
         let sent_us = self.clock.us();
@@ -343,17 +360,12 @@ impl Workload {
         // Read from the end of the data set: `fat-finger` deletes the beginning.
         let key = preload_key(self.records.saturating_sub(1 + n % 100));
         let full_key = format!("{}{key}", self.prefixes.records);
-        let hot = self.hot.lock().clone();
-        let acknowledged = hot.into_iter().map(|(key, lsn)| (self.full(&key), lsn)).collect();
-        let keys = std::iter::once(full_key.clone()).chain((0..HOT_KEYS).map(|n| self.full(&hot_key(n))));
+        let hot: Vec<_> = (0..HOT_KEYS).map(|n| self.full(&hot_key(n))).collect();
+        let keys = std::iter::once(&full_key).chain(&hot).cloned();
         let sent_us = self.clock.us();
         let Ok(read) = client.get_many(keys, ReadOptions::default()).await else { return false };
-        for (hot, lsn, seen) in stale(&acknowledged, &read) {
-            let at_s = sent_us as f64 / 1e6;
-            let text =
-                format!("a read sent at {at_s:.3} s shows {hot} of LSN {seen}; LSN {lsn} was acknowledged before");
-            self.stale_reads.lock().push(text);
-        }
+        let version = |key: &String| read.iter().find(|e| e.key == key.as_bytes()).map_or(0, |e| e.version);
+        self.reads.lock().push(HotRead { sent_us, versions: hot.iter().map(version).collect() });
         let is_right = |value: &[u8]| writer_of(value).is_some_and(|id| content(self.seed, id, &key) == value);
         read.iter().any(|e| e.key == full_key.as_bytes() && is_right(&e.value))
     }
@@ -403,7 +415,7 @@ impl Load {
             tasks.spawn(schedule.issue_calls(Arc::clone(work), move |_, intended_us| {
                 let work = Arc::clone(&caller);
                 let client = client.clone();
-                async move { work.planned(&client, number + 1, intended_us).await }
+                async move { work.write_next(&client, number + 1, intended_us).await }
             }));
         }
         let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, shed: SampleKind::Read, stopped };
@@ -515,18 +527,6 @@ mod tests {
         assert!(others.iter().all(|o| *o != value));
         assert_eq!(writer_of(b"short"), None);
         assert_eq!(writer_of(b"not a number at all"), None);
-    }
-
-    #[test]
-    fn a_read_of_an_older_version_is_stale() {
-        let acknowledged = BTreeMap::from([("hot/01".to_owned(), 7), ("hot/02".to_owned(), 9)]);
-        let read = |versions: [u64; 2]| {
-            let entry = |(n, version)| Value { key: hot_key(n).into(), value: Vec::new(), version, expiry_us: 0 };
-            (1..).zip(versions).map(entry).collect::<Vec<_>>()
-        };
-        assert_eq!(stale(&acknowledged, &read([7, 10])), []);
-        assert_eq!(stale(&acknowledged, &read([6, 9])), [("hot/01", 7, 6)]);
-        assert_eq!(stale(&acknowledged, &read([7, 9])[..1]), [("hot/02", 9, 0)]);
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ use crate::checker::{Comparison, Contents, Expected, Found, compare};
 use crate::ledger::{self, Ledger};
 use crate::measure::Clock;
 use crate::scratch::ScratchDir;
-use crate::workload::{Load, Prefixes, Workload};
+use crate::workload::{HotRead, Load, Prefixes, Workload};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
 const ROUND_TIME: Duration = Duration::from_secs(10);
@@ -65,6 +65,7 @@ pub struct LoadResult {
 struct WrittenKeys {
     prefix: String,
     ledger: PathBuf,
+    reads: Vec<HotRead>,
 }
 
 struct Round {
@@ -177,7 +178,7 @@ impl<'a> Rounds<'a> {
         let prefixes = Prefixes { writes: prefix.clone(), records: format!("{}records/", self.prefix) };
         let Options { seed, records, .. } = self.options;
         let work = Workload::under(prefixes, self.clock, Ledger::create(&ledger)?, seed, records);
-        Ok((work, WrittenKeys { prefix, ledger }))
+        Ok((work, WrittenKeys { prefix, ledger, reads: Vec::new() }))
     }
 
     fn next_round(&mut self) -> anyhow::Result<Round> {
@@ -241,12 +242,12 @@ impl<'a> Rounds<'a> {
         let Round { work, load, written, .. } = round;
         let end_us = self.clock.us();
         load.stop().await;
-        self.tally.add_calls(&work.samples(), &work.stale_reads(), end_us);
+        self.tally.add_calls(&work.samples(), end_us);
         work.check()?;
         if work.sent() > ROUND_WRITES_MAX {
             bail!("this machine checks writes more slowly than it sends them; lower --writes-per-second");
         }
-        Ok(written)
+        Ok(WrittenKeys { reads: work.reads(), ..written })
     }
 
     async fn end_round(&mut self, round: Round) -> anyhow::Result<()> {
@@ -275,12 +276,10 @@ impl<'a> Rounds<'a> {
     /// Compares keys with their ledger. Also returns the error codes of the writes that were not acknowledged.
     async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(Comparison, Vec<ledger::Reply>)> {
         let found = with_retries(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
-        let path = written.ledger.clone();
-        // Any loss is a failure, so the rule for an allowed loss applies to no epoch.
-        let expected = Expected { seed: self.options.seed, upto: None, epoch_before: 0 };
+        let (path, reads) = (written.ledger.clone(), written.reads.clone());
         let comparing = spawn_blocking(move || {
             let attempts = ledger::read(&path)?.attempts;
-            let compared = compare(&attempts, &found, expected);
+            let compared = compare(&attempts, &reads, &found, Expected::default());
             Ok((compared, attempts.into_iter().filter(|a| a.acked().is_none()).map(|a| a.reply).collect()))
         });
         comparing.await?

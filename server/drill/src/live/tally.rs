@@ -133,7 +133,7 @@ impl Tally {
     }
 
     /// Adds the calls of a round, which sent its last one before `end_us`.
-    pub(super) fn add_calls(&mut self, samples: &[Sample], stale_reads: &[String], end_us: u64) {
+    pub(super) fn add_calls(&mut self, samples: &[Sample], end_us: u64) {
         let mut acks_us = std::mem::take(&mut self.late_acks_us);
         for s in samples {
             let us = s.done_us.saturating_sub(s.intended_us + s.ledger_us);
@@ -159,8 +159,6 @@ impl Tally {
         self.late_acks_us = acks_us.split_off(acks_us.partition_point(|us| *us < end_us));
         acks_us.into_iter().for_each(|us| self.add_gap(us));
         self.end_us = end_us;
-        self.sum.stale_reads += stale_reads.len() as u64;
-        self.add_findings(stale_reads.iter().take(1).cloned());
     }
 
     /// Adds the time from the last acknowledgement to `until_us`.
@@ -180,11 +178,6 @@ impl Tally {
         }
     }
 
-    fn add_findings(&mut self, findings: impl Iterator<Item = String>) {
-        let room = FINDINGS_MAX.saturating_sub(self.sum.findings.len());
-        self.sum.findings.extend(findings.take(room));
-    }
-
     /// Adds the last comparison of the keys under `prefix` with their ledger.
     pub(super) fn add_comparison(&mut self, prefix: &str, compared: &Comparison) {
         let Counts { present, superseded, lost, resurrected, phantom, torn, wrong, unknown_landed, unknown_absent } =
@@ -199,7 +192,11 @@ impl Tally {
         sum.wrong += wrong;
         sum.unknown_landed += unknown_landed;
         sum.unknown_absent += unknown_absent;
-        self.add_findings(compared.findings.iter().map(|finding| format!("under {prefix}: {finding}")));
+        self.sum.stale_reads += compared.stale_reads;
+        let room = FINDINGS_MAX.saturating_sub(self.sum.findings.len());
+        self.sum
+            .findings
+            .extend(compared.findings.iter().take(room).map(|finding| format!("under {prefix}: {finding}")));
     }
 
     /// Counts the error codes of writes.
@@ -294,8 +291,8 @@ mod tests {
     fn an_interruption_across_two_rounds_counts_once() {
         let mut tally = Tally::new("p/", 1, 100).unwrap();
         // One write of the first round is acknowledged long after the second round has its first answers.
-        tally.add_calls(&acked((10..=700).step_by(10).chain([1900]), 1), &[], 1_000_000);
-        tally.add_calls(&acked((1500..2000).step_by(10), 2), &[], 2_000_000);
+        tally.add_calls(&acked((10..=700).step_by(10).chain([1900]), 1), 1_000_000);
+        tally.add_calls(&acked((1500..2000).step_by(10), 2), 2_000_000);
         assert_eq!(tally.take_longest_gap_s(), 0.8);
         let measured = tally.end();
         assert_eq!((measured.interruptions.count, measured.longest_gap_s, measured.new_epochs), (1, 0.8, 1));
@@ -305,14 +302,14 @@ mod tests {
     #[test]
     fn an_interruption_that_never_ends_counts() {
         let mut tally = Tally::new("p/", 1, 100).unwrap();
-        tally.add_calls(&acked((10..=500).step_by(10), 1), &[], 3_000_000);
+        tally.add_calls(&acked((10..=500).step_by(10), 1), 3_000_000);
         assert_eq!(tally.end().interruptions.longest[0].seconds, 2.5);
     }
 
     #[test]
     fn a_long_run_keeps_only_the_longest_interruptions() {
         let mut tally = Tally::new("p/", 1, 100).unwrap();
-        tally.add_calls(&acked((1..=1000).map(|n| n * 1000).chain([1_005_000]), 1), &[], 1_005_001_000);
+        tally.add_calls(&acked((1..=1000).map(|n| n * 1000).chain([1_005_000]), 1), 1_005_001_000);
         let all = tally.end().interruptions;
         assert_eq!((all.count, all.longest.len(), all.longest[0].seconds), (1001, INTERRUPTIONS_MAX, 5.0));
     }

@@ -14,13 +14,11 @@ use mainstay_status::max_lag::max_lag_message;
 use rustix::process::Signal;
 
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
-use crate::checker::{Comparison, Contents, Rpo};
-use crate::fault::{Sabotage, lose_acked};
-use crate::ledger::{Attempt, Change, Reply};
+use crate::checker::{Comparison, Rpo};
+use crate::ledger::{Attempt, Reply};
 use crate::measure::first_write_of_epoch_after;
 use crate::network::{Cut, Direction};
 use crate::scratch::{Cluster, primary, wait_for, wait_for_full_recovery};
-use crate::workload::preload_key;
 
 /// How long the records of the primary are held back before it is killed. Its leases end at about that time.
 const HOLD_TIME: Duration = Duration::from_millis(250);
@@ -33,7 +31,6 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     for n in 0..run.options.repeat {
         kill(run, &mut cluster, &client, n.is_multiple_of(2)).await?;
     }
-    run.end_load(load).await;
     let mut pauses: Vec<f64> = run.recoveries.iter().filter_map(|r| r.rto.first_write_s).collect();
     pauses.sort_by(f64::total_cmp);
     if let (Some(median), Some(longest)) = (pauses.get(pauses.len() / 2), pauses.last()) {
@@ -42,15 +39,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
             counted(pauses.len(), "failover")
         ));
     }
-    if run.options.sabotage == Some(Sabotage::LoseAcked) {
-        lose_acked(&client, &preload_key(0)).await?;
-    }
-    // Every epoch may lose its end, so `judge` checks the prefix rule for each.
+    // Every epoch may lose its end, so the prefix rule applies to each one alone.
     run.epoch_before = 0;
-    let (found, lsn) = run.read_back(&client).await?;
-    run.compare_replicas(&cluster, &found, lsn).await?;
-    run.check_processes(&mut cluster);
-    Ok(ReadBack { found, upto: None })
+    run.conclude(&mut cluster, &client, load).await
 }
 
 /// Turns on automatic failover with this bound.
@@ -100,12 +91,7 @@ async fn kill(
 }
 
 /// Checks what each epoch has lost against the bound. Returns the loss: all writes, and the time of the worst failover.
-pub(super) fn judge(
-    run: &mut ScenarioRun<'_>,
-    attempts: &[Attempt],
-    found: &Contents,
-    compared: &Comparison,
-) -> Option<Rpo> {
+pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &Comparison) -> Option<Rpo> {
     let max_lag = run.options.max_lag?;
     let mut epochs: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| compared.lost.contains(&a.id)) {
@@ -127,17 +113,11 @@ pub(super) fn judge(
         if lost.iter().any(|a| matches!(&a.reply, Reply::Acked { level, .. } if level != "local")) {
             run.broken.push(format!("epoch {epoch} lost a write that was acknowledged as committed"));
         }
-        let lsns = || lost.iter().filter_map(|a| a.acked()).map(|(_, lsn)| lsn);
-        let first = lsns().min()?;
-        let is_later = |a: &&Attempt| a.acked().is_some_and(|(of, lsn)| of == *epoch && lsn > first);
-        if attempts.iter().filter(is_later).any(|a| is_visible(a, found)) {
-            run.broken.push(format!("epoch {epoch} lost LSN {first}, but not a later write"));
-        }
         // `time` is too short by the latency of a write, so report the time between the acknowledgements.
         let acks_us = || lost.iter().map(|a| a.replied_us);
         rpo.seconds = rpo.seconds.max((acks_us().max()? - acks_us().min()?) as f64 / 1e6);
         rpo.bytes += bytes;
-        rpo.last_lost_lsn = lsns().max();
+        rpo.last_lost_lsn = lost.iter().filter_map(|a| a.acked()).map(|(_, lsn)| lsn).max();
         most_bytes = most_bytes.max(bytes);
     }
     run.note(format!(
@@ -154,9 +134,4 @@ fn size(lost: &[&Attempt]) -> (Duration, u64) {
     let first_us = lost.iter().map(|a| a.replied_us).min().unwrap_or(0);
     let last_us = lost.iter().map(|a| a.sent_us).max().unwrap_or(0);
     (Duration::from_micros(last_us.saturating_sub(first_us)), lost.iter().map(|a| a.bytes()).sum())
-}
-
-fn is_visible(attempt: &Attempt, found: &Contents) -> bool {
-    let version = attempt.acked().map(|(_, lsn)| lsn);
-    attempt.changes.iter().any(|c| matches!(c, Change::Put { key, .. } if found.get(key).map(|f| f.version) == version))
 }

@@ -1,23 +1,19 @@
 //! A cluster that stays up while a person breaks it. It uses the faults and measurements of the other scenarios. After
 //! each accident, all data is compared with the ledger while the load continues.
 
-use std::collections::HashSet;
-
 use anyhow::Context;
 use mainstay_client::{Client, ReadOptions, Scan};
 use mainstay_status::format::plural::counted_as;
-use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
+use super::ScenarioRun;
 use super::failover::{Fault, recover};
-use super::{ScenarioRun, read_all};
-use crate::checker::{Expected, compare, key_of};
 use crate::measure::{Clock, Sample};
 use crate::network::Direction;
 use crate::report::Rto;
 use crate::scratch::Cluster;
 use crate::workload::{Load, Plan, preload_key};
-use crate::{Options, Progress, Scenario, can_cut, ledger};
+use crate::{Options, Progress, Scenario, can_cut};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
 const RECORDS_LEFT: u64 = 100;
@@ -155,26 +151,13 @@ impl<'a> DemoCluster<'a> {
         })
     }
 
-    /// Compares all data with the ledger. Later writes do not matter, because the data is read as of one LSN.
+    /// Compares all data with the ledger. The user may have written other keys.
     async fn check(&mut self, report: &mut AccidentReport) -> anyhow::Result<()> {
-        self.run.work.check()?;
-        let (mut found, lsn) = read_all(&self.client, ReadOptions::default()).await.context("cannot read the data")?;
-        let path = self.run.work.ledger.path().to_owned();
-        let expected = Expected { seed: self.run.options.seed, upto: Some(lsn), epoch_before: u64::MAX };
-        let comparing = spawn_blocking(move || {
-            let recorded = ledger::read_so_far(&path)?;
-            // The user may have written other keys.
-            let keys: HashSet<&str> = recorded.attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
-            found.retain(|key, _| keys.contains(key.as_str()));
-            let acked = recorded.attempts.iter().filter(|a| a.acked().is_some()).count() as u64;
-            anyhow::Ok((acked, compare(&recorded.attempts, &found, expected)))
-        });
-        let (acked, compared) = comparing.await??;
+        let (compared, acked) = self.run.work.compare_so_far(&self.client).await?;
         report.acked_writes = acked;
         report.lost_writes = compared.counts.lost;
         report.problems.append(&mut self.run.broken);
         report.problems.extend(compared.findings.into_iter().take(3));
-        report.problems.extend(self.run.work.stale_reads().into_iter().take(1));
         self.run.check_processes(&mut self.cluster);
         report.problems.append(&mut self.run.broken);
         Ok(())

@@ -15,13 +15,12 @@ use rustix::process::Signal;
 use super::bounded_loss::set_bound;
 use super::{ReadBack, ScenarioRun};
 use crate::busy;
-use crate::fault::{Sabotage, lose_acked};
 use crate::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
 use crate::network::{Cut, Direction, Network};
 use crate::report::ModeCosts;
 use crate::scratch::Cluster;
 use crate::system::Ticks;
-use crate::workload::{Load, preload_key};
+use crate::workload::Load;
 
 /// The default round-trip times to the near replica and to the far ones.
 pub const DELAY: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
@@ -71,18 +70,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let samples = run.work.samples_since(held_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, destroyed_us).map(|at| run.since_fault(at));
     run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
-    if run.mode != "async" {
-        return run.conclude(&mut cluster, &client, load).await;
-    }
-    // After a loss, reads rightly show older versions than were acknowledged, so they are not checked.
-    run.end_load(load).await;
-    if run.options.sabotage == Some(Sabotage::LoseAcked) {
-        lose_acked(&client, &preload_key(0)).await?;
-    }
-    let (found, lsn) = run.read_back(&client).await?;
-    run.compare_replicas(&cluster, &found, lsn).await?;
-    run.check_processes(&mut cluster);
-    Ok(ReadBack { found, upto: None })
+    run.conclude(&mut cluster, &client, load).await
 }
 
 fn needs_operator(run: &ScenarioRun<'_>) -> bool {

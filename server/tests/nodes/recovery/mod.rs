@@ -1,6 +1,7 @@
 //! Restores, standbys, and what becomes of the cluster that they replace.
 
 mod accidents;
+mod calibration;
 mod end_to_end;
 mod evidence;
 mod instant;

@@ -1,0 +1,51 @@
+//! Calibrates the drill on real nodes. Each test has an answer that is known without the drill.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use mainstay_client::Client;
+use mainstay_drill::ledger::Ledger;
+use mainstay_drill::measure::Clock;
+use mainstay_drill::workload::Workload;
+
+use crate::support::{PATIENCE, Scratch, TestNode};
+
+const SEED: u64 = 1;
+
+fn workload(scratch: &Scratch, clock: Clock) -> Arc<Workload> {
+    println!("seed {SEED}");
+    Workload::new(clock, Ledger::create(&scratch.join("ledger")).unwrap(), SEED, 100)
+}
+
+fn start(node: &mut TestNode) -> Client {
+    node.start();
+    Client::builder().endpoints([&node.client]).timeout(PATIENCE).connect().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_from_400_writes_ago_has_lost_exactly_those() {
+    let scratch = Scratch::new();
+    let (mut node, work) = (TestNode::new(&scratch, 1, &[]), workload(&scratch, Clock::start()));
+    let write_400 = async |client: &Client| {
+        for _ in 0..20 {
+            futures::future::join_all((0..20).map(|_| work.write_next(client, 1, 0))).await;
+        }
+    };
+    write_400(&start(&mut node)).await;
+    node.stop();
+    let copy = scratch.join("copy");
+    assert!(Command::new("cp").arg("-Rp").args([&node.data, &copy]).status().unwrap().success());
+    write_400(&start(&mut node)).await;
+    node.kill();
+    std::fs::remove_dir_all(&node.data).unwrap();
+    std::fs::rename(copy, &node.data).unwrap();
+    node.args.push("--moved".to_owned());
+
+    let client = start(&mut node);
+    for writes in [800, 1200] {
+        let (compared, acked) = work.compare_so_far(&client).await.unwrap();
+        assert_eq!((acked, compared.counts.lost), (writes, 400));
+        assert_eq!(compared.lost, (401..=800).collect());
+        write_400(&client).await;
+    }
+}
