@@ -1,0 +1,179 @@
+//! The end of a run: compares what was read back with the ledger, and builds the report.
+
+use super::{ReadBack, ScenarioRun, bounded_loss};
+use crate::Scenario;
+use crate::checker::{Comparison, Contents, Expected, compare, rpo};
+use crate::ledger::{self, Recorded, Reply};
+use crate::measure::{SampleKind, latency, series};
+use crate::report::{Dataset, LedgerReport, LoadReport, Rto, RunReport, steps};
+use crate::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
+
+impl ScenarioRun<'_> {
+    fn allowed(&self) -> Allowed {
+        match self.scenario {
+            scenario if scenario.loses_region() => Allowed::Tail,
+            Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
+            Scenario::Modes if self.mode == "async" => Allowed::Tail,
+            _ => Allowed::Nothing,
+        }
+    }
+
+    /// A standby may lose only writes that were not archived.
+    fn check_standby(&mut self, first_lost_lsn: Option<u64>) {
+        if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
+            && let Some(lsn) = first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)
+        {
+            self.broken.push(format!("LSN {lsn} was archived before the fault, but the standby has lost it"));
+        }
+    }
+
+    /// Compares what was read back with the ledger.
+    fn judge(&mut self, ReadBack { found, upto }: &ReadBack) -> anyhow::Result<(Recorded, Comparison, Facts)> {
+        let recorded = ledger::read(self.work.ledger.path())?;
+        if self.recoveries.is_empty() {
+            self.end_first_write();
+        } else {
+            self.rto = Rto::worst(&self.recoveries);
+        }
+        let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
+        let compared = compare(
+            &recorded.attempts,
+            &self.work.reads(),
+            found,
+            Expected { upto: *upto, epoch_before: self.epoch_before },
+        );
+        self.check_standby(compared.first_lost_lsn);
+        let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
+        let ends_us = self.destroyed_us.map_or_else(|| self.faults_us.clone(), |us| vec![us]);
+        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &ends_us));
+        if let Some(pitr) = &mut self.pitr {
+            let c = &compared.counts;
+            pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
+        }
+        if let Some(own) = self.own_report {
+            self.results.push(own.beside(&rpo, self.rto.sustained_s));
+            self.broken.extend(own.contradictions(&rpo, tally(&recorded).3));
+        }
+        let acked_before_fault =
+            recorded.attempts.iter().filter(|a| a.acked().is_some() && a.replied_us <= fault_us).count() as u64;
+        let facts = Facts {
+            acked_before_fault,
+            counts: compared.counts.clone(),
+            rpo,
+            stale_reads: compared.stale_reads,
+            prefix_rule_holds: compared.prefix_rule_holds(),
+            // With load after the recovery, service is back when it is sustained.
+            rto_s: match self.scenario {
+                Scenario::FatFinger => self.rto.first_write_s,
+                _ => self.rto.sustained_s,
+            },
+            broken: std::mem::take(&mut self.broken),
+            skipped: std::mem::take(&mut self.skipped),
+        };
+        Ok((recorded, compared, facts))
+    }
+
+    pub(super) fn evaluate(
+        mut self,
+        seed: u64,
+        read_back: &ReadBack,
+        archive_size: (u64, u64),
+    ) -> anyhow::Result<RunReport> {
+        let (recorded, compared, facts) = self.judge(read_back)?;
+        let objectives = Objectives {
+            allowed_loss: self.allowed(),
+            rpo_seconds: self.options.rpo_seconds,
+            rto_seconds: self.options.rto_seconds,
+        };
+        let (verdict, reasons) = evaluate(&objectives, &facts);
+        self.mark(format!("verdict: {}", verdict.as_str()));
+        self.keep_evidence(verdict, seed);
+        let (attempted, acked, refused, unknown) = tally(&recorded);
+        // The first write after the target is the mistake itself.
+        let later = |upto| {
+            recorded.attempts.iter().filter(move |a| matches!(a.reply, Reply::Acked { lsn, .. } if lsn > upto)).skip(1)
+        };
+        let last_step = if self.scenario == Scenario::FatFinger { "first write" } else { "reach the full rate" };
+        Ok(RunReport {
+            scenario: self.scenario.as_str(),
+            nodes: self.options.nodes,
+            seed,
+            verdict,
+            reasons,
+            sabotage: self.options.sabotage,
+            objectives,
+            attempted,
+            acked,
+            refused,
+            unknown,
+            rpo: facts.rpo,
+            recovery_s: facts.rto_s,
+            steps: steps(&self.rto.step_ends, (last_step, facts.rto_s)),
+            later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
+            uses_store: self.in_store.is_some(),
+            faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
+            counts: compared.counts.clone(),
+            prefix_rule_holds: compared.prefix_rule_holds(),
+            holes: compared.holes,
+            keeps_bound: self.keeps_bound,
+            replicas_agree: self.replicas_agree,
+            pitr: self.pitr.take(),
+            cluster_report: self.own_report,
+            load: self.load_report(),
+            dataset: self.dataset(&read_back.found, archive_size),
+            ledger: LedgerReport { entries: recorded.entries, digest: format!("{:016x}", recorded.digest) },
+            findings: compared.findings,
+            series: series(&self.work.samples()),
+            mode: self.mode_name(),
+            max_lag: self.options.max_lag.map(|bound| bound.to_string()),
+            rto: self.rto,
+            recoveries: self.recoveries,
+            timeline: self.timeline,
+            notes: self.notes,
+            results: self.results,
+            copies: self.copies,
+            costs: self.costs,
+        })
+    }
+
+    /// Saves ledger and logs beside the report, unless the run passed.
+    fn keep_evidence(&mut self, verdict: Verdict, seed: u64) {
+        let Some(report) = self.options.report.as_ref().filter(|_| verdict != Verdict::Pass) else { return };
+        let mode = self.mode_name().replace(", ", "-").replace([':', ' '], "-");
+        let to = report.join(format!("evidence-{}-{mode}-seed{seed}", self.scenario.as_str()));
+        match self.scratch.save_evidence(&to) {
+            Ok(()) => self.note(format!("ledger and logs: {}", to.display())),
+            Err(e) => self.note(format!("ledger and logs could not be saved: {e:#}")),
+        }
+    }
+
+    fn load_report(&self) -> LoadReport {
+        let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
+        let samples = self.work.samples();
+        LoadReport {
+            clients: self.options.clients,
+            writes_per_second: self.options.writes_per_second,
+            acked_per_second_before: self.baseline,
+            shed: samples.iter().filter(|s| s.kind == SampleKind::Shed).count() as u64,
+            latency_before: latency(&samples, 0, fault_us.saturating_sub(1)),
+            latency_after: latency(&samples, fault_us, u64::MAX),
+        }
+    }
+
+    fn dataset(&self, found: &Contents, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
+        Dataset {
+            records: self.options.records,
+            keys_found: found.len() as u64,
+            bytes_found: found.iter().map(|(k, f)| (k.len() + f.value.len()) as u64).sum(),
+            archive_objects,
+            archive_bytes,
+        }
+    }
+}
+
+fn tally(recorded: &Recorded) -> (u64, u64, u64, u64) {
+    let count = |f: fn(&Reply) -> bool| recorded.attempts.iter().filter(|a| f(&a.reply)).count() as u64;
+    let acked = count(|t| matches!(t, Reply::Acked { .. }));
+    let refused = count(|t| matches!(t, Reply::Refused { .. }));
+    (recorded.attempts.len() as u64, acked, refused, count(|t| matches!(t, Reply::Unknown { .. })))
+}
