@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
 use super::ledger::{Attempt, Change, Reply, fnv};
@@ -319,6 +320,14 @@ pub(crate) struct Rpo {
     pub(super) last_lost_lsn: Option<u64>,
     /// Lost writes that were sent after that fault, so the recovered system had acknowledged them.
     pub(crate) after_fault: u64,
+}
+
+impl std::fmt::Display for Rpo {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let writes = counted(self.writes, "write");
+        // A time that is rounded to zero would look like no loss.
+        if self.seconds < 0.005 { f.write_str(&writes) } else { write!(f, "{:.2} s ({writes})", self.seconds) }
+    }
 }
 
 /// Returns the loss of a comparison.

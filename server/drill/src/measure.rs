@@ -81,6 +81,14 @@ pub(super) fn first_write_of_epoch_after(samples: &[Sample], epoch: u64) -> Opti
         .min()
 }
 
+/// Returns the end of the first write that shows a recovery. The arguments are those of [`sustained`].
+pub(super) fn first_write(samples: &[Sample], since_us: u64, old_epoch: u64) -> Option<u64> {
+    match old_epoch {
+        0 => first(samples, SampleKind::Write, since_us),
+        _ => first_write_of_epoch_after(samples, old_epoch),
+    }
+}
+
 /// Returns the end of the first call that failed after `since_us`.
 pub(super) fn first_failure(samples: &[Sample], since_us: u64) -> Option<u64> {
     samples.iter().filter(|s| !s.ok() && s.done_us >= since_us).map(|s| s.done_us).min()
@@ -89,7 +97,10 @@ pub(super) fn first_failure(samples: &[Sample], since_us: u64) -> Option<u64> {
 /// Returns when service was back to stay. By then, ten writes and ten reads in a row had succeeded.
 /// The write rate was at least 90 % of `baseline` for a second from the first of these writes,
 /// without a failed call.
-pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Option<u64> {
+///
+/// Writes count from the first one in an epoch after `old_epoch`, because a primary that is being replaced may still acknowledge
+/// some. That epoch is 0 if the primary stays.
+pub fn sustained(samples: &[Sample], since_us: u64, old_epoch: u64, baseline: f64) -> Option<u64> {
     let of = |kind| {
         let mut s: Vec<&Sample> = samples.iter().filter(|s| s.kind == kind && s.sent_us >= since_us).collect();
         s.sort_by_key(|s| s.done_us);
@@ -97,9 +108,10 @@ pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Opt
     };
     let writes = of(SampleKind::Write);
     let reads = of(SampleKind::Read);
+    let first_write_us = first_write(samples, since_us, old_epoch)?;
     let mut from = since_us;
     loop {
-        let (write_first, write_tenth) = consecutive_successes(&writes, from)?;
+        let (write_first, write_tenth) = consecutive_successes(&writes, from.max(first_write_us))?;
         let (_, read_tenth) = consecutive_successes(&reads, from)?;
         let end = write_first + SUSTAINED_WINDOW_US;
         if writes.last().is_none_or(|s| s.done_us < end) {
@@ -111,6 +123,13 @@ pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Opt
         }
         from = failed.map_or(write_first, |f| f.done_us) + 1;
     }
+}
+
+/// Returns the outage of a run in seconds, which is the figure that the RTO limits. It is the longest recovery, or any longer time
+/// without an acknowledged write between the first fault and the end of the load.
+pub fn outage_s(samples: &[Sample], fault_us: u64, recovery_s: f64) -> f64 {
+    let end_us = samples.iter().filter(|s| s.kind != SampleKind::Read).map(|s| s.sent_us).fold(fault_us, u64::max);
+    recovery_s.max(longest_gap(samples, fault_us, end_us) as f64 / 1e6)
 }
 
 /// Returns the longest time without an acknowledged write between `from_us` and `to_us`, in microseconds.
@@ -230,7 +249,7 @@ mod tests {
         assert_eq!(first(&s, SampleKind::Write, fault), Some(2_000_000));
         assert_eq!(first_write_of_epoch_after(&s, 1), Some(2_000_000));
         assert!((rate(&s, 0, 1_000_000) - 99.0).abs() < 1.0);
-        assert_eq!(sustained(&s, fault, 100.0), Some(2_095_000), "the tenth read");
+        assert_eq!(sustained(&s, fault, 0, 100.0), Some(2_095_000), "the tenth read");
         assert_eq!(series(&s).iter().map(|s| s.failed).sum::<u64>(), 100);
         assert_eq!(latency(&s, 0, 1_000_000).unwrap().p50_ms, 2.0);
         assert_eq!(latency(&s, 1_000_000, 1_500_000), None);
@@ -240,13 +259,34 @@ mod tests {
     }
 
     #[test]
+    fn writes_at_the_old_primary_do_not_sustain_service() {
+        // The calls wait from 1000 to 1300 ms, and their backlog then makes up for the rate.
+        let calls = |ms| {
+            let (done_ms, epoch) = if ms < 1000 { (ms, 1) } else { (u64::max(ms, 1300), 2) };
+            [at(SampleKind::Write, done_ms, Some(epoch)), at(SampleKind::Read, done_ms, Some(0))]
+        };
+        let s: Vec<_> = (10..5000).step_by(10).flat_map(calls).collect();
+        assert_eq!(first_write(&s, 800_000, 1), Some(1_300_000));
+        assert_eq!(sustained(&s, 800_000, 1, 100.0), Some(1_300_000));
+    }
+
+    #[test]
+    fn the_outage_is_the_recovery_or_a_longer_pause() {
+        let mut s = outage();
+        assert_eq!([outage_s(&s, 100_000, 0.3), outage_s(&s, 100_000, 2.0)], [1.01, 2.0]);
+        assert_eq!(outage_s(&s, 9_000_000, 0.3), 0.3, "the load has ended before the fault");
+        s.push(at(SampleKind::Shed, 7991, None));
+        assert_eq!(outage_s(&s, 100_000, 0.3), 3.0, "a pause that does not end");
+    }
+
+    #[test]
     fn a_late_failure_or_a_low_rate_is_not_sustained() {
         let mut s = outage();
         s.push(at(SampleKind::Write, 2501, None));
-        assert_eq!(sustained(&s, 998_000, 100.0), Some(2_600_000), "ten more after the failure");
-        assert_eq!(sustained(&outage(), 998_000, 150.0), None, "the rate is too low");
+        assert_eq!(sustained(&s, 998_000, 0, 100.0), Some(2_600_000), "ten more after the failure");
+        assert_eq!(sustained(&outage(), 998_000, 0, 150.0), None, "the rate is too low");
         let short: Vec<_> = outage().into_iter().filter(|s| s.done_us < 2_500_000).collect();
-        assert_eq!(sustained(&short, 998_000, 100.0), None, "the samples must cover a whole second");
-        assert_eq!(sustained(&[], 0, 0.0), None);
+        assert_eq!(sustained(&short, 998_000, 0, 100.0), None, "the samples must cover a whole second");
+        assert_eq!(sustained(&[], 0, 0, 0.0), None);
     }
 }

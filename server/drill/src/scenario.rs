@@ -26,7 +26,7 @@ use serde_json::Value;
 use super::checker::{Contents, Found};
 use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{Entry, Ledger};
-use super::measure::{Clock, longest_gap, rate, sustained};
+use super::measure::{Clock, first_write, longest_gap, rate, sustained};
 use super::report::{Copies, Event, ModeCosts, PointInTimeRestore, Recovery, Rto, RunReport, restore_ends};
 use super::scratch::{Cluster, ClusterOptions, POLL_EVERY, ScratchDir, ScratchNode, wait_for};
 use super::store::ScratchStore;
@@ -57,8 +57,8 @@ struct ScenarioRun<'a> {
     results: Vec<String>,
     copies: Option<Copies>,
     costs: Option<ModeCosts>,
-    /// When the primary was gone, if that was later than the start of the fault. It could acknowledge writes until then.
-    destroyed_us: Option<u64>,
+    /// When each primary was gone, if that was later than the start of its fault. It could acknowledge writes until then.
+    destroyed_us: Vec<u64>,
     keeps_bound: bool,
     broken: Vec<String>,
     skipped: Vec<String>,
@@ -122,6 +122,9 @@ pub(super) async fn run_once(
         Ok(read_back) => read_back,
         Err(e) if !run.faults_us.is_empty() => {
             run.broken.push(format!("{e:#}"));
+            if (1..run.faults_us.len()).contains(&run.recoveries.len()) {
+                run.end_recovery("the last fault".to_owned());
+            }
             run.notes.push("the data could not be read back, so every acknowledged write counts as lost".to_owned());
             ReadBack { found: Contents::new(), upto: None }
         }
@@ -166,7 +169,7 @@ impl<'a> ScenarioRun<'a> {
             results: Vec::new(),
             copies: None,
             costs: None,
-            destroyed_us: None,
+            destroyed_us: Vec::new(),
             keeps_bound: true,
             broken: Vec::new(),
             skipped: Vec::new(),
@@ -272,7 +275,7 @@ impl ScenarioRun<'_> {
 
     /// Stores the recovery times of a fault, so that the next fault can follow.
     fn end_recovery(&mut self, fault: String) {
-        self.check_gap(self.clock.us());
+        self.measure_later_pause(self.clock.us());
         self.end_first_write();
         self.recoveries.push(Recovery { fault, rto: std::mem::take(&mut self.rto) });
     }
@@ -403,14 +406,19 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// Waits for sustained service, and records when it began.
-    async fn await_sustained(&mut self, since_us: u64) -> Option<u64> {
+    /// Waits for sustained service, and records when it began and the first write. `old_epoch` is that of the primary that must be
+    /// replaced, or else 0.
+    async fn await_sustained(&mut self, since_us: u64, old_epoch: u64) -> Option<u64> {
         // Allow extra time to see that service lasts.
         let timeout = Duration::from_secs_f64(self.options.rto_seconds) + Duration::from_secs(5);
         let looked = wait_for("sustained service", timeout, || async {
-            sustained(&self.work.samples_since(since_us), since_us, self.baseline)
+            sustained(&self.work.samples_since(since_us), since_us, old_epoch, self.baseline)
         });
-        let at = looked.await.ok()?;
+        let at = looked.await.ok();
+        let written = first_write(&self.work.samples(), since_us, old_epoch);
+        self.rto.first_write_s = written.map(|at| self.since_fault(at));
+        let at = at?;
+        debug_assert!(written.is_some_and(|written| written <= at), "service is sustained before the first write");
         self.rto.sustained_s = Some(self.since_fault(at));
         self.mark_at(at, format!("service is sustained, {:.2} s after the fault", self.since_fault(at)));
         Some(at)
@@ -421,7 +429,7 @@ impl ScenarioRun<'_> {
         let end_us = self.clock.us();
         load.stop().await;
         self.mark("load has ended");
-        self.check_gap(end_us);
+        self.measure_later_pause(end_us);
     }
 
     /// Ends the load, reads all keys, and checks the nodes.
@@ -436,15 +444,12 @@ impl ScenarioRun<'_> {
         Ok(ReadBack { found, upto: None })
     }
 
-    /// Checks for interruptions between sustained service and `end_us`.
-    fn check_gap(&mut self, end_us: u64) {
+    /// Records the longest pause of writes between sustained service and `end_us`.
+    fn measure_later_pause(&mut self, end_us: u64) {
         let (Some(sustained_s), Some(fault_us)) = (self.rto.sustained_s, self.faults_us.last()) else { return };
         let from_us = fault_us + (sustained_s * 1e6) as u64;
         let gap_s = longest_gap(&self.work.samples_since(from_us), from_us, end_us.max(from_us)) as f64 / 1e6;
         self.rto.longest_gap_after_s = Some(gap_s);
-        if gap_s > self.options.rto_seconds {
-            self.broken.push(format!("service was back, but stopped again for {gap_s:.2} s"));
-        }
     }
 
     /// Reads all keys from the primary.

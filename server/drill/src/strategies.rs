@@ -24,6 +24,7 @@ pub(crate) struct Strategy {
     /// `None` if service did not come back in one of the runs.
     pub(crate) first_write_s: Option<f64>,
     pub(crate) sustained_s: Option<f64>,
+    pub(crate) outage_s: Option<f64>,
     pub(crate) copies: Option<Copies>,
     pub(crate) verdict: Verdict,
 }
@@ -41,6 +42,7 @@ pub(super) fn worst_results(runs: &[RunReport]) -> Vec<Strategy> {
             lost_s: longest(|r| Some(r.rpo.seconds))?,
             first_write_s: longest(|r| r.rto.first_write_s),
             sustained_s: longest(|r| r.rto.sustained_s),
+            outage_s: longest(|r| r.outage_s),
             copies: runs.first()?.copies,
             verdict: runs.iter().map(|r| r.verdict).max()?,
         })

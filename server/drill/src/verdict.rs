@@ -48,6 +48,17 @@ pub(crate) struct Objectives {
     pub(crate) rto_seconds: f64,
 }
 
+impl Objectives {
+    /// Whether a loss is within the RPO. Lost writes can span no measurable time, but an RPO of 0 allows none.
+    pub(crate) fn meets_rpo(&self, rpo: &Rpo) -> bool {
+        rpo.writes == 0 || (self.allowed_loss == Allowed::Tail && rpo.seconds < self.rpo_seconds)
+    }
+
+    pub(crate) fn meets_rto(&self, outage_s: Option<f64>) -> bool {
+        outage_s.is_some_and(|s| s <= self.rto_seconds)
+    }
+}
+
 /// What was measured. Times are in seconds since the fault; `None` if the scenario has no such time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Facts {
@@ -56,8 +67,8 @@ pub(super) struct Facts {
     pub(super) rpo: Rpo,
     pub(super) stale_reads: u64,
     pub(super) prefix_rule_holds: bool,
-    /// Recovery time to compare with the objective; `None` if service did not come back in time.
-    pub(super) rto_s: Option<f64>,
+    /// The figure that the RTO limits; `None` if service did not come back in time.
+    pub(super) outage_s: Option<f64>,
     /// Other failures. Each one fails the run.
     pub(super) broken: Vec<String>,
     /// Checks that could not be made. Each one makes the result partial.
@@ -77,7 +88,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     match objectives.allowed_loss {
         Allowed::Nothing => {
             must(
-                rpo.writes == 0,
+                objectives.meets_rpo(rpo),
                 format!(
                     "{} lost; none may be",
                     counted_as(rpo.writes, "acknowledged write is", "acknowledged writes are")
@@ -85,9 +96,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
             );
         }
         Allowed::Tail => {
-            let text =
-                format!("lost {:.3} s of acknowledged writes, objective {} s", rpo.seconds, objectives.rpo_seconds);
-            must(rpo.seconds <= objectives.rpo_seconds, text);
+            must(objectives.meets_rpo(rpo), format!("lost {rpo}, objective {} s", objectives.rpo_seconds));
             must(
                 rpo.after_fault == 0,
                 format!(
@@ -110,13 +119,9 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     );
     must(torn == 0, format!("{} incomplete", counted_as(torn, "write is", "writes are")));
     must(wrong == 0, format!("{} from what was written", counted_as(wrong, "value differs", "values differ")));
-    match facts.rto_s {
-        Some(s) => {
-            let text = format!("service was back after {s:.3} s, objective {} s", objectives.rto_seconds);
-            must(s <= objectives.rto_seconds, text);
-        }
-        None => must(false, "service did not come back in time".to_owned()),
-    }
+    let late = |s| format!("the outage took {s:.3} s, objective {} s", objectives.rto_seconds);
+    let why = facts.outage_s.map_or_else(|| "service did not come back in time".to_owned(), late);
+    must(objectives.meets_rto(facts.outage_s), why);
     if !fail.is_empty() {
         return (Verdict::Fail, fail);
     }
@@ -132,7 +137,7 @@ mod tests {
     use super::*;
 
     fn good() -> Facts {
-        Facts { acked_before_fault: 100, prefix_rule_holds: true, rto_s: Some(2.0), ..Facts::default() }
+        Facts { acked_before_fault: 100, prefix_rule_holds: true, outage_s: Some(2.0), ..Facts::default() }
     }
 
     fn verdict(allowed_loss: Allowed, change: impl Fn(&mut Facts)) -> Verdict {
@@ -153,8 +158,8 @@ mod tests {
             assert_eq!(verdict(allowed, |f| f.counts.torn = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.counts.wrong = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.prefix_rule_holds = false), Verdict::Fail);
-            assert_eq!(verdict(allowed, |f| f.rto_s = None), Verdict::Fail);
-            assert_eq!(verdict(allowed, |f| f.rto_s = Some(60.1)), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.outage_s = None), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.outage_s = Some(60.1)), Verdict::Fail);
             assert_eq!(
                 verdict(allowed, |f| f.rpo.after_fault = 1).max(verdict(allowed, |f| f.rpo.writes = 1)),
                 Verdict::Fail
@@ -169,6 +174,13 @@ mod tests {
         assert_eq!(verdict(Allowed::Nothing, lose(0.0)), Verdict::Fail);
         assert_eq!(verdict(Allowed::Tail, lose(4.9)), Verdict::Pass);
         assert_eq!(verdict(Allowed::Tail, lose(5.1)), Verdict::Fail);
+    }
+
+    #[test]
+    fn one_lost_write_misses_an_rpo_of_zero() {
+        let objectives = Objectives { allowed_loss: Allowed::Tail, rpo_seconds: 0.0, rto_seconds: 60.0 };
+        let losing = |writes| evaluate(&objectives, &Facts { rpo: Rpo { writes, ..Rpo::default() }, ..good() }).0;
+        assert_eq!([0, 1].map(losing), [Verdict::Pass, Verdict::Fail]);
     }
 
     #[test]

@@ -146,7 +146,7 @@ impl Workload {
         self.skip_ledger.store(true, Relaxed);
     }
 
-    pub(super) fn samples(&self) -> Vec<Sample> {
+    pub fn samples(&self) -> Vec<Sample> {
         self.samples.lock().clone()
     }
 
@@ -275,7 +275,7 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if a write is not acknowledged.
-    pub(super) async fn preload(&self, client: &Client) -> anyhow::Result<()> {
+    pub async fn preload(&self, client: &Client) -> anyhow::Result<()> {
         let mut from = 0;
         while from < self.records {
             let to = (from + PRELOAD_BATCH).min(self.records);
@@ -381,7 +381,7 @@ impl Workload {
 
 /// A running load.
 #[derive(Debug)]
-pub(super) struct Load {
+pub struct Load {
     stop: DropGuard,
     tasks: JoinSet<()>,
 }
@@ -401,8 +401,8 @@ impl Load {
         Ok(Self::with_clients(work, &writers, connect(endpoints)?, per_second))
     }
 
-    /// The same as [`Load::start`], with clients that exist already.
-    pub(super) fn with_clients(work: &Arc<Workload>, writers: &[Client], reader: Client, per_second: u32) -> Self {
+    /// The same as `start`, with clients that exist already.
+    pub fn with_clients(work: &Arc<Workload>, writers: &[Client], reader: Client, per_second: u32) -> Self {
         let stopped = CancellationToken::new();
         let stop = stopped.clone().drop_guard();
         let mut tasks = JoinSet::new();
@@ -449,7 +449,7 @@ impl Load {
     }
 
     /// Stops the load and waits for the calls in flight.
-    pub(super) async fn stop(mut self) {
+    pub async fn stop(mut self) {
         drop(self.stop);
         while self.tasks.join_next().await.is_some() {}
     }

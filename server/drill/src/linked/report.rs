@@ -96,6 +96,9 @@ impl LinkedReport {
         let replied: Vec<_> = attempts.iter().map(sample).collect();
         // The ledger of linked clusters has no latencies.
         self.series = series(&replied).into_iter().map(|step| Step { p99_ms: None, ..step }).collect();
+        if let Some(s) = self.first_write_s.filter(|s| *s > self.rto_seconds) {
+            self.reasons.push(format!("the outage took {s:.3} s, objective {} s", self.rto_seconds));
+        }
         self.verdict = if self.reasons.is_empty() { Verdict::Pass } else { Verdict::Fail };
         if self.verdict == Verdict::Pass && self.acked == 0 {
             self.verdict = Verdict::Partial;

@@ -269,7 +269,9 @@ pub(crate) struct RunReport {
     pub(super) unknown: u64,
     pub(crate) rpo: Rpo,
     pub(crate) rto: Rto,
-    /// The recovery time that is compared with the objective; `None` if service did not come back in time.
+    /// The figure that is compared with the RTO: `recovery_s`, or a longer pause of writes. `None` if service did not come back in time.
+    pub(crate) outage_s: Option<f64>,
+    /// The time of the longest recovery.
     pub(crate) recovery_s: Option<f64>,
     /// Its parts in their order. They add up to it.
     pub(crate) steps: Vec<RecoveryStep>,

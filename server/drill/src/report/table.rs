@@ -15,9 +15,13 @@ use crate::strategies::Strategy;
 /// The table shows a second interruption if it lasts at least this many seconds.
 const NOTABLE_GAP_S: f64 = 1.0;
 
+/// Explains the column `outage`.
+pub(super) const OUTAGE: &str = "OUTAGE is compared with the RTO. It lasts from the fault until reads and writes succeed again at 90 % \
+     of the earlier rate; in fat-finger, until the first write. If writes paused for longer at another time, that pause counts instead.";
+
 /// Formats a time, which may not have been measured.
 pub fn seconds(s: Option<f64>) -> String {
-    s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"))
+    s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s").replace("-0.00", "0.00"))
 }
 
 pub(crate) fn to_the_second(time: &str) -> String {
@@ -84,9 +88,9 @@ pub(crate) fn scenarios(report: &DrillReport) -> Table {
 
 /// Returns what is unusual about a run, and why it has not passed.
 fn remarks(r: &RunReport) -> Vec<String> {
-    let gap = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S);
     let gap =
-        gap.map(|s| format!("no write was acknowledged for {s:.2} s after service was back, while nodes returned"));
+        r.outage_s.filter(|s| Some(*s) > r.recovery_s).or(r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S));
+    let gap = gap.map(|s| format!("apart from the recovery, no write was acknowledged for {s:.2} s"));
     let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
     let later = r.later_writes.map(|n| {
         format!(
@@ -108,7 +112,7 @@ fn runs(runs: &[&RunReport]) -> Table {
         "lost time",
         "first read",
         "first write",
-        "sustained",
+        "outage",
         "re-protected",
         "verdict",
     ];
@@ -122,14 +126,13 @@ fn runs(runs: &[&RunReport]) -> Table {
             seconds(Some(r.rpo.seconds)),
             seconds(r.rto.first_read_s),
             seconds(r.rto.first_write_s),
-            seconds(r.rto.sustained_s),
+            seconds(r.outage_s),
             seconds(r.rto.reprotected_s),
             r.verdict.as_str().to_owned(),
         ]
     };
-    let meaning = "The RTO is judged by SUSTAINED, when reads and writes succeed again at 90 % of the earlier rate; for fat-finger, \
-                   by FIRST WRITE. A longer pause of writes after that counts instead. At RE-PROTECTED, all copies have caught up.";
-    let remarks = (!runs.is_empty()).then(|| meaning.to_owned()).into_iter().collect();
+    let meaning = format!("{OUTAGE} At RE-PROTECTED, all copies have caught up.");
+    let remarks = (!runs.is_empty()).then_some(meaning).into_iter().collect();
     Table { head, rows: runs.iter().map(row).collect(), remarks }
 }
 
@@ -145,8 +148,18 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
     let Some((_, ModeCosts { near_ms, far_ms, slow_ms, held_back_ms, .. })) = runs.first() else {
         return Table::default();
     };
-    let head =
-        &["mode", "median", "p99", "slow replica", "lost writes", "lost time", "next write", "failover", "verdict"];
+    let head = &[
+        "mode",
+        "median",
+        "p99",
+        "slow replica",
+        "lost writes",
+        "lost time",
+        "next write",
+        "outage",
+        "failover",
+        "verdict",
+    ];
     let ms = |latency: &Option<Latency>, of: fn(&Latency) -> f64| {
         latency.as_ref().map_or_else(|| "-".to_owned(), |l| format!("{:.1} ms", of(l)))
     };
@@ -159,6 +172,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
             r.rpo.writes.to_string(),
             seconds(Some(r.rpo.seconds)),
             seconds(r.rto.first_write_s),
+            seconds(r.outage_s),
             if costs.needs_operator { "manual" } else { "automatic" }.to_owned(),
             r.verdict.as_str().to_owned(),
         ]
@@ -169,9 +183,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
         format!(
             "In every mode, the network holds back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
         ),
-        format!(
-            "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
-        ),
+        format!("NEXT WRITE and OUTAGE include that time. For a manual failover, add the time that a person needs."),
     ];
     notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
     Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
@@ -295,7 +307,7 @@ fn strategies(strategies: &[Strategy]) -> Table {
         "lost writes",
         "lost time",
         "first write",
-        "sustained",
+        "outage",
         "copies",
         "elsewhere",
         "running",
@@ -309,7 +321,7 @@ fn strategies(strategies: &[Strategy]) -> Table {
             s.lost_writes.to_string(),
             seconds(Some(s.lost_s)),
             seconds(s.first_write_s),
-            seconds(s.sustained_s),
+            seconds(s.outage_s),
             copies(|c| c.all),
             copies(|c| c.elsewhere),
             copies(|c| c.running_elsewhere),

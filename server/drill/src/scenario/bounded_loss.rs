@@ -74,9 +74,8 @@ async fn kill(
     let killed_us = run.clock.us();
     cluster.node(id)?.wait_for_exit().await?;
     let written = || async { first_write_of_epoch_after(&run.work.samples_since(fault_us), epoch) };
-    let written_us = wait_for("a write at another primary", STEP_TIMEOUT, written).await.context(what.clone())?;
-    run.rto.first_write_s = Some(run.since_fault(written_us));
-    run.await_sustained(killed_us).await;
+    wait_for("a write at another primary", STEP_TIMEOUT, written).await.context(what.clone())?;
+    run.await_sustained(killed_us, epoch).await;
     run.mark(format!("the fault ends: node {id} returns"));
     cluster.network.iter().for_each(|network| network.cut(None));
     cluster.node(id)?.start().await?;

@@ -22,10 +22,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 
     let fault_us = run.fault("the bucket is deleted").await?;
     lose_bucket(&run.scratch.bucket())?;
-    run.await_sustained(fault_us).await;
+    run.await_sustained(fault_us, 0).await;
     let samples = run.work.samples_since(fault_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, fault_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first(&samples, SampleKind::Write, fault_us).map(|at| run.since_fault(at));
     await_loss(&client, "the status to show the loss", |loss| matches!(loss, Loss::Everything(_))).await?;
     let noticed_us = run.mark("the status says that nothing could be restored");
     run.rto.phases.insert("detect", run.since_fault(noticed_us));

@@ -63,10 +63,9 @@ pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> 
     run.rto.basis = "from the last write that the node with the full disk acknowledged";
     let led_us = run.mark("another node has taken over");
     run.elected(led_us);
-    run.await_sustained(led_us).await;
+    run.await_sustained(led_us, epoch).await;
     let samples = run.work.samples_since(filled_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, full_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     let gap_s = longest_gap(&samples, filled_us, run.clock.us()) as f64 / 1e6;
     let failed = samples.iter().filter(|s| s.kind != SampleKind::Read && s.epoch.is_none()).count();
     run.result(format!(
@@ -128,7 +127,7 @@ async fn stall_repeatedly(run: &mut ScenarioRun<'_>, client: &Client, freezer: &
         tokio::time::sleep(BETWEEN_STALLS).await;
     }
     let ended_us = run.mark("the disk is fast again");
-    run.await_sustained(ended_us).await;
+    run.await_sustained(ended_us, 0).await;
     let samples = run.work.samples();
     let frozen_us = frozen_us.unwrap_or(fault_us);
     run.rto.first_write_s = first(&samples, SampleKind::Write, frozen_us).map(|at| run.since_fault(at));
@@ -153,14 +152,12 @@ async fn stall_until_failover(
 ) -> anyhow::Result<()> {
     let epoch = run.make_primary(client, NODE).await?;
     let what = format!("the disk of the primary, node {NODE}, stops");
-    let fault_us = run.fault(what.clone()).await?;
+    run.fault(what.clone()).await?;
     freezer.freeze().await?;
     new_primary(cluster, NODE, client, epoch).await?;
     let led_us = run.mark("another node has taken over");
     run.elected(led_us);
-    run.await_sustained(led_us).await;
-    let first_write = first_write_of_epoch_after(&run.work.samples_since(fault_us), epoch);
-    run.rto.first_write_s = first_write.map(|at| run.since_fault(at));
+    run.await_sustained(led_us, epoch).await;
     run.mark("the disk works again");
     freezer.thaw().await?;
     run.await_reprotected(client).await;

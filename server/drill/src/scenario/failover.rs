@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
 use crate::Scenario;
-use crate::measure::{SampleKind, first, first_failure, first_write_of_epoch_after};
+use crate::measure::{SampleKind, first, first_failure};
 use crate::network::{Cut, Direction};
 use crate::scratch::{Cluster, wait_for, wait_for_full_recovery};
 use crate::workload::Load;
@@ -114,7 +114,8 @@ pub(super) async fn recover(
     let primary = u32::try_from(primary)?;
     let id = if let Fault::Stop(id) = fault { id } else { primary };
     let hits_primary = id == primary;
-    let is_async = run.mode == "async";
+    let needs_operator = hits_primary && run.mode == "async";
+    let old_epoch = if hits_primary && !(needs_operator && fault.keeps_process()) { epoch } else { 0 };
 
     let what = fault.describe(id);
     let fault_us = run.fault(what.clone()).await?;
@@ -122,23 +123,27 @@ pub(super) async fn recover(
     let begun_us = run.clock.us();
     let old_primary_load = fault.keeps_process().then(|| Load::call_old_primary(&run.work, primary_addr));
 
-    if hits_primary && is_async {
+    if needs_operator {
         tokio::time::sleep(OPERATOR_TAKES).await;
     } else if hits_primary {
         let clock = run.clock;
         let leads = async { new_primary(cluster, id, client, epoch).await.map(|()| clock.us()) };
-        let (leads, _) = tokio::join!(leads, run.await_sustained(begun_us));
+        let (leads, _) = tokio::join!(leads, run.await_sustained(begun_us, old_epoch));
         match leads {
             Ok(at) => run.elected(at),
             Err(e) => run.broken.push(format!("{what}: {e:#}")),
         }
     } else {
-        run.await_sustained(begun_us).await;
+        run.await_sustained(begun_us, old_epoch).await;
     }
     let ended_us = run.mark(format!("the fault ends: node {id} returns"));
     fault.end(cluster, id).await?;
-    if hits_primary && is_async {
-        run.await_sustained(begun_us).await;
+    if needs_operator {
+        run.await_sustained(begun_us, old_epoch).await;
+        // A primary that is cut off goes on writing, and one that stops hands over.
+        if run.rto.first_write_s > Some(run.since_fault(ended_us)) {
+            run.end_step("wait for the operator", ended_us);
+        }
     }
 
     let samples = run.work.samples_since(fault_us);
@@ -147,12 +152,6 @@ pub(super) async fn recover(
         // In the other cases, the old primary can still serve reads for a moment.
         run.rto.first_read_s = stamp(first(&samples, SampleKind::Read, begun_us));
     }
-    run.rto.first_write_s = stamp(if hits_primary && !(is_async && fault.keeps_process()) {
-        // A later epoch shows that it was not the old primary.
-        first_write_of_epoch_after(&samples, epoch)
-    } else {
-        first(&samples, SampleKind::Write, begun_us)
-    });
     if let Some(s) = stamp(first_failure(&samples, fault_us)) {
         run.rto.phases.insert("clients_notice", s);
     }

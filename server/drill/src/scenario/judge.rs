@@ -4,7 +4,7 @@ use super::{ReadBack, ScenarioRun, bounded_loss};
 use crate::Scenario;
 use crate::checker::{Comparison, Contents, Expected, compare, rpo};
 use crate::ledger::{self, Recorded, Reply};
-use crate::measure::{SampleKind, latency, series};
+use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, Rto, RunReport, steps};
 use crate::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 
@@ -16,6 +16,11 @@ impl ScenarioRun<'_> {
             Scenario::Modes if self.mode == "async" => Allowed::Tail,
             _ => Allowed::Nothing,
         }
+    }
+
+    /// With load after the recovery, service is back when it is sustained.
+    fn recovery_s(&self) -> Option<f64> {
+        if self.scenario == Scenario::FatFinger { self.rto.first_write_s } else { self.rto.sustained_s }
     }
 
     /// A standby may lose only writes that were not archived.
@@ -44,8 +49,8 @@ impl ScenarioRun<'_> {
         );
         self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
-        let ends_us = self.destroyed_us.map_or_else(|| self.faults_us.clone(), |us| vec![us]);
-        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &ends_us));
+        let ends_us = if self.destroyed_us.is_empty() { &self.faults_us } else { &self.destroyed_us };
+        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, ends_us));
         if let Some(pitr) = &mut self.pitr {
             let c = &compared.counts;
             pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
@@ -62,11 +67,7 @@ impl ScenarioRun<'_> {
             rpo,
             stale_reads: compared.stale_reads,
             prefix_rule_holds: compared.prefix_rule_holds(),
-            // With load after the recovery, service is back when it is sustained.
-            rto_s: match self.scenario {
-                Scenario::FatFinger => self.rto.first_write_s,
-                _ => self.rto.sustained_s,
-            },
+            outage_s: self.recovery_s().map(|s| outage_s(&self.work.samples(), fault_us, s)),
             broken: std::mem::take(&mut self.broken),
             skipped: std::mem::take(&mut self.skipped),
         };
@@ -107,8 +108,9 @@ impl ScenarioRun<'_> {
             refused,
             unknown,
             rpo: facts.rpo,
-            recovery_s: facts.rto_s,
-            steps: steps(&self.rto.step_ends, (last_step, facts.rto_s)),
+            outage_s: facts.outage_s,
+            recovery_s: self.recovery_s(),
+            steps: steps(&self.rto.step_ends, (last_step, self.recovery_s())),
             later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
             uses_store: self.in_store.is_some(),
             faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use super::bounded_loss::set_bound;
 use super::{ReadBack, ScenarioRun};
 use crate::busy;
-use crate::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
+use crate::measure::{SampleKind, call_latency, first};
 use crate::network::{Cut, Direction, Network};
 use crate::report::ModeCosts;
 use crate::scratch::Cluster;
@@ -57,7 +57,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let primary = cluster.node(PRIMARY)?;
     primary.signal(Signal::KILL)?;
     let destroyed_us = run.mark("SIGKILL to the primary; its directory is deleted");
-    run.destroyed_us = Some(destroyed_us);
+    run.destroyed_us.push(destroyed_us);
     run.end_step("hold back the data", destroyed_us);
     primary.wait_for_exit().await?;
     std::fs::remove_dir_all(&primary.data).with_context(|| format!("cannot remove {}", primary.data.display()))?;
@@ -66,10 +66,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     if needs_operator(run) {
         run.promote(&cluster, &client, &[PRIMARY.into()]).await?;
     }
-    run.await_sustained(destroyed_us).await;
+    run.await_sustained(destroyed_us, epoch).await;
     let samples = run.work.samples_since(held_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, destroyed_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     run.conclude(&mut cluster, &client, load).await
 }
 

@@ -25,7 +25,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.find_primary(&client).await?;
     let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
-    let fault_us = destroy(run, &mut cluster, &client).await?;
+    destroy(run, &mut cluster, &client).await?;
     let (killed_us, failed_at) = (run.clock.us(), utc(now_us()));
     run.end_step("destroy the nodes", killed_us);
     // Calls in flight fail by themselves. Do not wait for them now.
@@ -47,11 +47,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
     run.end_step(if is_restored { "start the nodes" } else { "promote the standby" }, led);
 
-    run.await_sustained(killed_us.max(starting)).await;
+    run.await_sustained(killed_us.max(starting), 0).await;
     let samples = run.work.samples();
-    let stamp = |at: Option<u64>| at.map(|at| at.saturating_sub(fault_us) as f64 / 1e6);
-    run.rto.first_read_s = stamp(first(&samples, SampleKind::Read, killed_us));
-    run.rto.first_write_s = stamp(first(&samples, SampleKind::Write, killed_us));
+    run.rto.first_read_s = first(&samples, SampleKind::Read, killed_us).map(|at| run.since_fault(at));
     // A standby stays a single node.
     if is_restored {
         run.await_reprotected(&client).await;
@@ -94,14 +92,14 @@ async fn copied_lsn(client: &Client) -> Option<u64> {
     Some(primary(client).await?.1.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
 }
 
-/// Destroys what the scenario loses. Returns when that began.
-async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<u64> {
+/// Destroys what the scenario loses.
+async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<()> {
     let loses_bucket = run.scenario == Scenario::AccountLoss;
     if loses_bucket {
         run.archived_before = wait_for("the status of the copy", STEP_TIMEOUT, || copied_lsn(client)).await?;
     }
     let bucket = if loses_bucket { " and the first bucket" } else { "" };
-    let fault_us = run.fault(&format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
+    run.fault(&format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
     run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
     lose_region(cluster).await?;
     if loses_bucket {
@@ -109,7 +107,7 @@ async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Clie
         run.scratch.replace_bucket();
         run.repository = run.scratch.repository()?;
     }
-    Ok(fault_us)
+    Ok(())
 }
 
 /// Restores a new cluster and starts it. Also returns when the start began.

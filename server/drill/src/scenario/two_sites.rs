@@ -13,7 +13,7 @@ use mainstay_status::format::time;
 
 use super::failover::new_primary;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
-use crate::measure::{SampleKind, first, first_write_of_epoch_after};
+use crate::measure::{SampleKind, first};
 use crate::network::{Cut, Direction, Network};
 use crate::scratch::{Cluster, ScratchNode, primary, wait_for};
 
@@ -41,6 +41,10 @@ impl Site {
         cluster.nodes.iter_mut().filter(move |node| self.nodes.contains(&node.id))
     }
 
+    fn destruction(self) -> String {
+        format!("zone {} is destroyed: nodes {:?}, with the primary", self.zone, self.nodes)
+    }
+
     fn cuts(self) -> [Cut; 2] {
         self.nodes.map(|site| Cut { site, direction: Direction::Both })
     }
@@ -62,12 +66,14 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     until_protected(&client).await?;
 
     let stalled = stall(run, &network, &client).await?;
+    run.mark(A.destruction());
     let is_safe = lose(run, &mut cluster, &network, &client, A, &stalled).await?;
     if is_safe {
         rebuild(run, &mut cluster, &network, &client).await?;
         run.end_recovery("zone a is destroyed after a stall".to_owned());
         run.make_primary(&client, 3).await?;
         let protected = until_protected(&client).await?;
+        run.fault(B.destruction()).await?;
         lose(run, &mut cluster, &network, &client, B, &protected).await?;
         run.end_recovery("zone b is destroyed".to_owned());
     }
@@ -98,7 +104,9 @@ async fn until_protected(client: &Client) -> anyhow::Result<StatusResponse> {
 
 /// Stalls the lines of the second site, until the primary either waits for it or has gone on without it. Returns its status.
 async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) -> anyhow::Result<StatusResponse> {
-    run.mark(format!("the lines to zone b stall; node.degrade_after is {}", time::duration(run.options.degrade_after)));
+    let degrade_after = time::duration(run.options.degrade_after);
+    // Writes wait from now on, so the outage begins here.
+    run.fault(format!("the lines to zone b stall; node.degrade_after is {degrade_after}")).await?;
     network.cut(B.cuts());
     tokio::time::sleep(STALL_TIME).await;
     let has_decided = |s: &StatusResponse| {
@@ -108,6 +116,7 @@ async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) ->
     let look = || async { Some(primary(client).await?.1).filter(has_decided) };
     let status = wait_for("the primary to notice the stall", STEP_TIMEOUT, look).await?;
     tokio::time::sleep(LAST_MOMENT).await;
+    run.end_step("the lines stall", run.clock.us());
     Ok(status)
 }
 
@@ -122,9 +131,9 @@ async fn lose(
 ) -> anyhow::Result<bool> {
     let zone = site.zone;
     let (data, _) = site.cost(before).with_context(|| format!("the status says nothing about zone {zone}"))?;
-    let fault_us = run.fault(format!("zone {zone} is destroyed: nodes {:?}, with the primary", site.nodes)).await?;
     network.cut(A.cuts().into_iter().chain(B.cuts()));
     futures::future::try_join_all(site.of(cluster).map(ScratchNode::kill)).await?;
+    run.destroyed_us.push(run.clock.us());
     for node in site.of(cluster) {
         network.drop_connections(node.id);
         std::fs::remove_dir_all(&node.data).with_context(|| format!("cannot remove {}", node.data.display()))?;
@@ -143,10 +152,9 @@ async fn lose(
         run.promote(cluster, client, &site.nodes.map(u64::from)).await?;
         "writes needed a forced promotion"
     };
-    run.await_sustained(gone_us).await;
-    let samples = run.work.samples_since(fault_us);
+    run.await_sustained(gone_us, before.epoch).await;
+    let samples = run.work.samples_since(gone_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, gone_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first_write_of_epoch_after(&samples, before.epoch).map(|at| run.since_fault(at));
     run.result(format!("zone {zone}: the status called the data {}, and {outcome}", data.replace('_', " ")));
     Ok(data == "safe")
 }

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::failover::new_primary;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
-use crate::measure::{SampleKind, first, first_write_of_epoch_after};
+use crate::measure::{SampleKind, first};
 use crate::scratch::{Cluster, ScratchNode, primary, wait_for};
 
 /// The first zone is lost. It has node 1, and no other zone has more nodes.
@@ -38,11 +38,10 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let silent_us = run.clock.us();
     let clock = run.clock;
     let leads = async { new_primary(&cluster, 1, &client, epoch).await.map(|()| clock.us()) };
-    let (led_us, _) = tokio::join!(leads, run.await_sustained(silent_us));
+    let (led_us, _) = tokio::join!(leads, run.await_sustained(silent_us, epoch));
     run.elected(led_us?);
     let samples = run.work.samples_since(fault_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, silent_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     let (_, status) = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?;
     let overstated = status.zones.iter().find(|z| z.name != zone && z.can_fail);
     ensure!(overstated.is_none(), "without {zone}, the status still says that another zone can fail");

@@ -2,15 +2,17 @@
 
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_client::Client;
 use mainstay_drill::ledger::Ledger;
-use mainstay_drill::measure::Clock;
-use mainstay_drill::workload::Workload;
+use mainstay_drill::measure::{Clock, outage_s, sustained};
+use mainstay_drill::workload::{Load, Workload};
 
-use crate::support::{PATIENCE, Scratch, TestNode};
+use crate::support::{PATIENCE, Scratch, Signal, TestNode, until};
 
 const SEED: u64 = 1;
+const PAUSE: Duration = Duration::from_secs(3);
 
 fn workload(scratch: &Scratch, clock: Clock) -> Arc<Workload> {
     println!("seed {SEED}");
@@ -48,4 +50,27 @@ async fn a_directory_from_400_writes_ago_has_lost_exactly_those() {
         assert_eq!(compared.lost, (401..=800).collect());
         write_400(&client).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_of_three_seconds_is_an_outage_of_at_least_that() {
+    let (scratch, clock) = (Scratch::new(), Clock::start());
+    let (mut node, work) = (TestNode::new(&scratch, 1, &[]), workload(&scratch, clock));
+    let client = start(&mut node);
+    work.preload(&client).await.unwrap();
+    let load = Load::with_clients(&work, std::slice::from_ref(&client), client.clone(), 20);
+    let service_since = async |us| {
+        until("sustained service", async || sustained(&work.samples(), us, 0, 10.0), Option::is_some).await.unwrap()
+    };
+    service_since(0).await;
+    let fault_us = clock.us();
+    node.signal(Signal::STOP);
+    let stopped_us = clock.us();
+    tokio::time::sleep(PAUSE).await;
+    node.signal(Signal::CONT);
+    let back_us = service_since(stopped_us).await;
+    load.stop().await;
+    let outage = outage_s(&work.samples(), fault_us, (back_us - fault_us) as f64 / 1e6);
+    assert!(outage >= PAUSE.as_secs_f64(), "{outage}");
+    assert_eq!(work.compare_so_far(&client).await.unwrap().0.counts.lost, 0);
 }

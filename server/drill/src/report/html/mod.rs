@@ -126,14 +126,12 @@ fn judge(run: &RunReport, is_kept: bool) -> Option<bool> {
 }
 
 fn meets_rpo(run: &RunReport) -> Option<bool> {
-    let is_within = run.rpo.seconds <= run.objectives.rpo_seconds && run.rpo.after_fault == 0;
-    let may_lose = run.objectives.allowed_loss == Allowed::Tail && run.prefix_rule_holds && run.keeps_bound;
-    judge(run, run.rpo.writes == 0 || (may_lose && is_within))
+    let is_tail = run.prefix_rule_holds && run.keeps_bound && run.rpo.after_fault == 0;
+    judge(run, run.objectives.meets_rpo(&run.rpo) && is_tail)
 }
 
 fn meets_rto(run: &RunReport) -> Option<bool> {
-    let is_within = |s: f64| s <= run.objectives.rto_seconds;
-    judge(run, run.recovery_s.is_some_and(is_within) && run.rto.longest_gap_after_s.is_none_or(is_within))
+    judge(run, run.objectives.meets_rto(run.outage_s))
 }
 
 /// Says how much data the runs had, because the time of a restore depends on it.
@@ -160,14 +158,11 @@ fn objectives(runs: &[RunReport]) -> Markup {
         0 => r
             .later_writes
             .map_or_else(|| "nothing".to_owned(), |n| format!("{} after the mistake", counted(n, "write"))),
-        // A single write spans no time.
-        1 => counted(1, "write"),
-        writes => format!("{:.2} s ({})", r.rpo.seconds, counted(writes, "write")),
+        _ => r.rpo.to_string(),
     };
     let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
-    let outage = |r: &RunReport| r.recovery_s.map(|s| s.max(r.rto.longest_gap_after_s.unwrap_or(0.0)));
     let time = |r: &RunReport| {
-        outage(r).map_or_else(
+        r.outage_s.map_or_else(
             || "not in time".to_owned(),
             |s| seconds(Some(s)) + if Some(s) > r.recovery_s { " (a later pause)" } else { "" },
         )
@@ -193,14 +188,13 @@ fn objectives(runs: &[RunReport]) -> Markup {
         ]
     };
     let table = Table {
-        head: &["scenario", "mode", "RPO objective", "lost", "RPO result", "RTO objective", "back after", "RTO result", "verdict"],
+        head: &["scenario", "mode", "RPO objective", "lost", "RPO result", "RTO objective", "outage", "RTO result", "verdict"],
         rows: runs.iter().map(row).collect(),
         remarks: vec![
             "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
-             Service is back when reads and writes succeed again at 90 % of the earlier rate; after a mistaken delete, at the \
-             first write of the restored node. If a later pause of writes was longer, that counts instead. A run also fails on a wrong \
-             value, a stale read, or a node that does not return."
+             A run also fails on a wrong value, a stale read, or a restarted node that does not catch up."
                 .to_owned(),
+            table::OUTAGE.to_owned(),
         ],
     };
     html! {
@@ -208,7 +202,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
             @if let Some(r) = worst(meets_rpo, &|r| r.rpo.seconds + r.later_writes.map_or(0.0, |_| f64::EPSILON)) {
                 (card(RPO, &loss(r), &rpo_objective(r), meets_rpo(r), &note(r)))
             }
-            @if let Some(r) = worst(meets_rto, &|r| outage(r).unwrap_or(f64::INFINITY)) {
+            @if let Some(r) = worst(meets_rto, &|r| r.outage_s.unwrap_or(f64::INFINITY)) {
                 (card(RTO, &time(r), &rto_objective(r), meets_rto(r), &note(r)))
             }
         }
