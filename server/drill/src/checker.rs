@@ -4,7 +4,7 @@
 //! cluster has, and in which order. A replay of those writes decides what every key must be.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
@@ -320,10 +320,15 @@ pub(crate) struct Rpo {
     pub(super) last_lost_lsn: Option<u64>,
     /// Lost writes that were sent after that fault, so the recovered system had acknowledged them.
     pub(crate) after_fault: u64,
+    /// Whether no write of the load before the fault has survived, so that a longer load could have lost more.
+    pub(crate) is_lower_bound: bool,
 }
 
 impl std::fmt::Display for Rpo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.is_lower_bound {
+            f.write_str("at least ")?;
+        }
         let writes = counted(self.writes, "write");
         // A time that is rounded to zero would look like no loss.
         if self.seconds < 0.005 { f.write_str(&writes) } else { write!(f, "{:.2} s ({writes})", self.seconds) }
@@ -343,7 +348,14 @@ pub(super) fn rpo(attempts: &[Attempt], c: &Comparison, faults_us: &[u64]) -> Rp
         first_lost_lsn: c.first_lost_lsn,
         last_lost_lsn: lost().filter_map(|a| a.acked().map(|(_, lsn)| lsn)).max(),
         after_fault: lost().filter(|a| a.sent_us > fault_us).count() as u64,
+        is_lower_bound: false,
     }
+}
+
+/// Whether writes are lost, and none has survived that was sent and acknowledged in this time.
+pub(super) fn has_lost_all(attempts: &[Attempt], c: &Comparison, time_us: Range<u64>) -> bool {
+    let is_inside = |a: &&Attempt| a.acked().is_some() && a.sent_us >= time_us.start && a.replied_us < time_us.end;
+    !c.lost.is_empty() && attempts.iter().filter(is_inside).all(|a| c.lost.contains(&a.id))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ mod own_report;
 mod region_loss;
 mod standby;
 pub mod two_sites;
+mod upload_cycle;
 mod zone_loss;
 
 use std::sync::Arc;
@@ -59,6 +60,8 @@ struct ScenarioRun<'a> {
     costs: Option<ModeCosts>,
     /// When each primary was gone, if that was later than the start of its fault. It could acknowledge writes until then.
     destroyed_us: Vec<u64>,
+    /// The longest time that a write can wait until it is in the repository, if the scenario loses all nodes.
+    worst_lag_s: Option<f64>,
     keeps_bound: bool,
     broken: Vec<String>,
     skipped: Vec<String>,
@@ -170,6 +173,7 @@ impl<'a> ScenarioRun<'a> {
             copies: None,
             costs: None,
             destroyed_us: Vec::new(),
+            worst_lag_s: None,
             keeps_bound: true,
             broken: Vec::new(),
             skipped: Vec::new(),
@@ -266,6 +270,13 @@ impl ScenarioRun<'_> {
         let at_us = self.mark(what);
         self.faults_us.push(at_us);
         Ok(at_us)
+    }
+
+    /// Records a fault that could not wait for the ledger's disk.
+    async fn past_fault(&mut self, at_us: u64, what: String) -> anyhow::Result<()> {
+        self.faults_us.push(at_us);
+        self.mark_at(at_us, what.clone());
+        self.work.ledger.record(&Entry::Mark { at_us, what }).await
     }
 
     /// Returns the seconds from the last fault to `at_us`.

@@ -21,6 +21,7 @@ pub(crate) struct Strategy {
     pub(crate) runs: usize,
     pub(crate) lost_writes: u64,
     pub(crate) lost_s: f64,
+    pub(crate) is_lower_bound: bool,
     /// `None` if service did not come back in one of the runs.
     pub(crate) first_write_s: Option<f64>,
     pub(crate) sustained_s: Option<f64>,
@@ -40,6 +41,7 @@ pub(super) fn worst_results(runs: &[RunReport]) -> Vec<Strategy> {
             runs: runs.len(),
             lost_writes: runs.iter().map(|r| r.rpo.writes).max()?,
             lost_s: longest(|r| Some(r.rpo.seconds))?,
+            is_lower_bound: runs.iter().any(|r| r.rpo.is_lower_bound),
             first_write_s: longest(|r| r.rto.first_write_s),
             sustained_s: longest(|r| r.rto.sustained_s),
             outage_s: longest(|r| r.outage_s),

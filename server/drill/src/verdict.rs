@@ -65,6 +65,8 @@ pub(super) struct Facts {
     pub(super) acked_before_fault: u64,
     pub(super) counts: Counts,
     pub(super) rpo: Rpo,
+    /// The loss that a fault at the very end of an upload would cause.
+    pub(super) worst_lag_s: Option<f64>,
     pub(super) stale_reads: u64,
     pub(super) prefix_rule_holds: bool,
     /// The figure that the RTO limits; `None` if service did not come back in time.
@@ -129,6 +131,13 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     if facts.acked_before_fault == 0 {
         partial.push("nothing was acknowledged before the fault, so nothing could be lost".to_owned());
     }
+    if rpo.is_lower_bound {
+        partial.push(format!("no write of the load has survived, so the loss is {rpo}; raise --duration"));
+    }
+    if let Some(s) = facts.worst_lag_s.filter(|s| *s >= objectives.rpo_seconds) {
+        let objective = objectives.rpo_seconds;
+        partial.push(format!("a fault at another moment could lose {s:.2} s, objective {objective} s"));
+    }
     if partial.is_empty() { (Verdict::Pass, partial) } else { (Verdict::Partial, partial) }
 }
 
@@ -187,6 +196,9 @@ mod tests {
     fn a_skipped_check_is_not_a_pass() {
         assert_eq!(verdict(Allowed::Nothing, |f| f.skipped.push("no replicas".into())), Verdict::Partial);
         assert_eq!(verdict(Allowed::Nothing, |f| f.acked_before_fault = 0), Verdict::Partial);
+        assert_eq!(verdict(Allowed::Tail, |f| f.rpo.is_lower_bound = true), Verdict::Partial);
+        assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(5.0)), Verdict::Partial);
+        assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(4.9)), Verdict::Pass);
         let both = |f: &mut Facts| {
             f.skipped.push("no replicas".into());
             f.counts.wrong = 1;

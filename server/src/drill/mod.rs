@@ -70,7 +70,7 @@ Examples:
   mainstay drill run primary-crash --mode async --max-lag 100ms --repeat 50
   mainstay drill run all --report ./new --compare ./old/report.json
   mainstay drill run modes --delay 2ms,60ms
-  mainstay drill run region-loss --scratch-repository s3://bucket/drills --rpo-seconds 1
+  mainstay drill run region-loss --scratch-repository s3://bucket/drills --rpo-seconds 2
   # On your own cluster:
   mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo ./crash.sh'
   # With your own backups:
@@ -142,7 +142,7 @@ pub struct DrillArgs {
     #[arg(help_heading = LOAD)]
     #[arg(long, default_value_t = WRITES_PER_SECOND, value_parser = clap::value_parser!(u32).range(1..=100_000), value_name = "N")]
     writes_per_second: u32,
-    /// Time under load of one run, half of it before the fault; recovery time is added
+    /// Time under load of one run, half of it before the fault; the recovery and any wait for an upload are added
     #[arg(help_heading = LOAD)]
     #[arg(long, default_value = "5s", value_parser = duration, value_name = "DURATION")]
     duration: Duration,

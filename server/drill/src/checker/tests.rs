@@ -85,6 +85,14 @@ fn only_a_loss_in_the_middle_breaks_the_prefix_rule() {
 }
 
 #[test]
+fn a_loss_of_the_whole_load_is_noticed() {
+    let attempts = nine();
+    // The first two writes load the data set.
+    let has_lost_load = |kept| has_lost_all(&attempts, &evaluate(&attempts, &after(&attempts[..kept])), 3000..20_000);
+    assert_eq!([2, 3, 9].map(has_lost_load), [true, false, false]);
+}
+
+#[test]
 fn writes_after_the_fault_are_counted_separately() {
     let mut attempts = nine();
     attempts.extend([20, 21].map(|id| attempt(id, vec![put(id, "n")], ack(2, id))));

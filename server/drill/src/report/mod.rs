@@ -268,6 +268,8 @@ pub(crate) struct RunReport {
     pub(super) refused: u64,
     pub(super) unknown: u64,
     pub(crate) rpo: Rpo,
+    /// If all nodes were lost: the longest time that a write can wait until it is in the repository, including its upload.
+    pub(crate) worst_lag_s: Option<f64>,
     pub(crate) rto: Rto,
     /// The figure that is compared with the RTO: `recovery_s`, or a longer pause of writes. `None` if service did not come back in time.
     pub(crate) outage_s: Option<f64>,

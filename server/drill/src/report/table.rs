@@ -24,6 +24,10 @@ pub fn seconds(s: Option<f64>) -> String {
     s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s").replace("-0.00", "0.00"))
 }
 
+fn lost_time(s: f64, is_lower_bound: bool) -> String {
+    format!("{}{s:.2} s", if is_lower_bound { "at least " } else { "" })
+}
+
 pub(crate) fn to_the_second(time: &str) -> String {
     time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
 }
@@ -98,7 +102,9 @@ fn remarks(r: &RunReport) -> Vec<String> {
             counted(n, "write")
         )
     });
-    let all = gap.into_iter().chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
+    let lag = r.worst_lag_s.map(|s| format!("a write can wait up to {s:.2} s until it is in the surviving bucket"));
+    let all =
+        gap.into_iter().chain(lag).chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
 }
 
@@ -123,7 +129,7 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.seed.to_string(),
             r.acked.to_string(),
             r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
-            seconds(Some(r.rpo.seconds)),
+            lost_time(r.rpo.seconds, r.rpo.is_lower_bound),
             seconds(r.rto.first_read_s),
             seconds(r.rto.first_write_s),
             seconds(r.outage_s),
@@ -170,7 +176,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
             ms(&costs.latency, |l| l.p99_ms),
             ms(&costs.latency_with_slow_replica, |l| l.p50_ms),
             r.rpo.writes.to_string(),
-            seconds(Some(r.rpo.seconds)),
+            lost_time(r.rpo.seconds, r.rpo.is_lower_bound),
             seconds(r.rto.first_write_s),
             seconds(r.outage_s),
             if costs.needs_operator { "manual" } else { "automatic" }.to_owned(),
@@ -319,7 +325,7 @@ fn strategies(strategies: &[Strategy]) -> Table {
             s.strategy.to_owned(),
             s.runs.to_string(),
             s.lost_writes.to_string(),
-            seconds(Some(s.lost_s)),
+            lost_time(s.lost_s, s.is_lower_bound),
             seconds(s.first_write_s),
             seconds(s.outage_s),
             copies(|c| c.all),

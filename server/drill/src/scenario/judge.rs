@@ -2,7 +2,7 @@
 
 use super::{ReadBack, ScenarioRun, bounded_loss};
 use crate::Scenario;
-use crate::checker::{Comparison, Contents, Expected, compare, rpo};
+use crate::checker::{Comparison, Contents, Expected, compare, has_lost_all, rpo};
 use crate::ledger::{self, Recorded, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, Rto, RunReport, steps};
@@ -50,7 +50,10 @@ impl ScenarioRun<'_> {
         self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
         let ends_us = if self.destroyed_us.is_empty() { &self.faults_us } else { &self.destroyed_us };
-        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, ends_us));
+        let mut rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, ends_us));
+        let samples = self.work.samples();
+        let load_us = samples.iter().map(|s| s.sent_us).min().unwrap_or(0);
+        rpo.is_lower_bound = has_lost_all(&recorded.attempts, &compared, load_us..fault_us);
         if let Some(pitr) = &mut self.pitr {
             let c = &compared.counts;
             pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
@@ -65,9 +68,10 @@ impl ScenarioRun<'_> {
             acked_before_fault,
             counts: compared.counts.clone(),
             rpo,
+            worst_lag_s: self.worst_lag_s,
             stale_reads: compared.stale_reads,
             prefix_rule_holds: compared.prefix_rule_holds(),
-            outage_s: self.recovery_s().map(|s| outage_s(&self.work.samples(), fault_us, s)),
+            outage_s: self.recovery_s().map(|s| outage_s(&samples, fault_us, s)),
             broken: std::mem::take(&mut self.broken),
             skipped: std::mem::take(&mut self.skipped),
         };
@@ -108,6 +112,7 @@ impl ScenarioRun<'_> {
             refused,
             unknown,
             rpo: facts.rpo,
+            worst_lag_s: self.worst_lag_s,
             outage_s: facts.outage_s,
             recovery_s: self.recovery_s(),
             steps: steps(&self.rto.step_ends, (last_step, self.recovery_s())),

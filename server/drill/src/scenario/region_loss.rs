@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use mainstay_client::Client;
 use mainstay_status::format::time::{now_us, utc};
+use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, own_report, standby};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, own_report, standby, upload_cycle};
 use crate::catalog::Scenario;
 use crate::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
 use crate::measure::{SampleKind, first};
@@ -95,11 +96,12 @@ async fn copied_lsn(client: &Client) -> Option<u64> {
 /// Destroys what the scenario loses.
 async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<()> {
     let loses_bucket = run.scenario == Scenario::AccountLoss;
-    if loses_bucket {
-        run.archived_before = wait_for("the status of the copy", STEP_TIMEOUT, || copied_lsn(client)).await?;
-    }
+    upload_cycle::await_worst_moment(run, client).await?;
+    let fault_us = run.clock.us();
+    cluster.nodes.iter().try_for_each(|node| node.signal(Signal::KILL))?;
+    run.destroyed_us.push(run.clock.us());
     let bucket = if loses_bucket { " and the first bucket" } else { "" };
-    run.fault(&format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
+    run.past_fault(fault_us, format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
     run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
     lose_region(cluster).await?;
     if loses_bucket {

@@ -9,7 +9,7 @@ use mainstay_drill::ledger::Ledger;
 use mainstay_drill::measure::{Clock, outage_s, sustained};
 use mainstay_drill::workload::{Load, Workload};
 
-use crate::support::{PATIENCE, Scratch, Signal, TestNode, until};
+use crate::support::{PATIENCE, Scratch, Signal, TestNode, json, until};
 
 const SEED: u64 = 1;
 const PAUSE: Duration = Duration::from_secs(3);
@@ -73,4 +73,15 @@ async fn a_pause_of_three_seconds_is_an_outage_of_at_least_that() {
     let outage = outage_s(&work.samples(), fault_us, (back_us - fault_us) as f64 / 1e6);
     assert!(outage >= PAUSE.as_secs_f64(), "{outage}");
     assert_eq!(work.compare_so_far(&client).await.unwrap().0.counts.lost, 0);
+}
+
+#[test]
+fn an_archive_interval_of_ten_seconds_fails_an_rpo_of_five() {
+    let drill = "drill run region-loss --archive-interval-ms 10000 --rpo-seconds 5 \
+                 --nodes 1 --mode async --records 100 --duration 2s --writes-per-second 20";
+    let report = json(&drill.split(' ').collect::<Vec<_>>(), &[4]);
+    let (run, rpo) = (&report["runs"][0], &report["runs"][0]["rpo"]);
+    assert!(run["reasons"].to_string().contains("writes), objective 5 s"), "{run:#}");
+    assert!(rpo["seconds"].as_f64() > Some(5.0) && rpo["is_lower_bound"] == false, "{run:#}");
+    assert!(run["worst_lag_s"].as_f64() >= Some(10.0) && run["counts"]["resurrected"] == 0, "{run:#}");
 }
