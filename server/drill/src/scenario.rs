@@ -1,6 +1,7 @@
 //! A run of a scenario: the steps that all scenarios share. An error before
 //! the fault ends the drill. An error after it fails the run. Nodes are observed only from outside.
 
+mod at_risk;
 mod bounded_loss;
 mod bucket_loss;
 pub mod demo;
@@ -62,6 +63,8 @@ struct ScenarioRun<'a> {
     destroyed_us: Vec<u64>,
     /// The longest time that a write can wait until it is in the repository, if the scenario loses all nodes.
     worst_lag_s: Option<f64>,
+    /// The sum for all faults. `None` if the scenario holds back no data.
+    writes_at_risk: Option<u64>,
     keeps_bound: bool,
     broken: Vec<String>,
     skipped: Vec<String>,
@@ -174,6 +177,7 @@ impl<'a> ScenarioRun<'a> {
             costs: None,
             destroyed_us: Vec::new(),
             worst_lag_s: None,
+            writes_at_risk: None,
             keeps_bound: true,
             broken: Vec::new(),
             skipped: Vec::new(),
@@ -244,6 +248,10 @@ impl ScenarioRun<'_> {
     fn result(&mut self, text: String) {
         self.mark(text.clone());
         self.results.push(text);
+    }
+
+    fn add_writes_at_risk(&mut self, writes: u64) {
+        *self.writes_at_risk.get_or_insert(0) += writes;
     }
 
     /// Counts the copies of the data right before a fault: those of all nodes, and of those that the fault will spare.

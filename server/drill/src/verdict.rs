@@ -64,6 +64,7 @@ impl Objectives {
 pub(super) struct Facts {
     pub(super) acked_before_fault: u64,
     pub(super) counts: Counts,
+    pub(super) writes_at_risk: Option<u64>,
     pub(super) rpo: Rpo,
     /// The loss that a fault at the very end of an upload would cause.
     pub(super) worst_lag_s: Option<f64>,
@@ -130,6 +131,9 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     let mut partial = facts.skipped.clone();
     if facts.acked_before_fault == 0 {
         partial.push("nothing was acknowledged before the fault, so nothing could be lost".to_owned());
+    }
+    if facts.writes_at_risk == Some(0) {
+        partial.push("no write was at risk while the data was held back; raise --writes-per-second".to_owned());
     }
     if rpo.is_lower_bound {
         partial.push(format!("no write of the load has survived, so the loss is {rpo}; raise --duration"));
@@ -199,6 +203,7 @@ mod tests {
         assert_eq!(verdict(Allowed::Tail, |f| f.rpo.is_lower_bound = true), Verdict::Partial);
         assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(5.0)), Verdict::Partial);
         assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(4.9)), Verdict::Pass);
+        assert_eq!(verdict(Allowed::Nothing, |f| f.writes_at_risk = Some(0)), Verdict::Partial);
         let both = |f: &mut Facts| {
             f.skipped.push("no replicas".into());
             f.counts.wrong = 1;

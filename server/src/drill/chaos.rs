@@ -134,10 +134,5 @@ fn table(report: &ChaosReport) -> Table {
 }
 
 fn remarks(report: &ChaosReport) -> String {
-    let bound = report
-        .loss_rate_at_most
-        .filter(|most| *most < 1.0)
-        .map(|most| format!("\n  at most {:.1} % of such faults lose data (95 % confidence)", most * 100.0));
-    let verdict = verdict_text(report.verdict, &report.reasons);
-    format!("{}\n{verdict}{}", measured_text(&report.measured), bound.unwrap_or_default())
+    format!("{}\n{}", measured_text(&report.measured), verdict_text(report.verdict, &report.reasons))
 }

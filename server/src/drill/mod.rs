@@ -388,7 +388,7 @@ fn list() -> Vec<[&'static str; 3]> {
     let restore = [
         "restore",
         "none: your own backups are restored into a scratch directory",
-        "the restore meets your RPO and RTO",
+        "the restore of one node meets your RPO and RTO",
     ];
     let scenarios = Scenario::ALL.map(Scenario::about).map(|s| [s.name, s.fault, s.must_hold]);
     scenarios.into_iter().chain([chaos, restore]).chain(linked::LIST).collect()

@@ -47,6 +47,16 @@ fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
             "{page}"
         );
     }
+    assert!(!page.contains("-0.00") && page.contains("page cache"), "{page}");
+    for run in runs {
+        let name = format!(">{}: {}</td>", run["scenario"].as_str().unwrap(), run["mode"].as_str().unwrap());
+        assert_eq!(page.matches(&name).count(), 1, "{page}");
+        let outage = run["outage_s"].as_f64().map(|s| format!("{s:.2} s")).unwrap_or_default();
+        assert!(page.contains(&outage) && printed.contains(&outage), "{outage}: {printed}");
+        if run["scenario"] == "primary-crash" && run["max_lag"].is_null() {
+            assert!([&page, printed].iter().all(|text| text.contains("mainly measures time")), "{printed}");
+        }
+    }
     let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains(" lost; none may be");
     if runs.iter().any(has_lost) {
         assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");
@@ -71,6 +81,7 @@ fn has_passed(code: i32, report: &serde_json::Value) {
     }
     assert!(run["acked"].as_u64().unwrap() > 50 && run["rto"]["first_write_s"].as_f64().unwrap() > 0.0, "{run:#}");
     assert_eq!((run["counts"]["torn"].as_u64(), run["counts"]["wrong"].as_u64()), (Some(0), Some(0)), "{run:#}");
+    assert!(run["outage_s"].as_f64() >= run["rto"]["first_write_s"].as_f64(), "{run:#}");
     assert_eq!(report["schema"], 1);
 }
 
@@ -98,7 +109,11 @@ fn a_primary_crash_loses_nothing_in_quorum_and_sync() {
 
 #[test]
 fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
-    passes(&["primary-crash", "--mode", "async"]);
+    let (code, report) = drill(&["primary-crash", "--mode", "async"]);
+    has_passed(code, &report);
+    let step = &report["runs"][0]["steps"][0];
+    assert!(step["name"] == "wait for the operator" && step["seconds"].as_f64() >= Some(2.0), "{report:#}");
+    assert_eq!(report["summary"][0].get("loss_rate_at_most"), Some(&serde_json::Value::Null));
 }
 
 #[test]
@@ -165,6 +180,7 @@ fn two_sites_lose_nothing_in_a_stall_only_if_writes_wait() {
     let (code, report) = drill(&["two-sites"]);
     has_passed(code, &report);
     assert_eq!(report["runs"][0]["results"].to_string().matches("called the data safe").count(), 2, "{report:#}");
+    assert!(report["runs"][0]["outage_s"].as_f64() > Some(2.0), "the stall counts: {report:#}");
 
     let (code, report) = drill(&["two-sites", "--degrade-after", "0s"]);
     let run = &report["runs"][0];
@@ -183,6 +199,7 @@ fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
     assert_eq!(modes, ["sync", "semi-sync:1", "quorum", "async, max-lag 100ms", "async"]);
     assert!(runs[..3].iter().all(|run| run["rpo"]["writes"] == 0), "{report:#}");
     assert!(runs[3..].iter().any(|run| run["rpo"]["writes"] != 0), "the lines held back nothing: {report:#}");
+    assert!(runs.iter().all(|run| run["writes_at_risk"].as_u64() > Some(0)), "{report:#}");
     let spans_time = |run: &serde_json::Value| run["rpo"]["writes"].as_u64() < Some(2) || run["rpo"]["seconds"] != 0.0;
     assert!(runs.iter().all(spans_time), "{report:#}");
     // A busy machine only adds to a latency, so only its lower bound is checked.

@@ -105,8 +105,8 @@ pub struct ChaosReport {
     pub(crate) cluster: String,
     pub(crate) mode: String,
     seed: u64,
-    /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` unless the run passed.
-    pub loss_rate_at_most: Option<f64>,
+    /// Always `null`: the faults of a drill are no random sample of real ones. Programs may still read the field.
+    loss_rate_at_most: (),
     pub summary: Vec<FaultSummary>,
     faults: VecDeque<FaultReport>,
     #[serde(flatten)]
@@ -363,7 +363,6 @@ impl<'a> Chaos<'a> {
             unchecked.push(format!("`{}` {why}", kind.fault));
         }
         let (verdict, reasons) = judge(failed, unchecked);
-        let with_effect: u64 = summary.iter().map(|k| k.had_effect).sum();
         ChaosReport {
             verdict,
             reasons,
@@ -371,7 +370,7 @@ impl<'a> Chaos<'a> {
             cluster: primary.cluster_id.clone(),
             mode: primary.mode.clone(),
             seed: self.options.seed,
-            loss_rate_at_most: (verdict == Verdict::Pass).then(|| (3.0 / with_effect as f64).min(1.0)),
+            loss_rate_at_most: (),
             summary,
             faults: self.faults,
             measured,

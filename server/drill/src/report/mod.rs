@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::Serialize;
 
+use super::Scenario;
 use super::checker::{Counts, Rpo};
 use super::fault::Sabotage;
 use super::measure::{Latency, Step};
@@ -20,6 +21,9 @@ use super::verdict::{Objectives, Verdict};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
 pub(super) const SCHEMA: u32 = 1;
+
+/// The step of a recovery that stands in for the time that a person needs.
+pub(super) const OPERATOR_STEP: &str = "wait for the operator";
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]
@@ -95,7 +99,7 @@ pub(crate) struct ModeCosts {
     pub(crate) near_ms: f64,
     pub(crate) far_ms: f64,
     pub(crate) slow_ms: f64,
-    /// How long the lines held back the data of the primary before it was destroyed.
+    /// The least time for which the lines held back the data of the primary before it was destroyed.
     pub(crate) held_back_ms: f64,
     pub(crate) latency: Option<Latency>,
     pub(crate) latency_with_slow_replica: Option<Latency>,
@@ -267,6 +271,8 @@ pub(crate) struct RunReport {
     pub(crate) acked: u64,
     pub(super) refused: u64,
     pub(super) unknown: u64,
+    /// Writes that only the failing nodes had, acknowledged or not. `None` if the scenario holds back no data.
+    pub(crate) writes_at_risk: Option<u64>,
     pub(crate) rpo: Rpo,
     /// If all nodes were lost: the longest time that a write can wait until it is in the repository, including its upload.
     pub(crate) worst_lag_s: Option<f64>,
@@ -316,6 +322,12 @@ pub(crate) struct RunReport {
 }
 
 impl RunReport {
+    /// Whether the fault could hardly have lost a write, because it neither holds back data nor needs a restore.
+    pub(crate) fn mainly_measures_time(&self) -> bool {
+        let restores = |s: Scenario| s.loses_region() || s == Scenario::FatFinger;
+        self.writes_at_risk.is_none() && !Scenario::named(self.scenario).is_some_and(restores)
+    }
+
     /// Returns the times of each fault.
     pub(crate) fn clocks(&self) -> Vec<&Rto> {
         if self.recoveries.is_empty() { vec![&self.rto] } else { self.recoveries.iter().map(|r| &r.rto).collect() }
@@ -330,8 +342,8 @@ pub(crate) struct Summary {
     pub(crate) runs: usize,
     pub(crate) faults: usize,
     pub(crate) runs_with_loss: usize,
-    /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` if data was lost.
-    pub(crate) loss_rate_at_most: Option<f64>,
+    /// Always `null`: the faults of a drill are no random sample of real ones. Programs may still read the field.
+    loss_rate_at_most: (),
     pub(crate) first_write_median_s: Option<f64>,
     pub(crate) first_write_max_s: Option<f64>,
 }
@@ -353,7 +365,7 @@ pub(super) fn summary(runs: &[RunReport]) -> Vec<Summary> {
             runs: runs.len(),
             faults: clocks.len(),
             runs_with_loss: with_loss,
-            loss_rate_at_most: (with_loss == 0).then(|| (3.0 / clocks.len() as f64).min(1.0)),
+            loss_rate_at_most: (),
             first_write_median_s: first_write.get(first_write.len() / 2).copied(),
             first_write_max_s: first_write.last().copied(),
         }

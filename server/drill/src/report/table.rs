@@ -8,7 +8,7 @@ use crate::comparison::Comparison;
 use crate::linked::report::{LinkedReport, Tail};
 use crate::measure::Latency;
 use crate::page::{Table, met};
-use crate::report::{Copies, DrillReport, ModeCosts, RunReport};
+use crate::report::{Copies, DrillReport, ModeCosts, OPERATOR_STEP, RunReport};
 use crate::restore::{Basis, Check, RestoreReport};
 use crate::strategies::Strategy;
 
@@ -18,6 +18,11 @@ const NOTABLE_GAP_S: f64 = 1.0;
 /// Explains the column `outage`.
 pub(super) const OUTAGE: &str = "OUTAGE is compared with the RTO. It lasts from the fault until reads and writes succeed again at 90 % \
      of the earlier rate; in fat-finger, until the first write. If writes paused for longer at another time, that pause counts instead.";
+
+const AT_RISK: &str = "AT RISK counts the writes, acknowledged or not, that only the failing nodes had while the drill held back their data.";
+/// What `drill run restore` leaves out.
+const ONE_NODE: &str = "The RTO is that of one node. A cluster of several takes no write until it has copied the data to a \
+     second node; see the runbook all-nodes-lost.";
 
 /// Formats a time, which may not have been measured.
 pub fn seconds(s: Option<f64>) -> String {
@@ -80,14 +85,24 @@ pub(crate) fn scenarios(report: &DrillReport) -> Table {
                 "{name} {mode}: {faults} faults, first write after {median:.2} s (median), {max:.2} s (maximum)"
             ));
         }
-        if let Some(most) = s.loss_rate_at_most.filter(|most| *most < 1.0) {
-            let share = most * 100.0;
-            out.push(format!(
-                "{name} {mode}: no loss in {faults} faults, so at most {share:.0} % of such faults lose data (95 % confidence)"
-            ));
-        }
     }
     table
+}
+
+pub(super) fn at_risk(r: &RunReport) -> String {
+    r.writes_at_risk.map_or_else(|| "-".to_owned(), |n| n.to_string())
+}
+
+/// Explains the column `at risk`, and names the scenarios whose lack of a loss proves little.
+pub(super) fn risk_notes(runs: &[&RunReport]) -> Vec<String> {
+    let mut names: Vec<_> = runs.iter().filter(|r| r.mainly_measures_time()).map(|r| r.scenario).collect();
+    names.dedup();
+    let mainly_time = format!(
+        "In {}, the drill mainly measures time, because hardly a write is at risk. `mainstay drill run modes` shows what each mode loses.",
+        names.join(", ")
+    );
+    let column = runs.iter().any(|r| r.writes_at_risk.is_some()).then(|| AT_RISK.to_owned());
+    column.into_iter().chain((!names.is_empty()).then_some(mainly_time)).collect()
 }
 
 /// Returns what is unusual about a run, and why it has not passed.
@@ -103,8 +118,16 @@ fn remarks(r: &RunReport) -> Vec<String> {
         )
     });
     let lag = r.worst_lag_s.map(|s| format!("a write can wait up to {s:.2} s until it is in the surviving bucket"));
-    let all =
-        gap.into_iter().chain(lag).chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
+    let operator = r.steps.iter().find(|step| step.name == OPERATOR_STEP).map(|step| {
+        format!("no other node takes over; the outage includes {:.0} s until an operator brings back the primary with its disk", step.seconds)
+    });
+    let all = gap
+        .into_iter()
+        .chain(lag)
+        .chain(operator)
+        .chain(later)
+        .chain(r.results.iter().chain(&r.reasons).cloned())
+        .chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
 }
 
@@ -114,6 +137,7 @@ fn runs(runs: &[&RunReport]) -> Table {
         "mode",
         "seed",
         "acked",
+        "at risk",
         "lost writes",
         "lost time",
         "first read",
@@ -128,6 +152,7 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.mode.clone(),
             r.seed.to_string(),
             r.acked.to_string(),
+            at_risk(r),
             r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
             lost_time(r.rpo.seconds, r.rpo.is_lower_bound),
             seconds(r.rto.first_read_s),
@@ -138,7 +163,7 @@ fn runs(runs: &[&RunReport]) -> Table {
         ]
     };
     let meaning = format!("{OUTAGE} At RE-PROTECTED, all copies have caught up.");
-    let remarks = (!runs.is_empty()).then_some(meaning).into_iter().collect();
+    let remarks = (!runs.is_empty()).then_some(meaning).into_iter().chain(risk_notes(runs)).collect();
     Table { head, rows: runs.iter().map(row).collect(), remarks }
 }
 
@@ -159,6 +184,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
         "median",
         "p99",
         "slow replica",
+        "at risk",
         "lost writes",
         "lost time",
         "next write",
@@ -175,6 +201,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
             ms(&costs.latency, |l| l.p50_ms),
             ms(&costs.latency, |l| l.p99_ms),
             ms(&costs.latency_with_slow_replica, |l| l.p50_ms),
+            at_risk(r),
             r.rpo.writes.to_string(),
             lost_time(r.rpo.seconds, r.rpo.is_lower_bound),
             seconds(r.rto.first_write_s),
@@ -187,9 +214,10 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
         format!("Write latency with one replica {near_ms} ms away (round trip), and the rest {far_ms} ms."),
         format!("SLOW REPLICA is the median while the near one is {slow_ms} ms away."),
         format!(
-            "In every mode, the network holds back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
+            "In every mode, the network holds back the primary's data for at least {held_back_ms} ms; then it is destroyed with its disk."
         ),
-        format!("NEXT WRITE and OUTAGE include that time. For a manual failover, add the time that a person needs."),
+        "NEXT WRITE and OUTAGE include that time. For a manual failover, add the time that a person needs.".to_owned(),
+        AT_RISK.to_owned(),
     ];
     notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
     Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
@@ -222,6 +250,7 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
         let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
         table.remarks.push(format!("restored timeline {timeline} to LSN {lsn} ({at})"));
         table.remarks.push(format!("{keys}fetched: {bytes}, replayed records: {records}"));
+        table.remarks.push(ONE_NODE.to_owned());
     }
     let ahead =
         |s| format!("the cluster's time was {s:.1} s ahead of the repository's clock, so the age includes that");

@@ -13,14 +13,14 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::max_lag::max_lag_message;
 use rustix::process::Signal;
 
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::checker::{Comparison, Rpo};
 use crate::ledger::{Attempt, Reply};
 use crate::measure::first_write_of_epoch_after;
 use crate::network::{Cut, Direction};
 use crate::scratch::{Cluster, primary, wait_for, wait_for_full_recovery};
 
-/// How long the records of the primary are held back before it is killed. Its leases end at about that time.
+/// The least time for which the records of the primary are held back before it is killed. Its leases end at about that time.
 const HOLD_TIME: Duration = Duration::from_millis(250);
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
@@ -68,7 +68,8 @@ async fn kill(
     let fault_us = run.fault(what.clone()).await?;
     if let Some(network) = network {
         network.cut(Some(Cut { site: id, direction: Direction::From }));
-        tokio::time::sleep(HOLD_TIME).await;
+        run.add_writes_at_risk(at_risk::await_writes(cluster, client, &[id], HOLD_TIME).await);
+        run.end_step("hold back the data", run.clock.us());
     }
     cluster.node(id)?.signal(Signal::KILL)?;
     let killed_us = run.clock.us();

@@ -11,10 +11,11 @@ use futures::future::select_ok;
 use mainstay_client::Client;
 use rustix::process::Signal;
 
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::Scenario;
 use crate::measure::{SampleKind, first, first_failure};
 use crate::network::{Cut, Direction};
+use crate::report::OPERATOR_STEP;
 use crate::scratch::{Cluster, wait_for, wait_for_full_recovery};
 use crate::workload::Load;
 
@@ -126,6 +127,9 @@ pub(super) async fn recover(
     if needs_operator {
         tokio::time::sleep(OPERATOR_TAKES).await;
     } else if hits_primary {
+        if matches!(fault, Fault::Cut(Direction::Both | Direction::From)) {
+            run.add_writes_at_risk(at_risk::await_writes(cluster, client, &[id], at_risk::HOLD_TIME).await);
+        }
         let clock = run.clock;
         let leads = async { new_primary(cluster, id, client, epoch).await.map(|()| clock.us()) };
         let (leads, _) = tokio::join!(leads, run.await_sustained(begun_us, old_epoch));
@@ -142,7 +146,7 @@ pub(super) async fn recover(
         run.await_sustained(begun_us, old_epoch).await;
         // A primary that is cut off goes on writing, and one that stops hands over.
         if run.rto.first_write_s > Some(run.since_fault(ended_us)) {
-            run.end_step("wait for the operator", ended_us);
+            run.end_step(OPERATOR_STEP, ended_us);
         }
     }
 

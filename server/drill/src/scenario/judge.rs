@@ -67,6 +67,8 @@ impl ScenarioRun<'_> {
         let facts = Facts {
             acked_before_fault,
             counts: compared.counts.clone(),
+            // A write can arrive between the count and the kill. If it is lost, it was at risk, too.
+            writes_at_risk: self.writes_at_risk.map(|writes| writes.max(rpo.writes)),
             rpo,
             worst_lag_s: self.worst_lag_s,
             stale_reads: compared.stale_reads,
@@ -112,6 +114,7 @@ impl ScenarioRun<'_> {
             refused,
             unknown,
             rpo: facts.rpo,
+            writes_at_risk: facts.writes_at_risk,
             worst_lag_s: self.worst_lag_s,
             outage_s: facts.outage_s,
             recovery_s: self.recovery_s(),

@@ -12,6 +12,7 @@ use anyhow::Context;
 use mainstay_replication::policy::MaxLag;
 use rustix::process::Signal;
 
+use super::at_risk::{self, HOLD_TIME};
 use super::bounded_loss::set_bound;
 use super::{ReadBack, ScenarioRun};
 use crate::busy;
@@ -28,8 +29,6 @@ pub const DELAY: [Duration; 2] = [Duration::from_millis(1), Duration::from_milli
 pub const DELAY_MAX: Duration = Duration::from_millis(100);
 /// How much longer than a far replica the near one takes while it is slow.
 const SLOWER_BY: Duration = Duration::from_millis(80);
-/// How long the data of the primary is held back before it is destroyed.
-const HOLD_TIME: Duration = Duration::from_millis(200);
 /// The bound of `async`, unless the user gives one.
 const MAX_LAG: MaxLag = MaxLag::Time(Duration::from_millis(100));
 const PRIMARY: u32 = 1;
@@ -53,7 +52,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let held_us = run.fault("the network holds back the data of the primary").await?;
     run.rto.basis = "from the moment when the network holds back the data";
     network.cut(Some(Cut { site: PRIMARY, direction: Direction::From }));
-    tokio::time::sleep(HOLD_TIME).await;
+    run.add_writes_at_risk(at_risk::await_writes(&cluster, &client, &[PRIMARY], HOLD_TIME).await);
     let primary = cluster.node(PRIMARY)?;
     primary.signal(Signal::KILL)?;
     let destroyed_us = run.mark("SIGKILL to the primary; its directory is deleted");

@@ -12,7 +12,7 @@ use mainstay_client::{Client, StatusResponse};
 use mainstay_status::format::time;
 
 use super::failover::new_primary;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::measure::{SampleKind, first};
 use crate::network::{Cut, Direction, Network};
 use crate::scratch::{Cluster, ScratchNode, primary, wait_for};
@@ -66,7 +66,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     until_protected(&client).await?;
 
     let stalled = stall(run, &network, &client).await?;
-    run.mark(A.destruction());
+    run.add_writes_at_risk(at_risk::await_writes(&cluster, &client, &A.nodes, LAST_MOMENT).await);
+    let destroyed_us = run.mark(A.destruction());
+    run.end_step("the lines stall", destroyed_us);
     let is_safe = lose(run, &mut cluster, &network, &client, A, &stalled).await?;
     if is_safe {
         rebuild(run, &mut cluster, &network, &client).await?;
@@ -114,10 +116,7 @@ async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) ->
         waits || s.members.iter().all(|m| m.zone != B.zone || !m.in_sync)
     };
     let look = || async { Some(primary(client).await?.1).filter(has_decided) };
-    let status = wait_for("the primary to notice the stall", STEP_TIMEOUT, look).await?;
-    tokio::time::sleep(LAST_MOMENT).await;
-    run.end_step("the lines stall", run.clock.us());
-    Ok(status)
+    wait_for("the primary to notice the stall", STEP_TIMEOUT, look).await
 }
 
 /// Destroys the primary's site, and waits until the other one serves. Returns whether the status has called the data safe.

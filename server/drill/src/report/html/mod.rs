@@ -18,6 +18,9 @@ use crate::{Allowed, Scenario, Verdict, linked};
 const TITLE: &str = "Mainstay recovery drill";
 const RPO: &str = "RPO: how much was lost?";
 const RTO: &str = "RTO: how long until service was back?";
+const PAGE_CACHE: &str = "A kill is not a power failure. The operating system keeps its page cache, so even data that a node has not \
+     synced survives. The drill cannot show whether your disks keep what was synced.";
+const TIME_TO_NOTICE: &str = "The drill begins a restore at once. Add the time that you need to notice the disaster, to decide, and to get new machines.";
 /// Maximum number of events that are listed for a run. `report.json` has all.
 const EVENTS_MAX: usize = 60;
 
@@ -37,8 +40,8 @@ pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
     let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
     let body = html! {
         @if let Some(restore) = &report.restore { (restored(restore)) }
-        @if !report.runs.is_empty() { p { (data_size(&report.runs)) } (objectives(&report.runs)) }
-        @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) }
+        @if !report.runs.is_empty() { p { (data_size(&report.runs)) } (objectives(&report.runs)) (method()) }
+        @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) p { (PAGE_CACHE) } }
         @if let Some(comparison) = &report.comparison {
             h2 { "Changes since the earlier drill" }
             (table::changes(comparison).html())
@@ -112,8 +115,9 @@ fn restored(report: &RestoreReport) -> Markup {
         }
         .objectives {
             (card(title, report.rpo, note))
-            (card(RTO, report.rto, "From the start of the restore until its node had served a read and a write."))
+            (card(RTO, report.rto, "From the start of the restore until one node had served a read and a write."))
         }
+        p { (TIME_TO_NOTICE) }
         h2 { "Restore from the repository" }
         (table::restore(report).html())
         (steps(&report.steps))
@@ -144,6 +148,26 @@ fn data_size(runs: &[RunReport]) -> String {
     )
 }
 
+/// Returns a name that no other run has.
+fn name(run: &RunReport, all: &[RunReport]) -> String {
+    let is_repeated = all.iter().any(|r| (r.scenario, &r.mode) == (run.scenario, &run.mode) && r.seed != run.seed);
+    let seed = if is_repeated { format!(", seed {}", run.seed) } else { String::new() };
+    format!("{}: {}{seed}", run.scenario, run.mode)
+}
+
+fn method() -> Markup {
+    html! {
+        h2 { "What the drill checks, and what it cannot see" }
+        p {
+            "The drill records each write in a ledger outside the cluster. Each write also stores a receipt, so it is counted as lost \
+             even if its key was overwritten later. A run also fails on a wrong value, a stale read, or a restarted node that does \
+             not catch up."
+        }
+        p { (PAGE_CACHE) }
+        p { (TIME_TO_NOTICE) }
+    }
+}
+
 /// Returns the objectives beside the measurements: first the worst of all runs, then each run.
 fn objectives(runs: &[RunReport]) -> Markup {
     let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
@@ -171,31 +195,26 @@ fn objectives(runs: &[RunReport]) -> Markup {
         let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
         runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
     };
-    let note = |r: &RunReport| format!("The worst run: {}, {}.", r.scenario, r.mode);
+    let note = |r: &RunReport| format!("The worst run is {}.", name(r, runs));
     let row = |r: &RunReport| {
         let judged = [met(meets_rpo(r)), met(meets_rto(r)), r.verdict.as_str()].map(str::to_owned);
         let [rpo, rto, verdict] = judged;
-        vec![
-            r.scenario.to_owned(),
-            r.mode.clone(),
-            rpo_objective(r),
-            loss(r),
-            rpo,
-            rto_objective(r),
-            time(r),
-            rto,
-            verdict,
-        ]
+        vec![name(r, runs), table::at_risk(r), rpo_objective(r), loss(r), rpo, rto_objective(r), time(r), rto, verdict]
     };
     let table = Table {
-        head: &["scenario", "mode", "RPO objective", "lost", "RPO result", "RTO objective", "outage", "RTO result", "verdict"],
-        rows: runs.iter().map(row).collect(),
-        remarks: vec![
-            "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
-             A run also fails on a wrong value, a stale read, or a restarted node that does not catch up."
-                .to_owned(),
-            table::OUTAGE.to_owned(),
+        head: &[
+            "run",
+            "at risk",
+            "RPO objective",
+            "lost",
+            "RPO result",
+            "RTO objective",
+            "outage",
+            "RTO result",
+            "verdict",
         ],
+        rows: runs.iter().map(row).collect(),
+        remarks: [table::OUTAGE.to_owned()].into_iter().chain(table::risk_notes(&Vec::from_iter(runs))).collect(),
     };
     html! {
         .objectives {
