@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::Scenario;
 use super::report::SCHEMA;
 
 /// Maximum size of an earlier report.
@@ -21,15 +22,22 @@ const NOISE: f64 = 0.25;
 struct Measure {
     name: &'static str,
     unit: &'static str,
-    /// The figure's place in a run, a linked run or a restore.
+    /// The figure's place in a run, a linked run or a restore. The largest value counts.
     pointers: &'static [&'static str],
     /// The smallest change that counts, unless the figure was or has become zero.
     least: f64,
 }
 
-const MEASURES: [Measure; 8] = [
+const MEASURES: [Measure; 9] = [
     Measure { name: "lost writes", unit: "", pointers: &["/rpo/writes", "/lost"], least: 50.0 },
     Measure { name: "RPO", unit: "s", pointers: &["/rpo/seconds", "/rpo/measured_s"], least: 0.1 },
+    Measure {
+        name: "outage",
+        unit: "s",
+        // Older reports have only its parts.
+        pointers: &["/outage_s", "/recovery_s", "/rto/sustained_s", "/rto/longest_gap_after_s"],
+        least: 0.1,
+    },
     Measure {
         name: "first write",
         unit: "s",
@@ -44,7 +52,7 @@ const MEASURES: [Measure; 8] = [
 ];
 
 /// The settings that make two runs incomparable if they differ.
-const CONDITIONS: [(&str, &str); 7] = [
+const CONDITIONS: [(&str, &str); 16] = [
     ("nodes", "/nodes"),
     ("clients", "/load/clients"),
     ("writes per second", "/load/writes_per_second"),
@@ -52,6 +60,25 @@ const CONDITIONS: [(&str, &str); 7] = [
     ("near delay", "/costs/near_ms"),
     ("far delay", "/costs/far_ms"),
     ("repository", "/repository"),
+    ("writes per second", "/writes_per_second"),
+    ("max-lag", "/max_lag"),
+    ("sabotage", "/sabotage"),
+    ("RPO objective", "/objectives/rpo_seconds"),
+    ("RPO objective", "/rpo/objective_s"),
+    ("basis of the RPO", "/rpo_basis"),
+    ("RTO objective", "/objectives/rto_seconds"),
+    ("RTO objective", "/rto/objective_s"),
+    ("RTO objective", "/rto_seconds"),
+];
+
+/// The same for the fields of `options`, which apply to all runs.
+const OPTIONS: [(&str, &str); 6] = [
+    ("nodes", "nodes"),
+    ("clients", "clients"),
+    ("duration", "duration_s"),
+    ("repeat", "repeat"),
+    ("archive interval", "archive_interval_ms"),
+    ("degrade-after", "degrade_after_s"),
 ];
 
 /// What has changed since an earlier report.
@@ -64,6 +91,10 @@ pub struct Comparison {
     pub(crate) unchanged: usize,
     /// Scenarios that only one of the reports has.
     pub(crate) unmatched: Vec<String>,
+    /// Figures that the releases measure in different ways.
+    pub(crate) not_comparable: Vec<String>,
+    /// Whether only one of the reports has its `options`.
+    pub(crate) lacks_options: bool,
     /// Settings that differ between the reports.
     pub(crate) other_conditions: Vec<&'static str>,
 }
@@ -120,8 +151,20 @@ fn verdict<'a>(report: &'a Value, runs: &[&'a Value]) -> Option<(usize, &'a str)
 impl Measure {
     /// Returns the worst figure, unless one of the runs lacks it.
     fn worst(&self, runs: &[&Value]) -> Option<f64> {
-        let of = |run: &Value| self.pointers.iter().find_map(|pointer| run.pointer(pointer)?.as_f64());
+        let of =
+            |run: &Value| self.pointers.iter().filter_map(|pointer| run.pointer(pointer)?.as_f64()).reduce(f64::max);
         runs.iter().try_fold(0.0, |worst: f64, run| Some(worst.max(of(run)?)))
+    }
+
+    /// Whether releases up to 0.7.0 understated this figure of a run. They missed lost writes, struck at any time between two uploads,
+    /// and left out the stall of `two-sites`. A new loss where none is allowed is still a change.
+    fn was_too_low(&self, run: &Value, figure: f64) -> bool {
+        match self.name {
+            "lost writes" | "RPO" => {
+                run.pointer("/objectives/allowed_loss").is_some_and(|allowed| allowed == "tail" || figure > 0.0)
+            }
+            _ => text(run, "scenario") == Scenario::TwoSites.as_str(),
+        }
     }
 
     fn has_changed(&self, old: f64, new: f64) -> bool {
@@ -148,12 +191,18 @@ pub fn compare(old: &Value, new: &Value) -> Comparison {
         changes: Vec::new(),
         unchanged: 0,
         unmatched: names.filter(|name| before.contains_key(*name) != after.contains_key(*name)).cloned().collect(),
+        not_comparable: Vec::new(),
+        lacks_options: old.get("options").is_some() != new.get("options").is_some(),
         other_conditions: Vec::new(),
     };
     let differs = |pointer: &str| old.pointer(pointer) != new.pointer(pointer);
     out.other_conditions.extend(differs("/host/cpus").then_some("processors"));
     out.other_conditions.extend(differs("/host/debug_build").then_some("optimization"));
     out.other_conditions.extend((differs("/store/url") || differs("/store/endpoint")).then_some("object storage"));
+    if let Some((old, new)) = old.get("options").zip(new.get("options")) {
+        out.other_conditions
+            .extend(OPTIONS.iter().filter(|(_, field)| old.get(field) != new.get(field)).map(|(name, _)| name));
+    }
     for (scenario, old_runs, new_runs) in after.iter().filter_map(|(name, runs)| Some((name, before.get(name)?, runs)))
     {
         let mut add = |measure, old, new, is_better| {
@@ -167,6 +216,11 @@ pub fn compare(old: &Value, new: &Value) -> Comparison {
             match (was, is) {
                 (None, None) => {}
                 (Some(was), Some(is)) if !measure.has_changed(was, is) => out.unchanged += 1,
+                (Some(was), Some(_))
+                    if differs("/method") && old_runs.iter().any(|run| measure.was_too_low(run, was)) =>
+                {
+                    out.not_comparable.push(format!("{} of {scenario}", measure.name));
+                }
                 // A time is missing if that step of the recovery did not happen.
                 _ => {
                     add(measure.name, measure.text(was), measure.text(is), is.is_some() && (was.is_none() || is < was))
@@ -194,6 +248,39 @@ mod tests {
             "scenario": scenario, "mode": "quorum", "verdict": verdict, "nodes": 3,
             "rpo": { "writes": lost }, "rto": { "first_write_s": first_write_s },
         })
+    }
+
+    fn measures(compared: &Comparison) -> Vec<(&str, &str)> {
+        compared.changes.iter().map(|c| (c.scenario.as_str(), c.measure)).collect()
+    }
+
+    #[test]
+    fn a_corrected_figure_is_no_regression() {
+        let report = |method: Option<u32>, tail, forbidden, stall_s| {
+            let mut runs = [run("region-loss", "pass", tail, None), run("two-sites", "pass", forbidden, Some(stall_s))];
+            runs[0]["objectives"] = json!({ "allowed_loss": "tail" });
+            runs[1]["objectives"] = json!({ "allowed_loss": "nothing" });
+            json!({ "method": method, "runs": runs })
+        };
+        let new = report(Some(2), 374, 1, 3.0);
+        let compared = compare(&report(None, 243, 0, 1.0), &new);
+        assert_eq!(measures(&compared), [("two-sites quorum", "lost writes")]);
+        assert_eq!(compared.not_comparable, ["lost writes of region-loss quorum", "first write of two-sites quorum"]);
+        assert_eq!(compare(&report(Some(2), 243, 0, 1.0), &new).changes.len(), 3);
+    }
+
+    #[test]
+    fn the_judged_outage_and_the_options_are_compared() {
+        let mut old =
+            json!({ "runs": [run("partition", "pass", 0, Some(1.0))], "options": { "archive_interval_ms": 1000 } });
+        old["runs"][0]["recovery_s"] = json!(1.1);
+        let mut new = old.clone();
+        new["runs"][0]["outage_s"] = json!(11.7);
+        new["runs"][0]["max_lag"] = json!("1s");
+        new["options"]["archive_interval_ms"] = json!(100);
+        let compared = compare(&old, &new);
+        assert_eq!(measures(&compared), [("partition quorum", "outage")]);
+        assert_eq!(compared.other_conditions, ["archive interval", "max-lag"]);
     }
 
     #[test]

@@ -67,6 +67,7 @@ async fn obstacle(scenario: Scenario, options: &Options) -> anyhow::Result<Optio
 
 async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
+    report.options = Some(options.into());
     if let Some(store) = &options.scratch_repository {
         report.store = Some(store.measure().await?);
         report.host.note = "all nodes, clients and the ledger share one machine, its disk and its loopback";

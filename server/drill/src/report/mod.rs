@@ -12,16 +12,18 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::Serialize;
 
-use super::Scenario;
 use super::checker::{Counts, Rpo};
 use super::fault::Sabotage;
 use super::measure::{Latency, Step};
 use super::strategies::Strategy;
 use super::verdict::{Objectives, Verdict};
+use super::{Options, Scenario};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
 pub(super) const SCHEMA: u32 = 1;
 
+/// Version of the way in which the drill measures. Reports of 0.7.0 and earlier have none.
+const METHOD: u32 = 2;
 /// The step of a recovery that stands in for the time that a person needs.
 pub(super) const OPERATOR_STEP: &str = "wait for the operator";
 
@@ -32,6 +34,10 @@ pub struct DrillReport {
     pub verdict: Verdict,
     /// Version of this binary, which also runs the nodes.
     pub(crate) version: &'static str,
+    method: u32,
+    /// `None` for `restore`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) options: Option<OptionsReport>,
     /// When the drill began, in UTC.
     pub(crate) begun: String,
     pub(crate) host: Host,
@@ -63,6 +69,8 @@ impl DrillReport {
         Self {
             verdict: Verdict::Partial,
             version: env!("CARGO_PKG_VERSION"),
+            method: METHOD,
+            options: None,
             begun: jiff::Timestamp::now().to_string(),
             host: Host {
                 os: std::env::consts::OS,
@@ -80,6 +88,25 @@ impl DrillReport {
             restore: None,
             comparison: None,
         }
+    }
+}
+
+/// The options that affect the figures, as far as some runs do not report them.
+#[derive(Debug, Serialize)]
+pub(super) struct OptionsReport {
+    nodes: u32,
+    clients: u32,
+    duration_s: f64,
+    repeat: u32,
+    archive_interval_ms: u64,
+    degrade_after_s: f64,
+}
+
+impl From<&Options> for OptionsReport {
+    fn from(options: &Options) -> Self {
+        let Options { nodes, clients, duration, repeat, archive_interval_ms, degrade_after, .. } = *options;
+        let (duration_s, degrade_after_s) = (duration.as_secs_f64(), degrade_after.as_secs_f64());
+        Self { nodes, clients, duration_s, repeat, archive_interval_ms, degrade_after_s }
     }
 }
 

@@ -290,6 +290,18 @@ pub(crate) fn changes(c: &Comparison) -> Table {
     if !c.unmatched.is_empty() {
         remarks.push(format!("in only one of the reports: {}", c.unmatched.join("; ")));
     }
+    if !c.not_comparable.is_empty() {
+        remarks.push(format!(
+            "not compared, because {} measured them differently: {}",
+            c.old_version,
+            c.not_comparable.join("; ")
+        ));
+    }
+    if c.lacks_options {
+        remarks.push(
+            "one report does not record all its options, such as --archive-interval-ms, so they may differ".to_owned(),
+        );
+    }
     if !c.other_conditions.is_empty() {
         remarks.push(format!("the drills ran under different conditions: {}", c.other_conditions.join(", ")));
     }
