@@ -83,20 +83,12 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit
     };
     let Some((ended, is_interrupted)) = interruptible(&stop, work).await else { return Ok(Exit::Interrupted) };
     drop(spinner);
-    let LoadResult { measured, failed, mut unchecked } = ended?;
-    unchecked.extend(too_many_failures("writes", measured.failed, measured.acked));
-    unchecked.extend(too_many_failures("reads", measured.reads_failed, measured.reads));
+    let LoadResult { measured, failed, unchecked } = ended?;
     let (verdict, reasons) = judge(failed, unchecked);
     let report = Report { verdict, reasons, measured };
     let text = || format!("{}\n{}", measured_text(&report.measured), verdict_text(verdict, &report.reasons));
     output::print(global.output, &report, text)?;
     Ok(exit(verdict, is_interrupted))
-}
-
-/// Says that a cluster has not taken the load. Then it proves little that nothing was lost.
-fn too_many_failures(calls: &str, failed: u64, succeeded: u64) -> Option<String> {
-    let all = failed + succeeded;
-    (failed * 100 > all).then(|| format!("{failed} of {all} {calls} failed"))
 }
 
 /// Starts the load on the cluster that the global options name.

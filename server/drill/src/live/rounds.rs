@@ -5,7 +5,7 @@
 //! always shows in the newest rounds. Some records stay for the whole run, to show damage to older data.
 //!
 //! The ledger's syncs do not count toward the latency, but a slow disk limits the rate. Writes that find 128 others of their
-//! client in flight count as not sent. If a check fails, the ledgers stay.
+//! client in flight are shed. If a check fails, the ledgers stay.
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer with a directory of its own")]
 
@@ -325,7 +325,9 @@ impl<'a> Rounds<'a> {
         }
         let measured = self.tally.end();
         let nothing = (measured.acked == 0).then(|| "no write was acknowledged, so none could be lost".to_owned());
-        LoadResult { measured, failed, unchecked: [self.trouble, nothing, left].into_iter().flatten().collect() }
+        let unchecked =
+            [self.trouble, nothing, left].into_iter().flatten().chain(measured.too_many_failures()).collect();
+        LoadResult { measured, failed, unchecked }
     }
 }
 

@@ -15,6 +15,14 @@ use crate::measure::{Sample, SampleKind};
 /// long as [`INTERRUPTION_WRITES`] writes take.
 const INTERRUPTION_US: u64 = 200_000;
 const INTERRUPTION_WRITES: u64 = 3;
+/// A load is too high for its cluster if it sheds writes although the cluster responds. It counts as too high for this long afterward.
+const OVERLOAD_US: u64 = 1_000_000;
+/// Under such a load, responses come in bursts. Only an interruption of this length then explains why writes are shed.
+const OVERLOAD_INTERRUPTION_US: u64 = 2_000_000;
+/// The latency of a failed write is recorded after about this time, even if the interruption goes on. That bounds the memory.
+const UNANSWERED_US_MAX: u64 = 60_000_000;
+/// The entry in `errors` for writes that were shed during an interruption.
+const NOT_SENT: &str = "NOT_SENT";
 /// Maximum lengths of the lists in the result.
 const INTERRUPTIONS_MAX: usize = 100;
 const FINDINGS_MAX: usize = 20;
@@ -24,7 +32,8 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 /// Minimum time between two lines of progress.
 const PROGRESS_EVERY_US: u64 = 9_000_000;
 
-/// Latency of successful calls since they were due, without the time for the ledger.
+/// Latency of calls since they were due, without the time for the ledger. A failed write counts until the next acknowledgement after
+/// its failure, because no retry could have succeeded earlier. Failed reads are left out.
 #[derive(Debug, Serialize)]
 pub struct Latency {
     pub p50_ms: f64,
@@ -68,7 +77,7 @@ pub struct Measurements {
     pub writes_per_second: u32,
     pub acked: u64,
     pub acked_per_second: f64,
-    /// Writes that were refused, or whose outcome is unknown.
+    /// Writes that were refused, whose outcome is unknown, or that were shed during an interruption.
     pub failed: u64,
     /// Their number for each error code.
     pub errors: BTreeMap<String, u64>,
@@ -90,6 +99,17 @@ pub struct Measurements {
     pub findings: Vec<String>,
 }
 
+impl Measurements {
+    /// Says that more than 1 % of the writes or reads have failed. Then it proves little that nothing was lost.
+    pub(super) fn too_many_failures(&self) -> impl Iterator<Item = String> + use<> {
+        let calls = [("writes", self.failed, self.acked), ("reads", self.reads_failed, self.reads)];
+        calls.into_iter().filter_map(|(calls, failed, succeeded)| {
+            let all = failed + succeeded;
+            (failed * 100 > all).then(|| format!("{failed} of {all} {calls} failed"))
+        })
+    }
+}
+
 /// The sums so far. Times are microseconds since the load began.
 pub(super) struct Tally {
     sum: Measurements,
@@ -100,8 +120,12 @@ pub(super) struct Tally {
     /// End of the last round.
     end_us: u64,
     last_ack_us: u64,
-    /// Acknowledgements that arrived after the end of their round. Those of the next round may lie between them.
-    late_acks_us: Vec<u64>,
+    /// Writes that ended after the end of their round. Those of the next round may lie between them.
+    late_writes: Vec<Sample>,
+    /// Writes that have failed or were shed since the last acknowledgement.
+    unanswered: Vec<Sample>,
+    /// When the load was last too high. It begins at 0, because a new load has not shown yet that the cluster can take it.
+    overload_us: u64,
     recent_gap_us: u64,
     epoch: u64,
     progress_us: u64,
@@ -119,7 +143,9 @@ impl Tally {
             begun_us: 0,
             end_us: 0,
             last_ack_us: 0,
-            late_acks_us: Vec::new(),
+            late_writes: Vec::new(),
+            unanswered: Vec::new(),
+            overload_us: 0,
             recent_gap_us: 0,
             epoch: 0,
             progress_us: 0,
@@ -134,7 +160,6 @@ impl Tally {
 
     /// Adds the calls of a round, which sent its last one before `end_us`.
     pub(super) fn add_calls(&mut self, samples: &[Sample], end_us: u64) {
-        let mut acks_us = std::mem::take(&mut self.late_acks_us);
         for s in samples {
             let us = s.done_us.saturating_sub(s.intended_us + s.ledger_us);
             self.sum.ledger_max_ms = self.sum.ledger_max_ms.max(s.ledger_us as f64 / 1e3);
@@ -144,7 +169,6 @@ impl Tally {
                     self.sum.new_epochs += u64::from(self.epoch > 0 && epoch > self.epoch);
                     self.epoch = self.epoch.max(epoch);
                     self.writes_us.saturating_record(us);
-                    acks_us.push(s.done_us);
                 }
                 (SampleKind::Write, None) => self.sum.failed += 1,
                 (SampleKind::Read, Some(_)) => {
@@ -155,14 +179,45 @@ impl Tally {
                 (SampleKind::Shed, _) => self.sum.shed += 1,
             }
         }
-        acks_us.sort_unstable();
-        self.late_acks_us = acks_us.split_off(acks_us.partition_point(|us| *us < end_us));
-        acks_us.into_iter().for_each(|us| self.add_gap(us));
+        self.late_writes.extend(samples.iter().filter(|s| s.kind != SampleKind::Read));
+        self.late_writes.sort_by_key(|s| s.done_us);
+        self.advance_to(end_us);
+        if self.unanswered.first().is_some_and(|oldest| oldest.done_us + UNANSWERED_US_MAX < end_us) {
+            self.count_unanswered(end_us);
+        }
+    }
+
+    /// Follows the writes that have ended by `end_us`, in that order.
+    fn advance_to(&mut self, end_us: u64) {
+        let later = self.late_writes.split_off(self.late_writes.partition_point(|s| s.done_us <= end_us));
+        for write in std::mem::replace(&mut self.late_writes, later) {
+            if write.epoch.is_some() { self.add_gap(write.done_us) } else { self.unanswered.push(write) }
+        }
         self.end_us = end_us;
+    }
+
+    /// Counts the writes that have failed or were shed between the last acknowledgement and `until_us`.
+    fn count_unanswered(&mut self, until_us: u64) {
+        let gap_us = until_us.saturating_sub(self.last_ack_us);
+        let is_overloaded = self.last_ack_us < self.overload_us + OVERLOAD_US;
+        let is_interruption = gap_us as f64 / 1e6 >= self.sum.interruptions.threshold_s
+            && (!is_overloaded || gap_us >= OVERLOAD_INTERRUPTION_US);
+        for write in self.unanswered.drain(..) {
+            if write.kind == SampleKind::Shed {
+                if !is_interruption {
+                    self.overload_us = write.done_us;
+                    continue;
+                }
+                self.sum.failed += 1;
+                *self.sum.errors.entry(NOT_SENT.to_owned()).or_default() += 1;
+            }
+            self.writes_us.saturating_record(until_us.saturating_sub(write.intended_us + write.ledger_us));
+        }
     }
 
     /// Adds the time from the last acknowledgement to `until_us`.
     fn add_gap(&mut self, until_us: u64) {
+        self.count_unanswered(until_us);
         let from_us = std::mem::replace(&mut self.last_ack_us, until_us);
         let gap_us = until_us.saturating_sub(from_us);
         let seconds = gap_us as f64 / 1e6;
@@ -252,10 +307,10 @@ impl Tally {
     }
 
     pub(super) fn end(mut self) -> Measurements {
-        let late_acks_us = std::mem::take(&mut self.late_acks_us);
         // Writes that were in flight at the end count, so their time counts, too.
-        let end_us = late_acks_us.last().map_or(self.end_us, |last| *last);
-        late_acks_us.into_iter().chain([end_us]).for_each(|us| self.add_gap(us));
+        let end_us = self.late_writes.last().map_or(self.end_us, |last| last.done_us);
+        self.advance_to(end_us);
+        self.add_gap(end_us);
         let seconds = end_us.max(1) as f64 / 1e6;
         Measurements {
             seconds,
@@ -285,6 +340,52 @@ mod tests {
             }
         };
         ms.map(write).collect()
+    }
+
+    fn shed(ms: impl Iterator<Item = u64>) -> Vec<Sample> {
+        let at = |us| Sample {
+            kind: SampleKind::Shed,
+            intended_us: us,
+            sent_us: us,
+            done_us: us,
+            ledger_us: 0,
+            epoch: None,
+        };
+        ms.map(|ms| at(ms * 1000)).collect()
+    }
+
+    #[test]
+    fn writes_that_are_shed_during_an_interruption_fail_and_count_in_the_latency() {
+        let mut tally = Tally::new("p/", 1, 1000).unwrap();
+        tally.add_calls(&[acked(1001..=2000, 1), shed(2100..3000)].concat(), 3_000_000);
+        tally.add_calls(&[shed(3000..3500), acked(3500..3600, 1)].concat(), 3_600_000);
+        let measured = tally.end();
+        assert_eq!((measured.failed, measured.shed, measured.errors[NOT_SENT]), (1400, 1400, 1400));
+        assert_eq!(Vec::from_iter(measured.too_many_failures()), ["1400 of 2500 writes failed"]);
+        // 1,100 writes take 1 ms, and the others from 1 to 1,400 ms.
+        let latency = measured.write_latency.unwrap();
+        assert_eq!([latency.p50_ms, latency.max_ms].map(f64::floor), [150.0, 1400.0]);
+    }
+
+    #[test]
+    fn under_too_high_a_load_only_a_long_interruption_fails_writes() {
+        let failed = |pause_ms: u64| {
+            let mut tally = Tally::new("p/", 1, 1000).unwrap();
+            let bursts = (300..=6000).step_by(300).chain([6000 + pause_ms]);
+            tally.add_calls(&[acked(bursts, 1), shed(10..6000 + pause_ms)].concat(), (6000 + pause_ms) * 1000);
+            tally.end().failed
+        };
+        assert_eq!([900, 3000].map(failed), [0, 3000]);
+    }
+
+    #[test]
+    fn an_endless_interruption_needs_bounded_memory() {
+        let mut tally = Tally::new("p/", 1, 10).unwrap();
+        for round in 0..100 {
+            tally.add_calls(&shed((0..100).map(|n| round * 10_000 + n * 100)), (round + 1) * 10_000_000);
+            assert!(tally.unanswered.len() <= 700);
+        }
+        assert_eq!(tally.end().failed, 10_000);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Calibrates the drill on real nodes. Each test has an answer that is known without the drill.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use mainstay_drill::ledger::Ledger;
 use mainstay_drill::measure::{Clock, outage_s, sustained};
 use mainstay_drill::workload::{Load, Workload};
 
-use crate::support::{PATIENCE, Scratch, Signal, TestNode, json, until};
+use crate::support::{BINARY, PATIENCE, Scratch, Signal, TestNode, json, until};
 
 const SEED: u64 = 1;
 const PAUSE: Duration = Duration::from_secs(3);
@@ -84,4 +84,36 @@ fn an_archive_interval_of_ten_seconds_fails_an_rpo_of_five() {
     assert!(run["reasons"].to_string().contains("writes), objective 5 s"), "{run:#}");
     assert!(rpo["seconds"].as_f64() > Some(5.0) && rpo["is_lower_bound"] == false, "{run:#}");
     assert!(run["worst_lag_s"].as_f64() >= Some(10.0) && run["counts"]["resurrected"] == 0, "{run:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bench_does_not_pass_a_pause_of_three_seconds() {
+    let (scratch, ledgers) = (Scratch::new(), Scratch::new());
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    let mut bench = Command::new(BINARY);
+    bench.args("bench --for 1m --clients 1 --writes-per-second 200 --timeout 60s -o json".split(' '));
+    bench.args(["--endpoints", &node.client, "--dir"]).arg(ledgers.path());
+    let bench = bench.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let entries = async || {
+        let inside = |dir: std::path::PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        let text: String = inside(ledgers.path().into()).flat_map(inside).flat_map(std::fs::read_to_string).collect();
+        ["intent", "outcome"].map(|entry| text.matches(&format!(r#""entry":"{entry}""#)).count())
+    };
+    until("the load", entries, |[_, answered]| *answered > 100).await;
+    node.signal(Signal::STOP);
+    // On a busy machine, the bench may take a while to read the last responses.
+    let pause = async || {
+        let before = until("a client that can send no more", entries, |[sent, answered]| sent - answered >= 128).await;
+        tokio::time::sleep(PAUSE).await;
+        (before[1], entries().await[1])
+    };
+    until("a pause without responses", pause, |(before, after)| before == after).await;
+    node.signal(Signal::CONT);
+    assert!(Command::new("kill").args(["-INT", &bench.id().to_string()]).status().unwrap().success());
+
+    let report: serde_json::Value = serde_json::from_slice(&bench.wait_with_output().unwrap().stdout).unwrap();
+    assert!(report["longest_gap_s"].as_f64() >= Some(PAUSE.as_secs_f64()), "{report:#}");
+    assert!(report["verdict"] == "partial" && report["errors"]["NOT_SENT"].as_u64() > Some(200), "{report:#}");
+    assert_eq!(report["counts"]["lost"], 0, "{report:#}");
 }
