@@ -116,7 +116,7 @@ pub(super) fn measured_text(measured: &Measurements) -> String {
         lines.push(format!("failed writes  {failed} ({})", codes.join(", ")));
     }
     if *shed > 0 {
-        lines.push(format!("not sent       {shed}, because too many writes were in flight"));
+        lines.push(format!("not sent       {shed} in all, because too many writes were in flight"));
     }
     lines.push(format!("write latency  {}", latency_text(measured.write_latency.as_ref())));
     lines.push(format!("reads          {reads} answered, {reads_failed} failed, {} stale", measured.stale_reads));

@@ -15,9 +15,7 @@ use crate::measure::{Sample, SampleKind};
 /// long as [`INTERRUPTION_WRITES`] writes take.
 const INTERRUPTION_US: u64 = 200_000;
 const INTERRUPTION_WRITES: u64 = 3;
-/// A load is too high for its cluster if it sheds writes although the cluster responds. It counts as too high for this long afterward.
-const OVERLOAD_US: u64 = 1_000_000;
-/// Under such a load, responses come in bursts. Only an interruption of this length then explains why writes are shed.
+/// Under too high a load, responses come in bursts. Only an interruption of this length then explains why writes are shed.
 const OVERLOAD_INTERRUPTION_US: u64 = 2_000_000;
 /// The latency of a failed write is recorded after about this time, even if the interruption goes on. That bounds the memory.
 const UNANSWERED_US_MAX: u64 = 60_000_000;
@@ -33,7 +31,7 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 const PROGRESS_EVERY_US: u64 = 9_000_000;
 
 /// Latency of calls since they were due, without the time for the ledger. A failed write counts until the next acknowledgement after
-/// its failure, because no retry could have succeeded earlier. Failed reads are left out.
+/// its failure, because no retry could have succeeded earlier. A read that was sent counts until it ended.
 #[derive(Debug, Serialize)]
 pub struct Latency {
     pub p50_ms: f64,
@@ -124,8 +122,11 @@ pub(super) struct Tally {
     late_writes: Vec<Sample>,
     /// Writes that have failed or were shed since the last acknowledgement.
     unanswered: Vec<Sample>,
-    /// When the load was last too high. It begins at 0, because a new load has not shown yet that the cluster can take it.
-    overload_us: u64,
+    /// Latencies of the writes that were shed in interruptions below [`OVERLOAD_INTERRUPTION_US`]. Only the whole run shows whether
+    /// they have failed, or the load was too high.
+    briefly_shed_us: Histogram<u64>,
+    /// Writes that were shed outside of interruptions.
+    excess_writes: u64,
     recent_gap_us: u64,
     epoch: u64,
     progress_us: u64,
@@ -145,7 +146,8 @@ impl Tally {
             last_ack_us: 0,
             late_writes: Vec::new(),
             unanswered: Vec::new(),
-            overload_us: 0,
+            briefly_shed_us: Histogram::new_with_max(LATENCY_MAX_US, 3)?,
+            excess_writes: 0,
             recent_gap_us: 0,
             epoch: 0,
             progress_us: 0,
@@ -175,7 +177,12 @@ impl Tally {
                     self.sum.reads += 1;
                     self.reads_us.saturating_record(us);
                 }
-                (SampleKind::Read, None) => self.sum.reads_failed += 1,
+                (SampleKind::Read, None) => {
+                    self.sum.reads_failed += 1;
+                    if s.done_us > s.sent_us {
+                        self.reads_us.saturating_record(us);
+                    }
+                }
                 (SampleKind::Shed, _) => self.sum.shed += 1,
             }
         }
@@ -199,20 +206,22 @@ impl Tally {
     /// Counts the writes that have failed or were shed between the last acknowledgement and `until_us`.
     fn count_unanswered(&mut self, until_us: u64) {
         let gap_us = until_us.saturating_sub(self.last_ack_us);
-        let is_overloaded = self.last_ack_us < self.overload_us + OVERLOAD_US;
-        let is_interruption = gap_us as f64 / 1e6 >= self.sum.interruptions.threshold_s
-            && (!is_overloaded || gap_us >= OVERLOAD_INTERRUPTION_US);
-        for write in self.unanswered.drain(..) {
-            if write.kind == SampleKind::Shed {
-                if !is_interruption {
-                    self.overload_us = write.done_us;
-                    continue;
-                }
-                self.sum.failed += 1;
-                *self.sum.errors.entry(NOT_SENT.to_owned()).or_default() += 1;
+        let is_interruption = gap_us as f64 / 1e6 >= self.sum.interruptions.threshold_s;
+        for write in std::mem::take(&mut self.unanswered) {
+            let us = until_us.saturating_sub(write.intended_us + write.ledger_us);
+            match write.kind {
+                SampleKind::Shed if !is_interruption => self.excess_writes += 1,
+                SampleKind::Shed if gap_us < OVERLOAD_INTERRUPTION_US => self.briefly_shed_us.saturating_record(us),
+                SampleKind::Shed => self.fail_shed_writes(us, 1),
+                SampleKind::Write | SampleKind::Read => self.writes_us.saturating_record(us),
             }
-            self.writes_us.saturating_record(until_us.saturating_sub(write.intended_us + write.ledger_us));
         }
+    }
+
+    fn fail_shed_writes(&mut self, latency_us: u64, writes: u64) {
+        self.sum.failed += writes;
+        *self.sum.errors.entry(NOT_SENT.to_owned()).or_default() += writes;
+        self.writes_us.saturating_record_n(latency_us, writes);
     }
 
     /// Adds the time from the last acknowledgement to `until_us`.
@@ -311,6 +320,12 @@ impl Tally {
         let end_us = self.late_writes.last().map_or(self.end_us, |last| last.done_us);
         self.advance_to(end_us);
         self.add_gap(end_us);
+        // A load is too high if it sheds a third of its writes even while the cluster responds.
+        if 2 * self.excess_writes <= self.sum.acked {
+            for bucket in self.briefly_shed_us.clone().iter_recorded() {
+                self.fail_shed_writes(bucket.value_iterated_to(), bucket.count_at_value());
+            }
+        }
         let seconds = end_us.max(1) as f64 / 1e6;
         Measurements {
             seconds,
@@ -371,11 +386,22 @@ mod tests {
     fn under_too_high_a_load_only_a_long_interruption_fails_writes() {
         let failed = |pause_ms: u64| {
             let mut tally = Tally::new("p/", 1, 1000).unwrap();
-            let bursts = (300..=6000).step_by(300).chain([6000 + pause_ms]);
+            let bursts = (100..=6000).step_by(100).chain([6000 + pause_ms]);
             tally.add_calls(&[acked(bursts, 1), shed(10..6000 + pause_ms)].concat(), (6000 + pause_ms) * 1000);
             tally.end().failed
         };
         assert_eq!([900, 3000].map(failed), [0, 3000]);
+    }
+
+    #[test]
+    fn a_cluster_that_pauses_again_and_again_is_not_overloaded() {
+        let mut tally = Tally::new("p/", 1, 1000).unwrap();
+        for ms in [0, 2400, 4800] {
+            // A few writes are shed while the backlog drains.
+            let calls = [acked(ms + 10..ms + 600, 1), shed(ms + 20..ms + 30), shed(ms + 700..ms + 2400)];
+            tally.add_calls(&calls.concat(), (ms + 2400) * 1000);
+        }
+        assert_eq!(tally.end().failed, 3 * 1700);
     }
 
     #[test]
