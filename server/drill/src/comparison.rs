@@ -219,7 +219,8 @@ pub fn compare(old: &Value, new: &Value) -> Comparison {
                 (Some(was), Some(_))
                     if differs("/method") && old_runs.iter().any(|run| measure.was_too_low(run, was)) =>
                 {
-                    out.not_comparable.push(format!("{} of {scenario}", measure.name));
+                    let [was, is] = [Some(was), is].map(|figure| measure.text(figure));
+                    out.not_comparable.push(format!("{} of {scenario} ({was}, now {is})", measure.name));
                 }
                 // A time is missing if that step of the recovery did not happen.
                 _ => {
@@ -265,7 +266,13 @@ mod tests {
         let new = report(Some(2), 374, 1, 3.0);
         let compared = compare(&report(None, 243, 0, 1.0), &new);
         assert_eq!(measures(&compared), [("two-sites quorum", "lost writes")]);
-        assert_eq!(compared.not_comparable, ["lost writes of region-loss quorum", "first write of two-sites quorum"]);
+        assert_eq!(
+            compared.not_comparable,
+            [
+                "lost writes of region-loss quorum (243, now 374)",
+                "first write of two-sites quorum (1.00 s, now 3.00 s)"
+            ]
+        );
         assert_eq!(compare(&report(Some(2), 243, 0, 1.0), &new).changes.len(), 3);
     }
 

@@ -24,8 +24,6 @@ pub(super) const SCHEMA: u32 = 1;
 
 /// Version of the way in which the drill measures. Reports of 0.7.0 and earlier have none.
 const METHOD: u32 = 2;
-/// The step of a recovery that stands in for the time that a person needs.
-pub(super) const OPERATOR_STEP: &str = "wait for the operator";
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]

@@ -8,7 +8,7 @@ use crate::comparison::Comparison;
 use crate::linked::report::{LinkedReport, Tail};
 use crate::measure::Latency;
 use crate::page::{Table, met};
-use crate::report::{Copies, DrillReport, ModeCosts, OPERATOR_STEP, RunReport};
+use crate::report::{Copies, DrillReport, ModeCosts, RunReport};
 use crate::restore::{Basis, Check, RestoreReport};
 use crate::strategies::Strategy;
 
@@ -17,7 +17,8 @@ const NOTABLE_GAP_S: f64 = 1.0;
 
 /// Explains the column `outage`.
 pub(super) const OUTAGE: &str = "OUTAGE is compared with the RTO. It lasts from the fault until reads and writes succeed again at 90 % \
-     of the earlier rate; in fat-finger, until the first write. If writes paused for longer at another time, that pause counts instead.";
+     of the earlier rate; in fat-finger, from noticing the mistake until the first write. \
+     If writes paused for longer at another time, that pause counts instead.";
 
 const AT_RISK: &str = "AT RISK counts the writes, acknowledged or not, that only the failing nodes had while the drill held back their data.";
 /// What `drill run restore` leaves out.
@@ -98,7 +99,7 @@ pub(super) fn risk_notes(runs: &[&RunReport]) -> Vec<String> {
     let mut names: Vec<_> = runs.iter().filter(|r| r.mainly_measures_time()).map(|r| r.scenario).collect();
     names.dedup();
     let mainly_time = format!(
-        "In {}, the drill mainly measures time, because hardly a write is at risk. `mainstay drill run modes` shows what each mode loses.",
+        "In {}, the drill mainly measures time, because the fault can hardly lose a write. `mainstay drill run modes` shows what each mode loses.",
         names.join(", ")
     );
     let column = runs.iter().any(|r| r.writes_at_risk.is_some()).then(|| AT_RISK.to_owned());
@@ -118,16 +119,8 @@ fn remarks(r: &RunReport) -> Vec<String> {
         )
     });
     let lag = r.worst_lag_s.map(|s| format!("a write can wait up to {s:.2} s until it is in the surviving bucket"));
-    let operator = r.steps.iter().find(|step| step.name == OPERATOR_STEP).map(|step| {
-        format!("no other node takes over; the outage includes {:.0} s until an operator brings back the primary with its disk", step.seconds)
-    });
-    let all = gap
-        .into_iter()
-        .chain(lag)
-        .chain(operator)
-        .chain(later)
-        .chain(r.results.iter().chain(&r.reasons).cloned())
-        .chain(sabotage);
+    let all =
+        gap.into_iter().chain(lag).chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
 }
 
@@ -216,7 +209,8 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
         format!(
             "In every mode, the network holds back the primary's data for at least {held_back_ms} ms; then it is destroyed with its disk."
         ),
-        "NEXT WRITE and OUTAGE include that time. For a manual failover, add the time that a person needs.".to_owned(),
+        "NEXT WRITE includes that time, and so does OUTAGE, which ends when the full rate is back.".to_owned(),
+        "For a manual failover, add the time that a person needs.".to_owned(),
         AT_RISK.to_owned(),
     ];
     notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));

@@ -63,8 +63,8 @@ async fn kill(
     let (_, id, epoch) = run.find_primary(client).await?;
     let id = u32::try_from(id)?;
     let network = cluster.network.as_ref().filter(|_| holds_back);
-    let after = if network.is_some() { ", after its last records were held back" } else { "" };
-    let what = format!("SIGKILL to the primary, node {id}{after}");
+    let before = if network.is_some() { "the network holds back data, and then " } else { "" };
+    let what = format!("{before}SIGKILL to the primary, node {id}");
     let fault_us = run.fault(what.clone()).await?;
     if let Some(network) = network {
         network.cut(Some(Cut { site: id, direction: Direction::From }));
@@ -120,11 +120,19 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
         rpo.last_lost_lsn = lost.iter().filter_map(|a| a.acked()).map(|(_, lsn)| lsn).max();
         most_bytes = most_bytes.max(bytes);
     }
-    run.note(format!(
+    let loss = format!(
         "{} lost acknowledged writes, at most {:.3} s and {most_bytes} bytes each; the bound is {max_lag}",
         counted(epochs.len(), "failover"),
         rpo.seconds
-    ));
+    );
+    let is_far_below = match max_lag {
+        MaxLag::Time(bound) => 2.0 * rpo.seconds < bound.as_secs_f64(),
+        MaxLag::Bytes(bound) => 2 * most_bytes < bound,
+    };
+    let doubt =
+        if is_far_below { ". This run has not come near it, and a real failure can lose that much" } else { "" };
+    run.results.push(format!("{loss}{doubt}"));
+    run.note(loss);
     Some(rpo)
 }
 

@@ -15,7 +15,6 @@ use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::Scenario;
 use crate::measure::{SampleKind, first, first_failure};
 use crate::network::{Cut, Direction};
-use crate::report::OPERATOR_STEP;
 use crate::scratch::{Cluster, wait_for, wait_for_full_recovery};
 use crate::workload::Load;
 
@@ -99,6 +98,12 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
             recover(run, &mut cluster, &client, *fault).await?;
         }
     }
+    if run.mode == "async" && run.scenario != Scenario::RollingRestart {
+        run.results.push(format!(
+            "no other node takes over; after {} s, an operator brings back the primary with its disk",
+            OPERATOR_TAKES.as_secs()
+        ));
+    }
     let rest = half.saturating_sub(Duration::from_micros(run.clock.us() - begun_us));
     tokio::time::sleep(rest).await;
     run.conclude(&mut cluster, &client, load).await
@@ -146,7 +151,7 @@ pub(super) async fn recover(
         run.await_sustained(begun_us, old_epoch).await;
         // A primary that is cut off goes on writing, and one that stops hands over.
         if run.rto.first_write_s > Some(run.since_fault(ended_us)) {
-            run.end_step(OPERATOR_STEP, ended_us);
+            run.end_step("wait for the operator", ended_us);
         }
     }
 

@@ -195,7 +195,14 @@ fn objectives(runs: &[RunReport]) -> Markup {
         let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
         runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
     };
-    let note = |r: &RunReport| format!("The worst run is {}.", name(r, runs));
+    let note = |r: &RunReport| {
+        let doubt = r.reasons.first().filter(|_| r.verdict == Verdict::Partial);
+        format!(
+            "The worst run is {}.{}",
+            name(r, runs),
+            doubt.map(|why| format!(" It is partial: {why}.")).unwrap_or_default()
+        )
+    };
     let row = |r: &RunReport| {
         let judged = [met(meets_rpo(r)), met(meets_rto(r)), r.verdict.as_str()].map(str::to_owned);
         let [rpo, rto, verdict] = judged;
