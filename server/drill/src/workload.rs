@@ -118,6 +118,7 @@ pub struct Workload {
     deletable: Mutex<VecDeque<String>>,
     failure: Mutex<Option<String>>,
     skip_ledger: AtomicBool,
+    end_us: AtomicU64,
 }
 
 impl Workload {
@@ -138,7 +139,13 @@ impl Workload {
             deletable: Mutex::default(),
             failure: Mutex::default(),
             skip_ledger: AtomicBool::new(false),
+            end_us: AtomicU64::new(u64::MAX),
         })
+    }
+
+    /// Ends the load at this time, even if its owner is too busy to stop it then.
+    pub(super) fn end_at(&self, us: u64) {
+        self.end_us.store(us, Relaxed);
     }
 
     /// Sabotage: from now on, some writes are not recorded in the ledger.
@@ -488,6 +495,9 @@ impl Schedule {
                 () = tokio::time::sleep_until(due) => {}
             }
             let intended_us = work.clock.us_at(due);
+            if work.clock.us() >= work.end_us.load(Relaxed) {
+                break;
+            }
             while in_flight.try_join_next().is_some() {}
             if let Ok(permit) = Arc::clone(&room).try_acquire_owned() {
                 let calling = call(u64::from(n), intended_us);

@@ -70,8 +70,17 @@ struct Report {
 /// Fails if the load cannot start, for example because the user may not write.
 pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit> {
     let BenchArgs { time, writes_per_second, clients, prefix, seed, dir } = args;
-    let options =
-        Options { prefix, clients, writes_per_second, records: RECORDS, seed, dir, keep: false, ends_at_loss: false };
+    let options = Options {
+        prefix,
+        time: Some(time),
+        clients,
+        writes_per_second,
+        records: RECORDS,
+        seed,
+        dir,
+        keep: false,
+        ends_at_loss: false,
+    };
     output::note_if_unoptimized();
     let spinner = Spinner::new();
     let progress = |text| spinner.line(text);

@@ -78,6 +78,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
     let stop = CancellationToken::new();
     let load = rounds::Options {
         prefix: args.chaos.prefix.clone().unwrap_or_else(|| PREFIX.to_owned()),
+        time: None,
         clients: args.clients,
         writes_per_second: args.writes_per_second,
         records: args.records,

@@ -72,6 +72,19 @@ async fn a_user_with_a_token_runs_a_bench_that_leaves_other_keys_alone() {
 }
 
 #[test]
+fn a_load_that_is_too_high_ends_in_time_and_is_checked() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    let bench = ["bench", "--for", "2s", "--writes-per-second", "100000", "--clients", "2", "--timeout", "60s"];
+    let report = json(&[&bench[..], &["--endpoints", &node.client]].concat(), &[0, 3]);
+    // A busy machine can cause a real interruption.
+    assert!(report["verdict"] == "pass" || report["longest_gap_s"].as_f64() >= Some(2.0), "{report:#}");
+    let [acked, shed] = ["acked", "shed"].map(|field| report[field].as_u64().unwrap());
+    assert!(shed > 0 && acked + shed <= 200_000, "{report:#}");
+}
+
+#[test]
 fn a_bench_whose_writes_are_refused_does_not_pass() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::with_tls(&scratch, 1);

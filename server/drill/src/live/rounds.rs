@@ -42,6 +42,8 @@ const EVIDENCE_MAX: usize = 10;
 
 pub struct Options {
     pub prefix: String,
+    /// How long the load runs at most.
+    pub time: Option<Duration>,
     pub clients: u32,
     pub writes_per_second: u32,
     pub records: u64,
@@ -181,9 +183,14 @@ impl<'a> Rounds<'a> {
         Ok((work, WrittenKeys { prefix, ledger, reads: Vec::new() }))
     }
 
+    fn end_us(&self) -> u64 {
+        self.options.time.and_then(|time| time.as_micros().try_into().ok()).unwrap_or(u64::MAX)
+    }
+
     fn next_round(&mut self) -> anyhow::Result<Round> {
         self.started_rounds += 1;
         let (work, written) = self.workload(&format!("{:08}", self.started_rounds))?;
+        work.end_at(self.end_us());
         let rate = self.options.writes_per_second;
         let load = Load::with_clients(&work, &self.writers, self.client.clone(), rate);
         let time = ROUND_TIME.min(Duration::from_secs(ROUND_WRITES.into()) / rate);
@@ -240,11 +247,11 @@ impl<'a> Rounds<'a> {
     /// Stops the load of a round, and counts its calls.
     async fn count(&mut self, round: Round) -> anyhow::Result<WrittenKeys> {
         let Round { work, load, written, .. } = round;
-        let end_us = self.clock.us();
+        let end_us = self.clock.us().min(self.end_us());
         load.stop().await;
         self.tally.add_calls(&work.samples(), end_us);
         work.check()?;
-        if work.sent() > ROUND_WRITES_MAX {
+        if work.sent() > ROUND_WRITES_MAX && end_us < self.end_us() {
             bail!("this machine checks writes more slowly than it sends them; lower --writes-per-second");
         }
         Ok(WrittenKeys { reads: work.reads(), ..written })
