@@ -347,6 +347,12 @@ pub(crate) struct RunReport {
 }
 
 impl RunReport {
+    /// Returns the outage if it is another pause than that of the longest recovery.
+    pub(crate) fn longer_pause_s(&self) -> Option<f64> {
+        // The pause of a recovery begins with the last write before its fault, so it can be slightly longer than the recovery.
+        self.outage_s.filter(|s| self.recovery_s.is_some_and(|recovery_s| *s > 1.1 * recovery_s))
+    }
+
     /// Whether the fault could hardly have lost a write, because it neither holds back data nor needs a restore.
     pub(crate) fn mainly_measures_time(&self) -> bool {
         let restores = |s: Scenario| s.loses_region() || s == Scenario::FatFinger;

@@ -108,8 +108,7 @@ pub(super) fn risk_notes(runs: &[&RunReport]) -> Vec<String> {
 
 /// Returns what is unusual about a run, and why it has not passed.
 fn remarks(r: &RunReport) -> Vec<String> {
-    let gap =
-        r.outage_s.filter(|s| Some(*s) > r.recovery_s).or(r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S));
+    let gap = r.longer_pause_s().or(r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S));
     let gap = gap.map(|s| format!("apart from the recovery, no write was acknowledged for {s:.2} s"));
     let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
     let later = r.later_writes.map(|n| {

@@ -188,7 +188,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
     let time = |r: &RunReport| {
         r.outage_s.map_or_else(
             || "not in time".to_owned(),
-            |s| seconds(Some(s)) + if Some(s) > r.recovery_s { " (a later pause)" } else { "" },
+            |s| seconds(Some(s)) + if r.longer_pause_s().is_some() { " (a later pause)" } else { "" },
         )
     };
     let worst = |meets: fn(&RunReport) -> Option<bool>, figure: &dyn Fn(&RunReport) -> f64| {
