@@ -133,6 +133,14 @@ pub(super) fn compare(attempts: &[Attempt], reads: &[HotRead], found: &Contents,
     comparer.out
 }
 
+/// Checks only the reads, for a cluster whose keys cannot be read back. No loss excuses a stale read then.
+pub(super) fn compare_reads(attempts: &[Attempt], reads: &[HotRead]) -> Comparison {
+    let writes = attempts.iter().map(|a| (a, Evidence::default())).collect();
+    let mut comparer = Comparer { expected: Expected::default(), writes, out: Comparison::default() };
+    comparer.check_reads(reads);
+    comparer.out
+}
+
 impl Expected {
     /// Says why a write must have left no trace, if it must not. `lsn` is where it was found.
     fn forbids(self, a: &Attempt, lsn: u64) -> Option<String> {

@@ -221,4 +221,6 @@ fn a_read_is_stale_if_it_misses_an_earlier_write_that_is_not_lost() {
     assert_eq!([3, 2, 0].map(|version| stale(3, 4000, version)), [0, 1, 1]);
     assert_eq!([3, 2, 1].map(|version| stale(3, 3400, version)), [0, 0, 1], "write 3 is in flight");
     assert_eq!([2, 1].map(|version| stale(2, 4000, version)), [0, 1], "write 3 is lost");
+    let without_data = compare_reads(&attempts, &[2, 3].map(|lsn| HotRead { sent_us: 4000, versions: vec![0, lsn] }));
+    assert_eq!((without_data.stale_reads, without_data.counts), (1, Counts::default()));
 }

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::tally::{Measurements, Tally};
 use crate::Progress;
-use crate::checker::{Comparison, Contents, Expected, Found, compare};
+use crate::checker::{Comparison, Contents, Expected, Found, compare, compare_reads};
 use crate::ledger::{self, Ledger};
 use crate::measure::Clock;
 use crate::scratch::ScratchDir;
@@ -64,6 +64,7 @@ pub struct LoadResult {
 }
 
 /// Keys whose writes have all ended.
+#[derive(Clone)]
 struct WrittenKeys {
     prefix: String,
     ledger: PathBuf,
@@ -92,6 +93,8 @@ pub struct Rounds<'a> {
     running: Option<Round>,
     /// The last round, which has passed its first check.
     previous: Option<WrittenKeys>,
+    /// Rounds that have ended, but were not read back yet. If that fails, their reads are still checked at the end.
+    unread: Vec<WrittenKeys>,
     /// The records that stay; `None` after their check has failed.
     records: Option<WrittenKeys>,
     tally: Tally,
@@ -134,6 +137,7 @@ impl<'a> Rounds<'a> {
             started_rounds: 0,
             running: None,
             previous: None,
+            unread: Vec::new(),
             records: None,
             tally,
             evidence: 0,
@@ -250,11 +254,13 @@ impl<'a> Rounds<'a> {
         let end_us = self.clock.us().min(self.end_us());
         load.stop().await;
         self.tally.add_calls(&work.samples(), end_us);
+        let written = WrittenKeys { reads: work.reads(), ..written };
+        self.unread.push(written.clone());
         work.check()?;
         if work.sent() > ROUND_WRITES_MAX && end_us < self.end_us() {
             bail!("this machine checks writes more slowly than it sends them; lower --writes-per-second");
         }
-        Ok(WrittenKeys { reads: work.reads(), ..written })
+        Ok(written)
     }
 
     async fn end_round(&mut self, round: Round) -> anyhow::Result<()> {
@@ -264,6 +270,7 @@ impl<'a> Rounds<'a> {
             self.retire(&previous, &compared).await;
         }
         let compared = self.compare(&newest).await?;
+        self.unread.pop();
         if self.running.is_none() || !compared.0.findings.is_empty() {
             self.retire(&newest, &compared).await;
         } else {
@@ -322,6 +329,12 @@ impl<'a> Rounds<'a> {
             && let Err(e) = self.end_round(last).await
         {
             self.give_up(&e);
+        }
+        for WrittenKeys { prefix, ledger, reads } in std::mem::take(&mut self.unread) {
+            // If the ledger is unreadable, too, `trouble` already says that this round was not checked.
+            if let Ok(Ok(recorded)) = spawn_blocking(move || ledger::read_so_far(&ledger)).await {
+                self.tally.add_comparison(&prefix, &compare_reads(&recorded.attempts, &reads));
+            }
         }
         let left = self.clean_up().await.err();
         let mut failed = self.tally.failures();
