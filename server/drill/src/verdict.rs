@@ -54,6 +54,21 @@ impl Objectives {
         rpo.writes == 0 || (self.allowed_loss == Allowed::Tail && rpo.seconds < self.rpo_seconds)
     }
 
+    /// Says why a loss within the RPO does not prove that objective.
+    pub(crate) fn rpo_doubts(&self, rpo: &Rpo, writes_at_risk: Option<u64>, worst_lag_s: Option<f64>) -> Vec<String> {
+        let mut doubts = Vec::new();
+        if writes_at_risk == Some(0) {
+            doubts.push("the drill saw no write at risk while it held back data; raise --writes-per-second".to_owned());
+        }
+        if rpo.is_lower_bound {
+            doubts.push(format!("no write of the load has survived, so the loss is {rpo}; raise --duration"));
+        }
+        if let Some(s) = worst_lag_s.filter(|s| *s >= self.rpo_seconds) {
+            doubts.push(format!("a fault at another moment could lose {s:.2} s, objective {} s", self.rpo_seconds));
+        }
+        doubts
+    }
+
     pub(crate) fn meets_rto(&self, outage_s: Option<f64>) -> bool {
         outage_s.is_some_and(|s| s <= self.rto_seconds)
     }
@@ -132,16 +147,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     if facts.acked_before_fault == 0 {
         partial.push("nothing was acknowledged before the fault, so nothing could be lost".to_owned());
     }
-    if facts.writes_at_risk == Some(0) {
-        partial.push("no write was at risk while the data was held back; raise --writes-per-second".to_owned());
-    }
-    if rpo.is_lower_bound {
-        partial.push(format!("no write of the load has survived, so the loss is {rpo}; raise --duration"));
-    }
-    if let Some(s) = facts.worst_lag_s.filter(|s| *s >= objectives.rpo_seconds) {
-        let objective = objectives.rpo_seconds;
-        partial.push(format!("a fault at another moment could lose {s:.2} s, objective {objective} s"));
-    }
+    partial.extend(objectives.rpo_doubts(rpo, facts.writes_at_risk, facts.worst_lag_s));
     if partial.is_empty() { (Verdict::Pass, partial) } else { (Verdict::Partial, partial) }
 }
 

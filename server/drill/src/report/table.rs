@@ -117,7 +117,7 @@ fn remarks(r: &RunReport) -> Vec<String> {
             counted(n, "write")
         )
     });
-    let lag = r.worst_lag_s.map(|s| format!("a write can wait up to {s:.2} s until it is in the surviving bucket"));
+    let lag = r.worst_lag_s.map(|s| format!("a fault at the very end of an upload could lose about {s:.2} s"));
     let all =
         gap.into_iter().chain(lag).chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()

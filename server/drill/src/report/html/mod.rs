@@ -131,7 +131,8 @@ fn judge(run: &RunReport, is_kept: bool) -> Option<bool> {
 
 fn meets_rpo(run: &RunReport) -> Option<bool> {
     let is_tail = run.prefix_rule_holds && run.keeps_bound && run.rpo.after_fault == 0;
-    judge(run, run.objectives.meets_rpo(&run.rpo) && is_tail)
+    let is_proven = run.objectives.rpo_doubts(&run.rpo, run.writes_at_risk, run.worst_lag_s).is_empty();
+    judge(run, run.objectives.meets_rpo(&run.rpo) && is_tail).filter(|is_met| !is_met || is_proven)
 }
 
 fn meets_rto(run: &RunReport) -> Option<bool> {
@@ -159,7 +160,7 @@ fn method() -> Markup {
     html! {
         h2 { "What the drill checks, and what it cannot see" }
         p {
-            "The drill records each write in a ledger outside the cluster. Each write also stores a receipt, so it is counted as lost \
+            "The drill records each write in a ledger outside the cluster. Each write also stores a receipt, so its loss is noticed \
              even if its key was overwritten later. A run also fails on a wrong value, a stale read, or a restarted node that does \
              not catch up."
         }
