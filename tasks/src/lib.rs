@@ -74,6 +74,10 @@ where
 /// takes longer than reading a little data from memory.
 #[expect(clippy::disallowed_methods, reason = "this is the seam")]
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    #[cfg(feature = "sim")]
+    if let Some(process) = sim::Process::current() {
+        return process.block_in_place(work);
+    }
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

@@ -180,7 +180,7 @@ impl Driver {
                 self.note_log_matches_primary();
                 self.failed_transfers.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
-                if welcome.timeline != store.identity().timeline {
+                if welcome.timeline != store.identity().timeline && !planted(Bug::KeepTimeline) {
                     // The primary has compared the logs: this one is a prefix of the new timeline.
                     let store = Arc::clone(store);
                     blocking(move || store.set_timeline(welcome.timeline)).await?;

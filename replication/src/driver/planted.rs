@@ -19,11 +19,13 @@ pub(super) enum Bug {
     SkipPromiseFile,
     /// The tables of a transfer are not synced.
     SkipTableSync,
+    /// A replica stays on its timeline although it follows a primary with a new one.
+    KeepTimeline,
 }
 
 #[cfg(test)]
 impl Bug {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::AckBeforeSync,
         Self::CommitBeyondReplica,
         Self::CommitAllReceived,
@@ -32,6 +34,7 @@ impl Bug {
         Self::EndlessReadLease,
         Self::SkipPromiseFile,
         Self::SkipTableSync,
+        Self::KeepTimeline,
     ];
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mainstay_engine::limits::first_lsn_of_timeline;
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
-use mainstay_tasks::spawn_blocking;
+use mainstay_tasks::{block_in_place, spawn_blocking};
 
 use super::planted::{Bug, planted};
 use super::{Driver, Inner, Sender, Sign};
@@ -119,8 +119,8 @@ impl Driver {
             promise.epoch
         );
         let stored = std::mem::replace(&mut inner.file.promise, promise);
-        let written =
-            if planted(Bug::SkipPromiseFile) { Ok(()) } else { inner.file.write(&self.env, &self.settings.dir) };
+        let write = || inner.file.write(&self.env, &self.settings.dir);
+        let written = if planted(Bug::SkipPromiseFile) { Ok(()) } else { block_in_place(write) };
         inner.signs.note_gap(&inner.core, self.now(), Sign::DiskStuck);
         written.inspect_err(|e| {
             if !e.is_shortage() {
@@ -185,8 +185,7 @@ impl Driver {
             store.append_timeline_start(epoch, start, lsn)?;
             if !is_new {
                 // The directory must not name a timeline that its log does not contain.
-                store.log().sync_to(lsn)?;
-                store.set_timeline(timeline)?;
+                block_in_place(|| store.log().sync_to(lsn).and_then(|()| store.set_timeline(timeline)))?;
             }
         }
         let start = store.append_epoch_start(epoch)?.lsn;

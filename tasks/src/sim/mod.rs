@@ -15,7 +15,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mainstay_engine::CommitTs;
@@ -174,25 +174,34 @@ pub async fn delay(longest: Duration) {
 #[must_use]
 pub fn clock(wall: CommitTs) -> Arc<dyn Clock> {
     let offset = Duration::from_secs(1 + below(1000));
-    Arc::new(MachineClock { wall, offset, last: Mutex::default() })
+    let process = Process::current().as_ref().map(Arc::downgrade).unwrap_or_default();
+    Arc::new(MachineClock { wall, offset, process, last: Mutex::default() })
 }
 
 #[derive(Debug)]
 struct MachineClock {
     wall: CommitTs,
     offset: Duration,
+    process: Weak<Process>,
     last: Mutex<Duration>,
+}
+
+impl MachineClock {
+    /// A task that has blocked on a sync sees the time after it.
+    fn now(&self) -> Duration {
+        now() + self.process.upgrade().map_or(Duration::ZERO, |process| process.blocked_for())
+    }
 }
 
 impl Clock for MachineClock {
     fn wall(&self) -> CommitTs {
-        CommitTs(self.wall.0 + now().as_micros() as u64)
+        CommitTs(self.wall.0 + self.now().as_micros() as u64)
     }
 
     /// As on a real machine, the later of two events has the later time.
     fn monotonic(&self) -> Duration {
         let mut last = self.last.lock();
-        *last = (self.offset + now()).max(*last + Duration::from_nanos(1));
+        *last = (self.offset + self.now()).max(*last + Duration::from_nanos(1));
         *last
     }
 }

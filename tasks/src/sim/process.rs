@@ -5,14 +5,14 @@ use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use mainstay_engine::exec::Progress;
 use mainstay_engine::exec::sim::SimWorker;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 use super::{chance, delay, fail, message, note_poll, with_run};
 
@@ -39,6 +39,23 @@ struct State {
     paused: Option<Vec<Waker>>,
     disk_latency: Duration,
     disk_stuck_until: Option<Instant>,
+    slow_syncs: Option<SlowSyncs>,
+    /// No task runs before this time, because one of them waits for its own syncs.
+    blocked_until: Option<Instant>,
+}
+
+/// Time cannot pass within a call, so a process waits for its syncs after it has made them.
+struct SlowSyncs {
+    time: Duration,
+    count: Box<dyn Fn() -> u64 + Send>,
+    /// The part of that count for which a task has waited, or is waiting.
+    awaited: u64,
+}
+
+impl SlowSyncs {
+    fn delay(&self) -> Duration {
+        self.time * ((self.count)() - self.awaited) as u32
+    }
 }
 
 impl Process {
@@ -66,7 +83,7 @@ impl Process {
             run.tasks += 1;
             run.tasks
         });
-        let task = Task { process: Arc::clone(self), number, future: Box::pin(task) };
+        let task = Task { process: Arc::clone(self), number, future: Box::pin(task), blocked: None };
         let handle = within(None, || tokio::spawn(task));
         let mut state = self.state.lock();
         if state.is_killed {
@@ -114,6 +131,50 @@ impl Process {
     pub fn stall_disk(&self, time: Duration) {
         self.state.lock().disk_stuck_until = Some(Instant::now() + time);
     }
+
+    /// Lets every sync take this time. `count` returns how many the disk has done. A sync in a task or in
+    /// [`block_in_place`](crate::block_in_place) stops the whole process, as if it held a lock that all tasks need.
+    pub fn set_sync_time(&self, time: Duration, count: impl Fn() -> u64 + Send + 'static) {
+        self.state.lock().slow_syncs = Some(SlowSyncs { time, awaited: count(), count: Box::new(count) });
+    }
+
+    /// The time until the syncs of the running task have ended. A message that it sends now must not arrive earlier.
+    pub fn sync_delay(&self) -> Duration {
+        self.blocked_for() + self.state.lock().slow_syncs.as_ref().map_or(Duration::ZERO, SlowSyncs::delay)
+    }
+
+    pub(super) fn blocked_for(&self) -> Duration {
+        self.state.lock().blocked_until.map_or(Duration::ZERO, |until| until - Instant::now())
+    }
+
+    fn sync_time(&self) -> Duration {
+        self.state.lock().slow_syncs.as_ref().map_or(Duration::ZERO, |syncs| syncs.time)
+    }
+
+    /// Returns the time of the new syncs, for which the caller must wait.
+    fn take_syncs(&self) -> Duration {
+        let Some(syncs) = &mut self.state.lock().slow_syncs else { return Duration::ZERO };
+        let delay = syncs.delay();
+        syncs.awaited = (syncs.count)();
+        delay
+    }
+
+    fn block_for(&self, time: Duration) {
+        if !time.is_zero() {
+            let until = Instant::now() + self.blocked_for() + time;
+            self.state.lock().blocked_until = Some(until);
+        }
+    }
+
+    pub(crate) fn block_in_place<T>(&self, work: impl FnOnce() -> T) -> T {
+        let count = || self.state.lock().slow_syncs.as_ref().map_or(0, |syncs| (syncs.count)() - syncs.awaited);
+        let before = count();
+        let result = work();
+        let new = count() - before;
+        self.state.lock().slow_syncs.iter_mut().for_each(|syncs| syncs.awaited += new);
+        self.block_for(self.sync_time() * new as u32);
+        result
+    }
 }
 
 fn within<T>(process: Option<Arc<Process>>, f: impl FnOnce() -> T) -> T {
@@ -127,16 +188,21 @@ struct Task<T> {
     process: Arc<Process>,
     number: u64,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
+    blocked: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T> Future for Task<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let Self { process, number, future } = self.get_mut();
+        let Self { process, number, future, blocked } = self.get_mut();
         if let Some(ready) = &mut process.state.lock().paused {
             ready.push(cx.waker().clone());
             return Poll::Pending;
+        }
+        let wait = process.blocked_for();
+        if !wait.is_zero() {
+            ready!(blocked.insert(Box::pin(tokio::time::sleep(wait))).as_mut().poll(cx));
         }
         if chance(YIELDS) {
             cx.waker().wake_by_ref();
@@ -145,6 +211,7 @@ impl<T> Future for Task<T> {
         let poll = AssertUnwindSafe(|| {
             note_poll(*number);
             let polled = future.as_mut().poll(cx);
+            process.block_for(process.take_syncs());
             (process.after_poll)();
             polled
         });
@@ -169,10 +236,19 @@ async fn wait_for_disk() {
     }
 }
 
+/// Waits for as long as the running process says.
+async fn wait_for(time: impl FnOnce(&Process) -> Duration) {
+    if let Some(time) = Process::current().map(|process| time(&process)).filter(|time| !time.is_zero()) {
+        tokio::time::sleep(time).await;
+    }
+}
+
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     Process::current().unwrap_or_else(|| Process::new("story", || ())).spawn(async {
         wait_for_disk().await;
-        work()
+        let result = work();
+        wait_for(Process::take_syncs).await;
+        result
     })
 }
 
@@ -180,8 +256,12 @@ pub(super) fn start_worker(worker: SimWorker) {
     crate::spawn(async move {
         loop {
             wait_for_disk().await;
+            // Other tasks see the result of a step at once, so the wait for its first sync comes before it.
+            wait_for(Process::sync_time).await;
             let woken = poll_fn(|cx| worker.poll_woken(cx));
-            match worker.step() {
+            let progress = worker.step();
+            wait_for(|process| process.take_syncs().saturating_sub(process.sync_time())).await;
+            match progress {
                 Progress::Worked => tokio::task::yield_now().await,
                 Progress::Idle => woken.await,
                 Progress::Sleep(time) => drop(tokio::time::timeout(time, woken).await),

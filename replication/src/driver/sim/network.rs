@@ -154,8 +154,10 @@ impl Transport for SimTransport {
             return;
         }
         let Network { latency, message_delay, .. } = *world.network.lock();
+        let syncs = world.process(*from).sync_delay();
+        let arrival = tokio::time::Instant::now() + syncs + sim::time_up_to(ms(1) + latency + message_delay);
         drop(world.ask(to, async move |driver| {
-            sim::delay(ms(1) + latency + message_delay).await;
+            tokio::time::sleep_until(arrival).await;
             tracing::trace!("from node {}: {:?}", envelope.from.node, envelope.message);
             driver.receive(envelope, sender);
         }));

@@ -1,11 +1,14 @@
 //! The machines of a simulated cluster, and the process that runs a driver on each of them.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
 use mainstay_engine::rng::SeededRng;
+use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Env, Options, Result};
 use mainstay_tasks::sim::{self, Process};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -20,6 +23,8 @@ use crate::policy::Policy;
 use crate::rule::{Mode, NodeId, Part};
 
 pub(super) const DIR: &str = "/data";
+/// An offset in the first block of a table, which a node does not read when it starts.
+pub(super) const DAMAGED_BYTE: u64 = 10;
 /// How long a cluster without faults may need for anything. Failed transfers are repeated after up to 128 s.
 const TIMEOUT: Duration = ms(200_000);
 const WALL: CommitTs = CommitTs(1_800_000_000_000_000);
@@ -46,6 +51,10 @@ pub(super) struct Machine {
     pub(super) has_lost_disk: bool,
     /// The longest time that the disk needs for one piece of work, while it is healthy.
     pub(super) disk_latency: Duration,
+    /// The time that each sync takes on top of that.
+    sync_time: Duration,
+    /// A fault has damaged tables, and has not ended.
+    pub(super) is_damaged: bool,
     /// A crash for the next process.
     crash: Option<(OpClass, u64, FaultKind)>,
 }
@@ -106,6 +115,8 @@ impl World {
                 is_off: false,
                 has_lost_disk: false,
                 disk_latency: ms(3),
+                sync_time: Duration::ZERO,
+                is_damaged: false,
                 crash: None,
             },
         );
@@ -210,6 +221,8 @@ impl World {
         if let Some((class, nth, kind)) = self.machine(n).crash.take() {
             fs.fail_nth(class, nth, kind);
         }
+        let sync_time = self.machine(n).sync_time;
+        self.set_sync_time(n, sync_time);
         let disk = Arc::clone(&fs);
         let fatal = Arc::new(move |why: &str| assert!(disk.power_is_off(), "the node aborts: {why}"));
         Env { fs, clock: sim::clock(WALL), rng: Arc::new(SeededRng::new(sim::below(u64::MAX))), fatal }
@@ -281,6 +294,28 @@ impl World {
         }
     }
 
+    /// Lets every sync of a node take this time, also after a restart.
+    pub(super) fn set_sync_time(&self, n: u64, time: Duration) {
+        self.machine(n).sync_time = time;
+        let fs = self.fs(n);
+        let count = move || fs.class_count(OpClass::SyncData) + fs.class_count(OpClass::SyncDir);
+        self.process(n).set_sync_time(time, count);
+    }
+
+    /// Flips a bit in each table of a node, and lets the node read them. Returns those files with their new content.
+    pub(super) async fn damage_tables(&self, n: u64) -> Vec<(PathBuf, Vec<u8>)> {
+        let fs = self.fs(n);
+        let tables = fs.files().into_iter().filter(|file| file.starts_with(Path::new(DIR).join("tables")));
+        let damage = |table: PathBuf| {
+            let bytes = fs.flip_bit(&table, DAMAGED_BYTE, 1).and_then(|()| fs.read_all(&table));
+            Some((table, bytes.ok()?))
+        };
+        let damaged = tables.filter_map(damage).collect();
+        let scan = |store: &Arc<Store>| store.view().scan_prefix(Keyspace::USER, b"", false).any(|e| e.is_err());
+        self.ask(n, async move |driver| driver.store().map(scan)).await;
+        damaged
+    }
+
     /// Ends the process, and gives the machine an empty disk.
     pub(super) fn lose_disk(&self, n: u64) {
         self.kill(n);
@@ -326,10 +361,13 @@ impl World {
             let stores: Vec<_> = members.iter().filter_map(|driver| driver.store().cloned()).collect();
             stores.iter().all(|store| store.tree().applied() == last).then_some(stores)
         };
-        for store in self.until("all members to catch up", settled).await {
+        let stores = self.until("all members to catch up", settled).await;
+        let primary = self.primary().unwrap();
+        for store in stores {
+            assert_eq!(store.identity(), self.driver(primary).unwrap().identity(), "a member has another timeline");
             self.ledger.lock().check_data(&store);
         }
-        self.primary().unwrap()
+        primary
     }
 
     /// A line for each node.
