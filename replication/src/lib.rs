@@ -101,8 +101,11 @@
 //! - **Checkpoint.** The primary no longer has the records that the replica needs, or the logs diverge in committed
 //!   records, as after an accepted loss. The replica saves what only it has, and replaces its data with a full transfer.
 //!
-//! A node whose data was replaced may lack records that it once acknowledged. Until its log is as long as before, or has
-//! all that the present primary has committed, it cannot *vouch* for it: its vote counts toward a majority, but
+//! A transfer also repairs a damaged replica, which goes on acknowledging writes meanwhile. Before it replaces its data, it copies
+//! those records to the new log (R40).
+//!
+//! After a divergence, the new log can be shorter than the old one. Until it is as long as before, or has
+//! all that the present primary has committed, the node cannot *vouch* for it: its vote counts toward a majority, but
 //! does not help to block the rule.
 //!
 //! # Read leases
@@ -198,7 +201,7 @@
 //! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
 //! | `driver/ship.rs`, `driver/follow.rs` | the primary's and the replica's end of a stream |
-//! | `driver/outgoing.rs`, `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
+//! | `driver/outgoing.rs`, `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/staged_log.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
 //! | `driver/promise_file.rs` | the vote and the configuration on disk |
 //! | `driver/requests.rs`, `driver/status.rs` | what the server can request and observe |
 //! | `driver/clocks.rs`, `driver/freshness.rs` | the clock of the cluster, and the age of a replica's data |

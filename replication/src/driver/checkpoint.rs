@@ -1,7 +1,8 @@
 //! Fetching all data of the primary to a node that has none, or whose log no longer connects.
 //!
 //! The transfer is received beside the node's old data and takes its place only when it is complete. Every table is checked
-//! against its hash. Records that only this node has are saved before that (see `lost`).
+//! against its hash. Before that, the node's newer records are added to it (see `staged_log`), and those that the primary
+//! lacks are saved (see `lost`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::fs::{OpenMode, SYNC_BYTES};
+use mainstay_engine::log::Log;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::{Identity, final_if_sync};
 use mainstay_engine::{Env, Epoch, Error, Lsn, Position, Result, TimelineId};
@@ -16,6 +18,7 @@ use mainstay_tasks::blocking;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
 use super::planted::{Bug, planted};
+use super::staged_log::StagedLog;
 use super::staged_transfer::{INCOMING, StagedTransfer, remove_dir};
 use super::transport::{CheckpointPart, TransportError};
 use super::{Driver, LongStep, RETRY, lost};
@@ -63,28 +66,28 @@ fn peer_error<T>(what: impl Into<String>) -> FetchResult<T> {
 }
 
 impl Driver {
+    /// Reports a failed transfer, and waits before the next one.
     pub(super) async fn fetch_failed(&self, e: FetchError) -> Result<()> {
+        tokio::time::sleep(self.note_failed_transfer(e)?).await;
+        Ok(())
+    }
+
+    /// Returns the pause before the next attempt, or an error that ends the node.
+    pub(super) fn note_failed_transfer(&self, e: FetchError) -> Result<Duration> {
         let why = match e {
             // No further attempt: the disk may have lost what the next one would find [I3].
             FetchError::Own(e) if e.is_failed_sync() => return Err(final_if_sync(&self.env, e)),
             FetchError::Own(e @ Error::Stopped(_)) => return Err(e),
+            FetchError::Own(Error::LogGone { .. }) => {
+                "clients wrote more during the transfer than this node retains; raise storage.retained_log_bytes"
+                    .to_owned()
+            }
             FetchError::Own(e) => e.to_string(),
             FetchError::Peer(why) => why,
         };
         self.set_trouble(Some(format!("cannot fetch the data of the primary: {why}")));
         let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
-        tokio::time::sleep(10 * RETRY * (1 << failures)).await;
-        Ok(())
-    }
-
-    /// Decides that a transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
-    /// may be open any more, so that nothing is acknowledged that the transfer does not account for.
-    pub(super) fn complete_transfer(&self, mut transfer: StagedTransfer) -> Result<StagedTransfer> {
-        let _append_lock = self.append_lock();
-        // The node answers only for records that it has had. Asking for more could leave too few votes to elect a primary (R4).
-        transfer.catch_up_to = self.last().lsn;
-        transfer.declare_complete(&self.env, &self.settings.dir)?;
-        Ok(transfer)
+        Ok(10 * RETRY * (1 << failures))
     }
 
     /// Decides that the data of this node is kept aside, beginning with the next start. The node then joins its cluster like
@@ -99,16 +102,19 @@ impl Driver {
         StagedTransfer::new(true, self.env.clock.wall()).declare_complete(&self.env, &self.settings.dir)
     }
 
-    /// Receives a transfer of the primary's data beside this node's own, and saves the records that only this node has.
-    pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<StagedTransfer> {
+    /// Receives a transfer of the primary's data beside this node's own.
+    pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<Transfer> {
         // An earlier attempt that was given up may still be writing.
         let lock = Arc::clone(&self.receiving).lock_owned().await;
+        let slot = self.store().map(|store| store.log().slot("transfer", store.applied().get()));
         let mut parts = self.transport.fetch_checkpoint(addr, self.identity().cluster).await?;
         let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, total_bytes, .. }) =
             next_part(&mut parts).await?
         else {
             return peer_error("the peer sent no checkpoint");
         };
+        // The checkpoint can be older or newer than what this node had applied.
+        let slot = slot.and(self.store().map(|store| store.log().slot("transfer", position.lsn)));
         let dir = self.settings.dir.join(INCOMING);
         let receiver = Receiver { driver: Arc::clone(self), dir, table: None, _lock: lock };
         let mut receiver = blocking(move || receiver.prepare(total_bytes).map(|()| receiver)).await?;
@@ -122,8 +128,14 @@ impl Driver {
         }
         blocking(move || {
             receiver.build(Identity { cluster, timeline }, position, &manifest)?;
-            let keep = receiver.save_old_data(timeline, &epochs)?;
-            Ok(StagedTransfer::new(keep, receiver.driver.env.clock.wall()))
+            let Driver { env, settings, .. } = &*receiver.driver;
+            let open = || Log::open(env, &receiver.dir, &settings.options, position.lsn, position);
+            let log = slot.map(|slot| open().map(|(log, _)| StagedLog { log, slot })).transpose()?;
+            if let Some((log, store)) = log.as_ref().zip(receiver.driver.store()) {
+                // Most records are copied now, while the node still acknowledges writes.
+                log.extend_from(store, &epochs)?;
+            }
+            Ok(Transfer { log, receiver, timeline, epochs })
         })
         .await
     }
@@ -208,18 +220,45 @@ impl Receiver {
         }
         Ok(builder.finish_seed(identity)?)
     }
+}
 
-    /// Saves the records that the primary's history lacks. Returns whether the old data must be kept as well.
-    fn save_old_data(&self, timeline: TimelineId, epochs: &[(Epoch, Lsn)]) -> Result<bool> {
-        let driver = &self.driver;
-        match driver.store() {
-            Some(store) => Ok(!lost::save(store, timeline, epochs, driver.tail_may_be_acknowledged())?),
+/// A transfer whose tables have all arrived.
+pub(super) struct Transfer {
+    /// `None` if the node has no data.
+    log: Option<StagedLog>,
+    receiver: Receiver,
+    /// The primary's history.
+    timeline: TimelineId,
+    epochs: Vec<(Epoch, Lsn)>,
+}
+
+impl Transfer {
+    /// Decides that the transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
+    /// may be open any more, so that nothing is acknowledged that the transfer lacks.
+    pub(super) async fn complete(self) -> FetchResult<StagedTransfer> {
+        blocking(move || {
+            let driver = &self.receiver.driver;
+            let _append_lock = driver.append_lock();
+            let mut staged = StagedTransfer::new(!self.save_old_records()?, driver.env.clock.wall());
+            // The node answers only for records that it has had. Asking for more could leave too few votes to elect a primary (R4).
+            staged.catch_up_to = driver.last().lsn;
+            staged.declare_complete(&driver.env, &driver.settings.dir)?;
+            Ok(staged)
+        })
+        .await
+    }
+
+    /// Saves the records that the checkpoint lacks. Returns false if the old data must be kept as well.
+    fn save_old_records(&self) -> Result<bool> {
+        let driver = &self.receiver.driver;
+        let Some((staged, store)) = self.log.as_ref().zip(driver.store()) else {
             // A node that has lost only its identity still has its log.
-            None => {
-                let log = driver.settings.dir.join("log");
-                driver.env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))
-            }
-        }
+            let log = driver.settings.dir.join("log");
+            return Ok(!driver.env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))?);
+        };
+        let is_copied = staged.extend_from(store, &self.epochs)?;
+        staged.log.close()?;
+        Ok(lost::save(store, self.timeline, &self.epochs, driver.tail_may_be_acknowledged())? && is_copied)
     }
 }
 

@@ -11,8 +11,8 @@ use parking_lot::MutexGuard;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::checkpoint::Transfer;
 use super::planted::{Bug, planted};
-use super::staged_transfer::StagedTransfer;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{Driver, RETRY, spawn_owned};
 use crate::core::{Event, Peer, Times};
@@ -50,7 +50,7 @@ impl Driver {
         store: &Arc<Store>,
         primary: Peer,
         addr: &str,
-    ) -> Result<Option<StagedTransfer>> {
+    ) -> Result<Option<Transfer>> {
         let epoch = self.inner().core.promise().epoch;
         let end = tokio::select! {
             end = self.stream_from(store, primary, addr, epoch) => match end {

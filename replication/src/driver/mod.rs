@@ -25,6 +25,7 @@ mod ship;
 mod signs;
 #[cfg(test)]
 mod sim;
+mod staged_log;
 mod staged_transfer;
 mod status;
 mod step;

@@ -9,8 +9,8 @@ use mainstay_engine::{Error, Result};
 use mainstay_tasks::blocking;
 use tokio_util::sync::CancellationToken;
 
+use super::checkpoint::Transfer;
 use super::fitness::until_damaged;
-use super::staged_transfer::StagedTransfer;
 use super::{Driver, Inner, SCRATCH_DIR, spawn_owned};
 use crate::core::{Event, Refused, Times};
 use crate::rule::Part;
@@ -89,9 +89,10 @@ impl Driver {
                     };
                     if let Some(transfer) = transfer {
                         self.is_open.store(false, Ordering::Release);
-                        let this = Arc::clone(self);
-                        blocking(move || this.complete_transfer(transfer)).await?;
-                        return Ok(ExitReason::Replaced);
+                        let Err(e) = transfer.complete().await else { return Ok(ExitReason::Replaced) };
+                        // The node must follow again at once, so it does not pause.
+                        self.note_failed_transfer(e)?;
+                        self.is_open.store(true, Ordering::Release);
                     }
                 }
                 (None, Some((_, addr))) if !is_witness => self.fetch_first_data(&addr).await?,
@@ -183,10 +184,10 @@ impl Driver {
             // The reason why this node could not join is over, and the transfer may take long.
             self.set_trouble(None);
         }
-        match self.fetch_transfer(addr).await {
+        match async { self.fetch_transfer(addr).await?.complete().await }.await {
             Ok(transfer) => {
                 self.open_store(move |this| {
-                    this.complete_transfer(transfer)?.install(&this.env, &this.settings.dir)?;
+                    transfer.install(&this.env, &this.settings.dir)?;
                     this.open_existing()
                 })
                 .await
@@ -207,7 +208,7 @@ impl Driver {
     }
 
     /// Fetches the primary's data if the local data is damaged. Meanwhile this node goes on following.
-    async fn replace_if_damaged(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<StagedTransfer> {
+    async fn replace_if_damaged(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<Transfer> {
         loop {
             until_damaged(store).await?;
             tracing::warn!("the data of this node is damaged; fetching the primary's");

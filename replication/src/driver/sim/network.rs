@@ -35,6 +35,8 @@ pub(super) struct Network {
     pub(super) message_delay: Duration,
     /// The same for streams.
     pub(super) stream_delay: Duration,
+    /// The end of each stream waits meanwhile, so that no transfer is completed.
+    pub(super) holds_transfers: bool,
 }
 
 impl World {
@@ -118,6 +120,9 @@ impl Line {
                     let _ = tx.send(convert(message)).await;
                 }
                 if count == Ok(0) {
+                    self.world
+                        .within(SERVER_TIMEOUT, || (!self.world.network.lock().holds_transfers).then_some(()))
+                        .await;
                     return;
                 }
             }

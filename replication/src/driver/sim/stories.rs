@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_engine::Lsn;
-use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::fs::sim::{FaultKind, OpClass};
 use mainstay_engine::inspect::cut_tails;
@@ -15,7 +14,7 @@ use super::client::Acknowledged::Committed;
 use super::world::{DIR, World};
 use super::{ms, passed};
 use crate::core::Force;
-use crate::driver::{Driver, RequestError, kept_data};
+use crate::driver::{RequestError, kept_data};
 use crate::rule::{Mode, NodeId, Part};
 
 fn play(story: impl Future<Output = ()>) {
@@ -235,35 +234,45 @@ fn a_replica_that_has_lost_no_record_by_its_transfer_helps_to_replace_the_primar
     });
 }
 
-/// A damaged replica goes on acknowledging writes during its transfer. Its new data lacks them.
+/// A replica fetches data for a repair, and every commit needs it meanwhile. Returns the primary, that replica and the third node.
+async fn write_during_a_repair(retained_log_bytes: u64, writes: u32) -> (Arc<World>, [u64; 3]) {
+    let (w, [primary, damaged, behind]) = three(Mode::Quorum, 1).await;
+    w.kill(behind);
+    w.kill(damaged);
+    w.machine(damaged).settings.options.retained_log_bytes = retained_log_bytes;
+    w.start(damaged);
+    w.writes(100).await;
+    w.network.lock().holds_transfers = true;
+    w.damage_tables(damaged).await;
+    w.until("the transfer", || w.driver(damaged)?.long_step()).await;
+    w.writes(writes).await;
+    w.network.lock().holds_transfers = false;
+    (w, [primary, damaged, behind])
+}
+
 #[test]
-fn a_replica_that_has_lost_records_by_its_transfer_waits_for_the_primary() {
+fn a_repaired_replica_keeps_the_writes_of_its_transfer_and_replaces_the_primary() {
     play(async {
-        let (w, [primary, damaged, behind]) = three(Mode::Quorum, 1).await;
-        w.kill(behind);
-        w.writes(100).await;
-        let fs = w.fs(damaged);
-        let tables = fs.files().into_iter().filter(|file| file.extension().is_some_and(|e| e == "table"));
-        tables.for_each(|table| drop(fs.flip_bit(&table, 10, 1)));
-        let scan = async |d: Arc<Driver>| {
-            d.store().unwrap().view().scan_prefix(Keyspace::USER, b"", false).any(|e| e.is_err())
-        };
-        assert_eq!(w.ask(damaged, scan).await, Some(true));
-        w.process(damaged).set_disk_latency(ms(200));
-        w.until("the transfer", || w.driver(damaged)?.long_step()).await;
-        // This holds back the transfer, but also the log writer, so the story syncs the log.
-        w.process(damaged).stall_disk(ms(1000));
-        let write = w.write(primary);
-        sleep(ms(100)).await;
-        w.ask(damaged, async |d| d.store().unwrap().log().step().unwrap()).await;
-        assert_eq!(write.await, Some(Committed));
+        let (w, [primary, damaged, behind]) = write_during_a_repair(1 << 20, 200).await;
         until_restart(&w, damaged).await;
         w.cut_power(primary);
         w.start(behind);
-        assert_eq!(w.within(ms(5000), || w.primary()).await, None);
-        let why = promote(&w, damaged, false, &[]).await.unwrap_err().to_string();
-        assert!(why.contains("committed records could be on"), "{why}");
+        w.writes(1).await;
+        assert_eq!(kept_data(w.driver(damaged).unwrap().store().unwrap()).unwrap(), []);
+        assert_eq!(cut_tails(&*w.fs(damaged), Path::new(DIR)).unwrap(), []);
         w.start(primary);
+        assert_eq!(w.settle().await, damaged);
+    });
+}
+
+#[test]
+fn a_replica_that_no_longer_has_the_log_of_its_transfer_keeps_its_data_and_fetches_again() {
+    play(async {
+        let (w, [_, damaged, behind]) = write_during_a_repair(4 << 10, 200).await;
+        let trouble = w.until("a failed transfer", || w.driver(damaged)?.role.borrow().trouble.clone()).await;
+        assert!(trouble.contains("raise storage.retained_log_bytes"), "{trouble}");
+        until_restart(&w, damaged).await;
+        w.start(behind);
         w.settle().await;
     });
 }
