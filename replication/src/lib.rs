@@ -86,6 +86,8 @@
 //!    (R6). It commits nothing and answers no fresh reads until the configuration is confirmed, which includes the commit
 //!    of that record. Older records are committed only together with it (R9), for the reason in figure 8 of the Raft paper.
 //!
+//! Each of these steps waits for disks, so their timeout grows with each election that fails, until a record is committed (R41).
+//!
 //! A primary steps down when it reaches too few nodes, or when its disk is stuck and a replica could lead (R17). For a
 //! planned switchover, it holds new writes back until the next primary has every record. Then it gives up its read leases
 //! and sends `TakeOver`. That election needs no pre-vote and waits for no lease (R25).
@@ -191,6 +193,7 @@
 //! | `core/mod.rs`, `core/message.rs` | state, events, effects and messages |
 //! | `core/voter.rs` | votes, replies to heartbeats, and the read leases that a node grants |
 //! | `core/election.rs` | the pre-vote, the tally, the start of an epoch, and the creation of a cluster |
+//! | `core/election_timeout.rs`, `driver/disk.rs` | how long an election may take, and how long syncs take |
 //! | `core/primary.rs` | heartbeats, commits, confirmation, and the read leases that a primary holds |
 //! | `core/change.rs`, `core/spare.rs` | proposals, joining, the in-sync set and spares |
 //! | `core/successor.rs`, `driver/fitness.rs` | which node leads next, and switchovers |

@@ -65,8 +65,6 @@ pub(super) struct PreVote {
     replies: BTreeMap<Peer, (Duration, Report)>,
     /// The newest format that each node reads, by its last answer to a probe.
     reads: BTreeMap<Peer, u32>,
-    /// Candidacies that failed since the last primary.
-    failures: u32,
 }
 
 impl PreVote {
@@ -75,9 +73,13 @@ impl PreVote {
         *self = Self::default();
     }
 
-    /// A vote was given: its candidate gets the time to win (R20).
-    pub(super) fn postpone(&mut self, now: Duration, times: Times) {
-        self.wait_until = now + 2 * times.read_lease;
+    /// Neither probes nor stands before `until`.
+    pub(super) const fn postpone(&mut self, until: Duration) {
+        self.wait_until = until;
+    }
+
+    pub(super) fn wait_at_most_until(&mut self, until: Duration) {
+        self.wait_until = self.wait_until.min(until);
     }
 
     /// For how long this node has had no primary.
@@ -201,8 +203,9 @@ impl Core {
     pub(super) fn tick_election(&mut self) {
         let times = self.times();
         let now = self.facts.now;
+        let timeout = self.election_timeout();
         if let Role::Candidate(candidate) = &mut self.role {
-            if now.saturating_sub(candidate.since) > 2 * times.read_lease {
+            if now.saturating_sub(candidate.since) > timeout {
                 self.abandon_candidacy("too few voters answered");
             } else if now >= candidate.ask_at {
                 candidate.ask_at = now + 2 * times.heartbeat;
@@ -327,8 +330,8 @@ impl Core {
             return;
         }
 
-        // Other voters with the same log may have come this far. They would split the vote, so they take turns: each one waits a read
-        // lease for every node that ranks before it (R19, R36).
+        // Other voters with the same log may have come this far. They would split the vote, so they take turns: each one waits
+        // for every node that ranks before it (R19, R36).
         let Some(me) = configuration.rule.member(self.me.disk) else { return };
         let rank = |m: &Member, is_unfit| (self.precedence(&configuration.rule, m, is_unfit, true), m.node);
         let is_better = |m: &&Member| {
@@ -346,7 +349,7 @@ impl Core {
                 return;
             }
         }
-        if now.saturating_sub(first_turn) >= times.read_lease * u32::try_from(better).unwrap_or(u32::MAX) {
+        if now.saturating_sub(first_turn) >= self.election_turn() * u32::try_from(better).unwrap_or(u32::MAX) {
             self.become_candidate(None, Force::default());
         }
     }
@@ -444,6 +447,9 @@ impl Core {
         if !omits!(self, StoredVote) {
             self.save();
         }
+        if take_over.is_some() || force != Force::default() {
+            self.planned_epoch = epoch;
+        }
         let ask_at = now + 2 * times.heartbeat;
         let votes = BTreeMap::new();
         let refusals = BTreeSet::new();
@@ -533,15 +539,12 @@ impl Core {
     }
 
     fn abandon_candidacy(&mut self, why: &str) {
-        let times = self.times();
         let Role::Candidate(candidate) = &self.role else { return };
         if candidate.force != Force::default() {
             self.effects.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
         }
-        self.step_down();
-        self.pre_vote.failures += 1;
-        let longest = (times.read_lease * (1 << self.pre_vote.failures.min(4))).min(times.timeout);
-        self.pre_vote.wait_until = self.facts.now + self.random_below(longest);
+        self.resign();
+        self.pre_vote.wait_until = self.facts.now + self.random_below(self.election_turn());
     }
 
     /// Stores the first configuration of the new epoch and starts it (R6).

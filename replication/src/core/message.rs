@@ -119,7 +119,7 @@ pub enum Message {
         /// The epoch in force.
         epoch: Epoch,
     },
-    /// The primary of this epoch has stepped down, because it hears too few nodes or its disk is stuck.
+    /// The primary of this epoch has stepped down, because it hears too few nodes or its disk is stuck. Or its candidate has given up.
     SteppedDown {
         /// The epoch that ends.
         epoch: Epoch,

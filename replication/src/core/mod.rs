@@ -12,6 +12,7 @@ mod degrade;
 mod distance;
 mod early_ack;
 mod election;
+mod election_timeout;
 mod format;
 mod message;
 mod primary;
@@ -33,6 +34,7 @@ pub use change::{Change, Refused};
 pub use claim::Claim;
 pub use early_ack::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use election::{Candidate, Force};
+pub use election_timeout::{ELECTION_TIMEOUT_MAX, SYNC_TIME_MAX};
 pub use message::{Envelope, LogEnd, Message, Peer, Progress, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
 pub use spare::{SPARE_AFTER, SPARE_AFTER_RANGE};
@@ -84,6 +86,8 @@ pub struct Facts {
     pub has_data: bool,
     /// Age of the oldest unfinished sync.
     pub sync_age: Duration,
+    /// How long syncs have taken lately; zero until that is measured.
+    pub sync_time: Duration,
     /// Whether the data is damaged, or the disk too full for writes.
     pub is_unfit: bool,
     /// Whether the disk is too full for writes that add data.
@@ -273,6 +277,8 @@ pub struct Core {
     /// A vote that is stored, and waits for the log to be synced.
     voting_for: Option<voter::VoteRequest>,
     pre_vote: election::PreVote,
+    /// The last epoch whose election was a switchover or a promotion, as far as this node knows.
+    planned_epoch: Epoch,
     claim: Claim,
     /// Whether this node has led or followed since its start.
     has_seen_primary: bool,
@@ -396,6 +402,7 @@ impl Core {
             deferred_vote: None,
             voting_for: None,
             pre_vote: election::PreVote::default(),
+            planned_epoch: Epoch(0),
             claim: Claim::default(),
             has_seen_primary: false,
             committed: LogEnd::default(),
@@ -502,7 +509,7 @@ impl Core {
         core.claim = self.claim.clone();
         (core.has_seen_primary, core.committed) = (self.has_seen_primary, self.committed);
         // The next attempt may fail as well.
-        core.pre_vote.postpone(now, core.times());
+        core.pre_vote.postpone(now + 2 * core.times().read_lease);
         #[cfg(any(test, feature = "sim"))]
         core.omit(self.omitted);
         *self = core;
@@ -528,7 +535,7 @@ impl Core {
                 self.save();
             }
             Event::CaughtUp => {}
-            Event::PrimaryGone => self.primary_heard_at = None,
+            Event::PrimaryGone => self.on_primary_gone(),
             Event::Change(change) => self.on_change(change),
             Event::HandOver { to, patience } => self.on_hand_over(to, patience),
             Event::Force(force) => self.on_force(force),
@@ -586,7 +593,7 @@ impl Core {
             }
             Message::SteppedDown { epoch } => {
                 if (self.promise.epoch, self.promise.primary) == (epoch, Some(from)) {
-                    self.primary_heard_at = None;
+                    self.on_primary_gone();
                 }
             }
             Message::TakeOver { epoch } => self.on_take_over(from, epoch),
@@ -632,7 +639,7 @@ impl Core {
     fn step_down(&mut self) {
         self.role = Role::Following;
         self.primary_heard_at = None;
-        self.pre_vote.postpone(self.facts.now, self.times());
+        self.pre_vote.postpone(self.facts.now + 2 * self.times().read_lease);
     }
 
     /// A random duration below `bound`.

@@ -139,6 +139,15 @@ impl PrimaryState {
         self.since
     }
 
+    /// Takes `time` out of every silence, and every wait for another disk. Read leases are not extended.
+    pub(super) fn postpone_timeouts(&mut self, time: Duration) {
+        self.since += time;
+        for peer in self.peers.values_mut() {
+            peer.heard = peer.heard.map(|at| at + time);
+            peer.advanced += time;
+        }
+    }
+
     /// What is known about the other nodes.
     #[must_use]
     pub const fn peers(&self) -> &BTreeMap<DiskId, PeerState> {
@@ -221,7 +230,7 @@ impl Core {
 
     /// What a primary does from time to time.
     pub(super) fn tick_primary(&mut self) {
-        let times = self.times();
+        let (times, timeout) = (self.times(), self.silence_timeout());
         let now = self.facts.now;
         let me = self.me.disk;
         let (Role::Primary(state), Some(rule)) = (&mut self.role, self.promise.configuration.as_ref().map(|c| &c.rule))
@@ -231,7 +240,7 @@ impl Core {
         // Without enough nodes, or with a stuck disk, it would only keep others from leading (R17).
         let is_here = |d| {
             let heard = state.peers.get(&d).and_then(|p| p.heard).unwrap_or(state.since);
-            d == me || now.saturating_sub(heard) < times.timeout
+            d == me || now.saturating_sub(heard) < timeout
         };
         let is_followed = state.in_force.iter().chain([rule]).all(|rule| rule.proves_leadership(rule.set(is_here)));
         let has_replica = rule.members.iter().any(|m| m.disk != me && m.part == Part::Voter && is_here(m.disk));
@@ -261,10 +270,12 @@ impl Core {
         self.continue_hand_over();
     }
 
-    /// Steps down, and tells the others, so that they need not wait until they miss the heartbeats.
+    /// Gives up leading or standing, and tells the others, so that they need not wait for their timeouts.
     pub(super) fn resign(&mut self) {
-        let Role::Primary(state) = &self.role else { return };
-        let epoch = state.epoch;
+        if matches!(self.role, Role::Following) {
+            return;
+        }
+        let epoch = self.promise.epoch;
         let members = self.promise.configuration.iter().flat_map(Configuration::everybody);
         let others: Vec<_> = members.filter(|m| m.disk != self.me.disk).map(|m| (m.addr.clone(), m.disk)).collect();
         for (addr, disk) in others {

@@ -20,12 +20,11 @@ pub(super) struct VoteRequest {
 impl Core {
     /// Whether this node considers the primary of its epoch alive (R16).
     pub(crate) fn primary_is_alive(&self) -> bool {
-        let times = self.times();
         match self.role {
             Role::Primary(_) => true,
             Role::Candidate(_) => false,
             Role::Following => {
-                self.primary_heard_at.is_some_and(|at| self.facts.now.saturating_sub(at) < times.timeout)
+                self.primary_heard_at.is_some_and(|at| self.facts.now.saturating_sub(at) < self.silence_timeout())
             }
         }
     }
@@ -127,6 +126,11 @@ impl Core {
         }
         (self.promise.epoch, self.promise.primary) = (request.epoch, Some(request.candidate));
         self.step_down();
+        if request.read_leases_given_up {
+            self.planned_epoch = request.epoch;
+        }
+        // The candidate gets the time to win (R20).
+        self.pre_vote.postpone(self.facts.now + self.election_timeout());
         if !omits!(self, StoredVote) {
             self.save();
         }

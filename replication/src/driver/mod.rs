@@ -120,8 +120,7 @@ pub struct Driver {
     needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
-    /// Since when the disk has not finished a test.
-    disk_tested_since: Mutex<Option<Duration>>,
+    disk: Mutex<disk::DiskTimes>,
     store: OnceLock<Arc<Store>>,
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
@@ -187,7 +186,7 @@ impl Driver {
             inner: Mutex::new(inner),
             needs_tick: tokio::sync::Notify::new(),
             starts,
-            disk_tested_since: Mutex::default(),
+            disk: Mutex::default(),
             store: OnceLock::new(),
             ready: watch::Sender::new(false),
             role: watch::Sender::new(RoleView::default()),

@@ -56,10 +56,10 @@ impl Driver {
                 // Before another node is asked to take over.
                 self.publish_leadership(&inner);
             }
+            let saves = effects.iter().any(|effect| matches!(effect, Effect::Save(_)));
             for effect in effects {
                 match effect {
                     Effect::Save(promise) => {
-                        is_quiet = false;
                         if let Err(e) = self.save(&mut inner, promise) {
                             // Nothing may rely on it, so the effects after this one are not carried out.
                             refused = Err(Refused(format!("cannot store a vote: {e}")));
@@ -67,15 +67,11 @@ impl Driver {
                             break;
                         }
                     }
-                    Effect::CreateLog => {
-                        self.wants_log.send_replace(true);
-                    }
+                    Effect::CreateLog => _ = self.wants_log.send_replace(true),
                     Effect::Send { addr, envelope } => self.transport.send(&addr, envelope, self.sender()),
                     Effect::SyncLog { epoch } => {
-                        spawn_blocking({
-                            let this = Arc::clone(self);
-                            move || this.sync_log(epoch)
-                        });
+                        let this = Arc::clone(self);
+                        spawn_blocking(move || this.sync_log(epoch));
                     }
                     Effect::StartEpoch { epoch, lossy } => match self.start_epoch(epoch, lossy, &disks(&inner.core)) {
                         Ok(start) => {
@@ -93,6 +89,10 @@ impl Driver {
                     Effect::Commit(lsn) => self.commit(lsn),
                     Effect::Refused(why) => refused = Err(why),
                 }
+            }
+            if saves {
+                is_quiet = false;
+                inner.core.note_saved(self.now());
             }
         }
         debug_assert_eq!(inner.core.promise().epoch, inner.file.promise.epoch, "a vote is not stored [I5]");
@@ -135,8 +135,9 @@ impl Driver {
     pub(super) fn facts(&self, inner: &mut Inner) -> Facts {
         let now = self.env.clock.monotonic();
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        let sync_age = age(self.disk_tested_since());
-        let Some(store) = self.store() else { return Facts { now, sync_age, ..Facts::default() } };
+        let disk = *self.disk.lock();
+        let (sync_age, sync_time) = (age(disk.tested_since), disk.sync_time());
+        let Some(store) = self.store() else { return Facts { now, sync_age, sync_time, ..Facts::default() } };
         let (last, log_bytes) = store.log().last_with_bytes();
         let durable = store.durable().get();
         if durable >= last.lsn {
@@ -148,7 +149,7 @@ impl Driver {
         let sync_age = sync_age.max(age(inner.waits_since));
         let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
         let is_unfit = self.is_unfit.load(Ordering::Relaxed);
-        Facts { now, last, log_bytes, has_data: true, sync_age, is_unfit, is_full: store.is_disk_full() }
+        Facts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full: store.is_disk_full() }
     }
 
     /// Makes everything durable that the log contains, for a vote.

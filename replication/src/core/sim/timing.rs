@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::scenario::{Fault, Mix, clients, create, move_to_new_address};
 use super::world::{SimNode, World, ms};
-use crate::core::{Core, Event, Force, Omitted};
+use crate::core::{Core, Event, Force, Omitted, SYNC_TIME_MAX};
 use crate::rule::{Mode, NodeId, Part};
 
 /// A cluster that works, with instant disks.
@@ -200,6 +200,52 @@ fn slow_syncs_cause_no_election() {
             assert_eq!(w.run(ms(30_000), |w| w.ledger.epochs() > 1), Ok(false), "{mode}, seed {seed}");
         }
     }
+}
+
+/// Clusters in which the syncs of all nodes, or of one, take as long as they may. Each comes with a description.
+fn with_slow_disks() -> impl Iterator<Item = (World, String)> {
+    (0..24).map(|seed| {
+        let (nodes, mode) = [((3, 0), Mode::Quorum), ((3, 0), Mode::Sync), ((2, 1), Mode::Sync)][seed % 3];
+        let slow = [0..3, 0..1, 1..2, 2..3][seed % 4].clone();
+        let mut w = cluster(seed as u64, nodes, mode);
+        slow.clone().for_each(|i| w.nodes[i].disk.delay = SYNC_TIME_MAX);
+        (w, format!("seed {seed}: {nodes:?} in mode {mode}, with slow disks {slow:?}"))
+    })
+}
+
+#[test]
+fn slow_disks_elect_a_primary_that_stays_and_its_commit_resets_the_timeout() {
+    for (mut w, what) in with_slow_disks() {
+        println!("{what}");
+        w.crash(primary(&w));
+        println!("{:?}", time_to_commit(&mut w, ms(15_000)));
+        let epochs = w.ledger.epochs();
+        assert_eq!(w.run(ms(5000), |w| w.ledger.epochs() > epochs), Ok(false));
+        assert!((0..3).filter_map(|i| w.core(i)).all(|core| core.election_timeout() == ms(500)));
+    }
+}
+
+#[test]
+fn the_chosen_node_takes_over_with_slow_disks() {
+    for (mut w, what) in with_slow_disks() {
+        let old = primary(&w);
+        let (chosen, epoch) = (usize::from(old == 0), w.ledger.last_epoch());
+        w.event(old, Event::HandOver { to: Some(NodeId(chosen as u64 + 1)), patience: Duration::ZERO });
+        time_to_commit(&mut w, ms(6000));
+        assert_eq!(w.run(ms(5000), |_| false), Ok(false));
+        assert_eq!((primary(&w), w.ledger.last_epoch()), (chosen, epoch.map(|e| e.next())), "{what}");
+    }
+}
+
+#[test]
+fn voters_do_not_wait_long_for_a_successor_that_has_crashed() {
+    let mut w = cluster(1, (3, 0), Mode::Quorum);
+    let old = primary(&w);
+    let chosen = (old + 1) % 3;
+    w.event(old, Event::HandOver { to: Some(NodeId(chosen as u64 + 1)), patience: Duration::ZERO });
+    assert_eq!(w.run(ms(100), |w| w.core(old).unwrap().leads().is_none()), Ok(true));
+    w.crash(chosen);
+    time_to_commit(&mut w, ms(700));
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) struct Disk {
     pub(super) full_until: Duration,
     /// Every tenth sync takes up to this long.
     pub(super) slow: Duration,
+    /// Every sync takes this much longer. Storing a promise needs two.
+    pub(super) delay: Duration,
     /// The node asks for new records only this often.
     pub(super) stream_gap: Duration,
 }
@@ -240,6 +242,8 @@ impl World {
             log_bytes: disk.records().len() as u64 * super::bounded_loss::RECORD_BYTES,
             has_data: disk.log.is_some(),
             sync_age: self.now - began,
+            // So only failed elections lengthen the timeout.
+            sync_time: Duration::ZERO,
             is_unfit: false,
             is_full: false,
         }
@@ -560,11 +564,11 @@ impl World {
         let disk = &self.nodes[i].disk;
         let usual = self.time_below(self.sync_time);
         let slow = if self.chance(10) { self.time_below(disk.slow + ms(1)) } else { Duration::ZERO };
-        disk.stuck_until.saturating_sub(self.now) + usual + slow
+        disk.stuck_until.saturating_sub(self.now) + usual + slow + disk.delay
     }
 
     fn save(&mut self, i: usize, promise: Promise) {
-        let time = self.disk_time(i);
+        let time = self.disk_time(i) + self.nodes[i].disk.delay;
         let life = self.nodes[i].life;
         let now = self.now;
         let SimNode { disk, process, .. } = &mut self.nodes[i];
@@ -581,7 +585,9 @@ impl World {
         }
         process.as_mut().unwrap().saving = Some(promise);
         self.after(time, move |w| {
+            let now = w.clock(i);
             let Some(process) = w.process(i, life) else { return };
+            process.core.note_saved(now);
             let promise = process.saving.take().unwrap();
             w.ledger.stored(&promise);
             w.nodes[i].disk.promise = promise;
