@@ -197,6 +197,7 @@
 //! | `core/primary.rs` | heartbeats, commits, confirmation, and the read leases that a primary holds |
 //! | `core/change.rs`, `core/spare.rs` | proposals, joining, the in-sync set and spares |
 //! | `core/successor.rs`, `driver/fitness.rs` | which node leads next, and switchovers |
+//! | `core/connections.rs`, `survival.rs` | which members reach each other, and what a loss would cost |
 //! | `core/committed.rs`, `driver/commit_file.rs` | what shows that a disk was set back |
 //! | `core/early_ack.rs`, `driver/early_ack.rs` | mode `async` with a bound |
 //! | `core/zones.rs`, `core/distance.rs`, `core/times.rs` | preferred zones, round trips and the sets of times |

@@ -1,7 +1,8 @@
 //! What the loss of some members would cost, for the data and for writes.
 //!
-//! Every report derives its promise from [`Survival::if_lost`], which asks only the commit rule. Nothing here decides anything for the
-//! cluster. The simulation in `core/sim/losses.rs` destroys members, and compares the result with the promise.
+//! Every report derives its promise from [`Survival::if_lost`], which asks the commit rule about the nodes that reach each other.
+//! Nothing here decides anything for the cluster.
+//! The simulation in `core/sim/losses.rs` destroys members, and compares the result with the promise.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub enum Writes {
     Continue,
     /// They wait for an election, or for a smaller in-sync set.
     Resume,
-    /// They wait for an operator, or for a node that is down or behind.
+    /// They wait for an operator, for a node that is down, behind or too slow, or for a connection.
     Stop,
 }
 
@@ -100,6 +101,12 @@ pub struct Survival {
     pub(crate) complete: Vec<DiskId>,
     /// The members that hold the configuration, including its confirmation.
     pub(crate) informed: Vec<DiskId>,
+    /// The members whose disks are too slow for an election (R41).
+    pub(crate) slow: Vec<DiskId>,
+    /// The pairs of members that have caught up, but are not known to reach each other (R42).
+    pub(crate) unproven_connections: Vec<[DiskId; 2]>,
+    /// The pairs of voters among them for which that has lasted.
+    pub broken_connections: Vec<[NodeId; 2]>,
     /// The primary's setting for R39.
     pub degrade_after: Duration,
     /// The member that R39 keeps in the in-sync set now, and for how much longer.
@@ -120,6 +127,9 @@ impl Survival {
             caught_up: all.clone(),
             complete: all.clone(),
             informed: all,
+            slow: Vec::new(),
+            unproven_connections: Vec::new(),
+            broken_connections: Vec::new(),
             degrade_after: Duration::ZERO,
             awaited: None,
         }
@@ -159,28 +169,64 @@ impl Survival {
     }
 
     fn writes_with(&self, up: &[&Member]) -> Writes {
-        let (newest, active) = (self.rule(), || self.configuration.active());
-        let works = |rule: &Rule| rule.works_with(rule.set(among(up)));
-        let keeps_primary = among(up)(newest.primary);
-        let commits =
-            active().all(|rule| rule.commits(rule.set(among(up)))) && self.in_sync().all(|m| among(up)(m.disk));
-        if keeps_primary && self.is_established && commits {
-            return Writes::Continue;
+        let primary = self.rule().primary;
+        let commits = self.configuration.active().all(|rule| rule.commits(rule.set(among(up))))
+            && self.in_sync().all(|m| among(up)(m.disk));
+        match among(up)(primary) {
+            true if self.is_established && commits => Writes::Continue,
+            true if self.confirms(&self.reached_by(primary, up)) => Writes::Resume,
+            false if self.replaces_primary(up) => Writes::Resume,
+            _ => Writes::Stop,
         }
-        // A confirmation needs the votes of all active rules, but only the copies of the newest one (R8).
-        let confirms = works(newest) && active().all(|rule| rule.is_majority(rule.set(among(up))));
+    }
+
+    fn are_connected(&self, a: DiskId, b: DiskId) -> bool {
+        !self.unproven_connections.iter().any(|pair| *pair == [a, b] || *pair == [b, a])
+    }
+
+    /// A member, and those of `up` whose answers it would get in time.
+    fn reached_by<'a>(&self, disk: DiskId, up: &[&'a Member]) -> Vec<&'a Member> {
+        let answers = |other| self.are_connected(disk, other) && !self.slow.contains(&other);
+        up.iter().copied().filter(|m| m.disk == disk || answers(m.disk)).collect()
+    }
+
+    /// A confirmation needs the votes of all active rules, but only the copies of the newest one (R8).
+    fn confirms(&self, nodes: &[&Member]) -> bool {
+        self.rule().works_with(self.rule().set(among(nodes)))
+            && self.configuration.active().all(|rule| rule.is_majority(rule.set(among(nodes))))
+    }
+
+    fn can_lead(&self, disk: DiskId) -> bool {
+        self.rule().member(disk).is_some_and(|m| m.part == Part::Voter)
+    }
+
+    /// Whether these members elect a primary that commits, whichever of them has the newest log.
+    fn replaces_primary(&self, up: &[&Member]) -> bool {
+        let candidates = up.iter().map(|m| m.disk).filter(|disk| self.can_lead(*disk));
+        let (mut winners, mut losers): (Vec<_>, Vec<_>) =
+            candidates.partition(|disk| self.wins_with(&self.reached_by(*disk, up)));
+        // A node does not stand while it sees a newer log, even if the node with that log cannot win (R4).
+        while let Some(loser) = losers.pop() {
+            losers.extend(winners.extract_if(.., |disk| self.are_connected(*disk, loser)));
+        }
+        winners.iter().any(|disk| !self.slow.contains(disk))
+    }
+
+    /// Whether a candidate leads and commits with these members, of which it is one.
+    fn wins_with(&self, nodes: &[&Member]) -> bool {
+        let active = || self.configuration.active();
         // A member that loses its vote may have the newest log, but cannot lead (R4).
-        let vouches = |disk| among(up)(disk) && newest.member(disk).is_some_and(|m| m.part == Part::Voter);
+        let vouches = |disk| among(nodes)(disk) && self.can_lead(disk);
         let elects = |rule: &Rule| {
             rule.is_blocked_by(rule.set(vouches)) && (rule.max_lag().is_none() || rule.policy.accepts_loss)
         };
-        let replaces_primary = || {
-            if up.iter().any(|m| m.part.votes() && self.informed.contains(&m.disk)) {
-                return active().all(elects);
-            }
+        let is_elected = if nodes.iter().any(|m| m.part.votes() && self.informed.contains(&m.disk)) {
+            active().all(elects)
+        } else {
+            let works = |rule: &Rule| rule.works_with(rule.set(among(nodes)));
             self.superseded.as_ref().is_some_and(|old| active().chain(old).all(|rule| works(rule) && elects(rule)))
         };
-        if confirms && (keeps_primary || replaces_primary()) { Writes::Resume } else { Writes::Stop }
+        is_elected && self.confirms(nodes)
     }
 
     /// The in-sync set of mode `sync`, with the voters that can return to it before the primary notices their loss.
@@ -296,6 +342,29 @@ mod tests {
             let policy = &mut cluster.configuration.rule.policy;
             (policy.max_lag, policy.accepts_loss) = (Some(MaxLag::Bytes(1)), accepts_loss);
             assert_eq!(costs(&cluster)[0], expected, "{layout}");
+        }
+    }
+
+    #[test]
+    fn only_the_votes_count_that_a_candidate_could_collect() {
+        // The cut connections and the slow disks, by node, and what the loss of zone a means for writes.
+        for (layout, mode, cuts, slow, expected) in [
+            ("abc", Mode::Quorum, &[[2, 3]][..], &[][..], Stop),
+            ("abc", Mode::Quorum, &[], &[3], Stop),
+            ("abc", Mode::Quorum, &[], &[1], Resume),
+            ("aabbC", Mode::Sync, &[[3, 5], [4, 5]], &[], Stop),
+            ("aabbC", Mode::Sync, &[[2, 5]], &[], Resume),
+            // Node 4 reaches both, but node 3 may have a newer log.
+            ("aabbC", Mode::Sync, &[[3, 5]], &[], Stop),
+            ("abcde", Mode::Quorum, &[[2, 3]], &[], Resume),
+            ("abcde", Mode::Quorum, &[], &[5], Resume),
+            ("abcde", Mode::Quorum, &[[2, 5], [3, 5], [4, 5]], &[], Resume),
+        ] {
+            let mut cluster = cluster(layout, mode, 2);
+            let disks = cluster.caught_up.clone();
+            cluster.unproven_connections = cuts.iter().map(|pair| pair.map(|node: usize| disks[node - 1])).collect();
+            cluster.slow = slow.iter().map(|node: &usize| disks[node - 1]).collect();
+            assert_eq!(costs(&cluster)[0], (Safe, expected), "{layout} without {cuts:?}, slow: {slow:?}");
         }
     }
 

@@ -2988,6 +2988,12 @@ pub struct StatusResponse {
     /// Set by a primary that cannot commit.
     #[prost(message, optional, tag = "85")]
     pub outage: ::core::option::Option<Outage>,
+    /// How long a sync has taken lately on this node. 0 until that is measured, and absent if its release is older.
+    #[prost(uint64, optional, tag = "86")]
+    pub sync_time_us: ::core::option::Option<u64>,
+    /// On the primary: the voters that follow it, but cannot exchange the messages of an election.
+    #[prost(message, repeated, tag = "87")]
+    pub broken_connections: ::prost::alloc::vec::Vec<NodePair>,
     /// Set in mode async with a bound.
     #[prost(message, optional, tag = "60")]
     pub bounded_loss: ::core::option::Option<BoundedLoss>,
@@ -3149,6 +3155,13 @@ pub struct LossCost {
     /// Writes resume only after this time, because of `node.degrade_after`.
     #[prost(uint64, tag = "6")]
     pub wait_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodePair {
+    #[prost(uint64, tag = "1")]
+    pub first_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub second_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Outage {
@@ -6388,7 +6401,7 @@ pub struct Heartbeat {
     #[prost(uint64, tag = "6")]
     pub durable_lsn: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatReply {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -6411,6 +6424,17 @@ pub struct HeartbeatReply {
     /// Whether the disk is too full for writes that add data.
     #[prost(bool, tag = "9")]
     pub disk_full: bool,
+    /// Whether the disk is too slow for an election.
+    #[prost(bool, tag = "10")]
+    pub disk_slow: bool,
+    /// The members that answer the probes of this node. Absent from nodes before 0.8.0, which probe only without a primary.
+    #[prost(message, optional, tag = "11")]
+    pub reaches: ::core::option::Option<Disks>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disks {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub disks: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stale {

@@ -269,6 +269,7 @@ impl Core {
     }
 
     pub(super) fn on_report(&mut self, from: Peer, report: Report, reads: u32) {
+        self.note_answer(from.disk);
         if self.pre_vote.replies.len() >= REPLIES_MAX {
             self.pre_vote.replies.clear();
             self.pre_vote.reads.clear();

@@ -16,6 +16,11 @@ pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 const SYNCS: u32 = 8;
 
 impl Core {
+    /// Whether the disk of this node is too slow for an election.
+    pub(super) fn is_slow(&self) -> bool {
+        self.facts.sync_time > SYNC_TIME_MAX
+    }
+
     /// The time for each step of the election for this node's epoch: the votes, the first heartbeat, and the confirmation.
     pub(super) fn election_timeout(&self) -> Duration {
         let elections = self.elections_without_commit();

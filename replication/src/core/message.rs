@@ -113,6 +113,10 @@ pub enum Message {
         is_unfit: bool,
         /// Whether its disk is too full for writes that add data.
         is_full: bool,
+        /// Whether its disk is too slow for an election (R41).
+        is_slow: bool,
+        /// The members that answer its probes (R42). `None` from releases up to 0.7.0.
+        reaches: Option<Vec<DiskId>>,
     },
     /// The receiver's epoch is over.
     Stale {

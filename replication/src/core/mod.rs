@@ -8,6 +8,7 @@
 mod change;
 mod claim;
 mod committed;
+mod connections;
 mod degrade;
 mod distance;
 mod early_ack;
@@ -277,6 +278,7 @@ pub struct Core {
     /// A vote that is stored, and waits for the log to be synced.
     voting_for: Option<voter::VoteRequest>,
     pre_vote: election::PreVote,
+    probes: connections::Probes,
     /// The last epoch whose election was a switchover or a promotion, as far as this node knows.
     planned_epoch: Epoch,
     claim: Claim,
@@ -402,6 +404,7 @@ impl Core {
             deferred_vote: None,
             voting_for: None,
             pre_vote: election::PreVote::default(),
+            probes: connections::Probes::default(),
             planned_epoch: Epoch(0),
             claim: Claim::default(),
             has_seen_primary: false,
@@ -582,9 +585,20 @@ impl Core {
                 self.on_heartbeat(from, from_addr, epoch, sent, configuration, sync_age);
                 self.note_progress(from, epoch, progress);
             }
-            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full } => {
+            Message::HeartbeatReply {
+                epoch,
+                sent,
+                held,
+                read_lease,
+                sync_age,
+                is_unfit,
+                is_full,
+                is_slow,
+                reaches,
+            } => {
                 self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
-                self.note_fitness(from.disk, is_unfit, is_full);
+                self.note_fitness(from.disk, is_unfit, is_full, is_slow);
+                self.note_reached(from.disk, reaches);
             }
             Message::Stale { epoch } => {
                 if epoch > self.promise.epoch && matches!(self.role, Role::Primary(_)) {

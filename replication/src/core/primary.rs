@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
+use super::connections::Connections;
 use super::distance::RoundTrips;
 use super::early_ack::EarlyAcks;
 use super::successor::HandOver;
@@ -24,6 +25,8 @@ pub struct PeerState {
     pub(super) is_unfit: bool,
     /// Whether it says that its disk is full.
     pub(super) is_full: bool,
+    /// Whether it says that its disk is too slow for an election.
+    pub(super) is_slow: bool,
     /// When the node was last heard from; `None`: not in this epoch.
     pub heard: Option<Duration>,
     /// Since when this primary expects answers from the node as a voter.
@@ -69,6 +72,7 @@ pub struct PrimaryState {
     pub(super) durable: Lsn,
     pub(super) early_acks: EarlyAcks,
     pub(super) peers: BTreeMap<DiskId, PeerState>,
+    pub(super) connections: Connections,
     /// The zones that the members report.
     pub(super) zones: BTreeMap<DiskId, String>,
     /// When an operator last set the preferred zones.
@@ -107,6 +111,7 @@ impl PrimaryState {
             durable: Lsn::ZERO,
             early_acks: EarlyAcks::default(),
             peers: BTreeMap::new(),
+            connections: Connections::default(),
             zones: BTreeMap::new(),
             preferred_at: Duration::ZERO,
             is_established: false,
@@ -259,6 +264,7 @@ impl Core {
             if now >= state.heartbeat_at {
                 state.heartbeat_at = now + times.heartbeat;
                 self.send_heartbeats();
+                self.watch_connections();
             }
             self.adjust_members();
             self.maybe_promote_spare();
@@ -303,6 +309,7 @@ impl Core {
             let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
             configuration.everybody().filter(is_one).map(|m| m.disk).collect()
         };
+        let slow = state.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(disk, _)| *disk);
         Some(Survival {
             configuration: configuration.clone(),
             superseded: state.superseded.clone(),
@@ -311,6 +318,9 @@ impl Core {
             caught_up: those(&|member, _| self.has_caught_up(member)),
             complete: those(&|_, peer| state.is_complete(peer)),
             informed: those(&|_, peer| peer.held == Some(configuration.held())),
+            slow: slow.chain(self.is_slow().then_some(self.me.disk)).collect(),
+            unproven_connections: self.unproven_connections().iter().map(|pair| pair.map(|m| m.disk)).collect(),
+            broken_connections: self.broken_connections(),
             degrade_after: self.start.degrade_after,
             awaited: self.awaited(),
         })

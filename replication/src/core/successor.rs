@@ -29,11 +29,11 @@ impl Core {
         self.facts.is_unfit || matches!(self.claim, Claim::Denied(_))
     }
 
-    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool, is_full: bool) {
+    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool, is_full: bool, is_slow: bool) {
         if let Role::Primary(state) = &mut self.role
             && let Some(peer) = state.peers.get_mut(&disk)
         {
-            (peer.is_unfit, peer.is_full) = (is_unfit, is_full);
+            (peer.is_unfit, peer.is_full, peer.is_slow) = (is_unfit, is_full, is_slow);
         }
     }
 

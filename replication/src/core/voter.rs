@@ -78,10 +78,12 @@ impl Core {
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
         let (is_unfit, is_full) = (self.is_unfit(), self.facts.is_full);
+        self.probe_voters();
+        let (is_slow, reaches) = (self.is_slow(), Some(self.reached_members()));
         self.send(
             addr,
             Some(from.disk),
-            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full },
+            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full, is_slow, reaches },
         );
     }
 

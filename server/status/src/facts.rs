@@ -57,6 +57,10 @@ pub struct NodeFacts {
     /// Its most serious problem.
     pub(crate) trouble: Option<String>,
     pub(crate) damaged_files: u64,
+    /// Whether it is one of several voters.
+    pub(crate) votes_with_others: bool,
+    /// How long a sync has taken lately. `None` if its release does not say so.
+    pub(crate) sync_time: Option<Duration>,
     /// Describes another cluster that continues the same data.
     pub(crate) other_cluster: Option<String>,
     /// The hook for a new primary has not run, because the repository fails.
@@ -155,6 +159,8 @@ pub struct Primary {
     pub if_lost: Vec<(Lost, Cost)>,
     /// `None` if its release lacks that setting.
     pub(crate) degrade_after_ms: Option<u64>,
+    /// The voters that follow it, but do not reach each other.
+    pub(crate) broken_connections: Vec<[u64; 2]>,
     /// Why it cannot commit.
     pub(crate) outage: Option<Outage>,
     pub(crate) preferred_zones: Vec<String>,
@@ -188,6 +194,7 @@ pub(crate) struct Member {
     /// `None` if only a newer release knows its part.
     pub(crate) part: Option<Part>,
     pub(crate) addr: String,
+    pub(crate) peer_addr: String,
     pub(crate) zone: Option<String>,
     pub(crate) in_sync: bool,
     /// Whether it answers and, if it holds data, keeps up. `None` if the release of the primary does not say so.
@@ -407,6 +414,7 @@ impl NodeFacts {
             left_ms: number(r.left_ms),
             error: text(&r.last_error),
         };
+        let voters: Vec<_> = s.members.iter().map(Member::new).filter(Member::votes).map(|m| m.id).collect();
         Self {
             id: s.node_id,
             role,
@@ -427,6 +435,8 @@ impl NodeFacts {
             live_primary: s.has_live_primary.then(|| (s.primary_id, s.primary_addr.clone())),
             trouble: text(&s.trouble),
             damaged_files: s.damaged_files,
+            votes_with_others: voters.len() > 1 && voters.contains(&s.node_id),
+            sync_time: s.sync_time_us.map(Duration::from_micros),
             other_cluster: text(&s.other_cluster),
             hook_waits: s.hook_waits,
             repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
@@ -502,6 +512,7 @@ impl Primary {
             zones: s.zones.clone(),
             if_lost: s.if_lost.iter().map(loss_cost).collect(),
             degrade_after_ms: s.degrade_after_ms,
+            broken_connections: s.broken_connections.iter().map(|pair| [pair.first_id, pair.second_id]).collect(),
             outage: s.outage.map(|outage| match outage.awaited_node_id {
                 0 => Outage::TooFewCopies(outage.copies as usize),
                 node => Outage::WaitsFor(NodeId(node), Duration::from_millis(outage.left_ms)),
@@ -581,6 +592,7 @@ impl Member {
             id: m.node_id,
             part: [Voter, Witness, Learner, Joining, Spare].into_iter().find(|part| part.as_str() == m.part),
             addr: m.client_addr.clone(),
+            peer_addr: m.peer_addr.clone(),
             zone: text(&m.zone),
             in_sync: m.in_sync,
             caught_up: m.caught_up,

@@ -80,6 +80,10 @@ kinds! {
     DataRemote = "data_remote", Warning, None;
     /// The cluster survives fewer failures than its members and its mode allow.
     SurvivesTooFew = "survives_too_few", Warning, Some("survives-no-failure");
+    /// Two voters follow the primary, but do not reach each other.
+    ConnectionBroken = "connection_broken", Warning, Some("survives-no-failure");
+    /// The disk of a voter is too slow for an election.
+    DiskSlow = "disk_slow", Warning, Some("survives-no-failure");
     /// The loss of a zone would cost less if a spare had the vote of another node.
     VoteMisplaced = "vote_misplaced", Warning, Some("zone-critical");
     /// Writes have fewer copies than intended.

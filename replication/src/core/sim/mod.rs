@@ -4,6 +4,7 @@
 //! new seeds are tried.
 
 mod bounded_loss;
+mod connections;
 mod ledger;
 mod losses;
 mod omissions;

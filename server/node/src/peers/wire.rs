@@ -8,7 +8,7 @@ use mainstay_proto::v1;
 use mainstay_replication::configuration::{Configuration, Number};
 use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
 use mainstay_replication::driver::{Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, Sender, Welcome};
-use mainstay_replication::rule::{DiskId, NodeId, Part};
+use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
 /// A message from another node cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -155,7 +155,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
             configuration: from_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
-        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full } => {
+        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full, is_slow, reaches } => {
             Wire::HeartbeatReply(v1::HeartbeatReply {
                 epoch: epoch.0,
                 sent_ns: nanos(*sent),
@@ -165,6 +165,8 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
                 lease: *read_lease,
                 unfit: *is_unfit,
                 disk_full: *is_full,
+                disk_slow: *is_slow,
+                reaches: reaches.as_ref().map(|disks| v1::Disks { disks: disks.iter().map(|disk| disk.0).collect() }),
                 sync_age_ms: millis(*sync_age),
             })
         }
@@ -215,6 +217,8 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             read_lease: h.lease,
             is_unfit: h.unfit,
             is_full: h.disk_full,
+            is_slow: h.disk_slow,
+            reaches: h.reaches.map(|r| r.disks.into_iter().take(2 * MEMBERS_MAX).map(DiskId).collect()),
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },

@@ -37,8 +37,18 @@ pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
     out.extend(unreached.map(|m| {
         Finding::new(Kind::NodeLost, format!("the primary cannot reach the witness, node {}", m.id)).on(m.id)
     }));
+    out.extend(p.broken_connections.iter().map(|pair| broken_connection(p, *pair)));
     out.extend(redundancy(node, p));
     out
+}
+
+fn broken_connection(p: &Primary, pair: [u64; 2]) -> Finding {
+    let [a, b] = pair.map(|id| match p.members.iter().find(|m| m.id == id) {
+        Some(member) => format!("node {id} at {}", member.peer_addr),
+        None => format!("node {id}"),
+    });
+    let text = format!("the connection between {a} and {b} is broken, so they cannot vote for each other");
+    Finding::new(Kind::ConnectionBroken, text)
 }
 
 /// Says why writes wait, and names the command that ends that.

@@ -4,8 +4,7 @@
 //! damage, and can prove what it claims about its repositories. So a fact that could not be measured is a warning \[I16\], unless
 //! the release of a node cannot report it.
 //!
-//! Known limits: the facts say whether the primary can reach the witness, but not whether the replicas can. They also do not show
-//! that a node of 0.3.0 without TLS checks no users.
+//! Known limit: the facts do not show that a node of 0.3.0 without TLS checks no users.
 
 mod access;
 mod links;

@@ -1,5 +1,7 @@
 //! The rules for what a node says about itself, whatever its role is.
 
+use mainstay_replication::core::SYNC_TIME_MAX;
+
 use crate::facts::{NodeFacts, Primary, Remote, Role, Standby};
 use crate::format::plural::counted_as;
 use crate::format::size;
@@ -16,11 +18,22 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
         (node.damaged_files > 0).then(|| format!("{} damaged", counted_as(node.damaged_files, "file is", "files are")))
     };
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
+    out.extend(node.votes_with_others.then(|| slow_disk(node)).flatten());
     out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
     out.extend(node.standby().and_then(|standby| following(node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
+}
+
+fn slow_disk(node: &NodeFacts) -> Option<Finding> {
+    let Some(time) = node.sync_time else {
+        return Some(super::older_release(node, "a slow disk or a broken connection to another voter"));
+    };
+    let [took, limit] =
+        [time, SYNC_TIME_MAX].map(|t| size::millis(u64::try_from(t.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)));
+    let text = format!("node {}: a sync takes {took} on its disk, and an election may fail above {limit}", node.id);
+    (time > SYNC_TIME_MAX).then(|| Finding::new(Kind::DiskSlow, text))
 }
 
 /// Names another cluster that continues the same data. A node that must not lead because of it has that as its trouble.

@@ -96,6 +96,7 @@ impl Narrator {
         let what = match effect {
             Effect::Save(promise) => return self.tell_promise(w, i, promise),
             Effect::CreateLog => "creates an empty log".to_owned(),
+            Effect::Send { addr, envelope } if is_routine_probe(w, i, addr, &envelope.message) => return,
             Effect::Send { addr, envelope } => match sentence(addr, &envelope.message) {
                 Some(what) => what,
                 None => return,
@@ -179,6 +180,16 @@ fn rule(rule: &Rule) -> String {
 fn log(report: &Report) -> String {
     let LogEnd { epoch, lsn } = report.last;
     if report.has_data { format!("log ends at LSN {lsn} of epoch {epoch}") } else { "no log".to_owned() }
+}
+
+/// Whether a message only tests a connection (R42).
+fn is_routine_probe(w: &World, from: usize, to: &str, message: &Message) -> bool {
+    let prober = match message {
+        Message::Probe => from,
+        Message::Report(_) => super::index(to),
+        _ => return false,
+    };
+    w.core(prober).is_some_and(Core::primary_is_alive)
 }
 
 /// Returns `None` for heartbeats and their replies, which would bury everything else.

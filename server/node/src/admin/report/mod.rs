@@ -89,6 +89,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         spare_after_ms: rule.map_or(0, spare_after_ms),
         trouble: role.trouble.unwrap_or_default(),
         starts: driver.starts(),
+        sync_time_us: u64::try_from(driver.sync_time().as_micros()).ok(),
         format: cluster.configuration.as_ref().map_or(0, |c| c.format),
         newest_format: NEWEST_FORMAT,
         clocks: driver.clock_difference().map(clocks),

@@ -18,6 +18,8 @@ pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
         out.if_lost.push(v1::LossCost { zone: zone.to_owned(), ..message(cost) });
     }
     out.if_lost.extend(survival.nodes().map(|(node, cost)| v1::LossCost { node_id: node.0, ..message(cost) }));
+    let pair = |[first, second]: &[NodeId; 2]| v1::NodePair { first_id: first.0, second_id: second.0 };
+    out.broken_connections = survival.broken_connections.iter().map(pair).collect();
     out.degrade_after_ms = Some(millis(survival.degrade_after));
     out.outage = survival.outage().map(|outage| match outage {
         Outage::TooFewCopies(copies) => v1::Outage { copies: u32::try_from(copies).unwrap_or(1), ..Default::default() },
