@@ -8,7 +8,7 @@ use mainstay_tasks::sim::{self, below, chance};
 use tokio::time::sleep;
 
 use super::ms;
-use super::world::World;
+use super::world::{DAMAGED_BYTE, World};
 use crate::core::Change;
 use crate::driver::{Driver, RoleName};
 use crate::policy::MaxLag;
@@ -29,6 +29,10 @@ pub(super) enum Fault {
     /// The node crashes in the middle of accesses to its disk.
     TornWrite,
     LostDisk,
+    DamagedTables,
+    /// Background work waits for a random time.
+    BusyDisk,
+    /// Every sync takes long.
     SlowDisk,
     StuckDisk,
     FullDisk,
@@ -45,7 +49,7 @@ pub(super) enum Fault {
 
 use Fault::*;
 
-pub(super) const FAULTS: [Fault; 19] = [
+pub(super) const FAULTS: [Fault; 21] = [
     Kill,
     Stop,
     Pause,
@@ -53,6 +57,8 @@ pub(super) const FAULTS: [Fault; 19] = [
     Blackout,
     TornWrite,
     LostDisk,
+    DamagedTables,
+    BusyDisk,
     SlowDisk,
     StuckDisk,
     FullDisk,
@@ -76,7 +82,12 @@ fn some_time() -> Duration {
     sim::time_up_to(ms(one_of(&[100, 1500, 4000, 8000])))
 }
 
-fn some_node(w: &World) -> u64 {
+/// The longer times are too slow for an election.
+pub(super) fn some_sync_time() -> Duration {
+    ms(one_of(&[50, 150, 150, 300, 300, 380, 700, 2000]))
+}
+
+pub(super) fn some_node(w: &World) -> u64 {
     1 + below(*w.nodes().end())
 }
 
@@ -113,7 +124,9 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
             Some(()) => w.lose_disk(n),
             None => return tracing::info!("node {n} keeps its disk, which may have the only data"),
         },
-        SlowDisk => process.set_disk_latency(ms(one_of(&[50, 400]))),
+        DamagedTables => return damage(&w, n).await,
+        SlowDisk => w.set_sync_time(n, some_sync_time()),
+        BusyDisk => process.set_disk_latency(ms(one_of(&[50, 400]))),
         StuckDisk => process.stall_disk(time),
         FullDisk => fs.set_capacity(fs.allocated() + one_of(&[0, 2 << 10, 40 << 10])),
         CutOff => cuts.extend(pairs().filter(|(a, b)| (*a == n) != (*b == n))),
@@ -138,7 +151,8 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
             }
         }
         Pause => process.resume(),
-        SlowDisk => process.set_disk_latency(w.machine(n).disk_latency),
+        SlowDisk => w.set_sync_time(n, Duration::ZERO),
+        BusyDisk => process.set_disk_latency(w.machine(n).disk_latency),
         FullDisk => fs.set_capacity(u64::MAX),
         LostMessages => {
             let network = &mut *w.network.lock();
@@ -148,6 +162,25 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
         // Another fault may have cut the same line.
         _ => w.network.lock().cuts.retain(|cut| cuts.extract_if(.., |own| own == cut).next().is_none()),
     }
+}
+
+/// Damages the tables of a node, and leaves it time for a transfer. That may have no intact source, so an operator repairs the rest.
+async fn damage(w: &Arc<World>, n: u64) {
+    if std::mem::replace(&mut w.machine(n).is_damaged, true) {
+        return;
+    }
+    let mut tables = w.damage_tables(n).await;
+    let mut is_repaired = || {
+        tables.retain(|(table, damaged)| w.fs(n).read_all(table).is_ok_and(|bytes| bytes.starts_with(damaged)));
+        tables.is_empty().then_some(())
+    };
+    if w.within(ms(15_000), &mut is_repaired).await.is_none() {
+        tracing::info!("an operator repairs node {n}");
+        w.kill(n);
+        tables.iter().for_each(|(table, _)| w.fs(n).flip_bit(table, DAMAGED_BYTE, 1).unwrap());
+        w.start(n);
+    }
+    w.machine(n).is_damaged = false;
 }
 
 /// The later crashes also hit the recovery from the earlier ones.

@@ -23,6 +23,7 @@ pub(super) struct Seen {
     pub(super) truncations: u64,
     pub(super) torn: u64,
     pub(super) forced: u64,
+    pub(super) promised_failovers: u64,
 }
 
 /// A key and its new value. `None` deletes it.
@@ -42,6 +43,8 @@ pub(super) struct Ledger {
     primaries: BTreeMap<Epoch, NodeId>,
     /// The highest LSN that has been durable on each disk, while its log ended in each epoch.
     durable: BTreeMap<(DiskId, Epoch), Lsn>,
+    /// The highest LSN that has been both committed and durable on each disk.
+    copies: BTreeMap<DiskId, Lsn>,
     writes: BTreeMap<(Epoch, Lsn), Write>,
     /// When clients were told that their writes are committed.
     acknowledged: BTreeMap<Lsn, Duration>,
@@ -65,6 +68,7 @@ impl Ledger {
             Some(driver.role.borrow()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
         let durable = self.durable.entry((driver.inner().core.me().disk, store.log().last().epoch)).or_default();
         *durable = store.durable().get().max(*durable);
+        self.check_kept(driver, store);
         if let Some((epoch, _)) = leads {
             self.may_lack_early_writes |= driver.failover().is_some();
             self.check_copies(driver, epoch, store.committed().get());
@@ -98,6 +102,13 @@ impl Ledger {
                 "the data counts as {age:?} old, but has lacked LSN {lsn} for {missing:?}"
             );
         }
+    }
+
+    /// Checks that a disk keeps its committed records, also through a transfer (R40).
+    fn check_kept(&mut self, driver: &Driver, store: &Store) {
+        let (had, has) = (self.copies.entry(driver.inner().core.me().disk).or_default(), store.durable().get());
+        assert!(has >= *had || self.accepts_loss, "the log ends at LSN {has}, but had the committed LSN {had}");
+        *had = has.min(store.committed().get()).max(*had);
     }
 
     /// Checks that the disks really hold a new commit. Otherwise, only a crash at the right moment would show that they do not.

@@ -35,12 +35,13 @@ fn real_drivers_lose_nothing_and_recover() {
     let [transfers, truncations, torn] = [sum(|o| o.seen.transfers), sum(|o| o.seen.truncations), sum(|o| o.seen.torn)];
     println!(
         "{} seeds from {first} on: {} simulated seconds, {} acknowledged writes, {} epochs, {transfers} transfers, {truncations} \
-         truncations, {torn} torn logs, {} forced promotions",
+         truncations, {torn} torn logs, {} forced promotions, {} failovers despite lasting faults",
         all.len(),
         sum(|o| o.time.as_secs()),
         sum(|o| o.seen.writes),
         sum(|o| o.seen.epochs),
         sum(|o| o.seen.forced),
+        sum(|o| o.seen.promised_failovers),
     );
     assert!(all.len() < 500 || transfers.min(truncations).min(torn) > 0, "the faults miss a path");
 }

@@ -1,4 +1,5 @@
 //! A random story: a cluster goes through faults under load. Afterwards it must accept writes, and all members must catch up.
+//! Then it gets faults that do not end, and must still fail over if its primary promises that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,15 +7,19 @@ use std::time::Duration;
 use mainstay_engine::Lsn;
 use mainstay_tasks::sim::{self, chance};
 
-use super::faults::{FAULTS, Fault, MODES, bounded, inject, one_of};
+use super::faults::{FAULTS, Fault, MODES, bounded, inject, one_of, some_node, some_sync_time};
 use super::ledger::Seen;
 use super::ms;
 use super::world::World;
 use crate::core::Force;
 use crate::rule::{Member, Mode, NodeId, Part, Rule};
+use crate::survival::Writes;
 
 /// How long a cluster may need after its faults. A new disk waits 10 s before it replaces a lost one.
 const RECOVERY_TIMEOUT: Duration = ms(30_000);
+
+/// How long a primary may need to learn of a slow disk or a cut connection.
+const NOTICE_TIME: Duration = ms(12_000);
 
 #[derive(Debug)]
 pub(super) struct Outcome {
@@ -40,6 +45,11 @@ pub(super) fn play(seed: u64) -> Result<Outcome, String> {
             None => assert!(is_writable, "writes do not succeed after the faults{}", w.describe()),
         }
         w.settle().await;
+        if chance(50) {
+            add_lasting_faults(&w);
+            tokio::time::sleep(NOTICE_TIME).await;
+            demand_promised_failover(&w).await;
+        }
         let disks = w.nodes().map(|n| w.fs(n).hash()).collect();
         Outcome { time: sim::now(), seen: w.ledger.lock().seen, hashes: (sim::trace(), disks) }
     })
@@ -82,6 +92,36 @@ async fn go_through_faults(w: &Arc<World>) {
     }
     futures::future::join_all(faults).await;
     w.nodes().for_each(|n| w.cancel_crashes(n));
+}
+
+fn add_lasting_faults(w: &World) {
+    let (percent, common) = (one_of(&[0, 40, 100]), chance(70).then(some_sync_time));
+    for n in w.nodes().filter(|_| chance(percent)) {
+        let time = common.unwrap_or_else(some_sync_time);
+        tracing::info!("LASTING: the syncs of node {n} take {time:?}");
+        w.set_sync_time(n, time);
+    }
+    for _ in 0..sim::below(4) {
+        let (a, b) = (some_node(w), some_node(w));
+        let cuts = &[(a, b), (b, a)][..one_of(&[1, 2])];
+        tracing::info!("LASTING: cuts {cuts:?}");
+        w.network.lock().cuts.extend(cuts);
+    }
+}
+
+/// Ends the primary, sometimes with another node, if it says that writes would resume.
+async fn demand_promised_failover(w: &Arc<World>) {
+    let Some((primary, survival)) = w.primary().and_then(|n| Some((n, w.driver(n)?.survival()?))) else { return };
+    let lost = [primary, if chance(25) { some_node(w) } else { primary }];
+    if survival.if_lost(|m| lost.contains(&m.node.0)).writes == Writes::Stop {
+        return;
+    }
+    // Some replicas get this write, so that the logs differ.
+    drop(w.write(primary));
+    sim::delay(ms(10)).await;
+    lost.into_iter().for_each(|n| if chance(50) { w.kill(n) } else { w.cut_power(n) });
+    assert!(w.writes_within(3, RECOVERY_TIMEOUT).await, "the promised failover does not happen{}", w.describe());
+    w.ledger.lock().seen.promised_failovers += 1;
 }
 
 /// Returns the members whose disks the story has destroyed, if an election needs their votes (R4, R27).
