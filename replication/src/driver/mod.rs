@@ -121,6 +121,8 @@ pub struct Driver {
     /// How often the node was started on its disk.
     starts: u64,
     disk: Mutex<disk::DiskTimes>,
+    /// What the directory said at the start.
+    first_identity: Option<Identity>,
     store: OnceLock<Arc<Store>>,
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
@@ -181,6 +183,7 @@ impl Driver {
             quiet_until: Duration::ZERO,
         };
         let driver = Self {
+            first_identity: Identity::read(&env, &settings.dir)?,
             env,
             transport,
             inner: Mutex::new(inner),
@@ -256,9 +259,11 @@ impl Driver {
         self.starts
     }
 
-    fn identity(&self) -> Identity {
+    /// The cluster and the timeline of this node's data, also before that is open. Both are zero if it has none.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
         let none = Identity { cluster: ClusterId(0), timeline: TimelineId(0) };
-        self.store().map_or(none, |s| s.identity())
+        self.store().map(|s| s.identity()).or(self.first_identity).unwrap_or(none)
     }
 
     fn append_lock(&self) -> MutexGuard<'_, Epoch> {

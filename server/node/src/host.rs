@@ -106,13 +106,13 @@ pub struct Identified {
 impl Identified {
     /// Returns what a node says about itself to another one.
     pub(crate) fn of(driver: &Driver) -> Self {
-        let identity = driver.store().map(|store| store.identity());
+        let identity = driver.identity();
         let is_primary = driver.role().borrow().role == RoleName::Primary;
         Self {
             node: driver.me(),
-            cluster: identity.map_or(ClusterId(0), |identity| identity.cluster),
+            cluster: identity.cluster,
             is_self: false,
-            timeline: identity.map_or(TimelineId(0), |identity| identity.timeline),
+            timeline: identity.timeline,
             disks: driver.cluster().configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk).collect(),
             leads: is_primary && driver.was_followed_within(2 * Times::SITE.read_lease),
         }

@@ -108,8 +108,8 @@ fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
 /// What the other nodes say about the data of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Others {
-    /// None of them answers.
-    Silent,
+    /// They are silent or empty. The node runs, and asks again.
+    Unknown,
     /// It belongs to their cluster, or there is nothing to compare.
     Agree,
     /// The cluster that this node must join was restored from a backup, and does not know this node. The operator allows
@@ -136,12 +136,12 @@ impl DataCheck<'_> {
         Addresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
     }
 
-    /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
+    /// Repeats the check until another node agrees, and then compares the timelines of the members. Returns only if the
     /// node must restart to join a restored cluster.
     pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<ExitReason> {
         loop {
             match self.ask_others().await? {
-                Others::Silent => tokio::time::sleep(ASK_TIMEOUT).await,
+                Others::Unknown => tokio::time::sleep(ASK_TIMEOUT).await,
                 Others::Agree => break,
                 Others::Restored => return Ok(ExitReason::Replaced),
             }
@@ -222,7 +222,7 @@ impl DataCheck<'_> {
                 break;
             }
         }
-        let Some((addr, s)) = stranger else { return Ok(Others::Silent) };
+        let Some((addr, s)) = stranger else { return Ok(Others::Unknown) };
         if config.replace_data == Some(s.timeline) {
             return Ok(Others::Restored);
         }
@@ -290,6 +290,8 @@ impl DataCheck<'_> {
                 s.cluster
             );
         }
-        Ok(if answers.is_empty() { Others::Silent } else { Others::Agree })
+        // Of the nodes without data, only a member can agree, such as a witness.
+        let disk = self.driver.promise().disk;
+        Ok(if answers.iter().any(|(_, s)| s.disks.contains(&disk)) { Others::Agree } else { Others::Unknown })
     }
 }

@@ -108,3 +108,25 @@ fn restored_data_does_not_join_the_old_cluster_and_creates_a_new_one_with_its_pe
         assert!(EAST.iter().all(|n| w.has_write(*n, good) && !w.has_write(*n, bad)));
     });
 }
+
+#[test]
+fn nodes_that_each_ran_alone_do_not_stay_primaries_when_they_start_as_peers() {
+    // An empty node answers first, but must not count as agreement either.
+    for ran_alone in [&EAST[..], &EAST[..2]] {
+        play(async |w| {
+            for n in ran_alone {
+                w.form(&[*n]);
+                w.until("a primary", || w.primary(&[*n])).await;
+                w.stop(&[*n]).await;
+                w.machine(*n).disk_latency = secs(1);
+            }
+            w.set_cut_off(&[2], true);
+            w.form(&EAST);
+            w.until("a start", || w.live(1).and(w.live(2))).await;
+            w.set_cut_off(&[2], false);
+            let refusals = || ran_alone.iter().filter_map(|n| w.machine(*n).exit.clone()?.err());
+            w.until("all but one to refuse", || (refusals().count() + 1 >= ran_alone.len()).then_some(())).await;
+            assert!(refusals().all(|why| why.contains("belongs to cluster")));
+        });
+    }
+}
