@@ -8,8 +8,8 @@ use mainstay_engine::Lsn;
 use mainstay_tasks::blocking;
 
 use super::Driver;
-use super::status::RoleName;
-use crate::core::{Change, Claim, Event, Force, LogEnd, Refused, Times};
+use super::status::{ClusterView, RoleName};
+use crate::core::{Change, Claim, ELECTION_TIMEOUT_MAX, Event, Force, LogEnd, Refused, Times};
 use crate::rule::NodeId;
 
 /// How long writes wait for a switchover in mode `async`. Clients wait longer by default.
@@ -91,8 +91,31 @@ impl Driver {
         waited.map_err(|_| RequestError::Unknown("too few nodes have stored the change; it may still come into force"))
     }
 
-    /// Gives the primary's role to another node. Returns when that node leads. In mode `async`, writes wait for up to `patience`
-    /// until it has caught up.
+    /// Gives the primary's role to another node. Returns when that node has committed a record.
+    ///
+    /// # Errors
+    /// Why that did not happen, or that the outcome is not known.
+    pub async fn switch_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, RequestError> {
+        let (epoch, mut cluster) = (self.role.borrow().epoch, self.cluster.subscribe());
+        self.hand_over(to, HAND_OVER_PATIENCE).await?;
+        // A primary commits together with its first confirmation (R9).
+        let successor = |view: &ClusterView| {
+            let rule = &view.configuration.as_ref().filter(|c| c.confirmed && c.number.epoch > epoch)?.rule;
+            Some(rule.member(rule.primary)?.node)
+        };
+        let waited =
+            tokio::time::timeout(ELECTION_TIMEOUT_MAX, cluster.wait_for(|view| successor(view).is_some())).await;
+        match waited.ok().and_then(Result::ok).and_then(|view| successor(&view)) {
+            Some(node) if to.map_or(node != self.me(), |to| node == to) => Ok(node),
+            Some(node) => {
+                Err(Refused(format!("the chosen node did not win its election; node {node} is the primary")).into())
+            }
+            None => Err(RequestError::Unknown("no new primary has committed yet; `mainstay status` shows why")),
+        }
+    }
+
+    /// Asks another node to take over. Returns when this node has voted for it, so its election can still fail. In mode `async`,
+    /// writes wait for up to `patience` until it has caught up.
     ///
     /// # Errors
     /// Why that did not happen.

@@ -316,3 +316,39 @@ fn a_replica_cuts_an_epoch_that_the_primary_never_had_in_one_step() {
         assert_eq!((w.settle().await, w.ledger.lock().seen.truncations), (first, 1));
     });
 }
+
+#[test]
+fn a_switchover_succeeds_only_when_the_successor_has_committed() {
+    for crashes in [false, true] {
+        play(async {
+            let (w, [old, next, _]) = three(Mode::Quorum, 1).await;
+            w.set_sync_time(next, ms(300));
+            let before = w.ledger.lock().end().epoch;
+            let switchover = w.ask(old, async move |driver| driver.switch_over(Some(NodeId(next))).await);
+            let mut role = w.driver(old).unwrap().role();
+            role.wait_for(|role| role.epoch > before).await.unwrap();
+            if crashes {
+                w.kill(next);
+                assert!(switchover.await.unwrap().unwrap_err().to_string().contains("did not win its election"));
+            } else {
+                assert_eq!(switchover.await, Some(Ok(NodeId(next))));
+                assert_eq!(w.ledger.lock().end().epoch, before.next());
+            }
+        });
+    }
+}
+
+#[test]
+fn a_promotion_with_slow_disks_begins_its_timeline_at_the_first_attempt() {
+    for slow in [1..=3, 1..=1, 2..=3] {
+        play(async {
+            let (w, [primary, ..]) = three(Mode::Quorum, 1).await;
+            slow.for_each(|n| w.set_sync_time(n, ms(380)));
+            let timeline = w.driver(primary).unwrap().identity().timeline;
+            let force = Force { accept_loss: true, destroyed: Vec::new(), decides: true };
+            w.ask(primary, async move |driver| driver.force(force, Lsn::ZERO).await).await.unwrap().unwrap();
+            assert_eq!(w.settle().await, primary);
+            assert_ne!(w.driver(primary).unwrap().identity().timeline, timeline);
+        });
+    }
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::core::{Change, Force};
-use mainstay_replication::driver::{Driver, HAND_OVER_PATIENCE, RequestError};
+use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
@@ -61,13 +61,12 @@ impl Cluster {
         Ok(Forced { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
     }
 
-    /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary.
+    /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary when it has committed.
     ///
     /// # Errors
     /// The reason why no other node has taken over.
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
-        let primary =
-            self.driver.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)?;
+        let primary = self.driver.switch_over((to != 0).then_some(NodeId(to))).await.map_err(failure)?;
         let text = format!("handed over to node {primary}, as an operator requested");
         self.events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Switchover));
         Ok(primary)
