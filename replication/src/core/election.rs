@@ -240,13 +240,8 @@ impl Core {
         }
         // The others may have been moved while this node was down.
         self.probe_known_nodes();
-        if is_removed && self.ask_to_rejoin(others) {
-            return;
-        }
         if is_removed {
-            let why = "this node was removed from the cluster; to add it again, start it with --rejoin, which keeps its \
-                       data, or with an empty data directory and --join";
-            return self.effects.push(Effect::Refused(Refused(why.into())));
+            return self.rejoin_or_advise(others);
         }
         if let Some(why) = self.claim.refusal() {
             return self.effects.push(Effect::Refused(Refused(why.clone())));

@@ -150,15 +150,21 @@ impl Core {
     }
 
     /// Asks the primary to take this node in again, if a failover has undone its join, or if it was removed before it started and is
-    /// set to rejoin. Its votes and its log are intact, so it keeps them. Returns whether it asked.
-    pub(super) fn ask_to_rejoin(&mut self, members: Vec<(String, DiskId)>) -> bool {
-        // If another disk has the number of this node now, this one must stay out.
-        let rejoins = self.start.rejoin && self.rule().is_some_and(|rule| rule.by_node(self.me.node).is_none());
-        let asks = rejoins || self.is_being_added();
-        if asks {
-            self.ask_to_join(members, true, None);
+    /// set to rejoin. Its votes and its log are intact, so it keeps them. If another disk has taken its place, the primary waits
+    /// until that one is silent (R14).
+    pub(super) fn rejoin_or_advise(&mut self, members: Vec<(String, DiskId)>) {
+        if self.start.rejoin || self.is_being_added() {
+            return self.ask_to_join(members, true, None);
         }
-        asks
+        let is_replaced =
+            self.rule().and_then(|rule| rule.by_node(self.me.node)).is_some_and(|m| m.disk != self.me.disk);
+        self.refuse(if is_replaced {
+            "another data directory has taken the place of this one in the cluster; if that one is no longer in use, start this node \
+             with --rejoin"
+        } else {
+            "this node was removed from the cluster; to add it again, start it with --rejoin, which keeps its data, or with an \
+             empty data directory and --join"
+        });
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::fs::sim::{FaultKind, OpClass};
+use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
 use mainstay_tasks::sim::{self, below, chance};
 use tokio::time::sleep;
 
@@ -143,6 +143,7 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
     sleep(time).await;
     tracing::info!("END of {fault:?}, node {n}");
     match fault {
+        LostDisk if chance(30) => mount_late(&w, n, fs).await,
         Kill | PowerOff | LostDisk => w.start(n),
         Blackout => {
             for n in w.nodes().cycle().skip(n as usize).take(w.nodes().count()) {
@@ -161,6 +162,19 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
         SlowStreams => w.network.lock().stream_delay = Duration::ZERO,
         // Another fault may have cut the same line.
         _ => w.network.lock().cuts.retain(|cut| cuts.extract_if(.., |own| own == cut).next().is_none()),
+    }
+}
+
+/// The disk of a node was only not mounted. The node runs without it for a while, and then rejoins with it.
+async fn mount_late(w: &Arc<World>, n: u64, disk: Arc<SimFs>) {
+    w.start(n);
+    sim::delay(ms(20_000)).await;
+    if has_other_copy(w, n) {
+        w.lose_disk(n);
+        tracing::info!("node {n} has its earlier disk again");
+        w.machine(n).fs = disk;
+        w.machine(n).settings.start.rejoin = true;
+        w.start(n);
     }
 }
 

@@ -352,3 +352,25 @@ fn a_promotion_with_slow_disks_begins_its_timeline_at_the_first_attempt() {
         });
     }
 }
+
+#[test]
+fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
+    play(async {
+        let (w, [_, late, _]) = three(Mode::Quorum, 1).await;
+        let disk = w.fs(late);
+        w.lose_disk(late);
+        w.start(late);
+        w.writes(5).await;
+        w.settle().await;
+        w.kill(late);
+        w.machine(late).fs = disk;
+        w.start(late);
+        let advice = w.until("advice", || w.driver(late)?.role.borrow().trouble.clone()).await;
+        assert!(advice.contains("another data directory") && advice.contains("--rejoin"), "{advice}");
+        w.kill(late);
+        w.machine(late).settings.start.rejoin = true;
+        w.start(late);
+        until_all_vote(&w).await;
+        w.settle().await;
+    });
+}
