@@ -6473,14 +6473,14 @@ pub struct LogPosition {
     #[prost(uint64, tag = "4")]
     pub commit_ts_us: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplicaMessage {
     #[prost(oneof = "replica_message::Message", tags = "1, 2")]
     pub message: ::core::option::Option<replica_message::Message>,
 }
 /// Nested message and enum types in `ReplicaMessage`.
 pub mod replica_message {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
         Hello(super::Hello),
@@ -6488,7 +6488,7 @@ pub mod replica_message {
         Ack(super::ReplicaAck),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Hello {
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
@@ -6515,6 +6515,17 @@ pub struct Hello {
     /// Where the epoch of `last` begins in the log of the replica, or 0 if it does not say.
     #[prost(uint64, tag = "10")]
     pub last_epoch_start: u64,
+    /// In mode async with a bound: the uncommitted records that change nothing, so that they are not counted as lost.
+    #[prost(message, repeated, tag = "11")]
+    pub fillers: ::prost::alloc::vec::Vec<LsnRange>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LsnRange {
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// exclusive
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaAck {

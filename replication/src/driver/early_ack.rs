@@ -1,18 +1,24 @@
 //! Mode `async`: publishes how far writes are acknowledged and replicated, and what is needed to tell what a failover has lost.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mainstay_engine::batch::Batch;
 use mainstay_engine::log::CutTail;
+use mainstay_engine::record::Kind;
+use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Epoch, Lsn};
+use mainstay_engine::{Epoch, Lsn, Result};
+use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::freshness::Freshness;
-use super::{Driver, Hello};
-use crate::core::{Core, Failover, LogEnd};
+use super::{Driver, EPOCHS_MAX, Hello};
+use crate::core::{Core, Failover};
 use crate::rule::{DiskId, MEMBERS_MAX};
 
 /// What other tasks may know without the core's lock.
@@ -25,8 +31,8 @@ pub(super) struct Published {
     replicated: Watermark,
     /// The epoch that this node leads or has led last, and the failover that began it.
     failover: Mutex<Option<(Epoch, Failover)>>,
-    /// For each member, the end of its log when it first said hello to this node as the primary of an epoch.
-    log_ends: Mutex<(Epoch, BTreeMap<DiskId, LogEnd>)>,
+    /// The first hello of each member to this node as the primary of an epoch.
+    first_hellos: Mutex<(Epoch, BTreeMap<DiskId, Hello>)>,
     cut: watch::Sender<Option<CutTail>>,
     /// Whether the end of the local log may have been acknowledged although it is not committed.
     may_be_acknowledged: AtomicBool,
@@ -64,11 +70,11 @@ impl Driver {
         *self.early_acks.failover.lock()
     }
 
-    /// Where the log of a member ended when it first connected to this node as the primary of `epoch`.
+    /// What a member said about its log when it first connected to this node as the primary of `epoch`.
     #[must_use]
-    pub fn log_end_of(&self, disk: DiskId, epoch: Epoch) -> Option<LogEnd> {
-        let ends = self.early_acks.log_ends.lock();
-        ends.1.get(&disk).copied().filter(|_| ends.0 == epoch)
+    pub fn first_hello_of(&self, disk: DiskId, epoch: Epoch) -> Option<Hello> {
+        let hellos = self.early_acks.first_hellos.lock();
+        hellos.1.get(&disk).filter(|_| hellos.0 == epoch).cloned()
     }
 
     /// The newest records that this node has cut although they may have been acknowledged.
@@ -112,11 +118,21 @@ impl Driver {
 
     /// Notes where the log of a member ends, before it cuts anything.
     pub(super) fn note_log_end(&self, hello: &Hello) {
-        let mut ends = self.early_acks.log_ends.lock();
-        if ends.0 < hello.epoch || ends.1.len() > MEMBERS_MAX {
-            *ends = (hello.epoch, BTreeMap::new());
+        let mut hellos = self.early_acks.first_hellos.lock();
+        if hellos.0 < hello.epoch || hellos.1.len() > MEMBERS_MAX {
+            *hellos = (hello.epoch, BTreeMap::new());
         }
-        ends.1.entry(hello.from.disk).or_insert(LogEnd { epoch: hello.last.epoch, lsn: hello.last.lsn });
+        hellos.1.entry(hello.from.disk).or_insert_with(|| hello.clone());
+    }
+
+    /// Returns [`Hello::fillers`]. The first commit of an epoch includes its fillers, so there are none after that. If the log
+    /// cannot be read, they count as lost writes.
+    pub(super) async fn uncommitted_fillers(&self, store: &Arc<Store>) -> Vec<Range<Lsn>> {
+        if !self.tail_may_be_acknowledged() || store.tree().applied().epoch == store.log().last().epoch {
+            return Vec::new();
+        }
+        let store = Arc::clone(store);
+        blocking(move || find_fillers(&store)).await.unwrap_or_default()
     }
 
     /// Whether records at the end of the local log may have been acknowledged although they are not committed.
@@ -134,6 +150,25 @@ impl Driver {
     pub(super) fn report_lost_tail(&self, tail: CutTail) {
         self.early_acks.cut.send_replace(Some(tail));
     }
+}
+
+fn find_fillers(store: &Store) -> Result<Vec<Range<Lsn>>> {
+    let (mut runs, mut empty) = (Vec::<Range<Lsn>>::new(), Vec::new());
+    Batch::new().encode(&mut empty);
+    let mut reader = store.log().reader(store.committed().get().next())?;
+    while let Some(chunk) = reader.next(Lsn::MAX, 1 << 20)? {
+        for record in chunk.records() {
+            let record = record?;
+            let lsn = record.header.lsn;
+            match runs.last_mut() {
+                _ if record.header.kind == Kind::Batch && record.body != empty => {}
+                Some(run) if run.end == lsn => run.end = lsn.next(),
+                _ => runs.push(lsn..lsn.next()),
+            }
+        }
+        runs.truncate(EPOCHS_MAX);
+    }
+    Ok(runs)
 }
 
 fn set(watermark: &Watermark, lsn: Lsn) {

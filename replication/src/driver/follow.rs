@@ -110,6 +110,7 @@ impl Driver {
         let identity = store.identity();
         let last = store.log().last();
         let last_epoch_start = uncommitted_start(store, last.epoch).await.unwrap_or_default();
+        let fillers = self.uncommitted_fillers(store).await;
         let hello = Hello {
             protocol: PROTOCOL,
             from: self.inner().core.me(),
@@ -120,6 +121,7 @@ impl Driver {
             timeline: identity.timeline,
             last,
             last_epoch_start,
+            fillers,
             commit: store.committed().get(),
         };
         let opened = tokio::time::timeout(times.timeout, self.transport.replicate(addr, hello)).await;

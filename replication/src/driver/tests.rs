@@ -119,6 +119,7 @@ async fn hello(primary: &Arc<Driver>, last: Position) -> (Next, mpsc::Sender<Ack
         cluster: identity.cluster,
         timeline: identity.timeline,
         last,
+        fillers: Vec::new(),
         last_epoch_start: Lsn::ZERO,
         commit: Lsn::ZERO,
     };
@@ -356,6 +357,7 @@ async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
         cluster: ClusterId(1),
         timeline: TimelineId(1),
         last: Position::default(),
+        fillers: Vec::new(),
         last_epoch_start: Lsn::ZERO,
         commit: Lsn::ZERO,
     };

@@ -3,6 +3,7 @@
 //! The server maps these types to its wire format. A transport never retries: the driver decides what an error means.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -37,6 +38,8 @@ pub struct Hello {
     pub last: Position,
     /// LSN of the `EpochStart` record of the last epoch in that log; zero if it is not known.
     pub last_epoch_start: Lsn,
+    /// With `max_lag`: runs of uncommitted records that change nothing (R27), at most [`EPOCHS_MAX`].
+    pub fillers: Vec<Range<Lsn>>,
     /// What the replica knows to be committed.
     pub commit: Lsn,
 }

@@ -13,8 +13,9 @@ use tokio::time::sleep;
 use super::client::Acknowledged::Committed;
 use super::world::{DIR, World};
 use super::{ms, passed};
-use crate::core::Force;
+use crate::core::{Change, Force, UNCOMMITTED_MAX};
 use crate::driver::{RequestError, kept_data};
+use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
 
 fn play(story: impl Future<Output = ()>) {
@@ -372,5 +373,25 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         w.start(late);
         until_all_vote(&w).await;
         w.settle().await;
+    });
+}
+
+#[test]
+fn a_primary_that_has_committed_nothing_names_its_fillers_when_it_returns() {
+    play(async {
+        let (w, [first, second, _]) = three(Mode::Quorum, 1).await;
+        let change = Change::Bounded { max_lag: MaxLag::Time(ms(500)), accepts_loss: true };
+        w.ask(first, async move |driver| driver.change(change).await).await.unwrap().unwrap();
+        let (disk, start) = (w.driver(second).unwrap().promise().disk, applied(&w, first).next());
+        w.network.lock().stream_delay = ms(1_000_000);
+        w.ask(first, async move |driver| driver.hand_over(Some(NodeId(second)), ms(0)).await).await;
+        let end = Lsn(start.0 + UNCOMMITTED_MAX);
+        w.until("the fillers", || (w.driver(second)?.store()?.durable().get() == end).then_some(())).await;
+        w.kill(second);
+        w.network.lock().stream_delay = ms(0);
+        w.writes(1).await;
+        w.start(second);
+        let primary = w.driver(w.settle().await).unwrap();
+        assert_eq!(primary.first_hello_of(disk, primary.promise().epoch).unwrap().fillers, vec![start..end.next()]);
     });
 }

@@ -3,6 +3,7 @@
 //! A new primary knows only the bound at first. The lost records are counted when the former primary says where its log ends
 //! \[I16\].
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,12 +79,15 @@ impl Loss {
         self.records.is_none() && !self.is_set_back
     }
 
-    /// Counts the records that the former primary has beyond the history with these epochs.
-    fn measure(&mut self, end: LogEnd, epochs: &[(Epoch, Lsn)]) {
+    /// Counts the records that the former primary has beyond the history with these epochs. Its fillers are no writes.
+    fn measure(&mut self, end: LogEnd, fillers: &[Range<Lsn>], epochs: &[(Epoch, Lsn)]) {
         // Records that it no longer has were not counted, and prove nothing [I16].
         self.is_set_back = end.lsn.0 < self.durable;
         let next = epochs.iter().find(|(epoch, _)| *epoch > end.epoch).filter(|_| !self.is_set_back);
-        self.records = next.map(|(_, start)| end.lsn.0.saturating_sub(start.prev().0));
+        self.records = next.map(|(_, start)| {
+            let lost_fillers = fillers.iter().map(|run| run.end.0.saturating_sub(run.start.max(*start).0));
+            lost_fillers.fold(end.lsn.0.saturating_sub(start.prev().0), u64::saturating_sub)
+        });
     }
 }
 
@@ -150,10 +154,11 @@ impl Losses {
         loop {
             for loss in all.iter_mut().filter(|loss| loss.is_open()) {
                 // With a later record, it has cut its log under another primary.
-                let end = driver.log_end_of(DiskId(loss.disk), epoch).filter(|end| end.epoch.0 < loss.epoch);
-                let Some(end) = end else { continue };
+                let hello = driver.first_hello_of(DiskId(loss.disk), epoch);
+                let Some(hello) = hello.filter(|hello| hello.last.epoch.0 < loss.epoch) else { continue };
+                let end = LogEnd { epoch: hello.last.epoch, lsn: hello.last.lsn };
                 let from = Arc::clone(store);
-                loss.measure(end, &blocking(move || from.epochs()).await?);
+                loss.measure(end, &hello.fillers, &blocking(move || from.epochs()).await?);
                 if !loss.is_open() {
                     host.events.emit(Kind::LossMeasured, failover_loss_text(&loss.message()));
                 }
@@ -179,11 +184,22 @@ mod tests {
     fn a_former_primary_that_has_less_than_it_had_proves_nothing() {
         let measured = |last| {
             let mut loss = Loss { epoch: 2, durable: 18, ..Loss::default() };
-            loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[(Epoch(1), Lsn(1)), (Epoch(2), Lsn(21))]);
+            loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[], &[(Epoch(1), Lsn(1)), (Epoch(2), Lsn(21))]);
             (loss.records, loss.is_set_back)
         };
         assert_eq!(measured(25), (Some(5), false));
         assert_eq!(measured(19), (Some(0), false), "a replica can have records that the primary had not synced");
         assert_eq!(measured(17), (None, true));
+    }
+
+    #[test]
+    fn the_fillers_of_an_epoch_without_a_commit_are_not_lost_writes() {
+        // The former primary has begun epoch 2 at LSN 21, and the cluster has begun epoch 3 at `next`.
+        let lost = |last, next| {
+            let (mut loss, end) = (Loss::default(), LogEnd { epoch: Epoch(2), lsn: Lsn(last) });
+            loss.measure(end, &[Lsn(21)..Lsn(10_022)], &[(Epoch(1), Lsn(1)), (Epoch(3), Lsn(next))]);
+            loss.records.unwrap()
+        };
+        assert_eq!([lost(10_021, 21), lost(10_021, 500), lost(10_021, 18), lost(10_023, 21)], [0, 0, 3, 2]);
     }
 }

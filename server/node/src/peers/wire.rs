@@ -260,6 +260,7 @@ pub(super) fn from_hello(h: &Hello) -> v1::Hello {
         timeline: h.timeline.0,
         last: Some(from_position(&h.last)),
         last_epoch_start: h.last_epoch_start.0,
+        fillers: h.fillers.iter().map(|run| v1::LsnRange { start: run.start.0, end: run.end.0 }).collect(),
         commit_lsn: h.commit.0,
         starts: h.starts,
     }
@@ -275,6 +276,7 @@ pub(super) fn hello(h: v1::Hello) -> Decoded<Hello> {
         timeline: TimelineId(h.timeline),
         last: position(h.last)?,
         last_epoch_start: Lsn(h.last_epoch_start),
+        fillers: h.fillers.iter().take(EPOCHS_MAX).map(|run| Lsn(run.start)..Lsn(run.end)).collect(),
         commit: Lsn(h.commit_lsn),
         starts: h.starts,
     })
