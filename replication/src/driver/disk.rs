@@ -1,40 +1,40 @@
-//! Measures how long syncs take (R41), and tests the disk of an idle node (R15).
+//! Tests the disk every second, to see how long a vote would take (R41), and whether the disk of an idle node is stuck (R15).
 //!
-//! Under load, the log shows when the disk is stuck. Without this test, an idle primary would notice it only when a client
-//! writes, and the client would have to wait for the failover.
+//! The log cannot tell the first: its writes in place can be fast while replacing a file is slow. Under load, it does show a stuck
+//! disk. But an idle primary would notice that only when a client writes, and the client would have to wait for the failover.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::fs::write_atomic;
-use mainstay_engine::log::LogStats;
 use mainstay_tasks::spawn_blocking;
 
 use super::Driver;
-use crate::core::Times;
+use crate::core::{STALL, Times};
 
 /// The file that the test writes.
 const NAME: &str = "DISKTEST";
 /// The test syncs the file and its directory.
 const SYNCS_OF_TEST: u32 = 2;
+const INTERVAL: Duration = Times::SITE.timeout;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskTimes {
+pub(super) struct DiskTests {
     /// Since when a test has been running.
-    pub(super) tested_since: Option<Duration>,
-    /// The mean time of a sync in the last two measurements.
-    samples: [Duration; 2],
+    running_since: Option<Duration>,
+    /// Since when it has been running on an idle node.
+    pub(super) idle_since: Option<Duration>,
+    /// How long the last two tests took.
+    times: [Duration; 2],
 }
 
-impl DiskTimes {
-    /// One slow sync, or a pause of the process, does not make a slow disk.
-    pub(super) fn sync_time(&self) -> Duration {
-        self.samples[0].min(self.samples[1])
-    }
-
-    const fn add(&mut self, sample: Duration) {
-        self.samples = [self.samples[1], sample];
+impl DiskTests {
+    /// One slow test does not make a slow disk, unless it has stalled.
+    pub(super) fn sync_time(&self, now: Duration) -> Duration {
+        let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        let lasting = |earlier: Duration, later: Duration| if later >= STALL { later } else { earlier.min(later) };
+        lasting(self.times[0], self.times[1]).max(lasting(self.times[1], running)) / SYNCS_OF_TEST
     }
 }
 
@@ -42,35 +42,48 @@ impl Driver {
     /// How long syncs have taken lately; zero until that is measured.
     #[must_use]
     pub fn sync_time(&self) -> Duration {
-        self.disk.lock().sync_time()
+        let now = self.now();
+        self.disk.lock().sync_time(now)
     }
 
-    /// Measures the syncs of the log, or those of a test if the log has not grown for a while.
-    pub(super) async fn watch_disk(self: Arc<Self>) {
-        let (mut last, mut stats) = (Lsn::MAX, LogStats::default());
+    /// Replaces an empty file again and again.
+    pub(super) async fn test_disk(self: Arc<Self>) {
+        let mut last = Lsn::MAX;
         loop {
-            tokio::time::sleep(Times::SITE.timeout).await;
-            let before = std::mem::replace(&mut stats, self.store().map(|s| s.log().stats()).unwrap_or_default());
-            let total_us = stats.sync_latency.total_us - before.sync_latency.total_us;
-            if let Some(mean_us) = total_us.checked_div(stats.syncs - before.syncs) {
-                self.disk.lock().add(Duration::from_micros(mean_us));
+            tokio::time::sleep(INTERVAL).await;
+            let (this, began) = (Arc::clone(&self), self.now());
+            self.disk.lock().running_since = Some(began);
+            let mut test = spawn_blocking(move || write_atomic(&*this.env.fs, &this.settings.dir, NAME, b""));
+            let result = loop {
+                if std::mem::replace(&mut last, self.last().lsn) == last {
+                    self.disk.lock().idle_since.get_or_insert(self.now());
+                }
+                if let Ok(result) = tokio::time::timeout(INTERVAL, &mut test).await {
+                    break result;
+                }
+            };
+            // A disk that reports an error is not stuck. The next write to the log decides what the error means.
+            if let Ok(Err(e)) = result {
+                tracing::debug!(error = %e, "the test of the disk failed");
             }
-            if std::mem::replace(&mut last, self.last().lsn) == last {
-                self.test_disk().await;
-            }
+            let mut tests = self.disk.lock();
+            *tests = DiskTests { times: [tests.times[1], self.now().saturating_sub(began)], ..DiskTests::default() };
         }
     }
+}
 
-    /// Replaces an empty file.
-    async fn test_disk(self: &Arc<Self>) {
-        let (this, began) = (Arc::clone(self), self.now());
-        self.disk.lock().tested_since = Some(began);
-        match spawn_blocking(move || write_atomic(&*this.env.fs, &this.settings.dir, NAME, b"")).await {
-            Ok(Ok(())) => self.disk.lock().add(self.now().saturating_sub(began) / SYNCS_OF_TEST),
-            // A disk that reports an error is not stuck. The next write to the log decides what the error means.
-            Ok(Err(e)) => tracing::debug!(error = %e, "the test of the disk failed"),
-            Err(_) => {}
-        }
-        self.disk.lock().tested_since = None;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_slow_after_two_slow_tests_or_a_stall_and_until_a_fast_one() {
+        let sync_ms = |times: [u64; 2], running| {
+            let (times, running_since) = (times.map(Duration::from_millis), Some(Duration::ZERO));
+            DiskTests { running_since, idle_since: None, times }.sync_time(Duration::from_millis(running)).as_millis()
+        };
+        assert_eq!([sync_ms([2, 2000], 0), sync_ms([2, 2], 2000), sync_ms([4000, 2], 0)], [1, 1, 1]);
+        assert_eq!([sync_ms([1000, 2000], 0), sync_ms([2, 2000], 1000)], [500, 500]);
+        assert_eq!([sync_ms([2, 2], 4000), sync_ms([2, 4000], 0)], [2000, 2000]);
     }
 }

@@ -120,7 +120,7 @@ pub struct Driver {
     needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
-    disk: Mutex<disk::DiskTimes>,
+    disk: Mutex<disk::DiskTests>,
     /// What the directory said at the start.
     first_identity: Option<Identity>,
     store: OnceLock<Arc<Store>>,

@@ -65,7 +65,7 @@ impl Driver {
         }
         self.is_open.store(true, Ordering::Release);
         let _ticks = spawn_owned(Arc::clone(self).tick());
-        let _testing = spawn_owned(Arc::clone(self).watch_disk());
+        let _testing = spawn_owned(Arc::clone(self).test_disk());
         let _remembering = spawn_owned(Arc::clone(self).remember_commits());
         let mut role = self.role();
         let mut wants_log = self.wants_log.subscribe();

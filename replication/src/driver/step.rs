@@ -136,7 +136,7 @@ impl Driver {
         let now = self.env.clock.monotonic();
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let disk = *self.disk.lock();
-        let (sync_age, sync_time) = (age(disk.tested_since), disk.sync_time());
+        let (sync_age, sync_time) = (age(disk.idle_since), disk.sync_time(now));
         let Some(store) = self.store() else { return Facts { now, sync_age, sync_time, ..Facts::default() } };
         let (last, log_bytes) = store.log().last_with_bytes();
         let durable = store.durable().get();

@@ -47,6 +47,9 @@ pub(super) fn play(seed: u64) -> Result<Outcome, String> {
         w.settle().await;
         if chance(50) {
             add_lasting_faults(&w);
+            if chance(30) {
+                w.outside.spawn(Arc::clone(&w).load(ms(500)));
+            }
             tokio::time::sleep(NOTICE_TIME).await;
             demand_promised_failover(&w).await;
         }
