@@ -363,12 +363,18 @@ impl Core {
     pub(super) fn on_force(&mut self, mut force: Force) {
         force.decides = force.accept_loss && (force.decides || self.is_disputed());
         let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(Refused(why)));
-        if matches!(self.role, Role::Primary(_)) && force.decides {
-            // The operator decides for this cluster. This node gives up its read leases, so the voters need not wait for them.
+        if matches!(self.role, Role::Primary(_)) && (force.decides || self.is_blocked_without(&force.destroyed)) {
+            // This node gives up its read leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
         }
         if let Some(why) = self.claim.refusal().filter(|_| !force.accept_loss) {
             return refuse(self, why.clone());
+        }
+        if self.survival().is_some_and(|survival| survival.outage().is_some()) {
+            return refuse(
+                self,
+                "this node is the primary, but cannot commit; `mainstay status` says how to go on".into(),
+            );
         }
         if self.primary_is_alive() {
             return refuse(self, "there is a primary; `mainstay cluster switchover` hands over without a loss".into());
@@ -388,6 +394,18 @@ impl Core {
             None => self.become_candidate(None, force),
             Some(why) => refuse(self, why),
         }
+    }
+
+    /// Whether this node is a primary that has not been able to commit since its election, while these members are silent.
+    fn is_blocked_without(&self, nodes: &[NodeId]) -> bool {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return false };
+        let is_silent = |m: &Member| {
+            let heard = state.peers.get(&m.disk).and_then(|peer| peer.heard).unwrap_or(state.since());
+            m.disk != self.me.disk && self.facts.now.saturating_sub(heard) >= self.times().timeout
+        };
+        !state.is_established
+            && !nodes.is_empty()
+            && nodes.iter().all(|node| rule.by_node(*node).is_some_and(is_silent))
     }
 
     /// Tells the operator why this node cannot lead; `None` if it can.

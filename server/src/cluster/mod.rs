@@ -406,12 +406,13 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         None => {
             let answers = ask(global).await?.into_iter();
             let mut reachable: Vec<_> = answers.filter_map(|(addr, r)| Some((addr, r.ok()?))).collect();
-            if let Some((addr, _)) = reachable.iter().find(|(_, s)| s.role == "primary") {
+            // A primary that cannot commit may need the promotion, and otherwise has better advice.
+            if let Some((addr, _)) = reachable.iter().find(|(_, s)| s.role == "primary" && s.outage.is_none()) {
                 return Err(usage(format!(
                     "{addr} is primary; `mainstay cluster switchover` moves the role without losing a write"
                 )));
             }
-            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
+            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.role == "primary", s.durable_lsn)));
             reachable.into_iter().map(|(addr, _)| addr).collect()
         }
     };

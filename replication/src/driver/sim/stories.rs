@@ -395,3 +395,20 @@ fn a_primary_that_has_committed_nothing_names_its_fillers_when_it_returns() {
         assert_eq!(primary.first_hello_of(disk, primary.promise().epoch).unwrap().fillers, vec![start..end.next()]);
     });
 }
+
+#[test]
+fn a_new_primary_that_lacks_copies_continues_when_the_silent_node_is_declared_destroyed() {
+    play(async {
+        let (w, [lost, ..]) = three(Mode::Sync, 3).await;
+        w.lose_disk(lost);
+        let primary = w.until("an election", || w.primary()).await;
+        assert_eq!(w.write(primary).await, None);
+        for destroyed in [&[][..], &[primary], &[lost, 6 - lost - primary]] {
+            let why = promote(&w, primary, true, destroyed).await.unwrap_err().to_string();
+            assert!(why.contains("cannot commit"), "{why}");
+        }
+        promote(&w, primary, true, &[lost]).await.unwrap();
+        w.writes(1).await;
+        w.settle().await;
+    });
+}
