@@ -9,6 +9,7 @@ mod failing_disk;
 mod healing;
 mod joining;
 mod lagging;
+mod lasting_faults;
 mod lost_writes;
 mod rates;
 mod repair;
