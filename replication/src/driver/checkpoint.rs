@@ -234,7 +234,7 @@ pub(super) struct Transfer {
 
 impl Transfer {
     /// Decides that the transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
-    /// may be open any more, so that nothing is acknowledged that the transfer lacks.
+    /// may be open any more, so that nothing is acknowledged that the transfer lacks (R40).
     pub(super) async fn complete(self) -> FetchResult<StagedTransfer> {
         blocking(move || {
             let driver = &self.receiver.driver;
