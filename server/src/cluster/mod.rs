@@ -412,7 +412,11 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
                     "{addr} is primary; `mainstay cluster switchover` moves the role without losing a write"
                 )));
             }
-            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.role == "primary", s.durable_lsn)));
+            if reachable.iter().any(|(_, s)| s.role == "primary") {
+                // If it refuses, a replica that is cut off from it must not be promoted instead.
+                reachable.retain(|(_, s)| s.role == "primary");
+            }
+            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
             reachable.into_iter().map(|(addr, _)| addr).collect()
         }
     };
