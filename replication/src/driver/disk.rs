@@ -25,7 +25,7 @@ pub(super) struct DiskTests {
     running_since: Option<Duration>,
     /// Since when it has been running on an idle node.
     pub(super) idle_since: Option<Duration>,
-    /// How long the last two tests took.
+    /// How long the last two successful tests took.
     times: [Duration; 2],
 }
 
@@ -63,11 +63,15 @@ impl Driver {
                 }
             };
             // A disk that reports an error is not stuck. The next write to the log decides what the error means.
-            if let Ok(Err(e)) = result {
+            if let Ok(Err(e)) = &result {
                 tracing::debug!(error = %e, "the test of the disk failed");
             }
             let mut tests = self.disk.lock();
-            *tests = DiskTests { times: [tests.times[1], self.now().saturating_sub(began)], ..DiskTests::default() };
+            (tests.running_since, tests.idle_since) = (None, None);
+            // A failed test may not have reached its syncs.
+            if matches!(result, Ok(Ok(()))) {
+                tests.times = [tests.times[1], self.now().saturating_sub(began)];
+            }
         }
     }
 }
