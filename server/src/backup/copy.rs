@@ -23,7 +23,7 @@ Examples:
   mainstay backup copy --to s3://other-bucket/prod
   mainstay backup copy --repository s3://bucket/prod --to file:///mnt/offline --latest
   mainstay backup copy --repository s3://bucket/prod --to s3://bucket/encrypted --to-key-file backup.key
-  mainstay backup copy --repository s3://bucket/prod --repository-at '03:10 UTC' --to s3://new-bucket/prod
+  mainstay backup copy --repository s3://bucket/prod --repository-at -2h --to s3://new-bucket/prod
 
 The copy can be restored as soon as it has a base backup, also while this command runs or after it was
 interrupted. Run the command again to add what is newer than the copy. It never deletes anything.

@@ -63,7 +63,7 @@ Examples:
   mainstay backup restore-point migration  # names a moment for the next example
   mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point migration
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
-  mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --repository-at '03:10 UTC'
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --repository-at -2h
   mainstay restore --repository s3://bucket/prod --data ./clone --before user/17 --new-cluster
   mainstay restore --repository s3://bucket/prod --before user/ --prefix user/ | mainstay import - --if-absent
 
