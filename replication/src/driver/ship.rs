@@ -103,14 +103,14 @@ impl Driver {
                 Err(Some(why)) => {
                     let _ = tx.send(FromPrimary::Refusal(why)).await;
                 }
-                // The replica has voted for this node, which does not lead yet, or no longer. It tries again.
+                // This node does not lead yet, or no longer, or the replica was replaced. It tries again.
                 Err(None) => {}
             }
         });
         rx
     }
 
-    /// Compares the logs. Returns the reason for a refusal, or `None` if this node does not lead the replica's epoch.
+    /// Compares the logs. Returns the reason for a refusal, or `None` if this node is not the replica's primary.
     async fn answer_hello(
         self: &Arc<Self>,
         hello: &Hello,
@@ -123,12 +123,15 @@ impl Driver {
                 hello.from.node, hello.protocol
             )));
         }
-        let (disk, leads) = {
+        let (disk, leads, is_replaced) = {
             let core = &self.inner().core;
-            (core.me().disk, core.leads())
+            // The stream of a replaced disk would take the place of the member's stream.
+            let member = core.rule().and_then(|rule| rule.by_node(hello.from.node));
+            (core.me().disk, core.leads(), member.is_some_and(|m| m.disk != hello.from.disk))
         };
         self.is_missed.fetch_or(hello.to != disk, Ordering::Relaxed);
-        let Some(store) = self.store().filter(|_| hello.to == disk && leads == Some(hello.epoch)) else {
+        let Some(store) = self.store().filter(|_| hello.to == disk && leads == Some(hello.epoch) && !is_replaced)
+        else {
             return Err(None);
         };
         let own = store.identity();
