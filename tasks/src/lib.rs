@@ -8,6 +8,7 @@
 pub mod sim;
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
@@ -82,4 +83,15 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
+}
+
+/// Runs blocking work, and also returns how long it took. A clock cannot tell that in a simulation, where no time passes in a call.
+pub fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    #[cfg(feature = "sim")]
+    if let Some(process) = sim::Process::current() {
+        let before = process.sync_delay();
+        return (work(), process.sync_delay() - before);
+    }
+    let began = Instant::now();
+    (work(), began.elapsed())
 }

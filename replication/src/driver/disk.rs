@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::fs::write_atomic;
-use mainstay_tasks::spawn_blocking;
+use mainstay_tasks::{spawn_blocking, timed};
 
 use super::Driver;
 use crate::core::{STALL, Times};
@@ -53,25 +53,29 @@ impl Driver {
             tokio::time::sleep(INTERVAL).await;
             let (this, began) = (Arc::clone(&self), self.now());
             self.disk.lock().running_since = Some(began);
-            let mut test = spawn_blocking(move || write_atomic(&*this.env.fs, &this.settings.dir, NAME, b""));
-            let result = loop {
+            let mut test = spawn_blocking(move || this.run_disk_test(began));
+            loop {
                 if std::mem::replace(&mut last, self.last().lsn) == last {
                     self.disk.lock().idle_since.get_or_insert(self.now());
                 }
-                if let Ok(result) = tokio::time::timeout(INTERVAL, &mut test).await {
-                    break result;
+                if tokio::time::timeout(INTERVAL, &mut test).await.is_ok() {
+                    break;
                 }
-            };
-            // A disk that reports an error is not stuck. The next write to the log decides what the error means.
-            if let Ok(Err(e)) = &result {
-                tracing::debug!(error = %e, "the test of the disk failed");
             }
-            let mut tests = self.disk.lock();
-            (tests.running_since, tests.idle_since) = (None, None);
-            // A failed test may not have reached its syncs.
-            if matches!(result, Ok(Ok(()))) {
-                tests.times = [tests.times[1], self.now().saturating_sub(began)];
-            }
+            self.disk.lock().idle_since = None;
+        }
+    }
+
+    /// Notes the result on the blocking thread, because tasks may have to wait while this node stores a vote.
+    fn run_disk_test(&self, began: Duration) {
+        let queued = self.now().saturating_sub(began);
+        let (result, took) = timed(|| write_atomic(&*self.env.fs, &self.settings.dir, NAME, b""));
+        let mut tests = self.disk.lock();
+        tests.running_since = None;
+        match result {
+            Ok(()) => tests.times = [tests.times[1], queued + took],
+            // It may not have reached its syncs. The disk is not stuck, and the next write to the log decides what the error means.
+            Err(e) => tracing::debug!(error = %e, "the test of the disk failed"),
         }
     }
 }
