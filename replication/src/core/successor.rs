@@ -25,8 +25,8 @@ impl HandOver {
 
 impl Core {
     /// Whether other nodes should lead before this one.
-    pub(super) const fn is_unfit(&self) -> bool {
-        self.facts.is_unfit || matches!(self.claim, Claim::Denied(_))
+    pub(super) fn is_unfit(&self) -> bool {
+        self.facts.is_unfit || self.is_slow() || matches!(self.claim, Claim::Denied(_))
     }
 
     pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool, is_full: bool, is_slow: bool) {
@@ -97,7 +97,8 @@ impl Core {
             }
             (None, Some(node)) if node == self.me.node => self.refuse("this node is the primary already"),
             (None, Some(node)) if is_unfit => self.refuse(format!(
-                "node {node} has damaged data or a full disk, or must not lead; `mainstay status` says which"
+                "node {node} has damaged data, has a disk that is full or too slow, or must not lead; \
+                 `mainstay status` says which"
             )),
             (None, Some(node)) => self.refuse(format!("node {node} does not follow this primary, or holds no data")),
             (None, None) => self.refuse("no other node with data follows this primary"),
