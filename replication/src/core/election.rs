@@ -89,7 +89,11 @@ impl PreVote {
 
     /// The answers of the last probes, by disk.
     fn recent_replies(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
-        let is_recent = |at: Duration| now.saturating_sub(at) < 2 * times.read_lease;
+        self.replies_within(now, 2 * times.read_lease)
+    }
+
+    fn replies_within(&self, now: Duration, age: Duration) -> BTreeMap<DiskId, &Report> {
+        let is_recent = |at: Duration| now.saturating_sub(at) < age;
         self.replies.iter().filter(|(_, (at, _))| is_recent(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
     }
 }
@@ -327,12 +331,15 @@ impl Core {
         }
 
         // Other voters with the same log may have come this far. They would split the vote, so they take turns: each one waits
-        // for every node that ranks before it (R19, R36).
+        // for every node that ranks before it (R19, R36). Such a node keeps its turn while it is silent to store its vote.
+        let rivals = self.pre_vote.replies_within(now, 2 * self.election_turn());
         let Some(me) = configuration.rule.member(self.me.disk) else { return };
         let rank = |m: &Member, is_unfit| (self.precedence(&configuration.rule, m, is_unfit, true), m.node);
         let is_better = |m: &&Member| {
-            let able = replies.get(&m.disk).filter(|r| r.has_data && r.can_vouch && r.last == own);
-            m.part == Part::Voter && able.is_some_and(|r| rank(m, r.is_unfit) < rank(me, self.is_unfit()))
+            let ranks_before =
+                |r: &Report| r.last == own && r.can_vouch && rank(m, r.is_unfit) < rank(me, self.is_unfit());
+            m.part == Part::Voter
+                && rivals.get(&m.disk).is_some_and(|r| r.has_data && (r.last > own || ranks_before(r)))
         };
         let better = configuration.rule.members.iter().filter(is_better).count();
         // The read lease of the old primary ends for all candidates at about the same time, so the turns count from there.

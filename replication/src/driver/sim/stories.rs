@@ -371,8 +371,56 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         w.kill(late);
         w.machine(late).settings.start.rejoin = true;
         w.start(late);
+        let (trouble, before) = (|| w.driver(late)?.role.borrow().trouble.clone(), w.ledger.lock().end().lsn);
+        assert!(w.until("a refusal", trouble).await.contains("wait 10 s"));
+        w.writes(5).await;
+        assert!(applied(&w, late) < before, "it follows in the place of the member");
         until_all_vote(&w).await;
         w.settle().await;
+        assert_eq!(trouble(), None);
+    });
+}
+
+#[test]
+fn a_switchover_avoids_a_disk_that_is_too_slow() {
+    play(async {
+        let (w, [old, slow, fast]) = three(Mode::Quorum, 1).await;
+        w.set_sync_time(slow, ms(700));
+        sleep(ms(6000)).await;
+        let switch_over = |to| w.ask(old, async move |driver| driver.switch_over(to).await);
+        assert!(switch_over(Some(NodeId(slow))).await.unwrap().unwrap_err().to_string().contains("too slow"));
+        assert_eq!(switch_over(None).await, Some(Ok(NodeId(fast))));
+    });
+}
+
+/// The first candidate is silent while it stores its vote, and the others have a majority without it.
+#[test]
+fn five_slow_disks_need_one_election_and_it_does_not_make_them_seem_slower() {
+    for sync_time in [280, 310, 340, 370].map(ms) {
+        play(async {
+            let w = World::new(&[Part::Voter; 5], Mode::Quorum, 1);
+            w.nodes().for_each(|n| w.start(n));
+            w.writes(5).await;
+            let (old, epoch) = (w.settle().await, w.ledger.lock().end().epoch);
+            w.nodes().for_each(|n| w.set_sync_time(n, sync_time));
+            sleep(ms(6000)).await;
+            w.kill(old);
+            let measured = || w.nodes().filter(|n| *n != old).filter_map(|n| Some(w.driver(n)?.sync_time()));
+            let too_high = w.within(ms(8000), || measured().find(|time| *time > sync_time + ms(20))).await;
+            assert_eq!((w.ledger.lock().end().epoch, too_high), (epoch.next(), None), "{sync_time:?}");
+        });
+    }
+}
+
+#[test]
+fn a_slow_disk_does_not_seem_fast_while_its_tests_fail() {
+    play(async {
+        let (w, [_, slow, _]) = three(Mode::Quorum, 1).await;
+        w.set_sync_time(slow, ms(700));
+        let is_slow = || w.driver(slow).unwrap().sync_time() >= ms(700);
+        sleep(ms(6000)).await;
+        w.fs(slow).set_open_files_max(0);
+        assert_eq!(w.within(ms(6000), || (!is_slow()).then_some(())).await, None);
     });
 }
 
