@@ -397,6 +397,24 @@ fn without_repository(s: &StatusResponse) -> Option<String> {
     Some(format!("{problem}. It has the writes up to {}{tables}", time::utc(s.commit_ts_us)))
 }
 
+/// The addresses of the nodes that a promotion tries, in order.
+fn nodes_to_promote(mut nodes: Vec<(String, StatusResponse)>, destroyed: &[u64]) -> anyhow::Result<Vec<String>> {
+    for (addr, primary) in nodes.iter().filter(|(_, s)| s.role == "primary") {
+        let advice = match primary.outage {
+            None => "`mainstay cluster switchover` moves the role without losing a write",
+            Some(_) if destroyed.is_empty() => "it cannot commit, and `mainstay status` says how to go on",
+            Some(_) => continue,
+        };
+        return Err(usage(format!("{addr} is primary; {advice}")));
+    }
+    if nodes.iter().any(|(_, s)| s.role == "primary") {
+        // If it refuses, a replica that is cut off from it must not be promoted instead.
+        nodes.retain(|(_, s)| s.role == "primary");
+    }
+    nodes.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
+    Ok(nodes.into_iter().map(|(addr, _)| addr).collect())
+}
+
 async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
     if let (true, Some(node)) = (args.exercise, &args.node) {
         return exercise(global, node.clone(), args.yes).await;
@@ -405,19 +423,7 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         Some(node) => vec![node],
         None => {
             let answers = ask(global).await?.into_iter();
-            let mut reachable: Vec<_> = answers.filter_map(|(addr, r)| Some((addr, r.ok()?))).collect();
-            // A primary that cannot commit may need the promotion, and otherwise has better advice.
-            if let Some((addr, _)) = reachable.iter().find(|(_, s)| s.role == "primary" && s.outage.is_none()) {
-                return Err(usage(format!(
-                    "{addr} is primary; `mainstay cluster switchover` moves the role without losing a write"
-                )));
-            }
-            if reachable.iter().any(|(_, s)| s.role == "primary") {
-                // If it refuses, a replica that is cut off from it must not be promoted instead.
-                reachable.retain(|(_, s)| s.role == "primary");
-            }
-            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
-            reachable.into_iter().map(|(addr, _)| addr).collect()
+            nodes_to_promote(answers.filter_map(|(addr, r)| Some((addr, r.ok()?))).collect(), &args.destroyed)?
         }
     };
     let without = match &args.destroyed[..] {
@@ -467,6 +473,20 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_replica_is_promoted_while_a_primary_answers() {
+        let tried = |role: &str, is_blocked: bool, destroyed: &[u64]| {
+            let a =
+                StatusResponse { role: role.into(), outage: is_blocked.then(Default::default), ..Default::default() };
+            let b = StatusResponse { role: "replica".into(), durable_lsn: 7, ..Default::default() };
+            nodes_to_promote(vec![("a".into(), a), ("b".into(), b)], destroyed).map_err(|e| e.to_string())
+        };
+        assert_eq!(tried("replica", false, &[]).unwrap(), ["b", "a"]);
+        assert_eq!(tried("primary", true, &[3]).unwrap(), ["a"]);
+        assert!(tried("primary", true, &[]).unwrap_err().contains("cannot commit"));
+        assert!(tried("primary", false, &[3]).unwrap_err().contains("switchover"));
+    }
 
     #[test]
     fn a_plain_change_to_mode_sync_never_lowers_the_minimum() {
