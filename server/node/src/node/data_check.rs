@@ -261,8 +261,8 @@ impl DataCheck<'_> {
         let is_same_node = |s: &Identified| s.node.0 == config.node_id && !is_foreign(s);
         if let Some((addr, _)) = answers.iter().find(|(addr, s)| Some(*addr) == original && is_same_node(s)) {
             anyhow::bail!(
-                "{data} is a copy: node {} is running at {addr}. Stop that node and delete its data directory, or start \
-                 this one with an empty directory and another --node-id",
+                "{data} is a copy: node {} is running at {addr}. If this directory is to replace that node, stop that node \
+                 for good. Otherwise, start this one with an empty directory and another --node-id",
                 config.node_id
             );
         }
