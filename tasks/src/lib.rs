@@ -4,6 +4,7 @@
 //! runs on one thread. So blocking work must never wait for a task, for example through a channel. Give it one chunk at a time, and
 //! fetch the next chunk while it runs.
 
+pub mod periodic;
 #[cfg(feature = "sim")]
 pub mod sim;
 
@@ -25,8 +26,7 @@ impl From<Aborted> for mainstay_engine::Error {
 }
 
 /// A moment that is the same for all tasks of a process. Their timers can count from it, to wake up together.
-#[must_use]
-pub fn origin() -> Instant {
+fn origin() -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     #[cfg(feature = "sim")]
     if let Some(process) = sim::Process::current() {

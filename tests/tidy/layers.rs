@@ -1,7 +1,7 @@
 //! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 21] = [
+const NODE: [&str; 20] = [
     "sim",
     "shell",
     "console",
@@ -21,7 +21,6 @@ const NODE: [&str; 21] = [
     "limits",
     "events",
     "codes",
-    "periodic",
     "system",
 ];
 

@@ -17,7 +17,6 @@ pub mod metrics;
 pub mod net;
 mod node;
 pub mod peers;
-mod periodic;
 pub mod protocols;
 pub mod service;
 mod shell;

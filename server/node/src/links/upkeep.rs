@@ -90,7 +90,7 @@ impl Links {
                     }
                 }
             }
-            let _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), self.changed.notified()).await;
+            let _ = tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), self.changed.notified()).await;
         }
     }
 

@@ -106,7 +106,7 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         tokio::select! {
             // A new role is reported at once.
             _ = role.changed() => {}
-            () = crate::periodic::wait(INTERVAL) => {}
+            () = mainstay_tasks::periodic::wait(INTERVAL) => {}
             () = end.cancelled() => return,
         }
         let status = node.report().await;

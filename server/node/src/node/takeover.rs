@@ -33,7 +33,7 @@ async fn measure_all(driver: &Driver, events: &Events) {
     let mut paused_at = None;
     loop {
         let checked = driver.now();
-        let _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), role.changed()).await;
+        let _ = tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), role.changed()).await;
         let view = role.borrow_and_update().clone();
         // If another node has taken over meanwhile, that one knows for how long clients have waited.
         paused_at = paused_at.or((driver.now() >= checked + PAUSE_MIN).then_some(checked));

@@ -67,7 +67,7 @@ impl Service {
     async fn follow_requests(&self) {
         let mut checked = Lsn::ZERO;
         loop {
-            crate::periodic::wait(INTERVAL).await;
+            mainstay_tasks::periodic::wait(INTERVAL).await;
             let Some(store) = self.driver.store().filter(|store| store.applied().get() > checked) else { continue };
             let (applied, read) = (store.applied().get(), Arc::clone(store));
             // Reads of clients and the scrub report a table that cannot be read.

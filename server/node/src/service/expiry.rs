@@ -45,7 +45,7 @@ impl Service {
         let mut expiry = Expiry::default();
         let mut failures = 0u32;
         loop {
-            crate::periodic::wait(SCAN_INTERVAL).await;
+            mainstay_tasks::periodic::wait(SCAN_INTERVAL).await;
             let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
             let deleted = tokio::select! {
                 deleted = delete_all_due(store, epoch, &mut expiry) => deleted,

@@ -16,7 +16,7 @@ const FREED_PART: u64 = 8;
 /// An arena shrinks only at its end, so each one would otherwise keep room for a whole cache.
 pub(super) async fn return_freed_memory(driver: Arc<Driver>, memory_limit: u64, end: CancellationToken) {
     let mut peak = 0;
-    while end.run_until_cancelled(crate::periodic::wait(INTERVAL)).await.is_some() {
+    while end.run_until_cancelled(mainstay_tasks::periodic::wait(INTERVAL)).await.is_some() {
         let Some(store) = driver.store().cloned() else { continue };
         let look = move || {
             let used = store.stats().memory_bytes();

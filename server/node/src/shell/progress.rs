@@ -41,7 +41,7 @@ pub(super) async fn report(activity: impl Fn() -> Option<String>) -> Infallible 
         } else if now.is_none() && logged.is_none() {
             log_at = Instant::now() + LOG_INTERVAL;
         }
-        crate::periodic::wait(INTERVAL).await;
+        mainstay_tasks::periodic::wait(INTERVAL).await;
     }
 }
 

@@ -113,7 +113,7 @@ impl Following<'_> {
             drop(storing);
             self.ownership.inform(driver, service);
             tokio::select! {
-                _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), role.changed()) => {}
+                _ = tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), role.changed()) => {}
                 _ = ownership.changed() => {}
             }
         }

@@ -28,7 +28,7 @@ pub fn service(node: Node, end: CancellationToken) -> (HealthServer<HealthServic
             if end.is_cancelled() {
                 return;
             }
-            let _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), end.cancelled()).await;
+            let _ = tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), end.cancelled()).await;
         }
     };
     (service, report)

@@ -286,7 +286,7 @@ impl Service {
         let mut scans = 0u32;
         let mut failures = 0u32;
         loop {
-            crate::periodic::wait(SCAN_INTERVAL).await;
+            mainstay_tasks::periodic::wait(SCAN_INTERVAL).await;
             let Ok((store, epoch, start)) = self.driver.require_primary() else { continue };
             if store.applied().get() < start {
                 // The store may not have all leases yet.

@@ -33,7 +33,7 @@ impl Service {
             if let Ok(store) = self.driver.require_store() {
                 block_in_place(|| self.retain_window(store, window));
             }
-            if tokio::time::timeout_at(crate::periodic::next(INTERVAL), end.cancelled()).await.is_ok() {
+            if tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), end.cancelled()).await.is_ok() {
                 return;
             }
         }

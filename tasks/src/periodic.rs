@@ -5,13 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Returns when a check with this interval is due next: at most one interval from now, at a multiple of it.
-pub(crate) fn next(interval: Duration) -> Instant {
-    let (origin, now) = (mainstay_tasks::origin(), Instant::now());
+#[must_use]
+pub fn next(interval: Duration) -> Instant {
+    let (origin, now) = (crate::origin(), Instant::now());
     let passed = now.saturating_duration_since(origin).as_nanos() % interval.as_nanos();
     now + interval - Duration::from_nanos(passed as u64)
 }
 
 /// Waits until [`next`].
-pub(crate) async fn wait(interval: Duration) {
+pub async fn wait(interval: Duration) {
     tokio::time::sleep_until(next(interval)).await;
 }
