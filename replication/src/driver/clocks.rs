@@ -158,7 +158,7 @@ impl Driver {
     pub(super) async fn steer_clock(self: Arc<Self>, store: Arc<Store>) {
         loop {
             store.set_time_target(self.median_time(&self.clocks.lock(), &store));
-            tokio::time::sleep(PERIOD / 5).await;
+            mainstay_tasks::periodic::wait(PERIOD / 5).await;
         }
     }
 

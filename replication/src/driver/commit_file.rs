@@ -10,7 +10,7 @@ use mainstay_engine::codec::Cursor;
 use mainstay_engine::fs::{OpenMode, read_file};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
-use mainstay_tasks::spawn_blocking;
+use mainstay_tasks::{periodic, spawn_blocking};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Driver;
@@ -56,7 +56,11 @@ impl Driver {
             let is_current = |store: &&Arc<Store>| store.committed().get() <= written.lsn;
             if let Some(store) = self.store().filter(is_current) {
                 // A heartbeat can also name a commit that the store does not have yet.
-                let _ = tokio::time::timeout(4 * PAUSE, store.committed().reached(written.lsn.next())).await;
+                let commit =
+                    tokio::time::timeout_at(periodic::next(4 * PAUSE), store.committed().reached(written.lsn.next()));
+                if commit.await.is_err() && self.inner().core.committed() == written {
+                    continue;
+                }
             }
             let (end, disk, is_alone) = {
                 let core = &self.inner().core;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Error, Result};
-use mainstay_tasks::blocking;
+use mainstay_tasks::{blocking, periodic};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Transfer;
@@ -234,7 +234,7 @@ impl Driver {
         loop {
             // For what the log writer does not see: a cut, and syncs before it has started.
             tell();
-            tokio::time::sleep(2 * Times::SITE.heartbeat).await;
+            periodic::wait(2 * Times::SITE.heartbeat).await;
         }
     }
 }
