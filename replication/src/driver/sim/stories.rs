@@ -386,7 +386,7 @@ fn a_switchover_avoids_a_disk_that_is_too_slow() {
     play(async {
         let (w, [old, slow, fast]) = three(Mode::Quorum, 1).await;
         w.set_sync_time(slow, ms(700));
-        sleep(ms(6000)).await;
+        w.until("the primary to know", || w.driver(old)?.survival().filter(|s| !s.slow.is_empty())).await;
         let switch_over = |to| w.ask(old, async move |driver| driver.switch_over(to).await);
         assert!(switch_over(Some(NodeId(slow))).await.unwrap().unwrap_err().to_string().contains("too slow"));
         assert_eq!(switch_over(None).await, Some(Ok(NodeId(fast))));
@@ -403,7 +403,9 @@ fn five_slow_disks_need_one_election_and_it_does_not_make_them_seem_slower() {
             w.writes(5).await;
             let (old, epoch) = (w.settle().await, w.ledger.lock().end().epoch);
             w.nodes().for_each(|n| w.set_sync_time(n, sync_time));
-            sleep(ms(6000)).await;
+            for n in w.nodes() {
+                w.until("the disk tests", || w.driver(n).filter(|driver| driver.sync_time() >= sync_time)).await;
+            }
             w.kill(old);
             let measured = || w.nodes().filter(|n| *n != old).filter_map(|n| Some(w.driver(n)?.sync_time()));
             let too_high = w.within(ms(8000), || measured().find(|time| *time > sync_time + ms(20))).await;
@@ -418,7 +420,7 @@ fn a_slow_disk_does_not_seem_fast_while_its_tests_fail() {
         let (w, [_, slow, _]) = three(Mode::Quorum, 1).await;
         w.set_sync_time(slow, ms(700));
         let is_slow = || w.driver(slow).unwrap().sync_time() >= ms(700);
-        sleep(ms(6000)).await;
+        w.until("the disk tests", || is_slow().then_some(())).await;
         w.fs(slow).set_open_files_max(0);
         assert_eq!(w.within(ms(6000), || (!is_slow()).then_some(())).await, None);
     });
