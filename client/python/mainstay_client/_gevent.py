@@ -1,15 +1,13 @@
 """Lets gRPC work when gevent has turned threads into greenlets. Otherwise, each of its waits would block all of them.
 
-While gRPC counts an open channel, it keeps a thread waiting for callbacks of credentials. A forked child then hangs
-when it connects or exits. This client has no such callbacks, so it keeps its channels out of that count.
+gRPC's mode for gevent applies to the whole process, so it must not break the program's other channels. In that mode, a
+thread waits for the callbacks of credentials. It does not start for channels that are already open, and while it runs,
+a forked child hangs when it connects or exits. So this module passes those callbacks to gevent without that thread.
 """
 
 import functools
 import sys
-from collections.abc import Callable
 from typing import Any
-
-import grpc
 
 # Each channel with calls needs a thread of a pool that has 10 by default, and creates them on demand.
 _THREADS = 256
@@ -20,27 +18,20 @@ def is_in_use() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def open_channel(create: Callable[[], grpc.Channel]) -> grpc.Channel:
-    core = _prepared_core()
-    try:
-        # No other greenlet runs in between.
-        core.g_gevent_activated = False
-        return create()
-    finally:
-        core.g_gevent_activated = True
-
-
-def close_channel(channel: grpc.Channel) -> None:
-    channel.close()
-    # That has lowered the count.
-    _prepared_core().gevent_increment_channel_count()
-
-
 @functools.cache
-def _prepared_core() -> Any:
+def prepare() -> None:
+    """Call this before opening a channel."""
     from grpc.experimental.gevent import init_gevent
 
+    gevent = sys.modules["gevent"]
+    core: Any = sys.modules["grpc._cython.cygrpc"]
+    hub = gevent.get_hub()
+    hub.threadpool.maxsize = max(hub.threadpool.maxsize, _THREADS)
+    if type(hub.parent).__module__ == "gevent.threadpool":
+        # The hub of a pool's thread stops between its jobs, so use gRPC's default for programs without gevent.
+        core.set_async_callback_func(core._spawn_callback_in_thread)
+    else:
+        core.set_async_callback_func(lambda call, args: hub.loop.run_callback_threadsafe(gevent.spawn, call, *args))
+    # Neither this `init_gevent` nor a later one of the program may bring back the waiting thread.
+    core.set_async_callback_func = core.run_spawn_greenlets = lambda *_: None
     init_gevent()
-    pool = sys.modules["gevent"].get_hub().threadpool
-    pool.maxsize = max(pool.maxsize, _THREADS)
-    return sys.modules["grpc._cython.cygrpc"]

@@ -32,9 +32,10 @@ Work = Callable[[], Coroutine[Any, Any, None]]
 @functools.cache
 def keep_grpc_running() -> grpc.Channel:
     """After its last channel, gRPC shuts down on another thread. A child that is forked meanwhile cannot start it."""
+    if _gevent.is_in_use():
+        _gevent.prepare()
     # It has no calls, so it never connects.
-    create = functools.partial(grpc.insecure_channel, "unused.invalid:1")
-    return _gevent.open_channel(create) if _gevent.is_in_use() else create()
+    return grpc.insecure_channel("unused.invalid:1")
 
 
 class Canceled(Exception):

@@ -152,7 +152,9 @@ class _Connection:
         self.is_closed = False
         self.has_gevent = _gevent.is_in_use()
         self.shell = shell
-        self._channel = _gevent.open_channel(channel) if self.has_gevent else channel()
+        if self.has_gevent:
+            _gevent.prepare()
+        self._channel = channel()
         # The exiting interpreter stops threads that may hold a mutex of that channel, and cannot create another one.
         self._for_exit = None if self.has_gevent else channel()
         self._stubs: dict[Method[Any, Any], Any] = {}
@@ -184,10 +186,8 @@ class _Connection:
 
     def abort(self) -> None:
         async def close() -> None:
-            if self._for_exit is None:
-                _gevent.close_channel(self._channel)
-            else:
-                self._channel.close()
+            self._channel.close()
+            if self._for_exit is not None:
                 self._for_exit.close()
 
         self.is_closed = True

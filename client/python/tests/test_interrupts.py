@@ -1,8 +1,13 @@
 """Calls in signal handlers and destructors, and under gevent."""
 
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
 import pytest
 from conftest import NewCluster
-from nodes import TIMEOUT, Cluster
+from nodes import TIMEOUT, Cluster, mainstay
 from programs import Programs, run
 
 from mainstay_client import Client
@@ -163,3 +168,71 @@ print(db.increment("n"))
 
 def test_workers_under_gevent_connect_and_exit_after_their_parent_has_made_calls(empty: Cluster) -> None:
     assert run(empty, "-c", GEVENT_WORKERS) == "21\n"
+
+
+@pytest.fixture
+def other_service(tmp_path: Path) -> Iterator[tuple[str, Path]]:
+    """The address and the CA of a gRPC service that responds with the token of each call."""
+    for command in ["create-ca", "create-node other --host 127.0.0.1"]:
+        mainstay("cert", *command.split(), directory=tmp_path)
+    key, cert = ((tmp_path / f"certs/other.{end}").read_bytes() for end in ("key", "crt"))
+
+    def token(_: bytes, call: grpc.ServicerContext) -> bytes:
+        return str(dict(call.invocation_metadata())["token"]).encode()
+
+    service = grpc.method_handlers_generic_handler("other", {"Token": grpc.unary_unary_rpc_method_handler(token)})
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(threads, [service])
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, cert)]))
+        server.start()
+        yield f"127.0.0.1:{port}", tmp_path / "certs/ca.crt"
+        server.stop(None).wait()
+
+
+GEVENT_NEIGHBOR = """
+from gevent import monkey
+monkey.patch_all()
+import gevent, grpc, os, sys
+from grpc.experimental.gevent import init_gevent
+from mainstay_client import Client
+
+db = Client(timeout=120)
+token = lambda: "secret"
+
+def connect():
+    tls = grpc.ssl_channel_credentials(open(sys.argv[2], "rb").read())
+    plugin = grpc.metadata_call_credentials(lambda _, done: done([("token", token())], None))
+    return grpc.secure_channel(sys.argv[1], grpc.composite_channel_credentials(tls, plugin))
+
+def call(channel):
+    assert channel.unary_unary("/other/Token")(b"", timeout=30) == b"secret"
+
+def put():
+    db.put("token", "secret")
+
+def fork():
+    if (child := os.fork()) == 0:
+        put()
+        call(connect())
+        sys.exit()
+    assert os.waitpid(child, 0)[1] == 0
+"""
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "other = connect(); call(other); put()",
+        "put(); other = connect()",
+        "first = connect(); put(); first.close(); other = connect()",
+        "other = connect(); put(); db.close()",
+        "init_gevent(); other = connect(); call(other); put(); db.close()",
+        "put(); other = connect(); init_gevent()",
+        "put(); other = connect(); token = lambda: db.get('token').value.decode()",
+        "other = connect(); put(); fork()",
+        "put(); other = connect(); fork()",
+        "other = connect(); gevent.get_hub().threadpool.apply(lambda: (put(), db.watch().poll(0.01)))",
+    ],
+)
+def test_other_channels_keep_working_under_gevent(empty: Cluster, other_service: tuple[str, Path], steps: str) -> None:
+    run(empty, "-c", f"{GEVENT_NEIGHBOR}{steps}; call(other); call(other)", *other_service)
