@@ -15,7 +15,7 @@ from ._settings import Settings
 from ._tls import Tls
 from ._values import Bytes, Seconds
 from ._watch import Change, Watch
-from ._write import Ack, Condition, Sessions, Write, Written
+from ._write import Ack, Condition, Sessions, Write, Written, only_if
 
 Held = TypeVar("Held", "AsyncLease", "AsyncLock")
 
@@ -57,7 +57,8 @@ class AsyncClient:
 
     async def get(self, key: Bytes, *, timeout: Seconds | None = None) -> Entry | None:
         """Reads a key from the primary. Returns `None` if it does not exist."""
-        return await self._core().get(key, timeout)
+        found = await self._core().get_many([key], timeout)
+        return found[0] if found else None
 
     async def get_many(self, keys: Iterable[Bytes], *, timeout: Seconds | None = None) -> list[Entry]:
         """Reads several keys at the same position. Returns those that exist, in the order of `keys`."""
@@ -75,23 +76,23 @@ class AsyncClient:
         timeout: Seconds | None = None,
     ) -> Written:
         """Sets a key. It expires after `ttl` seconds, or when `lease` ends."""
-        return await self._core().put(key, value, ttl, lease, condition, ack, timeout)
+        return await self._core().write(only_if(condition).put(key, value, ttl=ttl, lease=lease), ack, timeout)
 
     async def delete(
         self, key: Bytes, *, condition: Condition | None = None, ack: Ack = "committed", timeout: Seconds | None = None
     ) -> Written:
         """Deletes a key. It is no error if the key does not exist."""
-        return await self._core().delete(key, condition, ack, timeout)
+        return await self._core().write(only_if(condition).delete(key), ack, timeout)
 
     async def delete_prefix(self, prefix: Bytes, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Deletes all keys that start with `prefix`, in one write."""
-        return await self._core().delete_prefix(prefix, ack, timeout)
+        return await self._core().write(Write().delete_prefix(prefix), ack, timeout)
 
     async def increment(
         self, key: Bytes, by: int = 1, *, ack: Ack = "committed", timeout: Seconds | None = None
     ) -> int:
         """Adds to the number in a key, and returns the result. A missing key counts as 0."""
-        return await self._core().increment(key, by, ack, timeout)
+        return (await self._core().write(Write().increment(key, by), ack, timeout)).incremented[0]
 
     async def write(self, write: Write, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Executes a batch atomically if its conditions are met. It is executed once, however often it is sent."""

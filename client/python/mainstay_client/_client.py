@@ -12,7 +12,7 @@ from ._threads import ThreadShell, run
 from ._tls import Tls
 from ._values import Bytes, Seconds
 from ._watch import Change, Watch
-from ._write import Ack, Condition, Sessions, Write, Written
+from ._write import Ack, Condition, Sessions, Write, Written, only_if
 
 
 class Client:
@@ -20,6 +20,8 @@ class Client:
 
     Each call finds the primary and retries until its timeout. If it fails, the class of the `Error` tells whether it
     was executed.
+
+    A subclass can override `write` to cover `put`, `delete`, `delete_prefix` and `increment`, and `get_many` for `get`.
 
     Args:
         endpoints: The addresses of all nodes, as a list or as `HOST:PORT,HOST:PORT`. The default is
@@ -60,7 +62,8 @@ class Client:
 
     def get(self, key: Bytes, *, timeout: Seconds | None = None) -> Entry | None:
         """Reads a key from the primary. Returns `None` if it does not exist."""
-        return run(self._core().get(key, timeout))
+        found = self.get_many([key], timeout=timeout)
+        return found[0] if found else None
 
     def get_many(self, keys: Iterable[Bytes], *, timeout: Seconds | None = None) -> list[Entry]:
         """Reads several keys at the same position. Returns those that exist, in the order of `keys`."""
@@ -78,21 +81,21 @@ class Client:
         timeout: Seconds | None = None,
     ) -> Written:
         """Sets a key. It expires after `ttl` seconds, or when `lease` ends."""
-        return run(self._core().put(key, value, ttl, lease, condition, ack, timeout))
+        return self.write(only_if(condition).put(key, value, ttl=ttl, lease=lease), ack=ack, timeout=timeout)
 
     def delete(
         self, key: Bytes, *, condition: Condition | None = None, ack: Ack = "committed", timeout: Seconds | None = None
     ) -> Written:
         """Deletes a key. It is no error if the key does not exist."""
-        return run(self._core().delete(key, condition, ack, timeout))
+        return self.write(only_if(condition).delete(key), ack=ack, timeout=timeout)
 
     def delete_prefix(self, prefix: Bytes, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Deletes all keys that start with `prefix`, in one write."""
-        return run(self._core().delete_prefix(prefix, ack, timeout))
+        return self.write(Write().delete_prefix(prefix), ack=ack, timeout=timeout)
 
     def increment(self, key: Bytes, by: int = 1, *, ack: Ack = "committed", timeout: Seconds | None = None) -> int:
         """Adds to the number in a key, and returns the result. A missing key counts as 0."""
-        return run(self._core().increment(key, by, ack, timeout))
+        return self.write(Write().increment(key, by), ack=ack, timeout=timeout).incremented[0]
 
     def write(self, write: Write, *, ack: Ack = "committed", timeout: Seconds | None = None) -> Written:
         """Executes a batch atomically if its conditions are met. It is executed once, however often it is sent."""
@@ -204,6 +207,7 @@ class Changes(Iterator[Change]):
     def __next__(self) -> Change:
         if change := run(self._watch.next()):
             return change
+        self.close()
         raise StopIteration
 
     def __del__(self) -> None:

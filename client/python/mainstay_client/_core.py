@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from ._call import Caller
 from ._errors import NeverRetry
-from ._lease import BaseLease, KeptLease, Leases, to_lease_ttl
+from ._lease import KeptLease, Leases, to_lease_ttl
 from ._lock import Held, Locker
 from ._node import GET, MESSAGE_BYTES_MAX
 from ._read import Entry, Scan, to_entry
@@ -15,7 +15,7 @@ from ._settings import Settings
 from ._shell import Shell
 from ._values import WAIT_MAX, Bytes, Seconds, prefix_end, to_bytes, to_integer, to_seconds, to_timeout
 from ._watch import Watch
-from ._write import Ack, Condition, Sessions, Write, Written, execute
+from ._write import Ack, Sessions, Write, Written, execute
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 
@@ -37,10 +37,6 @@ class Core:
             await self.route.close()
         await self._caller.shell.finish()
 
-    async def get(self, key: Bytes, timeout: Seconds | None) -> Entry | None:
-        found = await self.get_many([key], timeout)
-        return found[0] if found else None
-
     async def get_many(self, keys: Iterable[Bytes], timeout: Seconds | None) -> list[Entry]:
         if isinstance(keys, Bytes):
             raise TypeError("expected a list of keys, not one key")
@@ -50,27 +46,6 @@ class Core:
         with self._sessions.settling() as request.settled:
             read = await self._caller.at_primary(self._deadline(timeout), lambda attempt: attempt.send(GET, request))
         return [to_entry(found) for found in read.found]
-
-    async def put(
-        self,
-        key: Bytes,
-        value: Bytes,
-        ttl: Seconds | None,
-        lease: BaseLease | None,
-        condition: Condition | None,
-        ack: Ack,
-        timeout: Seconds | None,
-    ) -> Written:
-        return await self.write(_only_if(condition).put(key, value, ttl=ttl, lease=lease), ack, timeout)
-
-    async def delete(self, key: Bytes, condition: Condition | None, ack: Ack, timeout: Seconds | None) -> Written:
-        return await self.write(_only_if(condition).delete(key), ack, timeout)
-
-    async def delete_prefix(self, prefix: Bytes, ack: Ack, timeout: Seconds | None) -> Written:
-        return await self.write(Write().delete_prefix(prefix), ack, timeout)
-
-    async def increment(self, key: Bytes, by: int, ack: Ack, timeout: Seconds | None) -> int:
-        return (await self.write(Write().increment(key, by), ack, timeout)).incremented[0]
 
     async def write(self, write: Write, ack: Ack, timeout: Seconds | None) -> Written:
         return await execute(self._caller, self._sessions, write, ack, self._deadline(timeout))
@@ -118,7 +93,3 @@ class Core:
 
     def _deadline(self, timeout: Seconds | None) -> float:
         return time.monotonic() + to_timeout(timeout, self._timeout)
-
-
-def _only_if(condition: Condition | None) -> Write:
-    return Write() if condition is None else Write().condition(condition)

@@ -189,3 +189,7 @@ async def execute(caller: Caller, sessions: Sessions, write: Write, ack: Ack, de
             raise Indeterminate(text, "INDETERMINATE")
     time = from_unix_us(done.commit_ts_us)
     return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))
+
+
+def only_if(condition: Condition | None) -> Write:
+    return Write() if condition is None else Write().condition(condition)

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from conftest import Connect
-from nodes import TIMEOUT, until
+from nodes import TIMEOUT, Cluster, until
 
 import mainstay_client
 from mainstay_client import (
@@ -221,6 +222,60 @@ def test_both_clients_have_the_same_calls() -> None:
     assert inspect.signature(Client) == inspect.signature(mainstay_client.AsyncClient)
     for name in ("Client", "Changes", "Lease", "Lock"):
         assert calls(getattr(mainstay_client, name)) == calls(getattr(mainstay_client, f"Async{name}"))
+
+
+def test_an_override_of_write_or_get_many_covers_the_shorter_calls(empty: Cluster) -> None:
+    seen = []
+
+    class Recording(Client):
+        def write(self, write: Write, **options: Any) -> Any:
+            seen.append(options)
+            return super().write(write, **options)
+
+        def get_many(self, keys: Any, **options: Any) -> list[Entry]:
+            seen.append(options)
+            return super().get_many([f"app/{key}" for key in keys], **options)
+
+    given: dict[str, Any] = {"ack": "replicated", "timeout": TIMEOUT}
+    with Recording(empty.endpoints, timeout=TIMEOUT) as db, db.lock("lock", 60), db.lease(60) as lease:
+        db.delete("app/a", **given)
+        db.delete_prefix("app/", **given)
+        db.put("app/a", "1", lease=lease, **given)
+        assert db.increment("app/n", 2, **given) == 2
+        assert db.get("a", timeout=TIMEOUT)
+    assert seen == [given] * 4 + [{"timeout": TIMEOUT}]
+
+
+def test_the_other_methods_that_build_on_a_public_one_call_it(empty: Cluster) -> None:
+    with Client(empty.endpoints, timeout=TIMEOUT) as db:
+        lsn = db.put("a", "1").lsn
+        uses: list[tuple[object, str, Callable[[Any], object]]] = [
+            (Write(), "delete_range", lambda write: write.delete_prefix("a")),
+            (db.watch(after=lsn - 1, until=lsn), "close", list),
+            (db.watch(), "close", lambda changes: changes.__exit__()),
+            (db, "close", lambda client: client.__exit__()),
+        ]
+        for target, name, use in uses:
+            with mock.patch.object(target, name, wraps=getattr(target, name)) as method:
+                use(target)
+            method.assert_called_once()
+
+
+def test_an_async_subclass_can_build_get_many_and_write_on_the_shorter_calls(empty: Cluster) -> None:
+    class Counting(mainstay_client.AsyncClient):
+        async def write(self, write: Write, **options: Any) -> Any:
+            await self.increment("batches")
+            return await super().write(write, **options)
+
+        async def get_many(self, keys: Any, **options: Any) -> list[Entry]:
+            return [entry for key in keys if (entry := await self.get(key))]
+
+    async def main() -> list[Entry]:
+        async with Counting(empty.endpoints, timeout=TIMEOUT) as db:
+            await db.write(Write().put("a", "1"))
+            return await db.get_many(["batches"])
+
+    assert [entry.value for entry in asyncio.run(main())] == [b"1"]
 
 
 def test_an_async_program_uses_threads(db: Client) -> None:
