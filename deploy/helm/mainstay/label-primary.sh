@@ -3,6 +3,9 @@
 stopping=
 trap stopping=yes TERM
 
+# A web proxy in the environment is meant for the repository. It cannot reach the pods or the API.
+curl() { command curl --noproxy '*' "$@"; }
+
 label() {
   curl --silent --show-error --fail --max-time 5 --output /dev/null --cacert ca.crt --request PATCH \
     --header @<(printf 'authorization: Bearer '; cat token) --header 'content-type: application/merge-patch+json' \

@@ -1,6 +1,9 @@
 # What start.sh and stop.sh ask Kubernetes and the cluster.
 me=$MAINSTAY__NODE__ID
 
+# A web proxy in the environment is meant for the repository. It cannot reach the pods or the API.
+curl() { command curl --noproxy '*' "$@"; }
+
 # Sends a request to the API. Prints the answer without spaces, followed by its status code.
 ask_api() {
   curl --silent --show-error --max-time 5 --cacert "$ACCOUNT/ca.crt" --write-out '%{http_code}' \

@@ -28,12 +28,12 @@ list_others() {
     done
 }
 
-# Succeeds if the node of another founder runs.
+# Succeeds if the node of another founder runs. A sidecar also responds for a node that does not run, so this checks the body.
 another_founder_runs() {
   local peer
   for peer in ${MAINSTAY__NODE__PEERS//,/ }; do
     peer=${peer#*=}
-    curl --silent --insecure --max-time 2 --output /dev/null "${CHECK_URL%%:*}://${peer%:*}:7402/livez" && return
+    [ "$(curl --silent --fail --insecure --max-time 2 "${CHECK_URL%%:*}://${peer%:*}:7402/livez")" = ok ] && return
   done
   return 1
 }
