@@ -1,8 +1,9 @@
 # Build from the root of the repository:
 #   docker build -t mainstay -f deploy/Dockerfile .
 # Then run one node without TLS, which only this machine can reach. Its console is at http://localhost:7402/.
-#   docker run --detach --name mainstay -v mainstay:/var/lib/mainstay/data -p 127.0.0.1:7400:7400 -p 127.0.0.1:7402:7402 \
+#   docker run --detach --name mainstay --stop-timeout 60 -v mainstay:/var/lib/mainstay/data -p 127.0.0.1:7400:7400 -p 127.0.0.1:7402:7402 \
 #       mainstay server --listen 0.0.0.0:7400 --http-listen 0.0.0.0:7402 --advertise localhost --insecure
+# A node needs up to 60 s to archive its last writes when it stops. By default, Docker kills it after 10 s.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src

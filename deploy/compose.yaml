@@ -22,7 +22,7 @@ x-node: &node
     MAINSTAY_ENDPOINTS: node1:7400,node2:7400,node3:7400
     MAINSTAY_REPOSITORY: file:///var/lib/mainstay/bucket
   restart: unless-stopped
-  # A primary hands over to another node before it stops.
+  # A primary hands over to another node, or archives its last writes, before it stops.
   stop_grace_period: 60s
 
 services:

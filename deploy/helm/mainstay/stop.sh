@@ -1,5 +1,5 @@
-# Runs before the node is stopped. A restart and a smaller StatefulSet look the same to a pod, so it asks the API. Kubernetes
-# ends this script after terminationGracePeriodSeconds.
+# Runs before the node is stopped. A restart and a smaller StatefulSet look the same to a pod, so it asks the API. The pod
+# runs this script with a time limit, because it shares terminationGracePeriodSeconds with the shutdown of the node.
 exec >>"$POD_LOG" 2>&1
 
 say() { [ "$1" = "${said:-}" ] || echo "before this pod stops: $1"; said=$1; }

@@ -122,7 +122,9 @@ spec:
           # Commands such as `report` write their files here.
           workingDir: /data
           lifecycle:
-            preStop: { exec: { command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "stop.sh") | toJson }}] } }
+            # The node needs up to 60 s of the grace period to hand over and to archive its last writes.
+            preStop:
+              exec: { command: [timeout, "480", bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "stop.sh") | toJson }}] }
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }

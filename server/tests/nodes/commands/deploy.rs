@@ -57,6 +57,25 @@ fn commands_and_configuration_keys_exist() {
     assert!(read("../docs/guides/production.md").contains(&read("mainstay.toml")), "the guide shows another file");
 }
 
+#[test]
+fn every_deployment_lets_a_stopping_node_archive() {
+    let seconds = |file: &str, start: &str| -> i32 {
+        let text = read(file);
+        let (_, rest) = text.split_once(start).unwrap_or_else(|| panic!("{file} lacks {start}"));
+        rest.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse().unwrap()
+    };
+    let chart = "helm/mainstay/templates/cluster.yaml";
+    let limits = [
+        seconds("mainstay.service", "TimeoutStopSec="),
+        seconds("compose.yaml", "stop_grace_period: "),
+        seconds("Dockerfile", "--stop-timeout "),
+        seconds(chart, "terminationGracePeriodSeconds: ") - seconds(chart, "command: [timeout, \""),
+    ];
+    assert!(limits.iter().all(|&limit| limit >= 60), "{limits:?}");
+    let order = after(&read("mainstay.service"), "After=").join(" ");
+    assert!(order.contains("remote-fs.target") && order.contains("var-backups-mainstay.mount"), "{order}");
+}
+
 /// Returns the names and contents of all runbooks.
 fn runbooks() -> Vec<(String, String)> {
     let files = std::fs::read_dir(deploy("../docs/runbooks")).unwrap().map(|f| f.unwrap().path());
