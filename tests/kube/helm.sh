@@ -73,6 +73,9 @@ follow() {
   dir=$dir timeout 300 bash -ec "$(sed "${2:-}" <<<"$commands")" >"$dir/follow.log" 2>&1 || { cat "$dir/follow.log"; return 1; }
 }
 
+python3 -B "$here/founders.py" "$chart"
+ok "a pod without data starts only if another node responds, and not a proxy"
+
 mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
 for release in 3da5262 582d390 bd2be677 c9acc92e bc845af0 e130c006; do
@@ -229,12 +232,20 @@ ok "a primary hands over and leaves, and a dead pod is removed"
 
 at 2 user create shop --role read-write >/dev/null
 at 2 put mistake value --ack archived >/dev/null
+follow restore-check "s|s3://my-bucket/prod|file://$dir/orders|"
+# This copy is undamaged, but lacks the next write.
+eventually cp -rT "$dir/orders" "$dir/stale"
+if follow restore-check "s|s3://my-bucket/prod|file://$dir/stale|; s|=check-|=next-|" >/dev/null; then
+  refuse "the check of the manual accepts a stale repository"
+fi
+ok "the check of the manual passes only if a restore returns the last write"
+
 kubectl delete pvc data-orders-{4,5} >/dev/null
 # The primary must not need to have told Kubernetes, as in a new installation.
 kubectl patch configmap orders-cluster -p '{"data":null}' >/dev/null
 follow 'kubectl delete pvc'
 for n in 1 2 3; do eventually grep "this pod has lost the data of its cluster" "$dir/orders-$n.log"; done
-follow '-- mainstay restore' "s|s3://my-bucket/prod|file://$dir/orders|; s|--to-latest|--before mistake|"
+follow '--data /data/mainstay' "s|s3://my-bucket/prod|file://$dir/orders|; s|--to-latest|--before mistake|"
 follow 'user confirm'
 eventually has_members "1:voter 2:voter 3:voter"
 eventually selects_the_primary
