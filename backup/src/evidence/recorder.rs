@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
+use mainstay_engine::CommitTs;
+
 use super::objectives::intervals::{Interval, State};
 use super::objectives::{Entry, History, Summary};
 use super::speed::Speed;
 use crate::timers::scaled;
-use crate::upload::archive::Confirmed;
 
 /// Time between two uploads while nothing happens.
 const PERIOD: Duration = Duration::from_secs(3600);
@@ -37,6 +38,19 @@ pub enum Backups {
     Unrestorable,
 }
 
+/// The times of a confirmed upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Confirmed {
+    /// The commit timestamp of the record before it. `None` if it begins the archive of its timeline.
+    pub prev: Option<CommitTs>,
+    /// That of its first record.
+    pub first: CommitTs,
+    /// That of its last record.
+    pub last: CommitTs,
+    /// The earliest time at which a client can have had an acknowledgement for one of its writes.
+    pub first_write: Option<CommitTs>,
+}
+
 /// What a primary sees at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
@@ -44,7 +58,7 @@ pub struct Observation {
     pub backups: Backups,
     /// Whether the last request of the archiver has failed.
     pub is_failing: bool,
-    /// The commit timestamp of an acknowledged write of a client that is known to be unarchived.
+    /// The earliest time of the acknowledgement of a write that is known to be unarchived.
     pub exposed_us: Option<u64>,
     /// The predicted time of a restore in milliseconds.
     pub predicted_ms: Option<u64>,
@@ -131,7 +145,7 @@ impl Recorder {
         (self.proved, self.predicted_us, self.has_news) = (None, Some(proved.until_us), true);
     }
 
-    /// Records an upload that was confirmed at `now_us`.
+    /// Records an upload that the repository had at `now_us`.
     pub fn confirm(&mut self, upload: Confirmed, now_us: u64) {
         let Confirmed { prev, first, last, first_write } = upload;
         let mut proved = match (self.proved, prev) {
@@ -306,7 +320,7 @@ impl Recorder {
     }
 
     /// Returns all that the repository lacks. `exposed_us` is known if this node can say whether a write of a client is unarchived,
-    /// and is then at most the commit timestamp of the oldest one.
+    /// and is then no later than the acknowledgement of the oldest one.
     #[must_use]
     pub fn unsent(&self, exposed_us: Option<Option<u64>>, now_us: u64) -> History {
         let mut all = self.sending.clone();
@@ -356,8 +370,6 @@ fn bound(history: &mut History) {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_engine::CommitTs;
-
     use super::*;
 
     const S: u64 = 1_000_000;

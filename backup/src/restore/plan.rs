@@ -44,7 +44,8 @@ use planner::{Landing, Planner};
 
 pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
 pub use estimate::Estimate;
-pub(crate) use latest::{is_in_latest, plan_latest};
+pub(crate) use latest::is_in_latest;
+pub use latest::plan_latest;
 pub(crate) use past::check_whole;
 pub use past::last_intact;
 

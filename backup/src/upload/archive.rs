@@ -89,7 +89,7 @@ pub struct ArchiverOptions {
 
 /// An upload that counts, with commit timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct Upload {
     /// The record before it. `None` if it begins the archive of its timeline.
     pub prev: Option<CommitTs>,
     /// Its first record.
@@ -97,7 +97,9 @@ pub struct Confirmed {
     /// Its last record.
     pub last: CommitTs,
     /// Its first write of a client.
-    pub first_write: Option<CommitTs>,
+    pub first_write: Option<Position>,
+    /// The monotonic time at which the repository had it. No other writer had taken over by then.
+    pub stored_at: Duration,
 }
 
 /// Is told about each upload that counts.
@@ -106,7 +108,7 @@ pub struct Observer {
     /// Whether a client has written a record.
     pub is_client_write: fn(&Record<'_>) -> bool,
     /// Must not block.
-    pub confirmed: Arc<dyn Fn(Confirmed) + Send + Sync>,
+    pub confirmed: Arc<dyn Fn(Upload) + Send + Sync>,
 }
 
 impl std::fmt::Debug for Observer {
@@ -436,13 +438,14 @@ impl Archiver {
         if let Some((first, last)) = running.gap {
             self.record_gap(&running.access, self.writer.timeline, first, last).await?;
         }
+        let stored_at = clock.monotonic();
         if !omits(Rule::CheckAfterUpload) {
             self.check_owner().await?;
         }
         if let Some(observer) = self.options.observer.as_ref().filter(|_| self.options.fence.is_some()) {
             let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
             let prev = (!running.is_empty).then_some(pending.prev.ts);
-            (observer.confirmed)(Confirmed { prev, first, last, first_write: pending.first_write });
+            (observer.confirmed)(Upload { prev, first, last, first_write: pending.first_write, stored_at });
         }
         let mut status = self.handle.lock();
         status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);

@@ -127,6 +127,8 @@ pub struct Driver {
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
     leadership: watch::Sender<Leadership>,
+    /// [`Driver::led_until`] at the last change of `leadership`, in microseconds.
+    led_until_us: AtomicU64,
     early_acks: early_ack::Published,
     peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
     /// Lock 4, never held together with `retention`.
@@ -194,6 +196,7 @@ impl Driver {
             ready: watch::Sender::new(false),
             role: watch::Sender::new(RoleView::default()),
             leadership: watch::Sender::new(Leadership::default()),
+            led_until_us: AtomicU64::new(0),
             early_acks: early_ack::Published::default(),
             peers: Mutex::default(),
             clocks: Mutex::default(),

@@ -166,7 +166,10 @@ impl Driver {
 
     pub(super) fn publish_leadership(&self, inner: &Inner) {
         let leadership = inner.core.leadership();
-        self.leadership.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
+        if *self.leadership.borrow() != leadership {
+            self.led_until_us.store(u64::try_from(self.led_until().as_micros()).unwrap_or(0), Ordering::Relaxed);
+            self.leadership.send_replace(leadership);
+        }
     }
 
     /// Publishes the role and how long it is certain, where they changed.
@@ -281,6 +284,14 @@ impl Driver {
     pub fn was_followed_within(&self, age: Duration) -> bool {
         let proved = self.leadership.borrow().proved;
         !proved.is_zero() && self.now().saturating_sub(proved) < age && self.data_age().is_some()
+    }
+
+    /// The last monotonic time at which this node is known to have been the only primary of its timeline. Zero if it never was.
+    #[must_use]
+    pub fn led_until(&self) -> Duration {
+        let leadership = *self.leadership.borrow();
+        let earlier = Duration::from_micros(self.led_until_us.load(Ordering::Relaxed));
+        leadership.proved.max(leadership.read_lease_until).min(self.now()).max(earlier)
     }
 
     /// Whether the other nodes still keep their promise not to vote, which ends at `until`.

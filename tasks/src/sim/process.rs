@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, Sleep};
 
-use super::{chance, delay, fail, message, note_poll, with_run};
+use super::{chance, delay, fail, message, note_poll, time_up_to, with_run};
 
 /// How often a task that is ready lets the others go first, in percent.
 const YIELDS: u64 = 20;
@@ -37,6 +37,8 @@ struct State {
     is_killed: bool,
     /// During a pause: the tasks that are ready.
     paused: Option<Vec<Waker>>,
+    /// The longest time for which a task that is ready may have to wait for a processor.
+    task_latency: Duration,
     disk_latency: Duration,
     disk_stuck_until: Option<Instant>,
     slow_syncs: Option<SlowSyncs>,
@@ -83,7 +85,8 @@ impl Process {
             run.tasks += 1;
             run.tasks
         });
-        let task = Task { process: Arc::clone(self), number, future: Box::pin(task), blocked: None };
+        let task =
+            Task { process: Arc::clone(self), number, future: Box::pin(task), blocked: None, ready_at: Instant::now() };
         let handle = within(None, || tokio::spawn(task));
         let mut state = self.state.lock();
         if state.is_killed {
@@ -120,6 +123,11 @@ impl Process {
     /// Whether the process is paused.
     pub fn is_paused(&self) -> bool {
         self.state.lock().paused.is_some()
+    }
+
+    /// Lets some tasks that are ready wait for up to this time while the others go on, as threads do on a busy machine.
+    pub fn set_task_latency(&self, longest: Duration) {
+        self.state.lock().task_latency = longest;
     }
 
     /// Lets each piece of blocking work, and each step of a worker, wait for up to this time.
@@ -189,22 +197,27 @@ struct Task<T> {
     number: u64,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
     blocked: Option<Pin<Box<Sleep>>>,
+    ready_at: Instant,
 }
 
 impl<T> Future for Task<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let Self { process, number, future, blocked } = self.get_mut();
+        let Self { process, number, future, blocked, ready_at } = self.get_mut();
         if let Some(ready) = &mut process.state.lock().paused {
             ready.push(cx.waker().clone());
             return Poll::Pending;
         }
-        let wait = process.blocked_for();
+        let wait = process.blocked_for().max(*ready_at - Instant::now());
         if !wait.is_zero() {
             ready!(blocked.insert(Box::pin(tokio::time::sleep(wait))).as_mut().poll(cx));
         }
         if chance(YIELDS) {
+            let latency = process.state.lock().task_latency;
+            if !latency.is_zero() {
+                *ready_at = Instant::now() + time_up_to(latency);
+            }
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }

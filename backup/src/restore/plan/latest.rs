@@ -1,4 +1,4 @@
-//! Plans for a database that opens its repository. Each start on an empty disk adds a timeline, so these read only the newest ones.
+//! Plans that read only the newest timelines and base backups. A database adds a timeline at each start on an empty disk.
 
 use mainstay_engine::{Lsn, Position, TimelineId};
 
@@ -16,7 +16,7 @@ const BASES: [usize; 2] = [1, 4];
 ///
 /// # Errors
 /// Those of [`plan`](super::plan); `Diverged` if the latest history does not continue `earlier`.
-pub(crate) async fn plan_latest(repository: &Repository, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
+pub async fn plan_latest(repository: &Repository, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
     for bases in BASES {
         let Some(catalog) = Catalog::load_latest(repository, bases).await? else { break };
         match Planner::with(repository, catalog).await?.plan_after(earlier).await {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mainstay_engine::record::{Kind, Record, TimelineStart};
-use mainstay_engine::{CommitTs, Lsn, Position};
+use mainstay_engine::{Lsn, Position};
 
 use super::RecordSource;
 use crate::error::{Error, Result};
@@ -15,8 +15,8 @@ pub(crate) struct PendingObject {
     pub(crate) prev: Position,
     /// Whether more records were committed than it could take.
     pub(crate) is_full: bool,
-    /// The commit timestamp of its first write of a client.
-    pub(crate) first_write: Option<CommitTs>,
+    /// Its first write of a client.
+    pub(crate) first_write: Option<Position>,
 }
 
 /// Creates an object of about `object_bytes` with the records after `prev`, up to `committed`. Returns `None` if there are none.
@@ -42,7 +42,7 @@ pub(crate) fn read_object(
     let mut object = WalObjectBuilder::new(prev, object_bytes);
     add_records(&mut object, &chunk.bytes, writer, committed)?;
     let added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
-    let first_write = is_client_write.and_then(|is_write| Some({ added }.find(is_write)?.header.ts));
+    let first_write = is_client_write.and_then(|is_write| Some({ added }.find(is_write)?.position()));
     drop(chunk);
     if object.is_empty() {
         return Ok(None);

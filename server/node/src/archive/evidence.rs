@@ -1,13 +1,14 @@
 //! Feeds the [`Recorder`] with what this node sees, and uploads its records to the repository.
 //!
 //! The records belong to the process, not to a term. So a node that is no longer the primary still uploads what it has proved.
+//! It records only up to its last proof of leadership: another primary may have archived its writes since, and accounts for that time.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::History;
-use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::evidence::recorder::{Backups, Confirmed, Observation, Recorder};
 use mainstay_backup::evidence::recovery::Method;
 use mainstay_backup::evidence::speed::Speed;
 use mainstay_backup::owner::Fence;
@@ -15,7 +16,7 @@ use mainstay_backup::owner::log_source::find_record;
 use mainstay_backup::supervisor::LossTimes;
 use mainstay_backup::supervisor::{Duty, Source, of_store};
 use mainstay_backup::timers::scaled;
-use mainstay_backup::upload::archive::{ArchiverState, Confirmed, Observer};
+use mainstay_backup::upload::archive::{ArchiverState, Observer, Upload};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
@@ -29,8 +30,8 @@ use super::settings::Stored;
 use super::term::Terms;
 use super::{Bases, Exposed};
 use crate::events::Events;
-use crate::service::is_client_write;
 use crate::service::system_keys::{SystemKey, delete, read_json};
+use crate::service::{AckHistory, is_client_write};
 
 /// Where release 0.5.0 kept the history that it had not uploaded.
 const OLD_KEY: &[u8] = &[SystemKey::Objectives as u8];
@@ -116,7 +117,7 @@ impl Evidence {
 
     /// Records the last moment of a term.
     pub(super) fn end_term(&self, driver: &Driver, store: &Store) {
-        self.observe(driver, store, self.terms.exposed(driver, store, false));
+        self.observe(driver, store, self.terms.exposed(store, false));
         self.recorder().pause();
     }
 
@@ -139,11 +140,11 @@ impl Evidence {
     }
 
     /// Returns what records the uploads of an archiver.
-    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>) -> Observer {
-        let (this, store) = (Arc::clone(self), Arc::clone(store));
-        let confirmed = move |upload: Confirmed| {
-            let first_write = upload.first_write.map(|ts| CommitTs(unslowed_us(&store, ts)));
-            this.recorder().confirm(Confirmed { first_write, ..upload }, store.time().0);
+    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> Observer {
+        let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
+        let confirmed = move |Upload { prev, first, last, first_write, stored_at }| {
+            let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
+            this.recorder().confirm(Confirmed { prev, first, last, first_write }, cluster_us(&store, stored_at));
         };
         Observer { is_client_write, confirmed: Arc::new(confirmed) }
     }
@@ -151,18 +152,21 @@ impl Evidence {
     /// Returns the records that the repository lacks, up to this moment.
     #[must_use]
     pub fn unsent_records(&self, driver: &Driver, store: &Store) -> History {
-        let now_us = store.time().0;
-        let exposed = self.terms.exposed(driver, store, false);
+        let (now_us, led_us) = (store.time().0, cluster_us(store, driver.led_until()));
+        let exposed = self.terms.exposed(store, false);
         self.observe(driver, store, exposed);
-        self.recorder().unsent(exposed.map(|exposed| exposed.ts().map(|ts| unslowed_us(store, ts))), now_us)
+        match exposed {
+            Some(exposed) => self.recorder().unsent(Some(exposed.ts().map(|ts| unslowed_us(store, ts))), led_us),
+            None => self.recorder().unsent(None, now_us),
+        }
     }
 
     /// Records the time since the last upload, if this node stops as the primary. Otherwise the next one accounts for it.
     pub(crate) fn close_records(&self, driver: &Driver) {
         if let Some(store) = driver.store().filter(|_| driver.role().borrow().role == RoleName::Primary) {
-            let now_us = store.time().0;
-            if let Some(exposed) = self.terms.exposed(driver, store, false) {
-                self.recorder().close(exposed.ts().map(|ts| unslowed_us(store, ts)), now_us);
+            let led_us = cluster_us(store, driver.led_until());
+            if let Some(exposed) = self.terms.exposed(store, false) {
+                self.recorder().close(exposed.ts().map(|ts| unslowed_us(store, ts)), led_us);
             }
         }
     }
@@ -187,7 +191,7 @@ impl Evidence {
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
         let Recorded { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
-        recorder.observe(seen, now_us);
+        recorder.observe(seen, cluster_us(store, driver.led_until()));
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
             recorder.damaged(in_cluster(times.intact), in_cluster(times.found), in_cluster(times.until));
@@ -202,13 +206,15 @@ impl Evidence {
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         store: &Arc<Store>,
+        acks: &AckHistory,
         repository: &Repository,
     ) {
         let observing = async {
             loop {
                 sleep(INTERVAL).await;
-                let (this, nodes, log) = (Arc::clone(self), Arc::clone(driver), Arc::clone(store));
-                let exposed = spawn_blocking(move || this.terms.exposed(&nodes, &log, true)).await;
+                acks.sample(store);
+                let (this, log) = (Arc::clone(self), Arc::clone(store));
+                let exposed = spawn_blocking(move || this.terms.exposed(&log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());
             }
         };
@@ -281,6 +287,12 @@ impl Evidence {
         }
         delete(store, epoch, OLD_KEY).await.ok()
     }
+}
+
+/// Converts an earlier monotonic time of this node to the time of the cluster.
+fn cluster_us(store: &Store, at: Duration) -> u64 {
+    let age = store.env().clock.monotonic().saturating_sub(at);
+    store.time().0.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Returns a commit timestamp as it would be if the clock of the cluster had not run slow since.

@@ -1,8 +1,7 @@
 //! Finds the oldest acknowledged write of a client that is not archived. Its age is the exposure.
 
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Lsn};
-use mainstay_replication::driver::Driver;
+use mainstay_engine::{CommitTs, Lsn, Position};
 
 use super::term::Term;
 use crate::service::is_client_write;
@@ -16,14 +15,14 @@ const PART_BYTES: usize = 64 << 10;
 pub enum Exposed {
     /// There is none.
     Nothing,
-    /// It has this commit timestamp.
+    /// It was acknowledged at this time, or later.
     Write(CommitTs),
     /// If there is one, it is later than this.
     After(CommitTs),
 }
 
 impl Exposed {
-    /// Its earliest commit timestamp.
+    /// The earliest time of its acknowledgement.
     #[must_use]
     pub const fn ts(self) -> Option<CommitTs> {
         if let Self::Write(ts) | Self::After(ts) = self { Some(ts) } else { None }
@@ -35,17 +34,18 @@ impl Exposed {
 pub(super) struct Searched {
     /// The last record that was read. No unarchived one before it is a write of a client.
     last: Lsn,
-    /// Its commit timestamp, if it is one.
-    write: Option<CommitTs>,
+    /// Its position, if it is one.
+    write: Option<Position>,
 }
 
 impl Term {
-    pub(super) fn exposed(&self, driver: &Driver, store: &Store, may_read: bool) -> Option<Exposed> {
-        let acknowledged = driver.acknowledged().get().max(store.committed().get());
+    pub(super) fn exposed(&self, store: &Store, may_read: bool) -> Option<Exposed> {
+        let acknowledged = self.acks.last(store);
+        let exposed = |write| Exposed::Write(self.acks.earliest(store, write));
         let archived = Some(self.archived.get()).filter(|lsn| *lsn > Lsn::ZERO)?;
         let Searched { last, write } = *self.searched.lock();
-        if let Some(ts) = write.filter(|_| last > archived) {
-            return Some(Exposed::Write(ts));
+        if let Some(write) = write.filter(|_| last > archived) {
+            return Some(exposed(write));
         } else if last.max(archived) >= acknowledged {
             return Some(Exposed::Nothing);
         }
@@ -55,10 +55,10 @@ impl Term {
             let found = chunk.records().flatten().find(is_client_write);
             let header =
                 found.as_ref().map(|record| record.header).or(chunk.records().flatten().last().map(|r| r.header))?;
-            let write = found.map(|_| header.ts);
+            let write = found.map(|record| record.position());
             *self.searched.lock() = Searched { last: header.lsn, write };
             if write.is_some() || header.lsn >= acknowledged {
-                return Some(write.map_or(Exposed::Nothing, Exposed::Write));
+                return Some(write.map_or(Exposed::Nothing, exposed));
             }
             after = Some(header.ts);
         }

@@ -12,7 +12,6 @@ use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
-use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -20,13 +19,14 @@ use super::copy::Copying;
 use super::exposure::{Exposed, Searched};
 use super::ownership::Ownership;
 use super::test_restore::Tested;
-use crate::service::Service;
+use crate::service::{AckHistory, Service};
 
 /// What exists only while this node is the owner.
 #[derive(Debug)]
 pub(super) struct Term {
     pub(super) supervisor: Supervisor,
     pub(super) archived: Watermark,
+    pub(super) acks: Arc<AckHistory>,
     /// The oldest moment that can be restored.
     pub(super) oldest: Mutex<Option<CommitTs>>,
     pub(super) pruned: Notify,
@@ -56,9 +56,15 @@ impl Terms {
         Self { ownership, archived: Watermark::default(), current: Mutex::default() }
     }
 
-    pub(super) fn begin(&self, supervisor: Supervisor, copying: Option<Arc<Copying>>) -> Arc<Term> {
+    pub(super) fn begin(
+        &self,
+        supervisor: Supervisor,
+        copying: Option<Arc<Copying>>,
+        acks: Arc<AckHistory>,
+    ) -> Arc<Term> {
         let (oldest, pruned, searched, tested) = Default::default();
-        let term = Term { supervisor, archived: self.archived.clone(), oldest, pruned, searched, tested, copying };
+        let term =
+            Term { supervisor, archived: self.archived.clone(), acks, oldest, pruned, searched, tested, copying };
         Arc::clone(self.current.lock().insert(Arc::new(term)))
     }
 
@@ -126,7 +132,7 @@ impl Terms {
 
     /// Returns the oldest exposed write. Without `may_read`, this does not use the disk. `None` if it is not known.
     #[must_use]
-    pub fn exposed(&self, driver: &Driver, store: &Store, may_read: bool) -> Option<Exposed> {
-        self.current()?.exposed(driver, store, may_read)
+    pub fn exposed(&self, store: &Store, may_read: bool) -> Option<Exposed> {
+        self.current()?.exposed(store, may_read)
     }
 }

@@ -11,8 +11,8 @@ use mainstay_backup::owner::Fence;
 use mainstay_backup::supervisor::known_repository::{Known, remember};
 use mainstay_backup::supervisor::{Source, StoreLog, Supervisor, Upkeep};
 use mainstay_backup::{ArchiverOptions, Repository};
+use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::Driver;
 use mainstay_tasks::spawn;
 use parking_lot::Mutex;
@@ -26,6 +26,7 @@ use super::ownership::{Claiming, CopyTimelines, Permit};
 use super::{Archive, Parts, measure, writer_id};
 use crate::config::Backups;
 use crate::service::{RoleChecks, Service, is_client_write};
+use stop::ArchiveEnd;
 
 /// Maximum pause of the archiver if writes may be waiting for it.
 const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,8 +58,13 @@ pub(crate) async fn run(
     if let Some(Some(store)) = stop.run_until_cancelled(started).await {
         let settings = stop.run_until_cancelled(following.run(store));
         let timeout = stop.run_until_cancelled(archive.ownership.lead_without_answer(&driver));
-        let work = Work { archive: &archive, driver: &driver, store, service: &service, led: &stop::Led::default() };
-        (.., ended) = tokio::join!(settings, timeout, stop.run_until_cancelled(work.note_epochs()), work.repeat(&stop));
+        let work = Work { archive: &archive, driver: &driver, store, service: &service };
+        (.., ended) = tokio::join!(
+            settings,
+            timeout,
+            stop.run_until_cancelled(service.acks.note_epochs(&driver)),
+            work.repeat(&stop)
+        );
     }
     archive.retention.retained.clear();
     ended
@@ -70,7 +76,6 @@ struct Work<'a> {
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     service: &'a Service,
-    led: &'a stop::Led,
 }
 
 impl Work<'_> {
@@ -90,7 +95,8 @@ impl Work<'_> {
             if let Some(repository) = &active.repository {
                 repository.follow_data_format(driver.format());
                 evidence.begin_records(store, repository, settings.objectives());
-                let recording = end.run_until_cancelled(evidence.keep_records(driver, store, repository));
+                let recording =
+                    end.run_until_cancelled(evidence.keep_records(driver, store, &service.acks, repository));
                 let copy = CopyTimelines::new(active.copy.clone());
                 let mut claiming = Claiming::new(ownership, &copy, driver, store, repository);
                 let archiving = self.supervise(repository, claiming.permits(), &end);
@@ -121,15 +127,15 @@ impl Work<'_> {
         }
     }
 
-    /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns the last epoch in which it
-    /// did, and how far. The caller ends the last term.
+    /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns what it knew at the end.
+    /// The caller ends the last term.
     async fn supervise(
         &self,
         repository: &Repository,
         mut permits: watch::Receiver<Option<(Epoch, Permit)>>,
         stop: &CancellationToken,
-    ) -> (Epoch, Lsn) {
-        let mut last = (Epoch(0), Lsn::ZERO);
+    ) -> ArchiveEnd {
+        let mut last = ArchiveEnd::default();
         while !stop.is_cancelled() {
             let given = permits.borrow_and_update().clone();
             if let Some((epoch, permit)) = given.clone() {
@@ -148,7 +154,7 @@ impl Work<'_> {
                     uploaded
                 };
                 let ((), uploaded) = tokio::join!(is_allowed, work);
-                last = (epoch, last.1.max(uploaded));
+                last = ArchiveEnd { lsn: last.lsn.max(uploaded.lsn), ..uploaded };
                 if !stop.is_cancelled() {
                     self.archive.terms.end(self.service);
                 }
@@ -178,19 +184,24 @@ impl Work<'_> {
             writer: writer_id(driver, store, epoch),
             options: ArchiverOptions {
                 interval: archive.options.interval.min(interval_max),
-                observer: Some(archive.evidence.observer(store)),
+                observer: Some(archive.evidence.observer(store, &self.service.acks)),
                 ..archive.options.clone()
             },
         }
     }
 
-    /// Uploads what is permitted until `end` is canceled. Returns the last record that the repository is known to have.
-    async fn upload(&self, source: Source, permit: Permit, end: &CancellationToken) -> Lsn {
+    /// Uploads what is permitted until `end` is canceled.
+    async fn upload(&self, source: Source, permit: Permit, end: &CancellationToken) -> ArchiveEnd {
+        let epoch = source.writer.epoch;
         match permit {
-            Permit::Fenced(owned) => source.save_fenced(owned, is_client_write, end).await,
+            // The base backups are now the duty of the other cluster.
+            Permit::Fenced(owned) => {
+                let lsn = source.save_fenced(owned, is_client_write, end).await;
+                ArchiveEnd { epoch, lsn, has_base: true, damage: None }
+            }
             Permit::Owner(fence) => {
                 self.own(source, fence, end).await;
-                self.archive.terms.archived().get()
+                ArchiveEnd::of(&self.archive.terms, epoch)
             }
         }
     }
@@ -205,7 +216,11 @@ impl Work<'_> {
         let Backups { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
         let upkeep = Upkeep { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
         let copying = settings.copy().map(|copy| Arc::new(Copying::new(&copy, writer, host.events.clone())));
-        let term = terms.begin(Supervisor::new(source, fence, terms.archived().clone(), upkeep), copying);
+        let term = terms.begin(
+            Supervisor::new(source, fence, terms.archived().clone(), upkeep),
+            copying,
+            Arc::clone(&service.acks),
+        );
         settings.notes().iter().for_each(|note| tracing::warn!("{note}"));
         evidence.observe(driver, store, None);
         let copy = CopyTask {

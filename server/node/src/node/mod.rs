@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_backup::restore::remote::Fetching;
+use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Store, Workers};
-use mainstay_engine::{Env, Epoch};
 use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, Transport, give_up_disk};
 use mainstay_replication::policy::Policy;
@@ -289,7 +289,7 @@ impl<'a> Running<'a> {
                     announce(Stage::Stopping);
                     let _ = node.archive.deadline.set(Instant::now() + UPLOADS_TIMEOUT);
                     self.handed_over = stop::hand_over(driver, events).await;
-                    stop::until_applied(driver, Epoch(0)).await;
+                    stop::finish_writes(driver, &node.service.acks).await;
                     node.archive.evidence.close_records(driver);
                     drop(workers);
                     return Ok(ExitReason::Stopped);

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::Epoch;
+use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::plural::counted;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::events::{Details, Events, HandOverCause, Kind};
+use crate::service::AckHistory;
 
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +46,7 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(
                     let text = format!("handed over to node {node}, because this node stops");
                     events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
                     // The successor may need this node for its first commit, without which it cannot archive.
-                    until_applied(driver, role.epoch.next()).await;
+                    until_applied(driver, role.epoch.next(), Lsn::ZERO).await;
                     return Ok(());
                 }
                 Ok(Err(why)) => why.to_string(),
@@ -62,10 +63,16 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(
     }
 }
 
-/// Waits briefly until this node has applied what is committed now, and has reached `epoch`. That decides who archives the rest.
-pub(super) async fn until_applied(driver: &Driver, epoch: Epoch) {
+/// Gives the acknowledged writes a moment for their commit, without which they cannot be archived.
+pub(super) async fn finish_writes(driver: &Driver, acks: &AckHistory) {
+    acks.end_early();
+    until_applied(driver, Epoch(0), driver.store().map_or(Lsn::ZERO, |store| acks.last(store))).await;
+}
+
+/// Waits briefly until this node has applied what is committed now, and has reached `epoch` and `lsn`. That decides who archives the rest.
+async fn until_applied(driver: &Driver, epoch: Epoch, lsn: Lsn) {
     let Some(store) = driver.store() else { return };
-    let (end, mut next) = (Instant::now() + APPLY_TIMEOUT, store.committed().get());
+    let (end, mut next) = (Instant::now() + APPLY_TIMEOUT, store.committed().get().max(lsn));
     while let Ok(Ok(applied)) = timeout_at(end, store.applied().reached(next)).await
         && store.tree().applied().epoch < epoch
     {

@@ -45,11 +45,11 @@ pub(crate) use read::{DISK_READS_MAX, not_arrived};
 pub use read::{Entry, Range, ReadAt, SharedMemory};
 pub(crate) use role::RoleChecks;
 pub use watch::{Change, Changed};
-pub(crate) use write::Archiving;
 pub use write::{
     Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
     deadline, deadline_after, put_next_version,
 };
+pub(crate) use write::{AckHistory, Archiving};
 
 /// Time that a client has to take an answer while others wait for memory.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,6 +75,7 @@ impl std::ops::Deref for Service {
 pub struct Parts {
     driver: Arc<Driver>,
     archived: Watermark,
+    pub(crate) acks: Arc<AckHistory>,
     /// Ends the pause of the archiver when a request waits for it.
     upload_now: Arc<Notify>,
     limits: Arc<write::Limits>,
@@ -104,6 +105,7 @@ impl Service {
         Self(Arc::new(Parts {
             driver,
             archived,
+            acks: Arc::default(),
             upload_now: Arc::default(),
             limits: Arc::new(write::Limits::new(config)),
             sessions: Arc::default(),

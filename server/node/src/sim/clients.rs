@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
+use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_tasks::sim;
 use tokio::time::{sleep, timeout};
 
 use super::world::{Live, TIMEOUT, World};
 use super::{ms, secs};
-use crate::service::{Ack, Operation, Write, deadline};
+use crate::service::{Ack, Operation, RoleChecks, Write, deadline};
 
 const WRITE_TIMEOUT: Duration = secs(10);
 
@@ -30,7 +31,13 @@ impl World {
         let mut load = self.load.subscribe();
         loop {
             let (nodes, pause) = load.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-            let ack = if sim::chance(5) { Ack::Archived } else { Ack::Committed };
+            let ack = if sim::chance(5) {
+                Ack::Archived
+            } else if sim::chance(*self.local_acks.lock()) {
+                Ack::Local
+            } else {
+                Ack::Committed
+            };
             drop(self.primary(&nodes).map(|n| self.try_put(n, ack)));
             let _ = timeout(ms(1) + sim::time_up_to(pause), load.changed()).await;
         }
@@ -69,6 +76,23 @@ impl World {
 
     pub(super) async fn archived(self: &Arc<Self>, nodes: &[u64]) -> usize {
         self.put(nodes, Ack::Archived).await
+    }
+
+    /// Tells the ledger when a process leads, and what it commits.
+    pub(super) async fn note_commits(self: Arc<Self>, driver: Arc<Driver>) {
+        let (process, mut roles) = (sim::below(u64::MAX), driver.role());
+        while let Ok(epoch) = roles.wait_for(|view| view.role == RoleName::Primary).await.map(|view| view.epoch) {
+            self.ledger.lock().lead(process);
+            let (store, mut seen) = (driver.store().unwrap(), Lsn::ZERO);
+            loop {
+                tokio::select! {
+                    biased;
+                    Ok(applied) = store.applied().reached(seen.next()) => seen = applied,
+                    () = driver.until_role_ends(epoch) => break,
+                }
+                self.ledger.lock().commit(store);
+            }
+        }
     }
 
     /// Tells the ledger what a node confirms as archived. Any client could have waited for that.

@@ -207,6 +207,21 @@ impl World {
         Ok(ends("switchover", async { asked.await.unwrap() }).await?.0)
     }
 
+    /// Runs `cluster mode`. After `async`, a space and the loss policy give it a bound.
+    pub(super) async fn try_set_mode(&self, n: u64, mode: &'static str) -> Result<(), String> {
+        let asked = self.ask(n, async move |live| match mode.strip_prefix("async ") {
+            Some(loss) => {
+                let bound = v1::BoundedModeChange {
+                    max_lag: Some(v1::MaxLag { ms: 5000, bytes: 0 }),
+                    automatic: loss == "auto",
+                };
+                live.node.cluster.set_bounded_mode(bound).await
+            }
+            None => live.node.cluster.set_mode(mode, 1).await,
+        });
+        ends("cluster mode", async { asked.await.unwrap() }).await
+    }
+
     pub(super) async fn create_backup(&self, n: u64) -> Result<(), String> {
         self.tell(format!("take a base backup on {n}"));
         let asked = self.ask(n, async |live| {

@@ -19,6 +19,7 @@ use super::world::now_us;
 const SLACK_US: u64 = 2_000_000;
 
 /// A write that has reached the log of a primary.
+#[derive(Default)]
 pub(super) struct Write {
     pub(super) key: String,
     pub(super) at: Position,
@@ -26,6 +27,12 @@ pub(super) struct Write {
     /// Whether its cluster was the last one that had archived.
     is_of_owner: bool,
     pub(super) acknowledged_us: Option<u64>,
+    /// When a node first knew it to be committed.
+    committed_us: Option<u64>,
+    /// Whether another process has led before it was archived. That one does not know when it was acknowledged.
+    is_inherited: bool,
+    /// Whether a failover has lost it before its commit.
+    is_truncated: bool,
     /// When a node had first confirmed it as archived, or a successor had archived without it.
     settled_us: Option<u64>,
     /// The repositories that must have it, and why.
@@ -37,6 +44,12 @@ pub(super) struct Write {
 impl Write {
     pub(super) fn is_in(&self, store: &Store) -> bool {
         store.get(Keyspace::USER, self.key.as_bytes()).unwrap().is_some()
+    }
+
+    /// The earliest time from which a node may count it as exposed.
+    fn exposed_from_us(&self) -> Option<u64> {
+        let inherited_us = self.is_inherited.then_some(self.at.ts.0);
+        [inherited_us, self.acknowledged_us, self.committed_us].into_iter().flatten().min()
     }
 
     fn is_promised(&self, url: &str) -> bool {
@@ -66,6 +79,8 @@ pub(super) struct Ledger {
     /// The timelines that have archived, in order.
     owners: Vec<TimelineId>,
     outages: Vec<Outage>,
+    /// The process that has last become a primary.
+    last_primary: u64,
     /// When the present outage began, and when its recovery did.
     pub(super) failed_us: Option<u64>,
     pub(super) recovering_us: Option<u64>,
@@ -81,8 +96,7 @@ impl Ledger {
         let timeline = store.identity().timeline;
         let lost_by = self.owners.iter().skip_while(|owner| **owner != timeline).nth(1).copied();
         let (at, is_of_owner) = (store.log().last(), self.owners.last() == Some(&timeline));
-        let (acknowledged_us, settled_us, promises) = Default::default();
-        self.writes.push(Write { key, at, timeline, is_of_owner, acknowledged_us, settled_us, promises, lost_by });
+        self.writes.push(Write { key, at, timeline, is_of_owner, lost_by, ..Write::default() });
         self.writes.len() - 1
     }
 
@@ -92,6 +106,27 @@ impl Ledger {
         write.promises.extend(archived_in.map(|url| (url.to_owned(), "confirmed as archived")));
     }
 
+    /// Notes that a process has become a primary.
+    pub(super) fn lead(&mut self, process: u64) {
+        if std::mem::replace(&mut self.last_primary, process) != process {
+            self.writes.iter_mut().for_each(|write| write.is_inherited |= write.settled_us.is_none());
+        }
+    }
+
+    /// Notes what a node has applied.
+    pub(super) fn commit(&mut self, store: &Store) {
+        let (timeline, applied) = (store.identity().timeline, store.tree().applied());
+        for write in
+            self.writes.iter_mut().filter(|w| w.timeline == timeline && w.committed_us.or(w.settled_us).is_none())
+        {
+            if write.is_in(store) {
+                write.committed_us = Some(now_us());
+            } else if write.at.epoch < applied.epoch {
+                (write.is_truncated, write.settled_us) = (true, Some(now_us()));
+            }
+        }
+    }
+
     /// Notes that a node has archived its log up to `end`. `restorable_from` is set once there is a base backup, too.
     pub(super) fn confirm(&mut self, store: &Store, end: Lsn, restorable_from: Option<&str>) {
         let Some(start) = store.tree().timeline().filter(|start| start.fork < end) else { return };
@@ -99,6 +134,7 @@ impl Ledger {
             self.take_over(store, start.timeline);
         }
         for write in self.writes.iter_mut().filter(|write| write.at.lsn <= end && write.lost_by.is_none()) {
+            write.committed_us.get_or_insert_with(now_us);
             write.settled_us.get_or_insert_with(now_us);
             let url = restorable_from.filter(|url| !write.is_promised(url) && write.is_in(store));
             write.promises.extend(url.map(|url| (url.to_owned(), "confirmed as archived")));
@@ -135,7 +171,7 @@ impl Ledger {
 
     /// Whether the owner lacks a write that a client has sent.
     pub(super) fn has_losses(&self) -> bool {
-        self.writes.iter().any(|write| write.lost_by.is_some())
+        self.writes.iter().any(|write| write.lost_by.is_some() || write.is_truncated)
     }
 
     pub(super) fn describe(&self, number: usize) -> String {
@@ -151,7 +187,9 @@ impl Ledger {
     /// The times in which the RPO may have been missed.
     fn possible_rpo_misses(&self, rpo_us: u64) -> Vec<Range<u64>> {
         let exposed = self.writes.iter().filter(|write| self.owners.contains(&write.timeline));
-        let late = exposed.map(|write| write.at.ts.0 + rpo_us..write.settled_us.unwrap_or_else(now_us) + SLACK_US);
+        let late = exposed.filter_map(|write| {
+            Some(write.exposed_from_us()? + rpo_us..write.settled_us.unwrap_or_else(now_us) + SLACK_US)
+        });
         let lossy = self.outages.iter().filter(|outage| {
             let times = || self.lost_in(outage).map(|write| write.at.ts.0);
             times().min().is_some_and(|first| first + rpo_us < times().fold(outage.time_us.end, u64::max) + SLACK_US)
@@ -163,7 +201,7 @@ impl Ledger {
     fn certain_rpo_misses(&self, rpo_us: u64, objects: &[(u64, ObjectName)]) -> Vec<Range<u64>> {
         let failures =
             || self.outages.iter().map(|outage| outage.time_us.clone()).chain(self.failed_us.map(|us| us..u64::MAX));
-        let late = self.writes.iter().filter(|write| write.is_of_owner).filter_map(|write| {
+        let late = self.writes.iter().filter(|write| write.is_of_owner && !write.is_truncated).filter_map(|write| {
             let mut later = objects[objects.partition_point(|(us, _)| *us < write.at.ts.0)..].iter();
             let arrived_us = later.find(|(_, name)| write.may_be_in(name)).map_or_else(now_us, |(us, _)| *us);
             let failed_us = failures().find(|time| write.at.ts.0 < time.end).map_or(u64::MAX, |time| time.start);

@@ -42,13 +42,15 @@ impl World {
         Some(*self.ledger.lock().failed_us.get_or_insert_with(now_us))
     }
 
-    /// Stops a whole cluster in this order. Unless a node complains, its repository must then have all acknowledged writes.
-    pub(super) async fn stop_cluster(self: &Arc<Self>, nodes: &[u64]) {
-        if self.stop(nodes).await {
+    /// Stops a whole cluster in this order. If all nodes exit with 0, its repository must then have all acknowledged writes.
+    pub(super) async fn stop_cluster(self: &Arc<Self>, nodes: &[u64]) -> bool {
+        let is_clean = self.stop(nodes).await;
+        if is_clean {
             let url = &self.config(nodes[0]).repository.unwrap();
             self.ledger.lock().stop_in_order(url);
             self.check_restore(url).await;
         }
+        is_clean
     }
 
     /// Restores a cluster on other machines, starts it with or without `--take-over`, and waits until it archives.
@@ -75,6 +77,16 @@ impl World {
             sleep(secs(1)).await;
         }
         panic!("progress: promote: {refusal}")
+    }
+
+    /// Repeats `cluster mode` until the primary accepts it.
+    pub(super) async fn set_mode(&self, nodes: &[u64], mode: &'static str) {
+        self.tell(format!("mode {mode}"));
+        let end = sim::now() + TIMEOUT;
+        while let Err(why) = self.try_set_mode(self.until("a primary", || self.primary(nodes)).await, mode).await {
+            assert!(sim::now() < end, "progress: cluster mode: {why}");
+            sleep(secs(1)).await;
+        }
     }
 
     pub(super) fn image(&self, n: u64) -> Arc<SimFs> {

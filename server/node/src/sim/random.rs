@@ -13,6 +13,7 @@ use super::{ms, pick, secs};
 use crate::service::Ack;
 
 const EPISODES_MAX: u64 = 3;
+const MODES: [&str; 6] = ["quorum", "sync", "semi-sync:1", "async", "async never", "async auto"];
 
 struct Story<'a> {
     w: &'a Arc<World>,
@@ -33,6 +34,8 @@ pub(super) async fn story(w: &Arc<World>) {
     let disk_latency = ms(pick(&[2, 2, 40]));
     w.tell(format!("disks take up to {disk_latency:?}"));
     EAST.into_iter().chain(WEST).for_each(|n| w.machine(n).disk_latency = disk_latency);
+    *w.local_acks.lock() = pick(&[0, 20]);
+    w.tell(format!("{} % of the writes have the level local", w.local_acks.lock()));
     let choices = [&format!("copy.repository={COPY}"), "backup.schedule=every 2m", "backup.keep=1h"];
     let settings: Vec<_> = choices.into_iter().filter(|_| chance(40)).collect();
     let mut story =
@@ -46,9 +49,11 @@ pub(super) async fn story(w: &Arc<World>) {
             w.until_evidence(&story.nodes).await;
         }
         (story.recent_us, story.evidence_us) = (now_us(), now_us());
+        story.set_mode(&MODES).await;
         story.work().await;
         Box::pin(story.episode()).await;
         w.check_status(&story.nodes).await;
+        story.set_mode(&["quorum"]).await;
         w.rest();
         w.check(&story.nodes, story.recent_us).await;
         if is_calm {
@@ -60,7 +65,7 @@ pub(super) async fn story(w: &Arc<World>) {
 
 impl Story<'_> {
     async fn episode(&mut self) {
-        match (sim::below(12), self.nodes.len()) {
+        match (sim::below(15), self.nodes.len()) {
             (0 | 1, _) => self.lose_region().await,
             (2 | 3, _) => self.stop_all().await,
             (4, _) => self.change_bucket().await,
@@ -69,8 +74,15 @@ impl Story<'_> {
             (7, _) => self.roll_back().await,
             (8, _) => self.restart().await,
             (9, _) => self.tend().await,
+            (10..=12, _) => self.disturb().await,
             (_, 1) => self.set_disk_back().await,
             (_, _) => self.lose_majority().await,
+        }
+    }
+
+    async fn set_mode(&self, choices: &[&'static str]) {
+        if self.nodes.len() > 1 {
+            self.w.set_mode(&self.nodes, pick(choices)).await;
         }
     }
 
@@ -156,9 +168,10 @@ impl Story<'_> {
             self.w.set_load(&self.nodes, ms(100));
             delay(secs(2)).await;
         }
-        self.w.stop_cluster(&self.shuffled()).await;
+        let is_clean = self.w.stop_cluster(&self.shuffled()).await;
+        assert!(is_clean || self.nodes.len() > 1, "false alarm: a single node fails to stop");
         self.w.rest();
-        if chance(30) {
+        if is_clean && chance(30) {
             return drop(self.replace(Target::Latest).await);
         }
         sleep(secs(pick(&[1, 60, 2 * 86_400]))).await;
@@ -220,6 +233,8 @@ impl Story<'_> {
     /// Restarts one node, each in turn, or all at once.
     async fn restart(&mut self) {
         let (w, nodes) = (self.w, self.shuffled());
+        // In mode async, the loss of a disk would need an operator.
+        self.set_mode(&MODES[..3]).await;
         for group in nodes.chunks(pick(&[1, 1, 3])).take(pick(&[1, 3])) {
             match sim::below(4) {
                 0 => w.kill(group),
@@ -232,6 +247,21 @@ impl Story<'_> {
             w.start(group);
             w.until_healthy(&nodes).await;
         }
+    }
+
+    /// The primary hangs or loses its network, or its replicas hang.
+    async fn disturb(&mut self) {
+        let (w, (primary, replicas), time) = (self.w, self.nodes.split_at(1), secs(pick(&[3, 45, 100])));
+        match sim::below(3) {
+            0 => w.pause(primary, time).await,
+            1 => w.pause(replicas, time).await,
+            _ => {
+                w.set_cut_off(primary, true);
+                sleep(time).await;
+                w.set_cut_off(primary, false);
+            }
+        }
+        self.resume().await;
     }
 
     /// The routine of a healthy cluster.

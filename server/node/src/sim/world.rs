@@ -45,6 +45,8 @@ pub(super) struct World {
     pub(super) buckets: Mutex<BTreeMap<String, Arc<Bucket>>>,
     pub(super) ledger: Mutex<Ledger>,
     pub(super) load: watch::Sender<Option<Load>>,
+    /// The percentage of its writes that have the level `local`.
+    pub(super) local_acks: Mutex<u64>,
     pub(super) steps: Mutex<Vec<String>>,
     /// Runs what belongs to no node, such as the network.
     pub(super) outside: Arc<Process>,
@@ -122,8 +124,16 @@ impl Machine {
 
 impl World {
     pub(super) fn new() -> Arc<Self> {
-        let (machines, buckets, ledger, load, steps) = Default::default();
-        let world = Arc::new(Self { machines, buckets, ledger, load, steps, outside: Process::new("outside", || ()) });
+        let (machines, buckets, ledger, load, local_acks, steps) = Default::default();
+        let world = Arc::new(Self {
+            machines,
+            buckets,
+            ledger,
+            load,
+            local_acks,
+            steps,
+            outside: Process::new("outside", || ()),
+        });
         world.outside.spawn(Arc::clone(&world).run_clients());
         world
     }
@@ -257,6 +267,7 @@ impl World {
         };
         let live = Live { node: running.node.clone(), driver: Arc::clone(&running.driver) };
         self.machine(n).live = Some(live.clone());
+        mainstay_tasks::spawn(Arc::clone(self).note_commits(Arc::clone(&live.driver)));
         mainstay_tasks::spawn(Arc::clone(self).note_confirmations(live));
         let (world, end) = (Arc::clone(self), running.end.clone());
         let ports = mainstay_tasks::spawn(async move {
@@ -322,6 +333,14 @@ impl World {
         self.end_process(n);
         let mut machine = self.machine(n);
         (machine.fs, machine.is_off) = (fs, false);
+    }
+
+    /// Lets processes hang for a time, as in the migration of a virtual machine.
+    pub(super) async fn pause(&self, nodes: &[u64], time: Duration) {
+        self.tell(format!("{nodes:?} hang for {time:?}"));
+        nodes.iter().for_each(|n| self.process(*n).pause());
+        sleep(time).await;
+        nodes.iter().for_each(|n| self.process(*n).resume());
     }
 
     /// Cuts machines off from the others and from the buckets, or connects them again.

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use mainstay_backup::evidence::log_proof::{Uploads, prove};
 use mainstay_backup::evidence::objectives::History;
-use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::evidence::recorder::{Backups, Confirmed, Observation, Recorder};
 use mainstay_backup::evidence::recovery::{Lost, Recovery};
 use mainstay_backup::evidence::speed::{Size, Speed};
-use mainstay_backup::upload::archive::Confirmed;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{CommitTs, Env, TimelineId};
 

@@ -55,10 +55,10 @@ pub(super) async fn warnings(node: &Node) -> Vec<String> {
 }
 
 async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
-    let mut exposed = node.archive.terms.exposed(&node.driver, store, false);
+    let mut exposed = node.archive.terms.exposed(store, false);
     if exposed.is_none() && status.archived_lsn > 0 {
         let (this, log) = (node.clone(), Arc::clone(store));
-        exposed = node.disk_query.query(move || this.archive.terms.exposed(&this.driver, &log, true)).await;
+        exposed = node.disk_query.query(move || this.archive.terms.exposed(&log, true)).await;
     }
     match exposed {
         Some(exposed) => v1::Exposure { age_ms: exposed.ts().map(|ts| age_ms(store, ts)), unknown: false },

@@ -1,123 +1,202 @@
-//! The last uploads of a node that stops.
+//! The last uploads of a node that stops, and the decision whether it may exit with 0.
 //!
-//! A node is responsible for the archive from the commit of its epoch's first record until it has applied that of a later epoch. So of
-//! nodes that stop in any order, one archives all acknowledged writes, or fails.
+//! A node is responsible for the archive from its election until it has applied a record of a later epoch. It succeeds only if a restore
+//! would return each write of a client that it has acknowledged or inherited. It never archives an uncommitted record \[I2\].
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::owner::log_source::find_record;
+use mainstay_backup::restore::plan::plan_latest;
+use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{LogSource, Repository};
+use mainstay_engine::record::Record;
 use mainstay_engine::{Epoch, Lsn};
-use mainstay_replication::driver::{RoleName, RoleView};
+use mainstay_replication::driver::RoleView;
 use mainstay_tasks::spawn_blocking;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::Work;
+use crate::archive::Terms;
 use crate::archive::ownership::Claiming;
-use crate::service::{RoleChecks, is_client_write};
+use crate::service::is_client_write;
 
 /// Number of attempts, and the pause between them. Each request is repeated, too.
 const ATTEMPTS: usize = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for an attempt that no write of a client needs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const EPOCHS_MAX: usize = 16;
+/// Maximum wait for uploads that may be on their way: a base backup, or the log of the primary before.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The last epochs that this process has led, the newest one first. Some may have committed nothing.
-pub(super) type Led = Mutex<VecDeque<RoleView>>;
+/// What a node knew about its repository when it last archived.
+#[derive(Debug, Default)]
+pub(super) struct ArchiveEnd {
+    pub(super) epoch: Epoch,
+    /// The last archived record.
+    pub(super) lsn: Lsn,
+    pub(super) has_base: bool,
+    /// What the repository has lost.
+    pub(super) damage: Option<String>,
+}
+
+impl ArchiveEnd {
+    pub(super) fn of(terms: &Terms, epoch: Epoch) -> Self {
+        let has_base = terms.bases().start().is_some() && terms.status().state != ArchiverState::NoRepository;
+        let damage = terms.checked().and_then(|checked| Some(checked.damage?.what));
+        Self { epoch, lsn: terms.archived().get(), has_base, damage }
+    }
+}
 
 impl Work<'_> {
-    /// Notes each epoch that this node leads, until the future is dropped.
-    pub(super) async fn note_epochs(&self) {
-        let mut roles = self.driver.role();
-        while let Ok(view) = roles.wait_for(|view| view.role == RoleName::Primary).await.map(|view| view.clone()) {
-            self.led.lock().truncate(EPOCHS_MAX);
-            self.led.lock().push_front(view.clone());
-            self.driver.until_role_ends(view.epoch).await;
-        }
-    }
-
-    /// Returns the role in which this node has led, if no later epoch is committed.
-    fn led_last(&self) -> Option<RoleView> {
-        let now = Some(self.driver.role().borrow().clone()).filter(|now| now.role == RoleName::Primary);
-        let led = now
-            .into_iter()
-            .chain(self.led.lock().clone())
-            .find(|led| led.epoch_start <= self.store.committed().get())?;
-        let is_newest = self.store.tree().epoch_history().last().is_none_or(|(last, _)| *last <= led.epoch);
-        is_newest.then_some(led)
-    }
-
-    /// Archives the rest of the log, if a signal stops this node. Its last term was in `epoch`, and has archived up to `archived`.
+    /// Archives the rest of the log, if a signal stops this node.
     ///
     /// # Errors
-    /// The repository may lack acknowledged writes, and no other node is known to archive them.
+    /// A restore may lack acknowledged writes, and no other node is known to archive them.
     pub(super) async fn archive_rest(
         &self,
         claiming: &mut Claiming<'_>,
         repository: &Repository,
-        (epoch, mut archived): (Epoch, Lsn),
+        end: ArchiveEnd,
         stop: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let (terms, Some(&deadline)) = (&self.archive.terms, self.archive.deadline.get()) else { return Ok(()) };
+        let Some(&deadline) = self.archive.deadline.get() else { return Ok(()) };
         // The driver closes it when nothing more can be committed.
         let _ = timeout_at(deadline, self.store.committed().reached(Lsn::MAX)).await;
-        let Some(led) = self.led_last() else { return Ok(()) };
+        let mut roles = self.service.acks.roles(self.driver);
+        roles.retain(|role| role.epoch >= self.store.tree().applied().epoch);
+        let Some(newest) = roles.first() else { return Ok(()) };
+        let committed = self.store.committed().get();
         if !self.archive.ownership.must_archive(self.driver) {
             // A stop must not make a trial the successor, so this does not finish the wait.
             let fork = self.store.tree().timeline().map_or(Lsn::ZERO, |start| start.fork);
             anyhow::ensure!(
-                !(claiming.is_about_to_take_over() && self.may_have_write_after(fork).await),
+                !(claiming.is_about_to_take_over() && self.may_have_write(fork, committed).await),
                 "this node has stopped just before it took over {}, so its writes are not archived. Unless it is a trial, start it \
                  again with --take-over",
                 repository.url()
             );
             return Ok(());
         }
-        let deadline = match self.may_have_write_after(archived).await {
+        let finishing = async {
+            let end = match roles.iter().find(|role| role.epoch_start <= committed) {
+                Some(role) => self.upload_rest(claiming, repository, (role, end), deadline, stop).await?,
+                None => Some(end),
+            };
+            let Some(end) = end else { return Ok(()) };
+            self.check_restore(repository, end, newest.epoch_start.prev(), deadline).await
+        };
+        Box::pin(finishing).await.map_err(|why| {
+            anyhow::anyhow!(
+                "this node has stopped, but {} may lack acknowledged writes. Keep its data, which may be their only copy. \
+                 The reason: {why}",
+                repository.url()
+            )
+        })
+    }
+
+    /// Uploads the committed writes in the name of `role`. Returns `None` if a later primary or another cluster is responsible.
+    async fn upload_rest(
+        &self,
+        claiming: &mut Claiming<'_>,
+        repository: &Repository,
+        (role, mut end): (&RoleView, ArchiveEnd),
+        deadline: Instant,
+        stop: &CancellationToken,
+    ) -> Result<Option<ArchiveEnd>, String> {
+        let (terms, committed) = (&self.archive.terms, self.store.committed().get());
+        let deadline = match self.may_have_write(end.lsn, committed).await {
             true => deadline,
-            false if epoch == led.epoch => return Ok(()),
+            false if end.epoch == role.epoch => return Ok(Some(end)),
             false => deadline.min(Instant::now() + IDLE_TIMEOUT),
         };
         let mut why = terms.status().last_error;
-        let attempts = async {
+        let is_responsible = async {
             for _ in 0..ATTEMPTS {
-                let mut source = self.source(repository, led.epoch);
+                let mut source = self.source(repository, role.epoch);
                 source.options.stop_timeout = Duration::MAX;
-                match claiming.claim_last(&led).await {
-                    Ok(None) => return true,
+                match claiming.claim_last(role).await {
+                    Ok(None) => return false,
                     Ok(Some(permit)) => {
                         terms.end(self.service);
-                        archived = archived.max(self.upload(source, permit, stop).await);
+                        let new = self.upload(source, permit, stop).await;
+                        (end.lsn, end.has_base) = (end.lsn.max(new.lsn), new.has_base);
                         why = terms.status().last_error;
                     }
                     Err(error) => why = Some(error),
                 }
-                if !self.may_have_write_after(archived).await {
-                    return true;
+                if !self.may_have_write(end.lsn, committed).await {
+                    break;
                 }
                 sleep(RETRY_PAUSE).await;
             }
-            false
+            true
         };
-        anyhow::ensure!(
-            timeout_at(deadline, Box::pin(attempts)).await == Ok(true)
-                || !self.may_have_write_after(archived.max(terms.archived().get())).await,
-            "this node has stopped, but {} may lack acknowledged writes. Keep its data, which may be their only copy. \
-             The reason: {}",
-            repository.url(),
-            why.as_deref().unwrap_or("the uploads have failed, or did not end in time")
-        );
-        Ok(())
+        if timeout_at(deadline, Box::pin(is_responsible)).await == Ok(false) {
+            return Ok(None);
+        }
+        end.lsn = end.lsn.max(terms.archived().get());
+        if self.may_have_write(end.lsn, committed).await {
+            return Err(why.unwrap_or_else(|| "the uploads have failed, or did not end in time".to_owned()));
+        }
+        Ok(Some(end))
     }
 
-    /// Whether a client may have written a committed record after this one.
-    async fn may_have_write_after(&self, lsn: Lsn) -> bool {
-        let (log, committed) = (LogSource::new(Arc::clone(self.store.log())), self.store.committed().get());
-        !matches!(spawn_blocking(move || find_record(&log, lsn, committed, is_client_write)).await, Ok(Ok(None)))
+    /// Says why a restore may lack a write that is acknowledged, or that this node has inherited up to `inherited`.
+    async fn check_restore(
+        &self,
+        repository: &Repository,
+        end: ArchiveEnd,
+        inherited: Lsn,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let acknowledged = self.service.acks.last(self.store);
+        if self.may_have_write(self.store.committed().get(), acknowledged).await {
+            return Err(
+                "too few replicas have its last writes, so these are not committed, and cannot be archived".to_owned()
+            );
+        }
+        let last = acknowledged.max(inherited);
+        let restorable = if end.has_base && end.damage.is_none() { end.lsn } else { Lsn::ZERO };
+        if !self.may_have_write(restorable, last).await {
+            return Ok(());
+        } else if let Some(damage) = end.damage {
+            return Err(format!("the repository is damaged: {damage}"));
+        }
+        let last_try = deadline.min(Instant::now() + ARRIVAL_TIMEOUT);
+        loop {
+            let why = match timeout_at(deadline, self.restore_end(repository)).await {
+                Ok(Ok(lsn)) if !self.may_have_write(lsn, last).await => return Ok(()),
+                Ok(Ok(lsn)) => format!("a restore would lack the writes after LSN {lsn}"),
+                Ok(Err(error)) => format!("a restore would fail: {error}"),
+                Err(_) => "the repository did not answer in time".to_owned(),
+            };
+            if timeout_at(last_try, sleep(RETRY_PAUSE)).await.is_err() {
+                return Err(why);
+            }
+        }
+    }
+
+    /// Returns the last record of this node's history that a restore to the latest state would have.
+    async fn restore_end(&self, repository: &Repository) -> mainstay_backup::Result<Lsn> {
+        let plan = plan_latest(repository, None).await?;
+        Ok(match self.store.tree().timeline() {
+            _ if plan.landing_timeline == self.store.identity().timeline => plan.landing_lsn,
+            Some(start) if start.timeline == plan.landing_timeline => plan.landing_lsn,
+            Some(start) if start.parent == plan.landing_timeline => plan.landing_lsn.min(start.fork),
+            _ => Lsn::ZERO,
+        })
+    }
+
+    /// Whether a client may rely on a record after `after` and up to `last`. Only for its own epochs does a process know that none does.
+    async fn may_have_write(&self, after: Lsn, last: Lsn) -> bool {
+        let (log, acks) = (LogSource::new(Arc::clone(self.store.log())), &self.service.acks);
+        let (acknowledged, roles) = (acks.last(self.store), acks.roles(self.driver));
+        let counts = move |record: &Record<'_>| {
+            let is_inherited = roles.iter().all(|role| role.epoch != record.header.epoch);
+            (record.header.lsn <= acknowledged || is_inherited) && is_client_write(record)
+        };
+        !matches!(spawn_blocking(move || find_record(&log, after, last, counts)).await, Ok(Ok(None)))
     }
 }

@@ -243,7 +243,7 @@ impl Service {
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
         }
         let (store, _, _) = self.driver.require_primary()?;
-        let target = store.committed().get().max(self.driver.acknowledged().get());
+        let target = self.acks.last(store);
         if let Ok(Ok(at)) = tokio::time::timeout(timeout, self.until_restorable(target)).await {
             return Ok(at);
         }
@@ -277,6 +277,9 @@ impl Service {
         let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {
             return Err(unknown(&write.position, "another node became the primary"));
+        }
+        if commit < write.position.lsn && !self.acks.allow_early(write.epoch, write.position.lsn) {
+            return Err(unknown(&write.position, "the node is stopping"));
         }
         let degraded = self.driver.cluster().is_degraded;
         let Results { incremented, skipped } = write.results;

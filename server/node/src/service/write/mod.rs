@@ -4,6 +4,7 @@
 //! that read first, and `acknowledge` the wait for the commit. If the outcome is unknown, the client gets an `Indeterminate`
 //! failure, never another one \[I1\].
 
+mod ack_history;
 mod acknowledge;
 mod admit;
 mod backlog;
@@ -19,6 +20,7 @@ use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::time::Instant;
 
 use super::{Class, Failure, Service};
+pub(crate) use ack_history::AckHistory;
 pub use acknowledge::{Outcome, Unacknowledged, Written};
 pub(crate) use admit::Archiving;
 pub(super) use admit::Limits;

@@ -1,11 +1,13 @@
 //! What a cluster has proved about its objectives is in the repository, and nothing takes it back.
 
+use mainstay_tasks::sim::delay;
 use tokio::time::sleep;
 
-use crate::service::Ack::Committed;
+use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
 use crate::sim::commands::{LATEST, Restore};
-use crate::sim::{play, play_seeds, secs};
+use crate::sim::world::EAST;
+use crate::sim::{ms, play, play_seeds, secs};
 
 #[test]
 fn a_miss_outlives_a_restart_and_a_rollback() {
@@ -100,4 +102,54 @@ fn a_period_without_evidence_for_the_rto_is_not_met() {
             period.rto.reasons[0]
         );
     });
+}
+
+#[test]
+fn a_primary_that_hangs_leaves_that_time_to_its_successor() {
+    play_seeds(8, async |w| {
+        let nodes = w.create(&EAST, &[]).await;
+        // It hangs in any step of an upload.
+        w.bucket(FIRST).behavior.lock().latency = ms(300);
+        w.set_load(&nodes, ms(500));
+        delay(secs(10)).await;
+        w.pause(&nodes[..1], secs(45)).await;
+        w.until_evidence(&nodes).await;
+        assert_eq!(w.check(&nodes, 0).await.rpo.is_met, Some(true));
+    });
+}
+
+#[test]
+fn a_primary_that_hangs_misses_the_rpo_if_no_successor_archives_in_time() {
+    for count in [1, 3] {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.set_down(FIRST, true);
+            w.put(&nodes, Committed).await;
+            w.pause(&nodes[..count], secs(45)).await;
+            w.set_down(FIRST, false);
+            assert_eq!(w.check(&nodes, 0).await.rpo.is_met, Some(false));
+        });
+    }
+}
+
+#[test]
+fn a_write_is_exposed_from_its_acknowledgement_if_the_process_knows_that() {
+    for (ack, restarts) in [(Committed, false), (Local, false), (Local, true)] {
+        play(async |w| {
+            w.set(&[3], &["node.part=witness"]);
+            EAST.into_iter().for_each(|n| w.set(&[n], &[&format!("node.zone=z{n}")]));
+            let nodes = w.create(&EAST, &["node.degrade_after=90s"]).await;
+            let writing = async {
+                assert_eq!(w.try_put(nodes[0], ack).await.is_ok(), ack == Local);
+                let status = w.ask(nodes[0], async |live| live.node.report().await).await.unwrap();
+                assert_eq!(status.archive.unwrap().exposure.unwrap().age_ms.is_some(), ack == Local);
+                if restarts {
+                    w.kill(&nodes[..1]);
+                }
+            };
+            tokio::join!(biased; w.pause(&nodes[1..2], secs(45)), writing);
+            w.start(&nodes);
+            assert_eq!(w.check(&nodes, 0).await.rpo.is_met, Some(ack == Committed));
+        });
+    }
 }

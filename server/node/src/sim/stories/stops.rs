@@ -1,10 +1,12 @@
 //! If all nodes stop with the exit code 0, the repository has every acknowledged write.
 
 use futures::future::join_all;
+use mainstay_engine::Lsn;
+use mainstay_replication::driver::RoleName;
 use mainstay_tasks::sim;
 use tokio::time::sleep;
 
-use crate::service::Ack::Committed;
+use crate::service::Ack::{Archived, Committed, Local};
 use crate::sim::bucket::FIRST;
 use crate::sim::commands::LATEST;
 use crate::sim::world::EAST;
@@ -95,5 +97,90 @@ fn a_node_that_was_about_to_take_over_says_that_its_writes_are_not_archived() {
             }
             assert_eq!(w.stop(&[4]).await, !writes);
         }
+    });
+}
+
+#[test]
+fn a_write_that_is_acknowledged_but_not_committed_fails_the_stop() {
+    for (mode, ack, is_acknowledged) in
+        [("async never", Committed, true), ("quorum", Local, true), ("quorum", Committed, false)]
+    {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.set_mode(&nodes, mode).await;
+            w.put(&nodes, Committed).await;
+            w.kill(&nodes[1..]);
+            assert_eq!(w.try_put(nodes[0], ack).await.is_ok(), is_acknowledged);
+            assert_eq!(w.stop_cluster(&nodes[..1]).await, !is_acknowledged);
+            let last = w.ledger.lock().writes.len() - 1;
+            let restored = w.try_restore(LATEST).await.unwrap().writes;
+            assert!(!restored.contains(&last), "an uncommitted write is archived");
+        });
+    }
+}
+
+#[test]
+fn a_stop_before_the_first_base_backup_fails_unless_the_log_is_complete() {
+    for has_data in [false, true] {
+        play(async |w| {
+            w.form(&[1]);
+            w.put(&[1], Committed).await;
+            while has_data && w.store(1).log().position_at(Lsn(1)).is_ok_and(|first| first.is_some()) {
+                w.put(&[1], Committed).await;
+            }
+            w.stop(&[1]).await;
+            w.configure(&[]);
+            w.bucket(FIRST).behavior.lock().denies = Some("base");
+            w.start(&[1]);
+            w.put(&[1], Committed).await;
+            assert_eq!(w.stop_cluster(&[1]).await, !has_data);
+        });
+    }
+}
+
+#[test]
+fn a_new_primary_that_cannot_commit_answers_for_the_writes_that_it_has_inherited() {
+    for is_archived in [false, true] {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.put(&nodes, if is_archived { Archived } else { Committed }).await;
+            w.kill(&nodes[..1]);
+            let wins = async |n: u64| {
+                let mut role = w.live(n).unwrap().driver.role();
+                role.wait_for(|view| view.role == RoleName::Primary).await.map(drop).unwrap();
+            };
+            let (new, other) = tokio::select! {
+                () = wins(nodes[1]) => (nodes[1], nodes[2]),
+                () = wins(nodes[2]) => (nodes[2], nodes[1]),
+            };
+            w.kill(&[other]);
+            assert!(w.stop_cluster(&[new]).await || !is_archived);
+        });
+    }
+}
+
+#[test]
+fn a_stop_fails_while_the_repository_is_known_to_be_damaged() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.bucket(FIRST).behavior.lock().denies = Some("manifest");
+        w.lose_objects(FIRST, "manifest").await;
+        w.create_backup(1).await.unwrap_err();
+        w.until("the repository check", || w.live(1)?.node.archive.terms.checked()?.damage).await;
+        assert!(!w.stop(&[1]).await);
+    });
+}
+
+#[test]
+fn a_busy_node_archives_what_it_commits_after_the_signal() {
+    play_seeds(40, async |w| {
+        w.bucket(FIRST).behavior.lock().latency = ms(0);
+        w.machine(1).disk_latency = ms(0);
+        w.create(&[1], &[]).await;
+        *w.local_acks.lock() = 50;
+        w.process(1).set_task_latency(ms(20));
+        w.set_load(&[1], ms(2));
+        w.put(&[1], Committed).await;
+        assert!(w.stop_cluster(&[1]).await);
     });
 }

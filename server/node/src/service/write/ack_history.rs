@@ -1,0 +1,97 @@
+//! What this process knows about the acknowledgements that it gave as a primary.
+//!
+//! The log cannot say that: a write may be acknowledged before its commit, or long after its timestamp. Nothing here is stored, so a
+//! write of another process counts as acknowledged from its timestamp on \[I16\].
+
+use std::collections::VecDeque;
+
+use mainstay_engine::store::Store;
+use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
+use mainstay_replication::driver::{Driver, RoleName, RoleView};
+use parking_lot::Mutex;
+
+use crate::service::RoleChecks;
+
+const EPOCHS_MAX: usize = 16;
+const SAMPLES_MAX: usize = 4096;
+
+/// The acknowledgements of one process.
+#[derive(Debug, Default)]
+pub(crate) struct AckHistory {
+    /// The last epochs that it has led, the newest one first. Some may have committed nothing.
+    roles: Mutex<VecDeque<RoleView>>,
+    early: Mutex<EarlyAcks>,
+    /// Ascending. No later record than this one was acknowledged at this time.
+    samples: Mutex<VecDeque<(Lsn, CommitTs)>>,
+}
+
+/// Acknowledgements before the commit, with the level `local` or within `max_lag`.
+#[derive(Debug, Default)]
+struct EarlyAcks {
+    last: (Epoch, Lsn),
+    has_ended: bool,
+}
+
+impl AckHistory {
+    /// Notes each epoch that this node leads, until the future is dropped.
+    pub(crate) async fn note_epochs(&self, driver: &Driver) {
+        let mut roles = driver.role();
+        while let Ok(view) = roles.wait_for(|view| view.role == RoleName::Primary).await.map(|view| view.clone()) {
+            self.roles.lock().truncate(EPOCHS_MAX);
+            self.roles.lock().push_front(view.clone());
+            driver.until_role_ends(view.epoch).await;
+        }
+    }
+
+    /// The roles in which this process has led, the newest one first.
+    pub(crate) fn roles(&self, driver: &Driver) -> Vec<RoleView> {
+        let now = Some(driver.role().borrow().clone()).filter(|now| now.role == RoleName::Primary);
+        now.into_iter().chain(self.roles.lock().clone()).collect()
+    }
+
+    /// Notes that an uncommitted write is about to be acknowledged. Returns false if it must not be.
+    pub(super) fn allow_early(&self, epoch: Epoch, lsn: Lsn) -> bool {
+        let mut early = self.early.lock();
+        if !early.has_ended {
+            early.last = early.last.max((epoch, lsn));
+        }
+        !early.has_ended
+    }
+
+    /// Ends such acknowledgements, because the node is about to stop committing.
+    pub(crate) fn end_early(&self) {
+        self.early.lock().has_ended = true;
+    }
+
+    /// The last record that is committed, or that this process has acknowledged.
+    pub(crate) fn last(&self, store: &Store) -> Lsn {
+        let (epoch, lsn) = self.early.lock().last;
+        // The first commit of a later epoch has either included or removed the record.
+        let early = if store.tree().applied().epoch > epoch { Lsn::ZERO } else { lsn.min(store.appended().get()) };
+        early.max(store.committed().get())
+    }
+
+    /// Notes that no later record is acknowledged yet. Call it regularly.
+    pub(crate) fn sample(&self, store: &Store) {
+        let (time, last) = (store.time(), self.last(store));
+        let mut samples = self.samples.lock();
+        while samples.back().is_some_and(|(lsn, _)| *lsn >= last) {
+            samples.pop_back();
+        }
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back((last, time));
+    }
+
+    /// Returns a time before which neither this write nor a later one was acknowledged.
+    pub(crate) fn earliest(&self, store: &Store, write: Position) -> CommitTs {
+        // Any later primary may have acknowledged a retry of the write.
+        let later: Vec<_> = store.tree().epoch_history().iter().map(|(e, _)| *e).filter(|e| *e > write.epoch).collect();
+        let is_own = |epoch: &Epoch| self.roles.lock().iter().any(|role| role.epoch == *epoch);
+        if !is_own(&write.epoch) || !later.iter().all(is_own) {
+            return write.ts;
+        }
+        self.samples.lock().iter().rfind(|(lsn, _)| *lsn < write.lsn).map_or(write.ts, |(_, time)| write.ts.max(*time))
+    }
+}
