@@ -60,6 +60,8 @@ pub struct Observation {
     pub is_failing: bool,
     /// The earliest time of the acknowledgement of a write that is known to be unarchived.
     pub exposed_us: Option<u64>,
+    /// Its last proof of leadership. Another primary may have archived that write since, or taken a base backup.
+    pub led_us: u64,
     /// The predicted time of a restore in milliseconds.
     pub predicted_ms: Option<u64>,
 }
@@ -204,7 +206,8 @@ impl Recorder {
 
     /// Records what a primary sees. Call it regularly.
     pub fn observe(&mut self, seen: Observation, now_us: u64) {
-        if seen.exposed_us.is_some_and(|us| self.miss(us, now_us)) {
+        let led_us = seen.led_us.min(now_us);
+        if seen.exposed_us.is_some_and(|us| self.miss(us, led_us)) {
             self.set_missed(0, true);
         }
         // Others may still reach the repository, so this is no miss.
@@ -221,7 +224,7 @@ impl Recorder {
             Backups::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
             _ => {}
         }
-        let overdue_us = self.awaited_us.filter(|us| now_us > us + FIRST_BASE_US);
+        let overdue_us = self.awaited_us.filter(|us| led_us > us + FIRST_BASE_US);
         let bad_from_us = overdue_us.or((seen.backups == Backups::Unrestorable).then_some(now_us));
         if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
         {
@@ -391,7 +394,7 @@ mod tests {
     }
 
     fn seen(backups: Backups) -> Observation {
-        Observation { backups, is_failing: false, exposed_us: None, predicted_ms: None }
+        Observation { backups, is_failing: false, exposed_us: None, led_us: u64::MAX, predicted_ms: None }
     }
 
     fn states(history: &History) -> Vec<(u64, u64, State)> {

@@ -215,7 +215,7 @@ impl<T> Future for Task<T> {
         }
         if chance(YIELDS) {
             let latency = process.state.lock().task_latency;
-            if !latency.is_zero() {
+            if !latency.is_zero() && chance(YIELDS) {
                 *ready_at = Instant::now() + time_up_to(latency);
             }
             cx.waker().wake_by_ref();

@@ -1,7 +1,7 @@
 //! Feeds the [`Recorder`] with what this node sees, and uploads its records to the repository.
 //!
 //! The records belong to the process, not to a term. So a node that is no longer the primary still uploads what it has proved.
-//! It records only up to its last proof of leadership: another primary may have archived its writes since, and accounts for that time.
+//! It records exposure only up to its last proof of leadership: another primary may have archived its writes since, and accounts for that time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -186,12 +186,13 @@ impl Evidence {
             _ => Backups::AwaitsFirst,
         };
         let exposed_us = if let Some(Exposed::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
-        let seen = Observation { backups, is_failing, exposed_us, predicted_ms: self.predicted_ms() };
+        let led_us = cluster_us(store, driver.led_until());
+        let seen = Observation { backups, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
         let Recorded { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
-        recorder.observe(seen, cluster_us(store, driver.led_until()));
+        recorder.observe(seen, now_us);
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
             recorder.damaged(in_cluster(times.intact), in_cluster(times.found), in_cluster(times.until));

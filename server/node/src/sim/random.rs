@@ -297,6 +297,10 @@ impl Story<'_> {
 
     async fn lose_majority(&mut self) {
         let (w, nodes) = (self.w, self.shuffled());
+        // In mode async, a surviving primary would need no promotion.
+        if w.primary(&nodes) == Some(nodes[2]) {
+            self.set_mode(&MODES[..3]).await;
+        }
         let (lost, survivor) = nodes.split_at(2);
         let failed_us = w.begin_outage().filter(|_| chance(70));
         w.lose_disks(lost);

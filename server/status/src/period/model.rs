@@ -256,6 +256,7 @@ impl World {
             None => Backups::AwaitsFirst,
         };
         let seen = Observation {
+            led_us: u64::MAX,
             backups,
             is_failing: !self.is_bucket_up,
             exposed_us: self.oldest_exposed(),

@@ -1,5 +1,7 @@
 //! If all nodes stop with the exit code 0, the repository has every acknowledged write.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use mainstay_engine::Lsn;
 use mainstay_replication::driver::RoleName;
@@ -173,14 +175,17 @@ fn a_stop_fails_while_the_repository_is_known_to_be_damaged() {
 
 #[test]
 fn a_busy_node_archives_what_it_commits_after_the_signal() {
-    play_seeds(40, async |w| {
+    play_seeds(200, async |w| {
         w.bucket(FIRST).behavior.lock().latency = ms(0);
         w.machine(1).disk_latency = ms(0);
         w.create(&[1], &[]).await;
-        *w.local_acks.lock() = 50;
-        w.process(1).set_task_latency(ms(20));
-        w.set_load(&[1], ms(2));
-        w.put(&[1], Committed).await;
+        w.process(1).set_task_latency(ms(50));
+        let world = Arc::clone(w);
+        drop(w.ask(1, async move |live| {
+            while Arc::clone(&world).put_on(live.clone(), pick(&[Committed, Local])).await.is_ok() {
+                sim::delay(ms(10)).await;
+            }
+        }));
         assert!(w.stop_cluster(&[1]).await);
     });
 }
