@@ -103,6 +103,8 @@ struct Inner {
     waits_since: Option<Duration>,
     /// The end of the current pause of the ticks.
     quiet_until: Duration,
+    /// Streams of replicas outlive [`Driver::run`], but must commit nothing after it: the node then archives its last records.
+    has_stopped: bool,
 }
 
 /// One node's part in replication.
@@ -183,6 +185,7 @@ impl Driver {
             durable: Lsn::ZERO,
             waits_since: None,
             quiet_until: Duration::ZERO,
+            has_stopped: false,
         };
         let driver = Self {
             first_identity: Identity::read(&env, &settings.dir)?,

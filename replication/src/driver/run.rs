@@ -38,6 +38,7 @@ impl Driver {
             () = stop.cancelled() => Ok(ExitReason::Stopped),
         };
         self.is_open.store(false, Ordering::Release);
+        self.inner().has_stopped = true;
         if let Some(store) = self.store() {
             // Requests that wait here learn that no answer will come.
             store.committed().close();

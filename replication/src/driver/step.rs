@@ -86,6 +86,7 @@ impl Driver {
                     },
                     Effect::Skip { epoch, records } => self.skip(epoch, records, &mut events),
                     Effect::CloseEpoch(last) => self.close_epoch(last, &mut events),
+                    Effect::Commit(_) if inner.has_stopped => {}
                     Effect::Commit(lsn) => self.commit(lsn),
                     Effect::Refused(why) => refused = Err(why),
                 }

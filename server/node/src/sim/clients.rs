@@ -46,21 +46,18 @@ impl World {
     /// Sends one write to a node. Returns its number in the ledger.
     pub(super) fn try_put(self: &Arc<Self>, n: u64, ack: Ack) -> impl Future<Output = Result<usize, String>> + use<> {
         let world = Arc::clone(self);
-        let answer = self.ask(n, move |live| world.put_on(live, ack));
+        let answer = self.ask(n, async move |Live { node, driver }| {
+            let (service, key) = (&node.service, format!("{:016x}", sim::below(u64::MAX)));
+            let mut write = Write::new(Vec::new(), ack, deadline(Some(WRITE_TIMEOUT)), Default::default());
+            write.add(Operation::Put(key.as_bytes(), &[b'v'; 50], None), service.now()).unwrap();
+            let appended = service.append(vec![write]).await.remove(0);
+            let number = appended.is_ok().then(|| world.ledger.lock().append(key, driver.store().unwrap()));
+            service.outcome(appended).await.map_err(|failure| failure.to_string())?;
+            let repository = node.archive.settings.repository().filter(|_| ack == Ack::Archived);
+            world.ledger.lock().acknowledge(number.unwrap(), repository.as_ref().map(|r| r.url()));
+            Ok(number.unwrap())
+        });
         async { answer.await.unwrap_or_else(|| Err("the node is down".to_owned())) }
-    }
-
-    /// The same in the process of that node, as for a connection that is open already.
-    pub(super) async fn put_on(self: Arc<Self>, Live { node, driver }: Live, ack: Ack) -> Result<usize, String> {
-        let (service, key) = (&node.service, format!("{:016x}", sim::below(u64::MAX)));
-        let mut write = Write::new(Vec::new(), ack, deadline(Some(WRITE_TIMEOUT)), Default::default());
-        write.add(Operation::Put(key.as_bytes(), &[b'v'; 50], None), service.now()).unwrap();
-        let appended = service.append(vec![write]).await.remove(0);
-        let number = appended.is_ok().then(|| self.ledger.lock().append(key, driver.store().unwrap()));
-        service.outcome(appended).await.map_err(|failure| failure.to_string())?;
-        let repository = node.archive.settings.repository().filter(|_| ack == Ack::Archived);
-        self.ledger.lock().acknowledge(number.unwrap(), repository.as_ref().map(|r| r.url()));
-        Ok(number.unwrap())
     }
 
     /// Tries until the primary of these nodes has acknowledged a write.

@@ -16,7 +16,7 @@ use mainstay_status::period::Period;
 use super::world::now_us;
 
 /// The time that a node may need to notice something.
-const SLACK_US: u64 = 2_000_000;
+pub(super) const SLACK_US: u64 = 2_000_000;
 
 /// A write that has reached the log of a primary.
 #[derive(Default)]
@@ -86,6 +86,8 @@ pub(super) struct Ledger {
     pub(super) recovering_us: Option<u64>,
     /// The timelines of which the operator knows that they lack writes, by an exit code or by choice.
     pub(super) known_losses: BTreeSet<TimelineId>,
+    /// The times in which a new timeline has waited for a base backup, and a restore has failed meanwhile.
+    pub(super) unrestorable_us: Vec<Range<u64>>,
     /// Whether a bucket has lost objects.
     pub(super) is_damaged: bool,
 }
@@ -208,8 +210,10 @@ impl Ledger {
             Some(write.acknowledged_us? + rpo_us + SLACK_US..arrived_us.min(failed_us))
         });
         let lossy = self.outages.iter().filter(|outage| {
-            let mut times =
-                self.lost_in(outage).filter(|write| write.is_of_owner).filter_map(|write| write.acknowledged_us);
+            let mut times = self
+                .lost_in(outage)
+                .filter(|write| write.is_of_owner && !write.is_truncated)
+                .filter_map(|write| write.acknowledged_us);
             times.any(|us| us + rpo_us + SLACK_US < outage.time_us.start)
         });
         late.chain(lossy.map(|outage| outage.time_us.start..outage.began_us)).collect()
@@ -229,7 +233,11 @@ impl Ledger {
             ("RPO", &period.rpo, self.certain_rpo_misses(rpo_us, objects), self.possible_rpo_misses(rpo_us)),
             ("RTO", &period.rto, too_long(|outage| outage.began_us), too_long(|outage| outage.time_us.end + SLACK_US)),
         ] {
-            match (outcome.is_met, first_in_period(certain), first_in_period(possible)) {
+            match (
+                outcome.is_met,
+                first_in_period(certain),
+                first_in_period([possible, self.unrestorable_us.clone()].concat()),
+            ) {
                 (Some(true), Some(miss), _) => {
                     panic!("false comfort: report: the {name} is met, but it was missed at {}", utc(miss.start))
                 }

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::bucket::{Behavior, COPY, FIRST};
 use super::commands::{LATEST, Restore, sees_other_cluster};
+use super::ledger::SLACK_US;
 use super::world::{EAST, WEST, World, now_us};
 use super::{ms, pick, secs};
 use crate::service::Ack;
@@ -292,6 +293,13 @@ impl Story<'_> {
         w.until_warned(nodes, &["set back"]).await;
         delay(secs(5)).await;
         w.promote(nodes, &[], None).await;
+        // If the node has led meanwhile, it needs a base backup of its own, which a dead prune delays.
+        let (promoted_us, base) = (now_us(), || w.live(nodes[0])?.node.archive.terms.bases().start().cloned());
+        let own = Restore { url: &self.url, timeline: w.timeline(nodes[0]), ..LATEST };
+        if w.within(secs(55), base).await.is_none() && w.try_restore(own).await.is_err() {
+            w.until("a base backup", base).await;
+            w.ledger.lock().unrestorable_us.push(promoted_us..now_us() + SLACK_US);
+        }
         self.resume().await;
     }
 

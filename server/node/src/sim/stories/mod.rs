@@ -16,9 +16,16 @@ use mainstay_engine::store::Store;
 
 use super::commands::{LATEST, Restore};
 use super::secs;
-use super::world::World;
+use super::world::{EAST, World};
 
 impl World {
+    /// Starts two data nodes and a witness. If the replica hangs, writes wait for 90 s. Returns the primary and the replica first.
+    async fn create_in_two_zones(self: &Arc<Self>) -> Vec<u64> {
+        self.set(&[3], &["node.part=witness"]);
+        EAST.into_iter().for_each(|n| self.set(&[n], &[&format!("node.zone=z{n}")]));
+        self.create(&EAST, &["node.degrade_after=90s"]).await
+    }
+
     fn store(&self, n: u64) -> Arc<Store> {
         Arc::clone(self.live(n).unwrap().driver.store().unwrap())
     }

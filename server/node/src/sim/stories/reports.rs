@@ -136,9 +136,7 @@ fn a_primary_that_hangs_misses_the_rpo_if_no_successor_archives_in_time() {
 fn a_write_is_exposed_from_its_acknowledgement_if_the_process_knows_that() {
     for (ack, restarts) in [(Committed, false), (Local, false), (Local, true)] {
         play(async |w| {
-            w.set(&[3], &["node.part=witness"]);
-            EAST.into_iter().for_each(|n| w.set(&[n], &[&format!("node.zone=z{n}")]));
-            let nodes = w.create(&EAST, &["node.degrade_after=90s"]).await;
+            let nodes = w.create_in_two_zones().await;
             let writing = async {
                 assert_eq!(w.try_put(nodes[0], ack).await.is_ok(), ack == Local);
                 let status = w.ask(nodes[0], async |live| live.node.report().await).await.unwrap();

@@ -1,7 +1,5 @@
 //! If all nodes stop with the exit code 0, the repository has every acknowledged write.
 
-use std::sync::Arc;
-
 use futures::future::join_all;
 use mainstay_engine::Lsn;
 use mainstay_replication::driver::RoleName;
@@ -174,18 +172,21 @@ fn a_stop_fails_while_the_repository_is_known_to_be_damaged() {
 }
 
 #[test]
-fn a_busy_node_archives_what_it_commits_after_the_signal() {
-    play_seeds(200, async |w| {
+fn a_busy_node_archives_a_write_that_a_replica_confirms_at_the_last_moment() {
+    play_seeds(100, async |w| {
+        let nodes = w.create_in_two_zones().await;
+        let (primary, replica) = (nodes[0], w.process(nodes[1]));
         w.bucket(FIRST).behavior.lock().latency = ms(0);
-        w.machine(1).disk_latency = ms(0);
-        w.create(&[1], &[]).await;
-        w.process(1).set_task_latency(ms(50));
-        let world = Arc::clone(w);
-        drop(w.ask(1, async move |live| {
-            while Arc::clone(&world).put_on(live.clone(), pick(&[Committed, Local])).await.is_ok() {
-                sim::delay(ms(10)).await;
-            }
-        }));
-        assert!(w.stop_cluster(&[1]).await);
+        replica.pause();
+        let count = w.ledger.lock().writes.len();
+        let put = w.try_put(primary, Committed);
+        w.until("the write", || (w.ledger.lock().writes.len() > count).then_some(())).await;
+        w.process(primary).set_task_latency(ms(300));
+        let resume = async {
+            w.until("the ports to close", || w.live(primary).is_none().then_some(())).await;
+            replica.resume();
+        };
+        let (is_clean, ..) = tokio::join!(w.stop_cluster(&nodes[..1]), resume, put);
+        assert!(is_clean);
     });
 }
