@@ -461,10 +461,20 @@ async fn read_bases(
 impl Repository {
     /// Returns an LSN that no timeline in the repository has passed by much. A new timeline begins far above it.
     ///
+    /// A promotion waits for this, so it reads only the newest base backup, whose document lists all tables.
+    ///
     /// # Errors
     /// As [`Catalog::load`].
     pub async fn used_lsn(&self) -> Result<Lsn> {
-        Ok(Catalog::load(self).await?.highest_lsn())
+        let (repo, access, documents) = (self.verify_owner(None).await?, self.access().await?, Remembered::default());
+        let read = async {
+            let mut listings = Listings::all(&access).await?;
+            listings.bases = listings.bases.into_iter().max_by_key(|l| l.name).into_iter().collect();
+            Catalog::from_listings(&access, repo.clone(), listings, &documents).await
+        };
+        let ((mut catalog, unusable), owners) = try_join!(read, Owners::read(&access, repo.cluster, &documents))?;
+        catalog.set_owner(owners);
+        unusable.into_iter().next().map_or(Ok(catalog.highest_lsn()), Err)
     }
 
     /// Returns a base backup.

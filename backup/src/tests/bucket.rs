@@ -246,3 +246,16 @@ async fn a_denied_read_names_the_right_to_list() {
     bucket.answer(|_| Some(Answer::refusal(403, "InvalidAccessKeyId", "No such key.")));
     assert!(!names_right(access.get(&ObjectName::Repo, 1).await.unwrap_err()));
 }
+
+#[tokio::test]
+async fn the_used_lsn_needs_only_the_newest_base_backup() {
+    let (bucket, history) = (Bucket::start(), History::new().epoch(1, 20));
+    let repository = in_bucket(&bucket, "p");
+    archive_into(&repository, &history, WRITER).await;
+    for lsn in [5, 10, 15] {
+        base(&repository, &history, lsn, WRITER).await;
+    }
+    let before = bucket.requests().len();
+    assert_eq!(repository.used_lsn().await.unwrap(), Lsn(15));
+    assert_eq!(bucket.requests()[before..].iter().filter(|r| r.object().starts_with("p/base/")).count(), 1);
+}

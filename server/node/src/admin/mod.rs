@@ -231,12 +231,11 @@ impl Node {
         let failed_us = Some(failed_at_us).filter(|us| *us > 0);
         match self.archive.standby() {
             Some(standby) => {
-                let epoch = standby.promote(&self.driver, exercise, failed_us).await?;
-                Ok(Forced {
-                    epoch,
-                    lossy: true,
-                    notes: if exercise { Vec::new() } else { self.archive.settings.lacking(standby.old_settings()) },
-                })
+                let (epoch, mut notes) = standby.promote(&self.driver, exercise, failed_us).await?;
+                if !exercise {
+                    notes.extend(self.archive.settings.lacking(standby.old_settings()));
+                }
+                Ok(Forced { epoch, lossy: true, notes })
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
@@ -257,12 +256,14 @@ impl Node {
                     leave_record(store, begun).await;
                 }
                 self.archive.ownership.expect_promotion(store.map(|s| s.identity().timeline).unwrap_or_default());
-                let used = promotion::used_lsn(&self.archive.settings).await;
+                let repositories = [self.archive.settings.repository(), self.archive.settings.copy()];
+                let (used, warnings) = promotion::used_lsn(repositories.into_iter().flatten().collect()).await;
                 let forced = self.cluster.force(force, used).await;
                 let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
                     let _ = spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
                 }
+                notes.extend(warnings.into_iter().filter(|_| may_be_lossy).inspect(|text| tracing::warn!("{text}")));
                 Ok(Forced { notes, ..forced? })
             }
         }

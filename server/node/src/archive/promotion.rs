@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::join_all;
 use mainstay_backup::Repository;
 use mainstay_backup::restore::follow::ArchiveTail;
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
-use tokio::join;
 use tokio::time::timeout;
 
 use super::settings::BackupSettings;
@@ -48,10 +48,20 @@ pub(crate) async fn catch_up(settings: &BackupSettings, driver: &Arc<Driver>, st
     }
 }
 
-/// Returns the LSN that a new timeline must stay clear of, as far as the repositories say that in time.
-pub(crate) async fn used_lsn(settings: &BackupSettings) -> Lsn {
-    let used =
-        async |repository: Option<Repository>| timeout(PROMOTION_TIMEOUT, repository?.used_lsn()).await.ok()?.ok();
-    let (in_first, in_copy) = join!(used(settings.repository()), used(settings.copy()));
-    in_first.max(in_copy).unwrap_or_default()
+/// Returns the LSN that a new timeline must stay clear of, and a warning for each repository that does not say that in time \[I16\].
+pub(crate) async fn used_lsn(repositories: Vec<Repository>) -> (Lsn, Vec<String>) {
+    let ask = |repository: Repository| async move {
+        let why = match timeout(PROMOTION_TIMEOUT, repository.used_lsn()).await {
+            Ok(Ok(lsn)) => return Ok(lsn),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it did not answer in time".to_owned(),
+        };
+        Err(format!(
+            "warning: it could not read which LSNs are used in {} ({why}). If another timeline has begun there, this one may repeat its \
+             LSNs, so clients must not rely on versions or fencing tokens from that timeline",
+            repository.url()
+        ))
+    };
+    let answers = join_all(repositories.into_iter().map(ask)).await;
+    (answers.iter().flatten().copied().max().unwrap_or_default(), answers.into_iter().filter_map(Result::err).collect())
 }

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::leave_record;
-use super::promotion::PROMOTION_TIMEOUT;
+use super::promotion::{PROMOTION_TIMEOUT, used_lsn};
 use super::settings::Stored;
 use crate::config::Config;
 use crate::directory;
@@ -356,7 +356,12 @@ impl Standby {
     /// # Errors
     /// The node has no data yet, the archive has records that it cannot append, or the new timeline cannot be written. The
     /// promotion can be repeated then.
-    pub async fn promote(&self, driver: &Driver, is_exercise: bool, failed_us: Option<u64>) -> Result<Epoch, Failure> {
+    pub async fn promote(
+        &self,
+        driver: &Driver,
+        is_exercise: bool,
+        failed_us: Option<u64>,
+    ) -> Result<(Epoch, Vec<String>), Failure> {
         // Opening the data takes a moment after a start.
         let mut ready = driver.ready();
         let _ = tokio::time::timeout(OPEN_TIMEOUT, ready.wait_for(|r| *r)).await;
@@ -377,12 +382,17 @@ impl Standby {
         })
     }
 
-    async fn take_over(&self, store: Arc<Store>, is_exercise: bool, failed_us: Option<u64>) -> Result<Epoch, Failure> {
+    async fn take_over(
+        &self,
+        store: Arc<Store>,
+        is_exercise: bool,
+        failed_us: Option<u64>,
+    ) -> Result<(Epoch, Vec<String>), Failure> {
         let began_us = self.inner.env.clock.wall().0;
         let _appending = self.inner.appending.lock().await;
         if *self.inner.promoted.borrow() {
             // An earlier request has done this, and the process is about to restart.
-            return Ok(store.log().last().epoch.next());
+            return Ok((store.log().last().epoch.next(), Vec::new()));
         }
         if self.started_timeline(&store)?.is_none() {
             self.finish_following(&store).await?;
@@ -407,8 +417,9 @@ impl Standby {
             .await;
         }
         let this = self.clone();
-        let used = tokio::time::timeout(PROMOTION_TIMEOUT, self.inner.repository.used_lsn()).await;
-        let used = used.ok().and_then(Result::ok).unwrap_or_default();
+        let (used, mut warnings) = used_lsn(vec![self.inner.repository.clone()]).await;
+        warnings.retain(|_| !is_exercise);
+        warnings.iter().for_each(|text| tracing::warn!("{text}"));
         let last = mainstay_status::format::time::utc(store.log().last().ts.0);
         let epoch = blocking(move || this.begin_timeline(&store, is_exercise, used)).await?;
         let text = if is_exercise {
@@ -420,7 +431,7 @@ impl Standby {
         self.inner.events.emit(Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
         self.inner.promoted.send_replace(true);
-        Ok(epoch.next())
+        Ok((epoch.next(), warnings))
     }
 
     /// Returns the cluster and the timeline with which the log ends, if a promotion has started it and was interrupted.

@@ -182,3 +182,16 @@ fn the_decision_outlives_the_node_that_got_it() {
         );
     });
 }
+
+#[test]
+fn a_promotion_warns_if_it_cannot_read_which_lsns_are_used() {
+    for is_down in [false, true] {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.set_down(FIRST, is_down);
+            w.lose_disks(&nodes[..2]);
+            let notes = w.promote(&nodes[2..], &nodes[..2], None).await.notes;
+            assert_eq!(notes.iter().any(|note| note.contains("may repeat its LSNs")), is_down, "{notes:?}");
+        });
+    }
+}
