@@ -241,7 +241,7 @@ impl Client {
     /// The same.
     pub async fn promote_after(&self, endpoint: &str, failed_at_us: u64, destroyed: &[u64]) -> Result<PromoteResponse> {
         let request =
-            PromoteRequest { accept_loss: true, destroyed: destroyed.to_vec(), exercise: false, failed_at_us };
+            PromoteRequest { accept_loss: true, destroyed: destroyed.to_vec(), failed_at_us, ..Default::default() };
         self.promote_with(endpoint, request).await
     }
 

@@ -3,6 +3,7 @@
 //! A restore or a promotion begins the record in a file of the data directory. The node completes it as it learns more. Knowledge
 //! only grows, so any two versions of a record can be [merged](Recovery::merge), and none is ever overwritten \[I10\].
 
+mod failure_time;
 mod old_archive;
 
 use std::path::Path;
@@ -20,6 +21,7 @@ use crate::owner::Keeps;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, create_document, read_document};
+pub use failure_time::FailureTime;
 
 /// Name of the file in the data directory.
 pub(crate) const FILE: &str = "RECOVERY";
@@ -76,6 +78,9 @@ pub struct Tries {
     pub began_us: u64,
     /// The earliest time of the failure that an operator has given.
     pub failed_us: Option<u64>,
+    /// See [`Recovery::failed_precision_us`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_precision_us: Option<u64>,
     /// The last sign of life of the cluster that failed.
     pub last_sign_us: u64,
     /// If the data comes from one of them: what that one had kept.
@@ -125,6 +130,9 @@ pub struct Recovery {
     pub ahead_us: u64,
     /// When the old cluster failed, if the operator has said so.
     pub failed_us: Option<u64>,
+    /// The precision of that time, unless its value [implies it](FailureTime::new).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_precision_us: Option<u64>,
     /// When the restore or the promotion began.
     pub began_us: u64,
     /// When it ended.
@@ -180,7 +188,7 @@ pub struct Recovery {
 pub struct Achieved {
     /// `None` if not even an upper bound is known.
     pub ms: Option<u64>,
-    /// Whether the true value may be lower: the time of the failure is not known, or the clients may have been idle for long enough
+    /// Whether the true value may be lower: the time of the failure is not known exactly, or the clients may have been idle for long enough
     /// to decide the verdict.
     pub is_upper_bound: bool,
     /// What is proved as a lower bound.
@@ -204,22 +212,49 @@ impl Achieved {
     }
 }
 
-fn earliest(a: Option<u64>, b: Option<u64>) -> Option<u64> {
+fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
     a.into_iter().chain(b).min()
 }
 
+impl Tries {
+    fn failure(&self) -> Option<FailureTime> {
+        Some(FailureTime::new(self.failed_us?, self.failed_precision_us))
+    }
+}
+
 impl Recovery {
+    /// When the old cluster failed, if the operator has said so.
+    #[must_use]
+    pub fn failure(&self) -> Option<FailureTime> {
+        Some(FailureTime::new(self.failed_us?, self.failed_precision_us))
+    }
+
+    /// Sets that.
+    #[must_use]
+    pub fn with_failure(self, time: Option<FailureTime>) -> Self {
+        Self {
+            failed_us: time.map(|time| time.us),
+            failed_precision_us: time.and_then(FailureTime::stated_precision_us),
+            ..self
+        }
+    }
+
+    /// The earliest and the latest moment that the operator can have meant. The failure came before its recovery.
+    fn failed_between(&self) -> Option<(u64, u64)> {
+        self.failure().map(|time| (time.us, time.latest_us(self.began_us)))
+    }
+
     /// Returns the record with the times of the whole outage, which began before its first try.
     #[must_use]
     pub fn whole(self) -> Self {
         let Some(tries) = &self.tries else { return self };
         let kept_until_us = self.kept_until_us.min(tries.kept_until_us.unwrap_or(u64::MAX));
+        let failure = earliest(self.failure(), tries.failure());
         Self {
             began_us: self.began_us.min(tries.began_us),
-            failed_us: earliest(self.failed_us, tries.failed_us),
             last_sign_us: tries.last_sign_us.max(kept_until_us),
             kept_until_us,
-            ..self
+            ..self.with_failure(failure)
         }
     }
 
@@ -239,10 +274,12 @@ impl Recovery {
         if is_source {
             self.lost = self.lost.max(earlier.lost);
         }
+        let failure = earliest(earlier.failure(), later.failure());
         self.tries = Some(Tries {
             timelines: [vec![earlier.timeline.to_string()], later.timelines].concat(),
             began_us: earlier.began_us,
-            failed_us: earliest(earlier.failed_us, later.failed_us),
+            failed_us: failure.map(|time| time.us),
+            failed_precision_us: failure.and_then(FailureTime::stated_precision_us),
             last_sign_us: earlier.last_sign_us,
             kept_until_us: later.kept_until_us.or(is_source.then_some(earlier.kept_until_us)),
         });
@@ -279,9 +316,11 @@ impl Recovery {
     pub fn rpo(&self) -> Achieved {
         let active = self.corrected(self.last_active_us());
         // After an accident, the old cluster goes on, and its later writes are lost, too.
-        let failed = self.failed_us.filter(|failed| active.is_some_and(|at| at <= failed.saturating_add(SLACK_US)));
+        let failed = self.failed_between().filter(|(_, to)| active.is_some_and(|at| at <= to.saturating_add(SLACK_US)));
         let end = active.and_then(|active| match failed {
-            Some(failed) => Some(failed.max(active)),
+            Some((_, to)) if active <= to => Some(to),
+            // The time is a little too early, so later writes may be lost, too.
+            Some((_, to)) => Some(to.saturating_add(SLACK_US).min(self.began_us).max(active)),
             None if active <= self.began_us => Some(self.began_us),
             None => self.successor_us.map(|decided| decided.max(active)),
         });
@@ -289,11 +328,10 @@ impl Recovery {
         let kept_us = self.kept_until_us.min(self.lost.map_or(u64::MAX, |lost| lost.first_us));
         let us = end.zip(self.corrected(kept_us)).map(|(end, kept)| end.saturating_sub(kept));
         // Until a lost write is found, the clients may have been idle.
-        let proved_us = self.lost.map_or(0, |lost| match us.filter(|_| failed.is_some()) {
-            Some(us) => us.saturating_sub(lost.first_us - kept_us),
-            None => self.last_active_us().saturating_sub(lost.first_us),
-        });
-        Achieved::new(proved_us, us, failed.is_none(), self.rpo_objective_ms)
+        let earliest_end_us =
+            failed.map_or(0, |(from, _)| from.saturating_add(self.ahead_us)).max(self.last_active_us());
+        let proved_us = self.lost.map_or(0, |lost| earliest_end_us.saturating_sub(lost.first_us));
+        Achieved::new(proved_us, us, failed.is_none_or(|(from, _)| end != Some(from)), self.rpo_objective_ms)
     }
 
     /// When the outage began, or the earliest time at which it can have begun.
@@ -314,10 +352,12 @@ impl Recovery {
     pub fn rto(&self) -> Achieved {
         let us = self.outage_to_us().zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
         let stopped = self.corrected(self.last_sign_us).filter(|sign| *sign <= self.began_us && self.is_archive_read);
-        let latest_start = self.failed_us.or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
+        let failed = self.failed_between();
+        let latest_start =
+            failed.map(|(_, to)| to).or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
         let earliest_end = self.ready_us.or(self.overdue_us).max(self.successor_us).unwrap_or(0).max(self.serving_us);
         let at_least_us = latest_start.map_or(0, |start| earliest_end.saturating_sub(start));
-        Achieved::new(at_least_us, us, self.failed_us.is_none(), self.rto_objective_ms)
+        Achieved::new(at_least_us, us, failed.is_none_or(|(from, to)| from < to), self.rto_objective_ms)
     }
 
     /// Whether a record that another node has kept aside belongs to what this recovery has lost.
@@ -331,6 +371,7 @@ impl Recovery {
     pub fn merge(&mut self, other: &Self) {
         self.ready_us = earliest(self.ready_us, other.ready_us);
         self.overdue_us = self.overdue_us.max(other.overdue_us);
+        self.failed_precision_us = self.failed_precision_us.max(other.failed_precision_us);
         self.notes_ready |= other.notes_ready;
         self.tries = self.tries.take().max(other.tries.clone());
         self.old_end = self.old_end.max(other.old_end);
@@ -391,9 +432,17 @@ impl Repository {
     /// Those of [`Repository::check_present`], or an error of the store.
     pub async fn add_recovery(&self, recovery: &Recovery) -> Result<()> {
         self.check_present(recovery.cluster).await?;
-        let doc = RecoveryDoc { format: FORMAT, recovery: Recovery { keeps: None, ..recovery.clone() } };
-        let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
-        create_document(&self.access().await?, &name, &doc).await.map(drop)
+        let whole = Recovery { keeps: None, ..recovery.clone() };
+        // Releases up to 0.7.0 skip a version that states a precision, so they get one without it.
+        let tries = whole.tries.clone().map(|tries| Tries { failed_precision_us: None, ..tries });
+        let plain =
+            Some(Recovery { failed_precision_us: None, tries, ..whole.clone() }).filter(|plain| *plain != whole);
+        for recovery in [whole].into_iter().chain(plain) {
+            let doc = RecoveryDoc { format: FORMAT, recovery };
+            let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
+            create_document(&self.access().await?, &name, &doc).await?;
+        }
+        Ok(())
     }
 
     /// Returns the records of all recoveries, oldest first, and why some objects cannot be read.
@@ -426,6 +475,7 @@ mod tests {
         Recovery {
             kept_until_us: 100 * S,
             last_sign_us: 100 * S,
+            failed_precision_us: Some(0),
             began_us: 145 * S,
             ended_us: 150 * S,
             serving_us: 155 * S,
@@ -512,6 +562,27 @@ mod tests {
         ] {
             assert_eq!([shown(recovery.rpo()), shown(recovery.rto())], [rpo, rto], "{what}");
         }
+    }
+
+    #[test]
+    fn the_bounds_hold_for_every_moment_that_a_typed_time_can_mean() {
+        for precision_us in [S, 60 * S] {
+            for true_us in (100 * S + 1000..145 * S).step_by(300_000) {
+                let typed = FailureTime { us: true_us - true_us % precision_us, precision_us };
+                let lost = Some(Lost { writes: 1, first_us: 100 * S, last_us: 100 * S });
+                let mut second_try = Recovery { lost, ..restore() };
+                second_try.add_try(&restore().with_failure(Some(typed)));
+                for r in [Recovery { lost, ..restore() }.with_failure(Some(typed)), second_try.whole()] {
+                    for (achieved, us) in [(r.rpo(), true_us - 100 * S), (r.rto(), 160 * S - true_us)] {
+                        let bounds = achieved.at_least_ms * 1000..=achieved.ms.unwrap() * 1000;
+                        assert!(bounds.contains(&us) && achieved.is_upper_bound, "{true_us}: {achieved:?}");
+                        assert!(bounds.end() - bounds.start() <= precision_us, "{true_us}: {achieved:?}");
+                    }
+                }
+            }
+        }
+        let too_early = restore().with_failure(Some(FailureTime { us: 99 * S, precision_us: 0 }));
+        assert_eq!(shown(too_early.rpo()), "<1 met");
     }
 
     #[test]

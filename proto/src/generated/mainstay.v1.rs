@@ -3494,6 +3494,9 @@ pub struct PromoteRequest {
     /// When the old cluster failed, in microseconds since the Unix epoch, or 0 if that is not known. It is only recorded.
     #[prost(uint64, tag = "4")]
     pub failed_at_us: u64,
+    /// How much later it may have failed. Without this, a whole minute or second stands for all of it, and other times are exact.
+    #[prost(uint64, optional, tag = "5")]
+    pub failed_at_precision_us: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
@@ -3642,6 +3645,9 @@ pub struct CreateBackupProgress {
     pub gap_first: u64,
     #[prost(uint64, tag = "8")]
     pub gap_last: u64,
+    /// Why the backup waits, written for users. Otherwise empty.
+    #[prost(string, tag = "9")]
+    pub waiting: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaitArchivedRequest {}

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_backup::owner::succession::IDLE_MAX;
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_backup::{Error, Key, Repository, Target, plan};
@@ -38,7 +39,7 @@ pub struct Options {
     /// Without these, the objectives that the cluster has stored apply.
     pub rpo_seconds: Option<f64>,
     pub rto_seconds: Option<f64>,
-    pub failed_at: Option<u64>,
+    pub failed_at: Option<FailureTime>,
     /// A client for `--endpoints`, where the backed-up cluster may be running.
     pub cluster: Option<Client>,
 }
@@ -145,7 +146,7 @@ async fn report_on(options: &Options, progress: Progress<'_>) -> anyhow::Result<
     result.rpo.objective_s = options.rpo_seconds;
     result.rto.objective_s = options.rto_seconds;
     report.verdict = match measure(options, &scratch, &mut result, progress).await {
-        Ok(()) => judge(&mut result),
+        Ok(()) => judge(&mut result, options.failed_at.map_or(0.0, |time| time.precision_us as f64 / 1e6)),
         Err(e) => {
             result.is_only_listed = result.lsn.is_none() && !is_fault_of(&repository, &e).await;
             result.reasons.push(format!("{e:#}"));
@@ -281,7 +282,7 @@ fn note_restore(options: &Options, printed: &Printed, listed_s: f64, result: &mu
     let age_at = |at_s: f64| (at_s - newest_s >= -CLOCK_SLACK_S).then(|| (at_s - newest_s).max(0.0));
     result.age_s = age_at(listed_s);
     (result.rpo_basis, result.rpo.measured_s) = match options.failed_at {
-        Some(us) => (Basis::FailedAt, age_at(us as f64 / 1e6)),
+        Some(time) => (Basis::FailedAt, age_at(time.latest_us(now_us()) as f64 / 1e6)),
         None => (Basis::Age, result.age_s),
     };
     result.rpo.objective_s = options.rpo_seconds.or(printed.rpo_objective_s);
@@ -314,13 +315,14 @@ async fn count_keys(client: &Client) -> anyhow::Result<u64> {
     }
 }
 
-/// Compares the measurements with the objectives, and adds the reasons for all that is not met.
-fn judge(result: &mut RestoreReport) -> Verdict {
+/// Compares the measurements with the objectives, and adds the reasons for all that is not met. The failure may have been up to
+/// `precision_s` earlier than the measurement assumes.
+fn judge(result: &mut RestoreReport, precision_s: f64) -> Verdict {
     let RestoreReport { rpo, rpo_basis, rto, reasons, .. } = result;
     let found = |age: f64, objective| match rpo_basis {
         Basis::Cluster => format!("the restore lacks a write that was {age:.1} s old, and the RPO is {objective} s"),
         Basis::FailedAt => {
-            format!("the newest restorable write was {age:.1} s old at the failure, and the RPO is {objective} s")
+            format!("the newest restorable write was up to {age:.1} s old at the failure, and the RPO is {objective} s")
         }
         Basis::Age => format!("the newest restorable write is {age:.1} s old, and the RPO is {objective} s"),
     };
@@ -338,7 +340,9 @@ fn judge(result: &mut RestoreReport) -> Verdict {
         }
         (_, None) => reasons.push("there is no RPO to check; give --rpo-seconds, or set recovery.rpo".into()),
         (Some(age), Some(objective)) if age <= objective => rpo.is_met = Some(true),
-        (Some(age), Some(objective)) if *rpo_basis != Basis::Cluster && age <= objective + IDLE_MAX.as_secs_f64() => {
+        (Some(age), Some(objective))
+            if *rpo_basis != Basis::Cluster && age - precision_s <= objective + IDLE_MAX.as_secs_f64() =>
+        {
             let idle = format!(
                 "an idle cluster writes only every {} s, so it is possible that nothing is missing",
                 IDLE_MAX.as_secs()
@@ -376,7 +380,7 @@ mod tests {
     fn only_what_is_measured_and_within_its_objective_passes() {
         let verdict = |rpo: [Option<f64>; 2], rto: [Option<f64>; 2]| {
             let check = |[measured_s, objective_s]: [Option<f64>; 2]| Check { objective_s, measured_s, is_met: None };
-            judge(&mut RestoreReport { rpo: check(rpo), rto: check(rto), ..RestoreReport::default() })
+            judge(&mut RestoreReport { rpo: check(rpo), rto: check(rto), ..RestoreReport::default() }, 0.0)
         };
         let good = [Some(1.0), Some(5.0)];
         assert_eq!(verdict(good, good), Verdict::Pass);

@@ -12,7 +12,7 @@ use anyhow::Context;
 use clap::{ArgGroup, Args};
 use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
 use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
-use mainstay_backup::evidence::recovery::Recovery;
+use mainstay_backup::evidence::recovery::{FailureTime, Recovery};
 use mainstay_backup::restore::Phase;
 use mainstay_backup::restore::plan::{Answer, plan_with_versions};
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan, plan_keys};
@@ -109,9 +109,9 @@ pub struct RestoreArgs {
     #[arg(long)]
     new_cluster: bool,
     /// When the old cluster failed; without it, the recorded RPO and RTO are upper bounds
-    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure_time, allow_hyphen_values = true)]
     #[arg(conflicts_with_all = ["new_cluster", "prefix"])]
-    failed_at: Option<u64>,
+    failed_at: Option<FailureTime>,
     /// Leave the tables in the repository: the node starts at once, and fetches them while it runs
     #[arg(long, conflicts_with = "repository_at")]
     instant: bool,
@@ -378,7 +378,8 @@ async fn restore(
     if !args.new_cluster {
         leave_record(
             data,
-            Recovery { failed_us: args.failed_at, began_us, ..Recovery::of_restore(&plan, &restored, time::now_us()) },
+            Recovery { began_us, ..Recovery::of_restore(&plan, &restored, time::now_us()) }
+                .with_failure(args.failed_at),
             settings.as_ref(),
         );
     }
@@ -423,7 +424,9 @@ fn newest_settings(
 /// Completes the record of the recovery for the node. A restore must not fail because of it.
 fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
     // A cluster still archives while its clients are cut off, so such a time may be right.
-    if let Some(us) = recovery.failed_us.filter(|us| us.saturating_add(1_000_000) < recovery.kept_until_us) {
+    if let Some(FailureTime { us, precision_us }) = recovery.failure()
+        && us.saturating_add(precision_us.max(1_000_000)) < recovery.kept_until_us
+    {
         output::eprint(format!(
             "warning: the restored data has writes from after --failed-at {}, and the RTO will count from then; if that time is \
              wrong, restore again before you start the node",

@@ -8,6 +8,7 @@ mod prefer_zones;
 mod votes;
 
 use clap::{Args, Subcommand};
+use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_client::LossPolicy;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::{check_bound, parse_loss, parse_max_lag};
@@ -184,9 +185,9 @@ pub struct PromoteArgs {
     #[arg(long, value_name = "ID,…", value_delimiter = ',')]
     destroyed: Vec<u64>,
     /// When the old primary or cluster failed; without it, the recorded RPO and RTO are upper bounds
-    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure_time, allow_hyphen_values = true)]
     #[arg(conflicts_with = "exercise")]
-    failed_at: Option<u64>,
+    failed_at: Option<FailureTime>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -447,7 +448,8 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
             accept_loss: args.accept_loss || args.failed_at.is_some(),
             destroyed: args.destroyed.clone(),
             exercise: false,
-            failed_at_us: args.failed_at.unwrap_or(0),
+            failed_at_us: args.failed_at.map_or(0, |time| time.us),
+            failed_at_precision_us: args.failed_at.map(|time| time.precision_us),
         };
         match client.promote_with_notes(&addr, request).await {
             Ok((p, notes)) => {

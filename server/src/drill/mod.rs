@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::{DrillReport, create_dir, html, table};
 use mainstay_drill::scenario::{modes, two_sites};
@@ -180,8 +181,8 @@ struct BackupsArgs {
     #[arg(long, value_name = "ID", value_parser = mainstay_node::config::parse_timeline)]
     timeline: Option<mainstay_engine::TimelineId>,
     /// If the cluster is gone: when it failed. The RPO is then the age of the newest write at that time
-    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
-    failed_at: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure_time, allow_hyphen_values = true)]
+    failed_at: Option<FailureTime>,
 }
 
 /// Accepts the names of these values, and lists them in the help.

@@ -104,7 +104,9 @@ impl Described {
     #[must_use]
     pub fn lines(&self) -> Vec<(&'static str, String)> {
         let r = &self.record;
-        let typed = |us| format!("{}, as an operator has typed it with --failed-at", utc_seconds(us));
+        let precision_ms = r.failure().map(|time| time.precision_us / 1000).filter(|ms| *ms > 1000);
+        let later = precision_ms.map(|ms| format!(" or up to {} later", millis(ms))).unwrap_or_default();
+        let typed = |us| format!("{}{later}, as an operator has typed it with --failed-at", utc_seconds(us));
         let tries = r.tries.as_ref().map_or(0, |tries| tries.timelines.len());
         let (began, ended) = if r.method == Method::Restore {
             (if tries > 0 { "first restore began" } else { "restore began" }, Some(r.ended_us))

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{FailureTime, Method, Recovery};
 use mainstay_backup::owner::Keeps;
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_engine::Epoch;
@@ -227,11 +227,11 @@ impl Node {
     /// # Errors
     /// Those of [`Cluster::force`], or of the standby.
     pub async fn promote(&self, request: v1::PromoteRequest) -> Result<Forced, Failure> {
-        let v1::PromoteRequest { accept_loss, destroyed, exercise, failed_at_us } = request;
-        let failed_us = Some(failed_at_us).filter(|us| *us > 0);
+        let v1::PromoteRequest { accept_loss, destroyed, exercise, failed_at_us, failed_at_precision_us } = request;
+        let failed_at = (failed_at_us > 0).then(|| FailureTime::new(failed_at_us, failed_at_precision_us));
         match self.archive.standby() {
             Some(standby) => {
-                let (epoch, mut notes) = standby.promote(&self.driver, exercise, failed_us).await?;
+                let (epoch, mut notes) = standby.promote(&self.driver, exercise, failed_at).await?;
                 if !exercise {
                     notes.extend(self.archive.settings.lacking(standby.old_settings()));
                 }
@@ -251,7 +251,7 @@ impl Node {
                 };
                 let mut notes = Vec::new();
                 if let Some(store) = recorded {
-                    let begun = self.begin_recovery(store, failed_us);
+                    let begun = self.begin_recovery(store, failed_at);
                     notes.extend(promotion::catch_up(&self.archive.settings, &self.driver, store).await);
                     leave_record(store, begun).await;
                 }
@@ -270,7 +270,7 @@ impl Node {
     }
 
     /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
-    fn begin_recovery(&self, store: &Store, failed_us: Option<u64>) -> Recovery {
+    fn begin_recovery(&self, store: &Store, failed_at: Option<FailureTime>) -> Recovery {
         let (began_us, time_us) = (self.host.now_us(), store.time().0);
         let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
         let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
@@ -281,9 +281,8 @@ impl Node {
             kept_until_us: followed_us,
             last_sign_us: followed_us,
             ahead_us: time_us.saturating_sub(began_us),
-            failed_us,
             began_us,
-            ..Recovery::default()
+            ..Recovery::default().with_failure(failed_at)
         }
     }
 

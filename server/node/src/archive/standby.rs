@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{FailureTime, Method, Recovery};
 use mainstay_backup::owner::Keeps;
 use mainstay_backup::owner::succession::QUIET_TIME;
 use mainstay_backup::restore::Phase;
@@ -360,7 +360,7 @@ impl Standby {
         &self,
         driver: &Driver,
         is_exercise: bool,
-        failed_us: Option<u64>,
+        failed_at: Option<FailureTime>,
     ) -> Result<(Epoch, Vec<String>), Failure> {
         // Opening the data takes a moment after a start.
         let mut ready = driver.ready();
@@ -372,7 +372,7 @@ impl Standby {
         let this = self.clone();
         let promoting = mainstay_tasks::spawn(async move {
             this.progress().promotions += 1;
-            let promoted = this.take_over(store, is_exercise, failed_us).await;
+            let promoted = this.take_over(store, is_exercise, failed_at).await;
             this.progress().promotions -= 1;
             promoted
         });
@@ -386,7 +386,7 @@ impl Standby {
         &self,
         store: Arc<Store>,
         is_exercise: bool,
-        failed_us: Option<u64>,
+        failed_at: Option<FailureTime>,
     ) -> Result<(Epoch, Vec<String>), Failure> {
         let began_us = self.inner.env.clock.wall().0;
         let _appending = self.inner.appending.lock().await;
@@ -409,9 +409,8 @@ impl Standby {
                     method: Method::Standby,
                     keeps: Some(Keeps::All),
                     source,
-                    failed_us,
                     began_us,
-                    ..Recovery::default()
+                    ..Recovery::default().with_failure(failed_at)
                 },
             )
             .await;

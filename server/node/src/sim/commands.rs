@@ -190,7 +190,7 @@ impl World {
         let (status, began_us) = (self.status(&[n]).await, now_us());
         self.ledger.lock().recovering_us = Some(began_us);
         let (destroyed, failed_at_us) = (destroyed.to_vec(), failed_us.unwrap_or(0));
-        let request = v1::PromoteRequest { accept_loss: true, destroyed, exercise: false, failed_at_us };
+        let request = v1::PromoteRequest { accept_loss: true, destroyed, failed_at_us, ..Default::default() };
         let asked = self.ask(n, async |live| live.node.promote(request).await.map_err(|e| e.to_string()));
         let forced = ends("promote", async { asked.await.ok_or("the node is down")? }).await?;
         if sees_other_cluster(&status) {

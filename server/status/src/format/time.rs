@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::civil::{Date, Time};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, SpanRelativeTo, Timestamp};
+use mainstay_backup::evidence::recovery::FailureTime;
 
 /// A position in the past: an LSN or a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +71,56 @@ pub fn warning(text: &str) -> Option<String> {
 pub fn parse_failure(text: &str) -> Result<u64, String> {
     let us = parse_moment(text)?;
     if us > now_us() { Err(format!("{} is in the future; check the time zone", utc_seconds(us))) } else { Ok(us) }
+}
+
+/// As [`parse_failure`], with the precision of the text.
+///
+/// # Errors
+/// Returns the accepted forms.
+pub fn parse_failure_time(text: &str) -> Result<FailureTime, String> {
+    // Reports show nothing finer than a millisecond.
+    let precision_us = Some(precision_us(text.trim())).filter(|us| *us > 1000).unwrap_or(0);
+    Ok(FailureTime { us: parse_failure(text)?, precision_us })
+}
+
+/// Returns the smallest unit that a valid time names.
+fn precision_us(text: &str) -> u64 {
+    const SECOND: u64 = 1_000_000;
+    let after = |decimals: usize| (0..decimals).fold(SECOND, |us, _| us / 10);
+    let number = text.trim_start_matches('@');
+    if unix_time(number).is_some() {
+        return after(number.bytes().filter(u8::is_ascii_digit).count() - 10);
+    }
+    let is_clock = |c: char| c.is_ascii_digit() || matches!(c, ':' | '.' | ',');
+    // A sign before it makes a clock the offset of a zone.
+    if let Some((_, rest)) =
+        text.split_once(':').filter(|(before, _)| !before.trim_end_matches(is_clock).ends_with(['+', '-']))
+    {
+        let rest = rest.split(|c| !is_clock(c)).next().unwrap_or_default();
+        let decimals = rest.split_once(['.', ',']).map_or(0, |(_, decimals)| decimals.len());
+        return if rest.contains(':') { after(decimals) } else { 60 * SECOND };
+    }
+    if let Some(span) = mainstay_backup::duration::span(text) {
+        let (hours, days) = (span.get_hours().into(), (span.get_days() + span.get_weeks()).into());
+        let units = [
+            (span.get_milliseconds(), 0),
+            (span.get_seconds(), 1),
+            (span.get_minutes(), 60),
+            (hours, 3600),
+            (days, 86_400),
+        ];
+        return units.into_iter().find(|(count, _)| *count != 0).map_or(0, |(_, seconds)| seconds * SECOND);
+    }
+    match text.split_once(['T', 't', ' ']).filter(|_| text.parse::<Timestamp>().is_ok()) {
+        // A compact time, such as 20261123T1000Z.
+        Some((_, clock)) => match clock.bytes().take_while(u8::is_ascii_digit).count() {
+            2 => 3600 * SECOND,
+            4 => 60 * SECOND,
+            _ => SECOND,
+        },
+        None if text.starts_with('@') || text.eq_ignore_ascii_case("now") => 0,
+        None => 86_400 * SECOND,
+    }
 }
 
 fn parse_moment_at(text: &str, now: Timestamp) -> Result<u64, String> {
@@ -384,5 +435,24 @@ mod tests {
     #[test]
     fn a_time_out_of_range_prints_as_a_number() {
         assert_eq!(utc(u64::MAX), format!("@{}", u64::MAX));
+    }
+
+    #[test]
+    fn the_time_of_a_failure_is_as_precise_as_its_text() {
+        for (ms, texts) in [
+            (0, &["now", "@1700000000123456", "2023-11-14T10:00:00.000Z", "500ms ago"][..]),
+            (100, &["2023-11-14T10:00:00.5Z", "@1700000000.5"]),
+            (
+                1000,
+                &["2023-11-14T10:00:00Z", "@1700000040", "1m 30s", "14/Nov/2023:10:00:00 +0100", "20231114T100000Z"],
+            ),
+            (60_000, &["2023-11-14 10:00 UTC", "yesterday 3:12+05:30", "5 minutes ago", "-60m", "20231114T1000Z"]),
+            (3_600_000, &["2h"]),
+            (86_400_000, &["yesterday", "2023-11-14", "2023-11-14 +02:00", "2 days ago"]),
+        ] {
+            for text in texts {
+                assert_eq!(parse_failure_time(text).map(|time| time.precision_us), Ok(ms * 1000), "{text}");
+            }
+        }
     }
 }

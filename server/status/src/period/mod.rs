@@ -399,6 +399,7 @@ mod tests {
             kept_until_us: 500 * S,
             last_sign_us: 500 * S,
             failed_us: failed.map(|s| s * S),
+            failed_precision_us: Some(0),
             lost: Some(Lost { writes: 1, first_us: 500 * S, last_us: 500 * S }),
             began_us: 570 * S,
             ended_us: 571 * S,
