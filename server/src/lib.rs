@@ -12,6 +12,7 @@ mod drill;
 mod failure;
 mod guess;
 mod help;
+mod incomplete;
 mod inspect;
 mod link;
 mod notation;
@@ -238,8 +239,8 @@ pub fn main() -> ExitCode {
 fn explain(e: &clap::Error) -> ExitCode {
     let format = if wants_json() { Format::Json } else { Format::Table };
     let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
-    if e.use_stderr() && restore::prints_keys(&args) {
-        restore::mark_output_as_incomplete();
+    if e.use_stderr() && incomplete::prints_keys(&args) {
+        incomplete::mark_output();
     }
     if let Some(hint) = guess::hint(e, &args) {
         return failure::report(&hint.into(), format);

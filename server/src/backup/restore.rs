@@ -36,7 +36,6 @@ use crate::drill::signals::interruptible;
 use crate::failure::Hint;
 use crate::output::{self, Format};
 use crate::progress::Progress;
-pub(crate) use keys::{mark_output_as_incomplete, prints_keys};
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
@@ -284,7 +283,7 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Ex
         None => keys::in_temporary_directory(async |data| until_interrupted(global, args, data).await).await,
     };
     if done.is_err() && prints_keys {
-        keys::mark_output_in_time().await;
+        crate::incomplete::mark_output_in_time().await;
     }
     done
 }

@@ -5,7 +5,6 @@
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoredKeys, restore_keys};
@@ -20,31 +19,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::data::export::write_put;
-use crate::data::import::INCOMPLETE;
 use crate::output;
-
-/// Maximum wait for the reader of the output after a failure.
-const MARK_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Whether a command line that cannot be parsed was meant to print restored keys.
-pub(crate) fn prints_keys(args: &[String]) -> bool {
-    let command = args.iter().skip_while(|arg| *arg != "restore");
-    command.skip(1).any(|arg| arg == "--prefix" || arg.starts_with("--prefix="))
-}
-
-/// Ends the output with the line that every import rejects.
-pub(crate) fn mark_output_as_incomplete() {
-    // The reader may be gone.
-    let _ = writeln!(std::io::stdout(), "{INCOMPLETE}");
-}
-
-/// Does that unless the reader takes nothing, or the user presses Ctrl-C once more.
-pub(super) async fn mark_output_in_time() {
-    tokio::select! {
-        _ = tokio::time::timeout(MARK_TIMEOUT, spawn_blocking(mark_output_as_incomplete)) => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-}
 
 /// Runs a restore in a new directory that only this user can read, and removes that whatever the result is.
 pub(super) async fn in_temporary_directory(
