@@ -226,7 +226,10 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return failure::report(&anyhow::Error::new(e).context("cannot start worker threads"), format),
     };
-    let result = runtime.block_on(run(cli));
+    let is_export = matches!(cli.command, Command::Export(_))
+        || matches!(&cli.command, Command::Cluster(cluster) if cluster.is_export());
+    let running = Box::pin(run(cli));
+    let result = if is_export { runtime.block_on(incomplete::guard(running)) } else { runtime.block_on(running) };
     // Do not wait for a thread that is blocked reading stdin.
     runtime.shutdown_background();
     match result {

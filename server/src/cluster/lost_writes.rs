@@ -41,7 +41,7 @@ pub struct LostWritesArgs {
     files: Vec<String>,
     /// Print the writes as JSON Lines, in the format that `mainstay import` reads
     #[arg(long)]
-    export: bool,
+    pub(super) export: bool,
 }
 
 #[derive(Serialize)]

@@ -77,6 +77,11 @@ Examples:
 }
 
 impl ClusterCommand {
+    /// Whether the command prints keys for an import.
+    pub(crate) const fn is_export(&self) -> bool {
+        matches!(self, Self::LostWrites(args) if args.export)
+    }
+
     /// Whether the command changes whichever cluster answers first.
     pub(crate) const fn needs_one_cluster(&self) -> bool {
         match self {

@@ -97,7 +97,7 @@ fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64
     whole.map(Some).ok_or_else(|| D::Error::custom(format!("{number} is not a whole number of at least 0")))
 }
 
-/// The last line of a restore that has failed. No release knows its field, so every `import` rejects it.
+/// The last line of an export or a restore that has failed. No release knows its field, so every `import` rejects it.
 pub(crate) const INCOMPLETE: &str = r#"{"error":"the restore has failed, so this output is incomplete"}"#;
 
 /// Parses a line of JSON. Returns `None` if the record has expired.
@@ -105,7 +105,9 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
     match line.trim() {
         "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
         "{" => return Err("each object must be on one line; use `jq -c . FILE | mainstay import -`".to_owned()),
-        INCOMPLETE => return Err("the restore that printed this input has failed, so keys are missing".to_owned()),
+        INCOMPLETE => {
+            return Err("the export or the restore that printed this input has failed, so keys are missing".to_owned());
+        }
         line if line.starts_with('[') => return Err(other_format(line).unwrap_or_default()),
         _ => {}
     }

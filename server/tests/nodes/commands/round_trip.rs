@@ -1,5 +1,6 @@
 //! Every key, value and expiry that a client can write survives `export | import`.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -7,8 +8,9 @@ use futures::TryStreamExt;
 use mainstay_client::{Client, Entry, Metadata, Scan, Write};
 use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use mainstay_engine::rng::{Rng, SeededRng};
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{BINARY, PATIENCE, Scratch, TestNode};
+use crate::support::{BINARY, PATIENCE, Scratch, TestNode, check_refusal};
 
 type Record = (Vec<u8>, Vec<u8>, Option<Duration>);
 
@@ -110,4 +112,33 @@ async fn random_records_survive_an_export_and_an_import() {
 async fn the_longest_line_of_an_export_can_be_imported() {
     check(&Scratch::new(), vec![(vec![0; KEY_BYTES_MAX], vec![0; VALUE_BYTES_MAX], Some(Duration::from_secs(3600)))])
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_import_of_a_failed_export_fails() {
+    let scratch = Scratch::new();
+    let [mut source, mut target] = [1, 2].map(|id| TestNode::new(&scratch, id, &[]));
+    source.start();
+    target.start();
+    let client = Client::builder().endpoints([source.client.clone()]).timeout(PATIENCE).connect().unwrap();
+    // That is more than all buffers on the way hold.
+    for n in 0..120 {
+        client.put(format!("k/{n}"), vec![b'x'; 500_000]).await.unwrap();
+    }
+    for cause in ["a wrong flag", "SIGTERM", "a crash", "no node"] {
+        let timeout = if cause == "a wrong flag" { "soon" } else { "5s" };
+        let args = ["export", "--endpoints", &source.client, "--timeout", timeout];
+        let mut export = Command::new(BINARY).args(args).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(export.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let first = lines.next().unwrap();
+        match cause {
+            "SIGTERM" => kill_process(Pid::from_child(&export), Signal::TERM).unwrap(),
+            "a crash" => source.kill(),
+            _ => {}
+        }
+        let file = scratch.join("end.jsonl");
+        std::fs::write(&file, lines.last().unwrap_or(first)).unwrap();
+        assert!(!export.wait().unwrap().success(), "{cause}");
+        check_refusal(&target.run(&["import", file.to_str().unwrap()]), cause, 1, &["keys are missing"]);
+    }
 }
