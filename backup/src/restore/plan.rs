@@ -166,6 +166,9 @@ pub struct RestorePlan {
     /// The one of `problems` which says that the versions in the bucket show a longer log.
     #[serde(skip)]
     pub lost_end: Option<String>,
+    /// The one of `notes` which says that this could not be checked.
+    #[serde(skip)]
+    pub unchecked_end: Option<String>,
     /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.
     #[serde(skip)]
     pub closed_fence: Option<u64>,
@@ -175,6 +178,15 @@ pub struct RestorePlan {
 }
 
 impl RestorePlan {
+    /// Returns the notes and the problems, each after the word `note` or `warning`.
+    pub fn remarks(&self) -> impl Iterator<Item = (&'static str, &String)> {
+        let notes = self
+            .notes
+            .iter()
+            .map(|note| (if self.unchecked_end.as_ref() == Some(note) { "warning" } else { "note" }, note));
+        notes.chain(self.problems.iter().map(|problem| ("warning", problem)))
+    }
+
     /// Returns the number of bytes to download.
     #[must_use]
     pub fn fetch_bytes(&self) -> u64 {
@@ -232,8 +244,7 @@ impl fmt::Display for RestorePlan {
         if let Some(newer) = self.newer_timeline {
             write!(f, "\n  note      timeline {newer} is newer")?;
         }
-        self.notes.iter().try_for_each(|note| write!(f, "\n  note      {note}"))?;
-        self.problems.iter().try_for_each(|p| write!(f, "\n  warning   {p}"))
+        self.remarks().try_for_each(|(level, text)| write!(f, "\n  {level:<9} {text}"))
     }
 }
 
@@ -340,6 +351,7 @@ impl RestorePlan {
                         target_kind: self.target_kind,
                         prefix: self.prefix.clone(),
                         time_offset_us: self.time_offset_us,
+                        unchecked_end: self.unchecked_end.clone(),
                         closed_fence: self.closed_fence,
                         newer_timeline: self.newer_timeline,
                         ..plan

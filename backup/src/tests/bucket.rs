@@ -18,8 +18,10 @@ use crate::error::{Error, StoreKind};
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::{Access, RetryPolicy};
+use crate::restore::plan::{Target, plan_with_versions};
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
 use crate::upkeep::prune::prune;
+use crate::upkeep::verify::verify;
 use crate::upload::archive::{Archiver, ArchiverHandle, ArchiverState};
 
 /// An archiver that runs until this is dropped.
@@ -215,7 +217,7 @@ async fn a_repository_is_tested_pruned_and_restored_in_any_store() {
         let pruned = prune(&repository, None, &"1d".parse().unwrap(), false).await.unwrap();
         assert_eq!(pruned.log.objects > 0, has_garbage);
     }
-    assert_eq!(crate::verify(&repository, 1.0, |_, _| ()).await.unwrap().findings, []);
+    assert_eq!(verify(&repository, 1.0, |_, _| ()).await.unwrap().findings, []);
     assert_eq!(restore_latest(&repository).await.unwrap(), 40);
 }
 
@@ -258,4 +260,25 @@ async fn the_used_lsn_needs_only_the_newest_base_backup() {
     let before = bucket.requests().len();
     assert_eq!(repository.used_lsn().await.unwrap(), Lsn(15));
     assert_eq!(bucket.requests()[before..].iter().filter(|r| r.object().starts_with("p/base/")).count(), 1);
+}
+
+#[tokio::test]
+async fn a_restore_warns_if_it_cannot_look_for_deleted_log() {
+    let bucket = Bucket::start();
+    let repository = in_bucket(&bucket, "p");
+    let history = History::new().epoch(1, 20);
+    archive_into(&repository, &history, WRITER).await;
+    base(&repository, &history, 10, WRITER).await;
+    for (status, code, says) in
+        [(403, "AccessDenied", "s3:ListBucketVersions"), (501, "NotImplemented", "NotImplemented")]
+    {
+        bucket.answer(move |request| request.target.contains("versions").then(|| Answer::refusal(status, code, "No.")));
+        let plan = plan_with_versions(&repository, Target::Latest, None, None).await.unwrap();
+        assert!(
+            plan.problems.is_empty() && plan.remarks().any(|(level, text)| level == "warning" && text.contains(says)),
+            "{plan}"
+        );
+        let verified = verify(&repository, 0.0, |_, _| ()).await.unwrap();
+        assert!(verified.findings.is_empty() && verified.unchecked == plan.unchecked_end, "{verified:?}");
+    }
 }

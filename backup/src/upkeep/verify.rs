@@ -78,6 +78,9 @@ pub struct Verified {
     pub findings: Vec<Finding>,
     /// Records that were never archived, or whose loss the cluster has reported. They are no findings.
     pub accepted_gaps: Vec<AcceptedGap>,
+    /// What could not be checked, and why. That is no finding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<String>,
 }
 
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
@@ -121,12 +124,16 @@ pub async fn verify(
         verifier.report("keys/", "has a newer document that cannot be read, so no node can start to archive here");
     }
     if repository.may_have_versions() {
-        match plan_with_versions(repository, Target::Latest, None, None).await.map(|plan| plan.lost_end) {
-            Ok(Some(what)) | Err(Error::LogCut { what, .. }) => {
+        match plan_with_versions(repository, Target::Latest, None, None)
+            .await
+            .map(|plan| (plan.lost_end, plan.unchecked_end))
+        {
+            Ok((None, unchecked)) => verifier.out.unchecked = unchecked,
+            Ok((Some(what), _)) | Err(Error::LogCut { what, .. }) => {
                 verifier.report("wal/", format!("may lack its end: {what}"))
             }
             Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
-            _ => {}
+            Err(_) => {}
         }
     }
     Ok(verifier.out)

@@ -397,10 +397,10 @@ fn announce_plan(format: Format, planned: &RestorePlan, followed: &RestorePlan) 
         // The output has only keys.
         Format::Json if followed.prefix.is_some() => {
             output::eprint(format!("target: {}", followed.target));
-            followed.notes.iter().for_each(|note| output::eprint(format!("note: {note}")));
-            followed.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
+            followed.remarks().for_each(|(level, text)| output::eprint(format!("{level}: {text}")));
         }
-        Format::Table | Format::Json => {}
+        Format::Json => followed.unchecked_end.iter().for_each(|text| output::eprint(format!("warning: {text}"))),
+        Format::Table => {}
     }
 }
 

@@ -74,6 +74,7 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
     if let Some((timeline, lsn)) = archived {
         verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
     }
+    verified.unchecked.iter().for_each(|text| output::eprint(format!("warning: {text}")));
     let outcome = VerifyReport {
         repository: repository.url(),
         verified: &verified,
@@ -102,7 +103,7 @@ async fn archived_by_cluster(
 }
 
 fn text(o: &VerifyReport<'_>) -> String {
-    let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps } = o.verified;
+    let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps, .. } = o.verified;
     let mut out = format!(
         "{}: {}, {}; read {objects_read} of them, {}, in {:.1} s\n",
         o.repository,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
+use tokio::time::{Instant, timeout_at};
 
 use super::planner::Planner;
 use super::{Answer, RestorePlan, Target, plan};
@@ -41,25 +42,33 @@ impl Planner {
         Err(Error::LogCut { what, object, has_expired: state == State::Expired })
     }
 
-    /// Adds to a plan what the versions in the bucket say against it. A restore needs no right for them, so errors do not count.
+    /// Adds to a plan what the versions in the bucket say against it. A restore needs no right for them, so an error is only a warning.
     pub(super) async fn ask_versions(&self, plan: &mut RestorePlan, is_named: bool) {
         let Some(access) = self.repository.versions().await else { return };
-        let mut found = (None, None);
-        let ask = async {
-            if self.repository.as_of().is_none() && plan.answer == Answer::EndOfArchive {
-                found.0 = self.beyond(&access, plan, is_named).await?;
+        let deadline = Instant::now() + HINT_TIMEOUT;
+        if self.repository.as_of().is_none() && plan.answer == Answer::EndOfArchive {
+            let why = match timeout_at(deadline, self.beyond(&access, plan, is_named)).await {
+                Ok(Ok(found)) => {
+                    let advise = |(object, state)| {
+                        format!("{}; see `mainstay runbook backups-deleted`", describe(plan, object, &state))
+                    };
+                    plan.lost_end = found.map(advise);
+                    plan.problems.extend(plan.lost_end.clone());
+                    None
+                }
+                Ok(Err(e)) if e.is_denied() => Some("listing old versions needs s3:ListBucketVersions".to_owned()),
+                Ok(Err(e)) => Some(format!("the store does not list old versions ({e})")),
+                Err(_) => Some("listing old versions takes too long; --repository-at now waits for it".to_owned()),
+            };
+            if let Some(why) = why {
+                plan.unchecked_end = Some(format!("could not check whether the end of the log was deleted: {why}"));
+                return plan.notes.extend(plan.unchecked_end.clone());
             }
-            found.1 = access.state(ObjectName::Repo).await?;
-            Ok::<_, Error>(())
-        };
-        let _ = tokio::time::timeout(HINT_TIMEOUT, ask).await;
-        if let Some((object, state)) = found.0 {
-            let what = format!("{}; see `mainstay runbook backups-deleted`", describe(plan, object, &state));
-            plan.problems.push(what.clone());
-            plan.lost_end = Some(what);
         }
         // Scripts empty prefixes on purpose, so this is no problem.
-        if let Some(State::Present { replaced: Some(loss), .. }) = found.1 {
+        if let Ok(Ok(Some(State::Present { replaced: Some(loss), .. }))) =
+            timeout_at(deadline, access.state(ObjectName::Repo)).await
+        {
             plan.notes.push(format!(
                 "an earlier repo.json was {loss}; if this is not the cluster that you mean, use --repository-at with a time before that"
             ));

@@ -220,6 +220,7 @@ impl Planner {
             unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
             time_offset_us: None,
             lost_end: None,
+            unchecked_end: None,
             notes: landing.notes.clone(),
             prefix: self.prefix.clone(),
             closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
