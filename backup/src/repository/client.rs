@@ -209,8 +209,8 @@ fn s3(
     let builder = builder.with_client_options(options.clone()).with_retry(retry()).with_http_connector(Connector);
     let builder = credentials::s3(builder, options.clone(), has_profile).map_err(invalid)?;
     let with = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
+    let versions = Arc::new(S3Versions::new(&builder, &with, &url.prefix, options).map_err(invalid)?);
     let without = builder.with_disable_bulk_delete(true).build().map_err(invalid)?;
-    let versions = Arc::new(S3Versions::new(with.clone(), &url.prefix, options));
     Ok((prefixed(Checksummed::new(with, without), url), versions))
 }
 

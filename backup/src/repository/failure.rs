@@ -23,7 +23,11 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
 
 /// Parts of messages that show a wrong setup, and the remedy. The first one that matches counts.
-const MISCONFIGURED: [(&[&str], &str); 11] = [
+const MISCONFIGURED: [(&[&str], &str); 12] = [
+    (
+        &["Encountered object with invalid path"],
+        "another program has left that object, and it blocks restores; delete it with the tools of the store",
+    ),
     (&[MALFORMED], "correct it, and start the program again"),
     (
         &["CaUsedAsEndEntity"],

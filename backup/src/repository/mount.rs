@@ -74,8 +74,9 @@ pub struct MountWarning {
 /// Says how a mount has to change.
 fn needed_options(mount: &Mount) -> Option<&'static str> {
     let has = |wanted: &[&str]| mount.options.split(',').any(|option| wanted.contains(&option));
-    // Linux shortens `positive`.
+    // Linux shortens `positive`, and shows `actimeo=0` as its parts. A missing name is cached only with the attributes of its directory.
     match (has(&["lookupcache=pos", "lookupcache=positive", "lookupcache=none"]), has(&["nocto"])) {
+        _ if has(&["noac", "actimeo=0", "acdirmax=0"]) => None,
         _ if !matches!(mount.kind.as_str(), "nfs" | "nfs4") => None,
         (true, false) => None,
         (true, true) => Some("without nocto"),
@@ -109,6 +110,9 @@ mod tests {
                      /dev/sdb /my\\040nas/disk ext4 rw 0 0\n\
                      nas:/ /good nfs rw,lookupcache=pos 0 0\n\
                      nas:/ /slow nfs rw,lookupcache=none,nocto 0 0\n\
+                     nas:/ /noac nfs rw,noac 0 0\n\
+                     nas:/ /zero nfs4 rw,acregmin=0,acregmax=0,acdirmin=0,acdirmax=0 0 0\n\
+                     nas:/ /files nfs4 rw,acregmin=0,acregmax=0,acdirmin=0 0 0\n\
                      nas:/ /worst nfs rw,nocto 0 0\n\
                      /dev/sda / ext4 rw 0 0\n";
         for (path, needed) in [
@@ -116,6 +120,9 @@ mod tests {
             ("/my nas/disk/backups", None),
             ("/my nas2", None),
             ("/good", None),
+            ("/noac", None),
+            ("/zero", None),
+            ("/files", Some("with lookupcache=positive")),
             ("/slow", Some("without nocto")),
             ("/worst", Some("with lookupcache=positive, and without nocto")),
         ] {

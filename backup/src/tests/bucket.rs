@@ -282,3 +282,22 @@ async fn a_restore_warns_if_it_cannot_look_for_deleted_log() {
         assert!(verified.findings.is_empty() && verified.unchecked == plan.unchecked_end, "{verified:?}");
     }
 }
+
+#[tokio::test]
+async fn an_object_whose_name_is_no_path_is_named_for_deletion() {
+    let bucket = Bucket::start();
+    let repository = in_bucket(&bucket, "p");
+    archive_into(&repository, &History::new().epoch(1, 20), WRITER).await;
+    bucket.edit(|objects| drop(objects.insert("p/base//notes.txt".to_owned(), objects["p/repo.json"].clone())));
+    let error = restore_latest(&repository).await.unwrap_err().to_string();
+    assert!(error.contains("p/base//notes.txt") && error.contains("delete it"), "{error}");
+}
+
+#[tokio::test]
+async fn requests_about_versions_need_no_credentials_in_a_public_bucket() {
+    let bucket = Bucket::start();
+    in_bucket_as(&bucket, "p", AmazonS3Builder::new().with_skip_signature(true)).protection().await.unwrap();
+    let targets: Vec<_> = bucket.requests().into_iter().map(|request| request.target).collect();
+    assert!(targets.iter().any(|target| target.contains("versioning")), "{targets:?}");
+    assert!(targets.iter().all(|target| target.starts_with("/bucket") && !target.contains("X-Amz")), "{targets:?}");
+}

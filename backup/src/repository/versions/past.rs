@@ -190,18 +190,19 @@ impl Past {
     }
 
     /// Returns the entry of a name in a listing, if the object existed. Remembers its version.
-    fn show(&self, (name, state): (String, State)) -> Result<Option<ObjectMeta>> {
-        let State::Present { version: Version { id, written, bytes, .. }, .. } = state else { return Ok(None) };
-        let location = Path::parse(name)?;
+    fn show(&self, (name, state): (String, State)) -> Option<ObjectMeta> {
+        let State::Present { version: Version { id, written, bytes, .. }, .. } = state else { return None };
+        // Only another program can have written such a name.
+        let location = Path::parse(name).ok()?;
         // Another listing may have found it already.
         let _ = self.lookup(&location).set(Ok(id.into()));
         let last_modified = (UNIX_EPOCH + Duration::from_micros(written.0)).into();
-        Ok(Some(ObjectMeta { location, last_modified, size: bytes.unwrap_or(0), e_tag: None, version: None }))
+        Some(ObjectMeta { location, last_modified, size: bytes.unwrap_or(0), e_tag: None, version: None })
     }
 
     fn objects(&self, dir: Option<&Path>, after: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let this = self.clone();
-        self.states(dir, after).try_filter_map(move |name| std::future::ready(this.show(name))).boxed()
+        self.states(dir, after).try_filter_map(move |name| std::future::ready(Ok(this.show(name)))).boxed()
     }
 }
 
@@ -258,7 +259,7 @@ impl ObjectStore for Past {
             // A directory that somebody has added since must not cause an error, whatever its name is.
             listed.common_prefixes.extend(directories.iter().filter_map(|name| Path::parse(name).ok()));
             for name in names {
-                listed.objects.extend(self.show(name)?);
+                listed.objects.extend(self.show(name));
             }
         }
         Ok(listed)

@@ -2,16 +2,17 @@
 //!
 //! A signed URL is a secret, so no error may contain one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{HeaderMap, Method, StatusCode};
 use mainstay_engine::CommitTs;
-use object_store::aws::AmazonS3;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
 use object_store::path::Path;
 use object_store::signer::{SignedUrlOptions, Signer};
-use object_store::{ClientOptions, Error, Result};
+use object_store::{ClientOptions, Error, Result, StaticCredentialProvider};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
@@ -31,6 +32,8 @@ const NO_LOCK: [&str; 3] = ["NoSuchObjectLockConfiguration", "ObjectLockConfigur
 #[derive(Debug)]
 pub(crate) struct S3Versions {
     bucket: AmazonS3,
+    /// Whether `AWS_SKIP_SIGNATURE` is set.
+    is_public: bool,
     /// What the names of the repository start with: nothing, or a directory with its slash.
     root: String,
     options: ClientOptions,
@@ -149,16 +152,35 @@ impl Listing {
 }
 
 impl S3Versions {
-    pub(in crate::repository) fn new(bucket: AmazonS3, prefix: &Path, options: ClientOptions) -> Self {
+    pub(in crate::repository) fn new(
+        builder: &AmazonS3Builder,
+        built: &AmazonS3,
+        prefix: &Path,
+        options: ClientOptions,
+    ) -> Result<Self> {
+        let skip = builder.get_config_value(&AmazonS3ConfigKey::SkipSignature).unwrap_or_default();
+        let is_public = ["1", "true", "on", "yes", "y"].contains(&skip.to_ascii_lowercase().as_str());
+        let bucket = if is_public {
+            // The client only gives signed URLs. So it signs with an empty key, and `send` removes the signature.
+            let empty = AwsCredential { key_id: String::new(), secret_key: String::new(), token: None };
+            builder.clone().with_credentials(Arc::new(StaticCredentialProvider::new(empty))).build()?
+        } else {
+            built.clone()
+        };
         let root = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
-        Self { bucket, root, options, client: OnceCell::new() }
+        Ok(Self { bucket, is_public, root, options, client: OnceCell::new() })
     }
 
     /// Sends a request for an object, or else for the bucket.
     async fn send(&self, method: Method, object: Option<ObjectName>, query: &[(&str, &str)]) -> Result<Response> {
         let path = object.map_or(Ok(Path::default()), |name| Path::parse(format!("{}{name}", self.root)))?;
         let options = SignedUrlOptions::new().with_query(query.iter().copied());
-        let url = self.bucket.signed_url_opts(method.clone(), &path, SIGNED_FOR, &options).await?;
+        let mut url = self.bucket.signed_url_opts(method.clone(), &path, SIGNED_FOR, &options).await?;
+        if self.is_public {
+            let own: Vec<_> =
+                url.query().unwrap_or_default().split('&').filter(|pair| !pair.starts_with("X-Amz-")).collect();
+            url.set_query(Some(own.join("&")).filter(|own| !own.is_empty()).as_deref());
+        }
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method;
         *request.uri_mut() = url.as_str().parse().map_err(failed)?;

@@ -185,3 +185,13 @@ async fn nothing_that_would_write_or_outlast_the_command_accepts_an_earlier_time
     let elsewhere = Repository::open("file:///var/backups").unwrap().at(CommitTs(SECOND)).unwrap_err();
     assert!(elsewhere.to_string().contains("only from s3://"), "{elsewhere}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn names_that_are_no_paths_are_skipped() {
+    let world = archived(2).await;
+    for name in ["base//notes.txt", "timeline/../x", "fence/\u{1}"] {
+        world.store.add(name, Some(Bytes::new())).await;
+    }
+    let past = world.open_at(world.store.pass(1).await).await;
+    assert_eq!(restored_keys(past).await.unwrap().len(), world.confirmed.len());
+}
