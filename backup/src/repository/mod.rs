@@ -111,6 +111,8 @@ struct Inner {
     stated_format: AtomicU32,
     /// Tables and manifests that an audit has found damaged. The next base backup that needs one replaces it.
     damaged: Mutex<BTreeSet<ObjectName>>,
+    /// Is notified regularly while a backup waits for a prune.
+    waits_for_prune: tokio::sync::Notify,
 }
 
 impl Inner {
@@ -143,6 +145,7 @@ impl Inner {
             // Every program reads the first format.
             stated_format: AtomicU32::new(1),
             damaged: Mutex::default(),
+            waits_for_prune: Default::default(),
         }
     }
 }

@@ -120,11 +120,17 @@ impl Repository {
                 if !std::mem::replace(&mut has_told, true) {
                     tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
                 }
+                self.inner.waits_for_prune.notify_waiters();
                 tokio::time::sleep(POLL_INTERVAL).await;
                 pin.check()?;
             }
             Ok(pin)
         })
+    }
+
+    /// Returns once a call of [`Repository::pin`] on this repository or one of its clones has to wait.
+    pub async fn until_pin_waits(&self) {
+        self.inner.waits_for_prune.notified().await;
     }
 
     /// Like [`Repository::pin`], for a restore. It has chosen its objects already, so waiting for a prune would save none of them.

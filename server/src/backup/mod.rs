@@ -252,6 +252,10 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
     let mut messages = connect::client(global)?.create_backup(&node, accept_gap, name).await?;
     let mut last = None;
     while let Some(m) = messages.next().await? {
+        if !m.waiting.is_empty() {
+            output::eprint(&m.waiting);
+            continue;
+        }
         progress.update(m.bytes_done, m.bytes_total, String::new);
         last = Some(m);
     }

@@ -171,7 +171,17 @@ async fn run_base(
         // The backup does not wait for a slow receiver: a lost progress message does no harm.
         let _ = tx.try_send(Ok(progress));
     };
-    let base = of_store::create_base(repository, writer, &store, report).await?;
+    let explain = async {
+        repository.until_pin_waits().await;
+        let waiting =
+            "waiting for a prune of the repository to end; if that prune was killed, this takes up to about 3 minutes";
+        let _ = tx.try_send(Ok(v1::CreateBackupProgress { waiting: waiting.to_owned(), ..Default::default() }));
+        std::future::pending().await
+    };
+    let base = tokio::select! {
+        made = of_store::create_base(repository, writer, &store, report) => made?,
+        never = explain => never,
+    };
     if !restore_point.is_empty() {
         repository.create_restore_point(restore_point, base.id).await?;
     }

@@ -222,12 +222,19 @@ impl World {
         ends("cluster mode", async { asked.await.unwrap() }).await
     }
 
-    pub(super) async fn create_backup(&self, n: u64) -> Result<(), String> {
+    /// Returns what the backup has waited for.
+    pub(super) async fn create_backup(&self, n: u64) -> Result<String, String> {
         self.tell(format!("take a base backup on {n}"));
         let asked = self.ask(n, async |live| {
             let mut progress = live.node.create_backup(Default::default()).await?;
-            while progress.recv().await.unwrap()?.base_id.is_empty() {}
-            anyhow::Ok(())
+            let mut waiting = String::new();
+            loop {
+                let message = progress.recv().await.unwrap()?;
+                waiting += &message.waiting;
+                if !message.base_id.is_empty() {
+                    return anyhow::Ok(waiting);
+                }
+            }
         });
         ends("backup create", async { asked.await.unwrap() }).await
     }

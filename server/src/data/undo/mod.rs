@@ -133,6 +133,11 @@ pub(crate) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit>
 async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Result<Exit> {
     let keys = args.keys()?;
     let range = keys.range(args.notation)?;
+    if matches!(keys, Keys::One("")) {
+        output::eprint(
+            "warning: KEY is empty, so this reverts no other key; if KEY comes from a variable, check that it is set",
+        );
+    }
     let prefix = range.0.clone();
     let written = match (args.write, args.to) {
         (Some(writes), _) => writes.read(client, range.clone(), &prefix).await?,

@@ -199,3 +199,18 @@ async fn an_import_fails_with_the_restore_that_feeds_it() {
     let mut names = std::fs::read_dir(scratch.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(!names.any(|name| name.to_string_lossy().starts_with("mainstay-restore")));
 }
+
+#[test]
+fn an_empty_key_gets_a_warning() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    let lsn = json(&["put", "a", "1", "--endpoints", &node.client], &[0])["lsn"].to_string();
+    for key in ["", "a"] {
+        let out = node.run(&["undo", key, "--to", &lsn, "--yes"]);
+        assert!(
+            out.status.success() && String::from_utf8_lossy(&out.stderr).contains("KEY is empty") == key.is_empty(),
+            "{out:?}"
+        );
+    }
+}

@@ -52,8 +52,9 @@ impl Archiving {
         match self {
             Self::Off | Self::On => None,
             Self::Undecided => Some(
-                "this restored node archives nothing until it is the successor of the old cluster. If that cluster is gone, start \
-                 this node with --take-over; `mainstay status` says what it waits for",
+                "this restored node archives nothing until it is the successor of the old cluster. It waits until that cluster has been \
+                 silent for a minute, and until it has seen the repository work for 15 s. If that cluster is gone, start this node with \
+                 --take-over to skip the wait; `mainstay status` shows the state",
             ),
             Self::Fenced => Some("another cluster has taken over the repository; `mainstay status` says what to do"),
         }

@@ -166,3 +166,18 @@ fn the_warning_about_forbidden_deletes_ends_soon_after_its_cause() {
         assert!(sim::now() < allowed + secs(40));
     });
 }
+
+#[test]
+fn a_backup_says_that_it_waits_for_a_killed_prune() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        assert_eq!(w.create_backup(1).await.unwrap(), "");
+        let pins = || w.bucket(FIRST).written_us.lock().keys().filter(|name| name.as_ref().starts_with("pin/")).count();
+        let before = pins();
+        tokio::select! {
+            _ = w.prune(FIRST, "1h") => panic!("the prune has ended"),
+            () = w.until("its pin", || (pins() > before).then_some(())) => {}
+        }
+        assert!(w.create_backup(1).await.unwrap().contains("waiting for a prune"));
+    });
+}
