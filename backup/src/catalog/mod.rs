@@ -324,6 +324,15 @@ impl Catalog {
         serde_json::from_str(self.owner.as_ref()?.settings.as_ref()?).ok()
     }
 
+    /// Whether clients have written to a fenced cluster since the owner took over. Only an operator can end that.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn has_open_split(&self, repository: &Repository) -> Result<bool> {
+        let Some(owner) = &self.owner else { return Ok(false) };
+        Ok(owner.splits(&repository.access().await?).await?.iter().any(|split| *split != owner.fence.timeline))
+    }
+
     fn set_owner(&mut self, owners: Owners) {
         let timelines = timeline_ids(self.written.keys().copied());
         self.owner = owners.owner.filter(|owner| owner.covers(&timelines) && !omits(Rule::OrderByFences));

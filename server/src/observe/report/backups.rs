@@ -23,11 +23,14 @@ pub(super) struct Backups {
     pub(super) is_encrypted: bool,
     /// The second repository. Empty if there is none.
     pub(super) copy: Option<String>,
+    /// Whether two clusters have taken writes, and no operator has chosen one.
+    pub(super) has_open_split: Option<bool>,
 }
 
 impl Backups {
     pub(super) async fn read(repository: &Repository, is_encrypted: bool, since_us: u64) -> Self {
         let (covered, catalog) = tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load(repository));
+        let has_open_split = async { catalog.as_ref().ok()?.has_open_split(repository).await.ok() }.await;
         let settings = catalog.ok().and_then(|catalog| catalog.settings());
         let value = |path: &str| {
             let settings = settings.as_ref()?;
@@ -42,6 +45,7 @@ impl Backups {
             error,
             keep: value(KEEP).map(str::to_owned),
             is_encrypted,
+            has_open_split,
             copy: value(COPY).map(|url| Place::of(url).path.to_owned()),
         }
     }

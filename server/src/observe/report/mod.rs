@@ -120,7 +120,7 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     let is_met = period.is_met();
     let report = Report {
         verdict: mainstay_drill::page::met(is_met),
-        headline: page::headline(&period, shares_disk(&nodes, &repository)),
+        headline: page::headline(&period, shares_disk(&nodes, &repository), backups.has_open_split == Some(true)),
         short_period: page::short_period(&period, request),
         cluster,
         repository: repository.url().to_owned(),

@@ -184,7 +184,7 @@ fn period(p: &Period) -> String {
 }
 
 /// Returns the verdict in one sentence, which an auditor can quote without the rest of the page.
-pub(super) fn headline(p: &Period, shares_disk: Option<bool>) -> String {
+pub(super) fn headline(p: &Period, shares_disk: Option<bool>, has_open_split: bool) -> String {
     let names = |is_so: fn(&Outcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
         (true, true) => "the RPO and the RTO were",
         (true, false) => "the RPO was",
@@ -201,7 +201,21 @@ pub(super) fn headline(p: &Period, shares_disk: Option<bool>) -> String {
         None => "; the archive is a directory, and may share a disk with the data",
         Some(false) => "",
     };
-    format!("In the {} from {}, {verdict}{disk}.", millis((p.to_us - p.from_us) / 1000), period(p))
+    let lost = match p.recoveries.iter().filter_map(|r| r.lost_writes_at_least).max() {
+        Some(writes) => format!("has lost at least {}", counted(writes, "write")),
+        None => "may have lost writes".to_owned(),
+    };
+    let recoveries = match p.recoveries.len() {
+        0 => String::new(),
+        1 => format!("; the cluster went through 1 recovery, and {lost}"),
+        count => format!("; the cluster went through {count} recoveries, and {lost}"),
+    };
+    let split = if has_open_split {
+        "; a split brain is still open: two clusters have taken writes, and an operator must choose one"
+    } else {
+        ""
+    };
+    format!("In the {} from {}, {verdict}{recoveries}{split}{disk}.", millis((p.to_us - p.from_us) / 1000), period(p))
 }
 
 /// Warns if the period is more than a tenth shorter than the requested one, because the backups began later.

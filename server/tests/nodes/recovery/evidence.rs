@@ -176,3 +176,23 @@ async fn a_restore_advises_only_on_what_the_cluster_had() {
     succeed(&["user", "create", "shop", "--role", "read-write", "--endpoints", &node.client]);
     until("the advice", restore, |said| said.contains("prefer-zones a`") && said.contains("user confirm")).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_headline_mentions_a_recovery_and_an_open_split() {
+    let scratch = Scratch::new();
+    let url = scratch.bucket();
+    let mut old = node(&scratch, 1, &url, "10m");
+    let mut new = TestNode::new(&scratch, 2, &["--repository", &url, "--take-over"]);
+    old.start();
+    put(&old, "first");
+    old.signal(Signal::STOP);
+    succeed(&["restore", "--repository", &url, "--to-latest", "--data", new.data.to_str().unwrap()]);
+    new.start();
+    put(&new, "second");
+    let headline = async || report(&scratch, &url, &new, &["--until", "now"])["headline"].to_string();
+    assert!(!until("the recovery", headline, |text| text.contains("1 recovery")).await.contains("split"));
+    old.signal(Signal::CONT);
+    old.attention(&["another cluster"]).await;
+    succeed(&["put", "third", "1", "--endpoints", &old.client]);
+    until("the split", headline, |text| text.contains("a split brain is still open")).await;
+}
