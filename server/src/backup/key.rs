@@ -109,6 +109,7 @@ fn exists(file: &Path) -> anyhow::Error {
 
 pub(crate) async fn change(global: &Global, args: ChangeKeyArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open()?;
+    super::relation::check_change(global, &repository).await?;
     let new = Key::read(&args.new)?;
     let old_key_removed = repository.change_key(&new).await?;
     let changed = Changed { repository: repository.url().to_owned(), key: new.id(), old_key_removed };

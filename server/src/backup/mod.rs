@@ -5,6 +5,7 @@ mod copy;
 pub(super) mod key;
 mod of_cluster;
 mod past;
+pub(crate) mod relation;
 pub(super) mod restore;
 mod retention;
 mod verify;

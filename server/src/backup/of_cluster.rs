@@ -6,16 +6,17 @@
 use anyhow::Context;
 use clap::Args;
 use mainstay_backup::{Error, Repository};
-use mainstay_engine::{ClusterId, TimelineId};
+use mainstay_engine::ClusterId;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::StatusResponse;
 use mainstay_status::repository_address;
 
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
+use super::relation;
 use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
-use crate::{Global, connect};
+use crate::{Global, connect, output};
 
 /// A repository, by default that of the running cluster.
 #[derive(Clone, Debug, Args)]
@@ -27,51 +28,56 @@ pub(crate) struct ClusterRepositoryArgs {
     pub(super) key: KeyArgs,
 }
 
+/// What a command does with a repository.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Change,
+    Copy,
+    Look,
+}
+
 impl ClusterRepositoryArgs {
     /// Opens the repository for a command that changes it.
     pub(super) async fn open(&self, global: &Global) -> anyhow::Result<Repository> {
-        self.find(global, false, |url| self.key.open(url)).await
+        self.find(global, Purpose::Change, |url| self.key.open(url)).await
     }
 
     /// Opens the repository for a command that copies it.
     pub(super) async fn open_to_copy(&self, global: &Global, past: PastArgs) -> anyhow::Result<Repository> {
-        self.find(global, false, |url| past.apply(self.key.open(url)?.with_older_keys(warn))).await
+        self.find(global, Purpose::Copy, |url| past.apply(self.key.open(url)?.with_older_keys(warn))).await
     }
 
     /// Opens the repository for a command that only reports on it.
     pub(crate) async fn open_to_look(&self, global: &Global) -> anyhow::Result<Repository> {
-        self.find(global, true, |url| Ok(self.key.open(url)?.with_older_keys(warn))).await
+        self.find(global, Purpose::Look, |url| Ok(self.key.open(url)?.with_older_keys(warn))).await
     }
 
     async fn find(
         &self,
         global: &Global,
-        only_looks: bool,
+        purpose: Purpose,
         open: impl FnOnce(&str) -> mainstay_backup::Result<Repository>,
     ) -> anyhow::Result<Repository> {
         if let Some(url) = &self.repository {
-            return Ok(open(url)?);
+            let repository = open(url)?;
+            match purpose {
+                Purpose::Change => relation::check_change(global, &repository).await?,
+                Purpose::Copy | Purpose::Look => relation::warn(global, &repository).await,
+            }
+            return Ok(repository);
         }
         let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
-        let (_, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
-        let repository = named_by(status, only_looks, open).await?;
-        if !only_looks {
-            check_own(status, &repository).await?;
+        let (endpoint, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
+        let repository = named_by(status, purpose == Purpose::Look, open).await?;
+        match (relation::check((endpoint, status), &repository).await, purpose) {
+            (Ok(Err(why)), Purpose::Look) => output::eprint(format!("warning: {why}")),
+            (Ok(Err(why)), _) => return Err(name_it(why)),
+            (Err(e), Purpose::Change) => return Err(e.into()),
+            // The command meets the same error, and has advice for it.
+            (Ok(Ok(_)) | Err(_), _) => {}
         }
         Ok(repository)
     }
-}
-
-/// Fails unless the repository has the timeline of a primary. A trial or an undecided node names that of the old cluster.
-async fn check_own(status: &StatusResponse, repository: &Repository) -> anyhow::Result<()> {
-    let is_own = |timeline: &TimelineId| timeline.to_string() == status.timeline;
-    if status.archived_lsn > 0 || repository.timelines_by_age().await?.iter().any(is_own) {
-        return Ok(());
-    }
-    let url = repository.url();
-    Err(name_it(format!(
-        "this cluster has archived nothing in {url}, so the backups there may be those of another one"
-    )))
 }
 
 fn name_it(what: String) -> anyhow::Error {

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use mainstay_backup::Repository;
-use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_backup::upkeep::prune::{Pruned, prune as run_prune};
 use mainstay_backup::upkeep::retention::Policy;
 use mainstay_node::codes::Exit;
@@ -12,9 +11,10 @@ use mainstay_status::format::{size, time};
 use serde::Serialize;
 
 use super::ClusterRepositoryArgs;
+use super::relation::{self, Relation};
 use crate::failure::{Hint, usage};
 use crate::observe::status::{ask, primary};
-use crate::{Global, connect, output};
+use crate::{Format, Global, connect, output};
 
 /// Keep a base backup until you unpin it
 #[derive(Debug, Args)]
@@ -52,7 +52,8 @@ Examples:
   mainstay backup prune --dry-run  # with the primary's policy, if backup.keep is set
 
 The primary does the same by itself if backup.keep is set in its configuration. Without --keep, this command
-asks the primary for that setting, or for copy.keep if the repository is its copy.")]
+asks the primary for that setting, or for copy.keep if the repository is its copy.
+It applies neither to any other repository.")]
 pub struct PruneArgs {
     /// Show what would be kept and deleted; delete nothing
     #[arg(long)]
@@ -75,7 +76,8 @@ pub(crate) async fn pin(global: &Global, args: PinArgs) -> anyhow::Result<Exit> 
     let repository = args.repository.open(global).await?;
     repository.pin_base(&args.base).await?;
     let changed = Changed { repository: repository.url().to_owned(), name: args.base };
-    let text = || format!("base {0} stays until you run `mainstay backup unpin {0}`", changed.name);
+    let text =
+        || format!("base {0} stays in {1} until you run `mainstay backup unpin {0}`", changed.name, changed.repository);
     output::print(global.output, &changed, text)?;
     Ok(Exit::Ok)
 }
@@ -84,7 +86,7 @@ pub(crate) async fn unpin(global: &Global, args: UnpinArgs) -> anyhow::Result<Ex
     let repository = args.repository.open(global).await?;
     repository.remove_restore_point(&args.name).await?;
     let changed = Changed { repository: repository.url().to_owned(), name: args.name };
-    output::print(global.output, &changed, || format!("removed {}", changed.name))?;
+    output::print(global.output, &changed, || format!("removed {} from {}", changed.name, changed.repository))?;
     Ok(Exit::Ok)
 }
 
@@ -106,6 +108,10 @@ pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Ex
     if let Some(warning) = policy.warning() {
         output::eprint(format!("warning: {warning}"));
     }
+    // A prune that fails halfway prints no result.
+    if global.output == Format::Table && !args.dry_run {
+        output::eprint(format!("pruning {} with the policy {policy}", repository.url()));
+    }
     let pruned = run_prune(&repository, None, &policy, args.dry_run).await?;
     let repository = repository.url().to_owned();
     let policy = policy.to_string();
@@ -125,11 +131,16 @@ async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::
     let (endpoint, status) = primary(&answers)
         .ok_or_else(|| missing(&format!("the retention policy is not known: {}", connect::no_primary(&answers))))?;
     let mut settings = connect::client(global)?.diagnose(endpoint, u64::MAX).await?.configuration;
-    let place = Place::of(repository.address());
-    // The status lacks the endpoint of the copy, which may be all that distinguishes it from the first repository.
-    let copy = status.archive.as_ref().filter(|first| Place::of(&first.address) != place).and_then(|a| a.copy.as_ref());
-    let is_copy = copy.is_some_and(|copy| Place::of(&copy.repository) == Place::of(repository.url()));
-    let path = if is_copy { COPY_KEEP } else { KEEP };
+    let path = match relation::check((endpoint, status), repository).await? {
+        Ok(Relation::First) => KEEP,
+        Ok(Relation::Copy) => COPY_KEEP,
+        Err(why) => {
+            let next = "name its own cluster with --endpoints, or say what to keep with --keep".to_owned();
+            return Err(
+                Hint { what: format!("the retention policy does not apply: {why}"), next, exit: Exit::Failed }.into()
+            );
+        }
+    };
     let keep =
         settings.remove(path).ok_or_else(|| missing(&format!("the primary has no retention policy in {path}")))?;
     keep.parse().map_err(usage)
@@ -154,11 +165,12 @@ fn text(report: &Report) -> String {
     let tables = pruned.tables;
     let log = pruned.log;
     format!(
-        "{table}\n{done} {}, {more}{} ({}) and {} ({})",
+        "{table}\n{done} {}, {more}{} ({}) and {} ({}) from {}",
         counted(old, "base backup"),
         counted(tables.objects, "table"),
         size::bytes(tables.bytes),
         counted(log.objects, "log object"),
-        size::bytes(log.bytes)
+        size::bytes(log.bytes),
+        report.repository
     )
 }

@@ -454,7 +454,13 @@ async fn measure(global: &Global, args: &DrillArgs) -> anyhow::Result<Option<Dri
     let progress = |text| spinner.line(text);
     let drill = async {
         match args.scenario {
-            Choice::Restore => restore::run(&args.restore_options(global)?, &progress).await,
+            Choice::Restore => {
+                let options = args.restore_options(global)?;
+                if let Ok(repository) = mainstay_backup::Repository::open(&options.repository) {
+                    crate::backup::relation::warn(global, &repository).await;
+                }
+                restore::run(&options, &progress).await
+            }
             choice => run_scenarios(choice, &args.options(store.clone()), &progress).await,
         }
     };

@@ -19,7 +19,7 @@ use mainstay_status::period::{Period, Request};
 use serde::Serialize;
 
 use super::events::collect;
-use crate::backup::ClusterRepositoryArgs;
+use crate::backup::{ClusterRepositoryArgs, relation};
 use crate::failure::usage;
 use crate::{Global, output};
 use backups::Backups;
@@ -81,10 +81,16 @@ struct Reporter {
 }
 
 /// Returns the answers of the running nodes of a cluster. There may be none.
-async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
+async fn ask_nodes(global: &Global, cluster: &str, repository: &Repository) -> Vec<DiagnoseResponse> {
     let nodes = collect(global, 0).await.map(|collected| collected.nodes).unwrap_or_default();
-    let is_member =
-        |node: &DiagnoseResponse| node.status.as_ref().is_some_and(|s| s.cluster_id == cluster && s.standby.is_none());
+    // A restored clone has the same cluster ID, but its recoveries and events belong to its own repository.
+    let timelines = repository.timelines_by_age().await.unwrap_or_default();
+    let is_member = |node: &DiagnoseResponse| {
+        node.status.as_ref().filter(|s| s.cluster_id == cluster && s.standby.is_none()).is_some_and(|s| {
+            relation::configured(s, repository).is_some()
+                || timelines.iter().any(|known| known.to_string() == s.timeline)
+        })
+    };
     nodes.into_iter().map(|(_, node)| node).filter(is_member).collect()
 }
 
@@ -105,7 +111,7 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     let repo = repository.verify_owner(None).await?;
     let cluster = repo.cluster.to_string();
     create_dir(&args.dir)?;
-    let nodes = ask_nodes(global, &cluster).await;
+    let nodes = ask_nodes(global, &cluster, &repository).await;
     let ends_now = args.until.is_none_or(|until| until > made_us);
     let request = Request { from_us, to_us, ends_now, created_us: repo.created_us };
     let reading = async { Ok(Backups::read(&repository, repo.cipher.is_some(), from_us).await) };

@@ -1,6 +1,6 @@
 //! Restore points, retention and objectives of a running node.
 
-use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 use mainstay_client::{Client, Write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,4 +77,44 @@ async fn a_replica_takes_the_scheduled_base_backups_and_the_primary_does_if_no_r
     // The last backup of a replica may have been complete already.
     let _ =
         until("a base backup of the primary", taken, |nodes| nodes.iter().skip(before).any(|n| *n == primary)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_takes_a_repository_for_that_of_another_cluster() {
+    let scratch = Scratch::new();
+    let (url, other) = (scratch.bucket(), format!("file://{}", scratch.join("staging").display()));
+    let [mut production, mut staging, mut trial] = [(1, &url), (2, &other), (3, &url)]
+        .map(|(id, url)| TestNode::new(&scratch, id, &["--repository", url, "--set", "backup.keep=1d"]));
+    production.start();
+    production.archived("first").await;
+    succeed(&["backup", "restore-point", "kept", "--endpoints", &production.client]);
+    let run = |node: &TestNode, args: &[&str]| {
+        let mut command = std::process::Command::new(BINARY);
+        command.args(args).args(["--endpoints", &node.client]).env("MAINSTAY_REPOSITORY", &url).output().unwrap()
+    };
+    let dir = scratch.join("report").display().to_string();
+    // Both have the cluster ID of production.
+    for (clone, says) in [(&mut staging, "neither the repository nor the copy"), (&mut trial, "has archived nothing")] {
+        succeed(&["restore", "--repository", &url, "--to-latest", "--data", clone.data.to_str().unwrap()]);
+        production.archived("later").await;
+        clone.start();
+        for args in [&["prune"][..], &["prune", "--repository", &url], &["prune", "--keep", "1d"], &["unpin", "kept"]] {
+            check_refusal(&run(clone, &[&["backup"], args].concat()), args[0], 1, &[says, &url]);
+        }
+        let explicit = ["backup", "prune", "--dry-run", "--keep", "1d", "--repository", &url];
+        for args in [&["backup", "list"][..], &["backup", "verify"], &["report", &dir], &explicit] {
+            for (node, warns) in [(&*clone, true), (&production, false)] {
+                let out = run(node, args);
+                assert!(
+                    out.status.success() && String::from_utf8_lossy(&out.stderr).contains(says) == warns,
+                    "{args:?}: {out:?}"
+                );
+            }
+        }
+    }
+    let report = json(&["report", &dir, "--repository", &url, "--endpoints", &staging.client], &[0]);
+    assert_eq!([&report["nodes"], &report["recoveries"]], [&serde_json::json!([]); 2]);
+    production.stop();
+    let out = run(&production, &["backup", "unpin", "kept"]);
+    assert!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains(&url), "{out:?}");
 }

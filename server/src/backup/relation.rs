@@ -1,0 +1,97 @@
+//! Decides whether a repository belongs to a running cluster.
+//!
+//! Neither the URL nor the cluster ID is enough. A restored clone can have both, and a path names another directory on each machine.
+
+use std::time::Duration;
+
+use mainstay_backup::Repository;
+use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_node::codes::Exit;
+use mainstay_proto::v1::StatusResponse;
+
+use crate::failure::Hint;
+use crate::observe::status::{ask, primary};
+use crate::{DEFAULT_ENDPOINT, Global, output};
+
+/// Maximum wait for a cluster that a command does not need.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a repository is to a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Relation {
+    First,
+    Copy,
+}
+
+fn is_same_place(a: &str, b: &str) -> bool {
+    let directory = |url: &str| {
+        url::Url::parse(url).ok().filter(|url| url.scheme() == "file")?.to_file_path().ok()?.canonicalize().ok()
+    };
+    Place::of(a) == Place::of(b) || directory(a).is_some_and(|a| Some(a) == directory(b))
+}
+
+/// Returns what the settings of a node say.
+pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Option<Relation> {
+    let archive = status.archive.as_ref()?;
+    // The status lacks the endpoint of the copy. Up to release 0.3.0, it lacks that of the first repository, too.
+    if is_same_place(&archive.address, repository.address())
+        || archive.address.is_empty() && is_same_place(&archive.repository, repository.url())
+    {
+        return Some(Relation::First);
+    }
+    is_same_place(&archive.copy.as_ref()?.repository, repository.url()).then_some(Relation::Copy)
+}
+
+/// Returns what the repository is to the cluster of a primary, or why it does not belong to it.
+pub(super) async fn check(
+    (endpoint, status): (&str, &StatusResponse),
+    repository: &Repository,
+) -> mainstay_backup::Result<Result<Relation, String>> {
+    let (url, timelines) = (repository.url(), repository.timelines_by_age().await?);
+    // At an earlier time, the present timeline may not have begun.
+    let has_timeline = timelines.iter().any(|timeline| timeline.to_string() == status.timeline)
+        || repository.as_of().is_some() && status.archived_lsn > 0;
+    if timelines.is_empty() {
+        // If there is no repository at all, that is the better message.
+        repository.verify_owner(None).await?;
+    }
+    Ok(match configured(status, repository) {
+        Some(relation) if has_timeline => Ok(relation),
+        Some(_) => Err(format!(
+            "the cluster at {endpoint} has archived nothing in {url}, so the backups there may be those of another one"
+        )),
+        None => Err(format!("{url} is neither the repository nor the copy of the cluster at {endpoint}")),
+    })
+}
+
+/// Says why the repository does not belong to the cluster, if the user has named one, and its primary answers at once.
+async fn mismatch(global: &Global, repository: &Repository) -> Option<String> {
+    if global.endpoints == [DEFAULT_ENDPOINT] && !has_flag("--endpoints") {
+        return None;
+    }
+    let answers = ask(&Global { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await.ok()?;
+    check(primary(&answers)?, repository).await.ok()?.err()
+}
+
+/// Prints that as a warning.
+pub(crate) async fn warn(global: &Global, repository: &Repository) {
+    if let Some(why) = mismatch(global, repository).await {
+        output::eprint(format!("warning: {why}"));
+    }
+}
+
+/// The same before a change. It fails if the user has typed only the cluster, and a variable would redirect the change.
+pub(super) async fn check_change(global: &Global, repository: &Repository) -> anyhow::Result<()> {
+    if !has_flag("--endpoints") || has_flag("--repository") {
+        warn(global, repository).await;
+    } else if let Some(what) = mismatch(global, repository).await {
+        let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
+        return Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
+    }
+    Ok(())
+}
+
+/// Whether an option is on the command line, and not only in the environment.
+fn has_flag(name: &str) -> bool {
+    std::env::args_os().any(|arg| arg.to_string_lossy().split('=').next() == Some(name))
+}
