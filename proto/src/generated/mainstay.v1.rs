@@ -2997,7 +2997,7 @@ pub struct StatusResponse {
     /// Set in mode async with a bound.
     #[prost(message, optional, tag = "60")]
     pub bounded_loss: ::core::option::Option<BoundedLoss>,
-    /// On a primary with such a bound: writes up to here may be acknowledged, although they are not committed yet.
+    /// On a primary: writes up to here may be acknowledged before their commit, within such a bound or with the level `local`.
     #[prost(uint64, tag = "61")]
     pub acknowledged_lsn: u64,
     /// On a primary: what the last failover without the former primary may have lost.

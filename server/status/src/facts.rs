@@ -146,7 +146,7 @@ pub struct Primary {
     pub(crate) bound: Option<v1::BoundedLoss>,
     pub(crate) is_degraded: bool,
     pub(crate) commit_lsn: u64,
-    /// The last write that a client may take for done. In mode `async`, it can be above the commit LSN.
+    /// The last write that a client may take for done. In mode `async` or with the level `local`, it can be above the commit LSN.
     pub(crate) acknowledged_lsn: u64,
     pub(crate) members: Vec<Member>,
     /// The other members with data.

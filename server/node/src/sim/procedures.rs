@@ -167,14 +167,22 @@ impl World {
         sleep(secs(30)).await;
     }
 
-    /// Checks a period in which no evidence was lost. Only a recovery may leave its verdict open.
+    /// Checks a period in which no evidence was lost. Only a recovery or a gap in the archive may leave its verdict open.
     pub(super) async fn check_evidence(self: &Arc<Self>, nodes: &[u64], since_us: u64) {
         self.until_evidence(nodes).await;
-        let period = self.report(&self.config(nodes[0]).repository.unwrap(), nodes, since_us).await;
+        let url = &self.config(nodes[0]).repository.unwrap();
+        let period = self.report(url, nodes, since_us).await;
+        // A node that leads just after its transfer lacks the log before that.
+        let has_gap = self
+            .bucket(url)
+            .written_us
+            .lock()
+            .iter()
+            .any(|(name, us)| name.as_ref().starts_with("gap/") && *us >= since_us);
         let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
         for (name, outcome) in [("RPO", period.rpo), ("RTO", period.rto)] {
             assert!(
-                outcome.is_met.is_some() || is_open,
+                outcome.is_met.is_some() || is_open || has_gap,
                 "false alarm: report: the {name} is unknown: {}",
                 outcome.reasons[0]
             );

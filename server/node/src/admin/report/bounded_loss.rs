@@ -6,7 +6,6 @@ use mainstay_status::max_lag::max_lag_message;
 
 /// Adds the bound to the status of a node.
 pub(in crate::admin) fn add_to_status(driver: &Driver, out: &mut v1::StatusResponse) {
-    out.acknowledged_lsn = driver.acknowledged().get().0;
     let cluster = driver.cluster();
     let Some(rule) = cluster.configuration.as_ref().map(|c| &c.rule) else { return };
     out.bounded_loss = rule.max_lag().map(|max_lag| v1::BoundedLoss {

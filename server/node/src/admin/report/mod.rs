@@ -104,6 +104,8 @@ async fn state(node: &Node) -> v1::StatusResponse {
     let mut needed = (0, 0);
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
+        let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
+        out.acknowledged_lsn = early.unwrap_or_default().max(driver.acknowledged().get()).0;
         out.archived_lsn = archive.terms.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
             needed = needed_log(store, archiver, archive.terms.archived().get());

@@ -140,6 +140,7 @@ fn a_write_is_exposed_from_its_acknowledgement_if_the_process_knows_that() {
             let writing = async {
                 assert_eq!(w.try_put(nodes[0], ack).await.is_ok(), ack == Local);
                 let status = w.ask(nodes[0], async |live| live.node.report().await).await.unwrap();
+                assert_eq!(status.acknowledged_lsn > status.commit_lsn, ack == Local);
                 assert_eq!(status.archive.unwrap().exposure.unwrap().age_ms.is_some(), ack == Local);
                 if restarts {
                     w.kill(&nodes[..1]);
