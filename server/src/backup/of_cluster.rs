@@ -13,7 +13,7 @@ use mainstay_status::repository_address;
 
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
-use super::relation;
+use super::relation::{self, Mismatch};
 use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
 use crate::{Global, connect, output};
@@ -70,8 +70,8 @@ impl ClusterRepositoryArgs {
         let (endpoint, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
         let repository = named_by(status, purpose == Purpose::Look, open).await?;
         match (relation::check((endpoint, status), &repository).await, purpose) {
-            (Ok(Err(why)), Purpose::Look) => output::eprint(format!("warning: {why}")),
-            (Ok(Err(why)), _) => return Err(name_it(why)),
+            (Ok(Err(Mismatch { why, .. })), Purpose::Look) => output::eprint(format!("warning: {why}")),
+            (Ok(Err(Mismatch { why, .. })), _) => return Err(name_it(why)),
             (Err(e), Purpose::Change) => return Err(e.into()),
             // The command meets the same error, and has advice for it.
             (Ok(Ok(_)) | Err(_), _) => {}

@@ -23,6 +23,13 @@ pub(crate) enum Relation {
     Copy,
 }
 
+/// Why a repository does not belong to a cluster.
+pub(super) struct Mismatch {
+    pub(super) why: String,
+    /// Whether it has the cluster's timeline. It may then be the cluster's repository under another URL.
+    has_timeline: bool,
+}
+
 fn is_same_place(a: &str, b: &str) -> bool {
     let directory = |url: &str| {
         url::Url::parse(url).ok().filter(|url| url.scheme() == "file")?.to_file_path().ok()?.canonicalize().ok()
@@ -46,7 +53,7 @@ pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Op
 pub(super) async fn check(
     (endpoint, status): (&str, &StatusResponse),
     repository: &Repository,
-) -> mainstay_backup::Result<Result<Relation, String>> {
+) -> mainstay_backup::Result<Result<Relation, Mismatch>> {
     let (url, timelines) = (repository.url(), repository.timelines_by_age().await?);
     // At an earlier time, the present timeline may not have begun.
     let has_timeline = timelines.iter().any(|timeline| timeline.to_string() == status.timeline)
@@ -55,17 +62,18 @@ pub(super) async fn check(
         // If there is no repository at all, that is the better message.
         repository.verify_owner(None).await?;
     }
-    Ok(match configured(status, repository) {
-        Some(relation) if has_timeline => Ok(relation),
-        Some(_) => Err(format!(
+    let why = match configured(status, repository) {
+        Some(relation) if has_timeline => return Ok(Ok(relation)),
+        Some(_) => format!(
             "the cluster at {endpoint} has archived nothing in {url}, so the backups there may be those of another one"
-        )),
-        None => Err(format!("{url} is neither the repository nor the copy of the cluster at {endpoint}")),
-    })
+        ),
+        None => format!("{url} is neither the repository nor the copy of the cluster at {endpoint}"),
+    };
+    Ok(Err(Mismatch { why, has_timeline }))
 }
 
 /// Says why the repository does not belong to the cluster, if the user has named one, and its primary answers at once.
-async fn mismatch(global: &Global, repository: &Repository) -> Option<String> {
+async fn mismatch(global: &Global, repository: &Repository) -> Option<Mismatch> {
     if global.endpoints == [DEFAULT_ENDPOINT] && !has_flag("--endpoints") {
         return None;
     }
@@ -73,21 +81,21 @@ async fn mismatch(global: &Global, repository: &Repository) -> Option<String> {
     check(primary(&answers)?, repository).await.ok()?.err()
 }
 
-/// Prints that as a warning.
+/// Warns if the repository does not belong to the cluster that the user has named.
 pub(crate) async fn warn(global: &Global, repository: &Repository) {
-    if let Some(why) = mismatch(global, repository).await {
+    if let Some(Mismatch { why, .. }) = mismatch(global, repository).await {
         output::eprint(format!("warning: {why}"));
     }
 }
 
-/// The same before a change. It fails if the user has typed only the cluster, and a variable would redirect the change.
+/// Like [`warn`], before a change. Fails if the user has typed only the cluster, and a variable names a repository without its timeline.
 pub(super) async fn check_change(global: &Global, repository: &Repository) -> anyhow::Result<()> {
-    if !has_flag("--endpoints") || has_flag("--repository") {
-        warn(global, repository).await;
-    } else if let Some(what) = mismatch(global, repository).await {
+    let Some(Mismatch { why, has_timeline }) = mismatch(global, repository).await else { return Ok(()) };
+    if !has_timeline && has_flag("--endpoints") && !has_flag("--repository") {
         let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
-        return Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
+        return Err(Hint { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
     }
+    output::eprint(format!("warning: {why}"));
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use mainstay_status::format::{size, time};
 use serde::Serialize;
 
 use super::ClusterRepositoryArgs;
-use super::relation::{self, Relation};
+use super::relation::{self, Mismatch, Relation};
 use crate::failure::{Hint, usage};
 use crate::observe::status::{ask, primary};
 use crate::{Format, Global, connect, output};
@@ -134,7 +134,7 @@ async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::
     let path = match relation::check((endpoint, status), repository).await? {
         Ok(Relation::First) => KEEP,
         Ok(Relation::Copy) => COPY_KEEP,
-        Err(why) => {
+        Err(Mismatch { why, .. }) => {
             let next = "name its own cluster with --endpoints, or say what to keep with --keep".to_owned();
             return Err(
                 Hint { what: format!("the retention policy does not apply: {why}"), next, exit: Exit::Failed }.into()

@@ -114,6 +114,14 @@ async fn no_command_takes_a_repository_for_that_of_another_cluster() {
     }
     let report = json(&["report", &dir, "--repository", &url, "--endpoints", &staging.client], &[0]);
     assert_eq!([&report["nodes"], &report["recoveries"]], [&serde_json::json!([]); 2]);
+    // This is how the repository looks from a machine that mounts it at another path.
+    let mounted = format!("file://{}", scratch.join("mounted").display());
+    succeed(&["backup", "copy", "--repository", &url, "--to", &mounted]);
+    let mut prune = std::process::Command::new(BINARY);
+    prune.args(["backup", "prune", "--endpoints", &production.client]).env("MAINSTAY_REPOSITORY", &mounted);
+    check_refusal(&prune.output().unwrap(), "prune", 1, &["--keep"]);
+    let out = prune.args(["--keep", "1d"]).output().unwrap();
+    assert!(out.status.success() && String::from_utf8_lossy(&out.stderr).contains("warning: "), "{out:?}");
     production.stop();
     let out = run(&production, &["backup", "unpin", "kept"]);
     assert!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains(&url), "{out:?}");
