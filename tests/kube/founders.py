@@ -41,7 +41,8 @@ def first_line(directory, proxy):
         "MAINSTAY__NODE__DATA": f"{directory}/data",
         "MAINSTAY__NODE__PEERS": ",".join(f"{n}={HOST}:7401" for n in (1, 2, 3)),
     }
-    with subprocess.Popen(["bash", "-c", SCRIPT], env=variables, stderr=subprocess.PIPE, text=True, start_new_session=True) as pod:
+    command = ["bash", "-c", SCRIPT]
+    with subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True, start_new_session=True) as pod:
         try:
             return pod.stderr.readline()
         finally:
@@ -57,4 +58,5 @@ with tempfile.TemporaryDirectory() as directory:
         for response in [(200, "ok\n"), (503, "no upstream"), (404, ""), (302, ""), (200, "<html>Sign in</html>")]:
             responses["/livez"] = response
             line = first_line(directory, proxy)
-            assert ("the node starts" if response == (200, "ok\n") else "waits for a pod") in line, (proxy, response, line)
+            expected = "the node starts" if response == (200, "ok\n") else "waits for a pod"
+            assert expected in line, (proxy, response, line)
