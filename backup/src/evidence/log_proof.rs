@@ -23,6 +23,8 @@ use crate::repository::listing::Listed;
 const SECOND_US: u64 = 1_000_000;
 /// Stands in for a missing RPO when uploads are grouped.
 const HORIZON_US: u64 = 60 * SECOND_US;
+/// Maximum time between the end of a node's records and the summary that it uploads with them.
+const SUMMARY_DELAY_US: u64 = 5 * SECOND_US;
 /// Up to this number of uploads in a gap, each is read. More are grouped.
 const SINGLE_MAX: usize = 200;
 /// Maximum number of groups to read in one call \[I12\].
@@ -67,10 +69,11 @@ pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> 
 /// Returns what each of the uploads says about the RPO and the RTO in a gap that begins at `from_us`.
 fn intervals(known: &History, from_us: u64, uploads: &[Uploads]) -> Vec<[Interval; 2]> {
     let Some(summary) = known.known_at(from_us, |summary| Some(*summary)) else { return Vec::new() };
-    if summary.is_unrestorable {
+    let last_us = from_us.saturating_add(SUMMARY_DELAY_US);
+    if summary.is_unrestorable || known.known_at(last_us, |summary| Some(summary.is_unrestorable)) == Some(true) {
         return Vec::new();
     }
-    let (speed, behind_us) = (known.known_at(from_us, |summary| summary.speed), store_behind_us(known, from_us));
+    let (speed, behind_us) = (known.known_at(last_us, |summary| summary.speed), store_behind_us(known, from_us));
     let both = |upload: &Uploads| {
         let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
         let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
@@ -244,5 +247,39 @@ impl Search<'_> {
             }
         }
         Ok(timed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::evidence::objectives::Summary;
+    use crate::evidence::speed::Speed;
+
+    #[test]
+    fn the_summary_that_came_with_the_last_records_counts_for_the_gap_after_them() {
+        let summary = |seconds: u64, log_bytes| {
+            let speed = Speed { log_bytes, log: Duration::from_secs(1), objects: 1, ..Speed::default() };
+            Summary { time_us: seconds * SECOND_US, rto_ms: Some(60_000), speed: Some(speed), ..Summary::default() }
+        };
+        let uploads = [Uploads {
+            prev_us: Some(20 * SECOND_US),
+            first_us: 30 * SECOND_US,
+            last_us: 30 * SECOND_US,
+            written_us: 30 * SECOND_US,
+            size: Size { log_bytes: 1 << 20, objects: 1, ..Size::default() },
+        }];
+        // The records end at 20 s, and are uploaded a second later.
+        for (summaries, predicted_ms) in [
+            ([summary(10, 1000), summary(21, 1 << 19)], vec![Some(2000)]),
+            ([summary(10, 1000), summary(29, 1 << 19)], vec![]),
+            ([summary(10, 1 << 19), Summary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
+        ] {
+            let known = History { summaries: summaries.to_vec(), ..History::default() };
+            let proved = prove(&known, 20 * SECOND_US, 30 * SECOND_US, &uploads).restore;
+            assert_eq!(proved.iter().map(|interval| interval.worst_ms).collect::<Vec<_>>(), predicted_ms);
+        }
     }
 }
