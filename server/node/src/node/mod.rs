@@ -226,10 +226,14 @@ impl<'a> Running<'a> {
             directory::clear(&self.node.host.env, &self.config.data);
         }
         let exit = ended?;
+        let left_behind = match self.handed_over {
+            Ok(()) => Ok(()),
+            Err(given_up) => stop::check_left_behind(driver, given_up).await,
+        };
         if let Some(store) = driver.store().cloned() {
             spawn_blocking(move || store.close()).await??;
         }
-        self.handed_over.or_else(|given_up| stop::check_left_behind(driver, given_up))?;
+        left_behind?;
         std::mem::replace(&mut self.archived, Ok(())).map(|()| exit)
     }
 

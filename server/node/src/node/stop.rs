@@ -3,13 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::LogSource;
+use mainstay_backup::owner::log_source::find_record;
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::plural::counted;
+use mainstay_tasks::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::events::{Details, Events, HandOverCause, Kind};
-use crate::service::AckHistory;
+use crate::service::{AckHistory, is_client_write};
 
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,8 +84,17 @@ async fn until_applied(driver: &Driver, epoch: Epoch, lsn: Lsn) {
 }
 
 /// Fails if the last primary has stopped with acknowledged writes that a failover can lose.
-pub(super) fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Result<()> {
-    let records = at_risk(driver).max(given_up);
+pub(super) async fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Result<()> {
+    let mut records = at_risk(driver);
+    // An epoch begins with records that no client has written.
+    if let Some(store) = driver.store().filter(|_| records > 0) {
+        let (log, committed, last) =
+            (LogSource::new(Arc::clone(store.log())), store.committed().get(), store.durable().get());
+        if let Ok(Ok(first)) = spawn_blocking(move || find_record(&log, committed, last, is_client_write)).await {
+            records = first.map_or(0, |first| last.next().0 - first.lsn.0);
+        }
+    }
+    let records = records.max(given_up);
     anyhow::ensure!(
         records == 0,
         "this node has stopped before the replicas had its last {}, which may be acknowledged. They are not \

@@ -190,3 +190,16 @@ fn a_busy_node_archives_a_write_that_a_replica_confirms_at_the_last_moment() {
         assert!(is_clean);
     });
 }
+
+#[test]
+fn an_idle_cluster_with_a_bound_stops_cleanly() {
+    play_seeds(4, async |w| {
+        let nodes = w.create(&EAST, &[]).await;
+        w.set_mode(&nodes, "async auto").await;
+        w.archived(&nodes).await;
+        assert!(w.stop(&nodes[..1]).await);
+        let next = w.until("the successor", || w.primary(&nodes)).await;
+        let others: Vec<_> = nodes.iter().copied().filter(|n| *n != next).collect();
+        assert!(w.stop_cluster(&[vec![next], others].concat()).await, "{:?}", w.machine(next).exit);
+    });
+}
