@@ -147,6 +147,11 @@ impl Recorder {
         (self.proved, self.predicted_us, self.has_news) = (None, Some(proved.until_us), true);
     }
 
+    /// Records that an acknowledged write was unarchived until `to_us`, if no upload will say so.
+    pub fn add_exposure(&mut self, written_us: u64, to_us: u64) {
+        self.has_news |= self.miss(written_us, to_us);
+    }
+
     /// Records an upload that the repository had at `now_us`.
     pub fn confirm(&mut self, upload: Confirmed, now_us: u64) {
         let Confirmed { prev, first, last, first_write } = upload;

@@ -2,6 +2,7 @@
 //!
 //! The records belong to the process, not to a term. So a node that is no longer the primary still uploads what it has proved.
 //! It records exposure only up to its last proof of leadership: another primary may have archived its writes since, and accounts for that time.
+//! The exception are acknowledged writes that no other primary has archived, or ever will.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,6 +140,11 @@ impl Evidence {
         );
     }
 
+    /// Records the exposure of uncommitted writes that the next primary may lack. It cannot account for them then.
+    pub(super) fn add_exposure(&self, store: &Store, from: CommitTs, to: CommitTs) {
+        self.recorder().add_exposure(unslowed_us(store, from), unslowed_us(store, to));
+    }
+
     /// Returns what records the uploads of an archiver.
     pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> Observer {
         let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
@@ -211,9 +217,13 @@ impl Evidence {
         repository: &Repository,
     ) {
         let observing = async {
+            let mut recorded = None;
             loop {
-                sleep(INTERVAL).await;
                 acks.sample(store);
+                sleep(INTERVAL).await;
+                if let Some((from, to)) = acks.lost(store).filter(|lost| recorded.replace(*lost) != Some(*lost)) {
+                    self.add_exposure(store, from, to);
+                }
                 let (this, log) = (Arc::clone(self), Arc::clone(store));
                 let exposed = spawn_blocking(move || this.terms.exposed(&log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());

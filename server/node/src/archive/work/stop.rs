@@ -151,8 +151,15 @@ impl Work<'_> {
         inherited: Lsn,
         deadline: Instant,
     ) -> Result<(), String> {
-        let acknowledged = self.service.acks.last(self.store);
-        if self.may_have_write(self.store.committed().get(), acknowledged).await {
+        let (committed, acknowledged) = (self.store.committed().get(), self.service.acks.last(self.store));
+        if self.may_have_write(committed, acknowledged).await {
+            // Only this process knows of these acknowledgements. If the archive has no later record, no successor has ended the exposure.
+            let (now, end) = (self.store.time(), self.restore_end(repository));
+            if let Some(from) = self.service.acks.unacknowledged_at(committed.next())
+                && matches!(timeout_at(deadline.min(Instant::now() + IDLE_TIMEOUT), end).await, Ok(Ok(lsn)) if lsn <= committed)
+            {
+                self.archive.evidence.add_exposure(self.store, from, now);
+            }
             return Err(
                 "too few replicas have its last writes, so these are not committed, and cannot be archived".to_owned()
             );

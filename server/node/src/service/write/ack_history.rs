@@ -65,15 +65,26 @@ impl AckHistory {
 
     /// The last record that is committed, or that this process has acknowledged.
     pub(crate) fn last(&self, store: &Store) -> Lsn {
+        self.last_early(store).min(store.appended().get()).max(store.committed().get())
+    }
+
+    /// The last write that was acknowledged before its commit, until the first commit of a later epoch includes or removes it.
+    fn last_early(&self, store: &Store) -> Lsn {
         let (epoch, lsn) = self.early.lock().last;
-        // The first commit of a later epoch has either included or removed the record.
-        let early = if store.tree().applied().epoch > epoch { Lsn::ZERO } else { lsn.min(store.appended().get()) };
-        early.max(store.committed().get())
+        if store.tree().applied().epoch > epoch { Lsn::ZERO } else { lsn }
+    }
+
+    /// If a later epoch has removed acknowledged writes, returns the earliest time of their acknowledgement, and when it began.
+    pub(crate) fn lost(&self, store: &Store) -> Option<(CommitTs, CommitTs)> {
+        let (epoch, lsn) = self.early.lock().last;
+        let (_, start) = store.tree().epoch_history().into_iter().find(|(later, _)| *later > epoch)?;
+        let (_, began) = store.tree().epoch_start_after(start.prev()).filter(|_| start <= lsn)?;
+        Some((self.unacknowledged_at(start)?, began))
     }
 
     /// Notes that no later record is acknowledged yet. Call it regularly.
     pub(crate) fn sample(&self, store: &Store) {
-        let (time, last) = (store.time(), self.last(store));
+        let (time, last) = (store.time(), self.last_early(store).max(store.committed().get()));
         let mut samples = self.samples.lock();
         while samples.back().is_some_and(|(lsn, _)| *lsn >= last) {
             samples.pop_back();
@@ -92,6 +103,11 @@ impl AckHistory {
         if !is_own(&write.epoch) || !later.iter().all(is_own) {
             return write.ts;
         }
-        self.samples.lock().iter().rfind(|(lsn, _)| *lsn < write.lsn).map_or(write.ts, |(_, time)| write.ts.max(*time))
+        self.unacknowledged_at(write.lsn).map_or(write.ts, |time| write.ts.max(time))
+    }
+
+    /// The last known time at which this process had acknowledged neither this record nor a later one.
+    pub(crate) fn unacknowledged_at(&self, first: Lsn) -> Option<CommitTs> {
+        self.samples.lock().iter().rfind(|(lsn, _)| *lsn < first).map(|(_, time)| *time)
     }
 }

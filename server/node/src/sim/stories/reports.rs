@@ -152,3 +152,31 @@ fn a_write_is_exposed_from_its_acknowledgement_if_the_process_knows_that() {
         });
     }
 }
+
+#[test]
+fn a_write_that_a_failover_loses_was_exposed_until_that_failover() {
+    for (outage, stops) in [(secs(45), false), (secs(45), true), (secs(1), false)] {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            let (old, others) = nodes.split_at(1);
+            w.kill(others);
+            w.try_put(old[0], Local).await.unwrap();
+            sleep(outage).await;
+            let lead = async {
+                w.start(others);
+                w.archived(others).await;
+            };
+            if stops {
+                assert!(!w.stop(old).await);
+                lead.await;
+                w.start(old);
+            } else {
+                tokio::join!(biased; w.pause(old, secs(60)), lead);
+            }
+            w.until_healthy(&nodes).await;
+            w.until_evidence(&nodes).await;
+            assert!(w.ledger.lock().has_losses());
+            assert_eq!(w.check(&nodes, 0).await.rpo.is_met, Some(outage < secs(30)), "{outage:?} {stops}");
+        });
+    }
+}
