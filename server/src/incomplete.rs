@@ -7,16 +7,16 @@ use clap::CommandFactory;
 use mainstay_node::codes::Exit;
 use mainstay_tasks::spawn_blocking;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::mpsc;
 
 use crate::Cli;
 use crate::data::import::INCOMPLETE;
+use crate::drill::signals::heeds_hangup;
 
 /// Maximum wait for the reader of the output after a failure.
 const MARK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same after SIGTERM, and the exit code that a shell shows for that signal.
+/// The same after SIGTERM or SIGHUP.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
-const TERMINATED: i32 = 143;
 
 /// Whether a command line that cannot be parsed was meant to print keys for an import.
 pub(crate) fn prints_keys(args: &[String]) -> bool {
@@ -42,18 +42,25 @@ pub(crate) async fn mark_output_in_time() {
 
 /// Runs an export, and marks its output if it fails or a signal ends it.
 pub(crate) async fn guard(export: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
-    let (mut terminate, stop) = (signal(SignalKind::terminate())?, CancellationToken::new());
-    let stopping = stop.clone();
-    // The export blocks its thread while the reader takes nothing.
-    mainstay_tasks::spawn(async move {
-        terminate.recv().await;
-        stopping.cancel();
-        tokio::time::sleep(TERMINATE_TIMEOUT).await;
-        std::process::exit(TERMINATED)
-    });
-    let ended = stop.run_until_cancelled(export).await;
-    if !matches!(ended, Some(Ok(Exit::Ok | Exit::Warnings))) {
+    let (sender, mut signaled) = mpsc::channel(1);
+    for kind in [Some(SignalKind::terminate()), heeds_hangup().then(SignalKind::hangup)].into_iter().flatten() {
+        // A shell shows this exit code for a process that the signal has ended.
+        let (mut signals, sender, code) = (signal(kind)?, sender.clone(), 128 + kind.as_raw_value());
+        // The export blocks its thread while the reader takes nothing.
+        mainstay_tasks::spawn(async move {
+            signals.recv().await;
+            let _ = sender.try_send(code);
+            tokio::time::sleep(TERMINATE_TIMEOUT).await;
+            std::process::exit(code)
+        });
+    }
+    let ended = tokio::select! {
+        biased;
+        Some(code) = signaled.recv() => Err(code),
+        ended = export => Ok(ended),
+    };
+    if !matches!(ended, Ok(Ok(Exit::Ok | Exit::Warnings))) {
         mark_output_in_time().await;
     }
-    ended.unwrap_or_else(|| std::process::exit(TERMINATED))
+    ended.unwrap_or_else(|code| std::process::exit(code))
 }

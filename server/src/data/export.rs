@@ -18,6 +18,9 @@ use super::long_scan::LongScan;
 use crate::progress::Progress;
 use crate::{Global, connect, output};
 
+/// Bytes of keys and values between two checks for a signal. A slow reader can take many seconds for one response of the node.
+const YIELD_BYTES: u64 = 16 << 10;
+
 /// Export keys and values as JSON Lines
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -117,7 +120,11 @@ pub(crate) async fn run(global: &Global, args: ExportArgs) -> anyhow::Result<Exi
     while let Some((entry, metadata)) = entries.next().await? {
         write_put(&mut out, &entry.key, &entry.value, entry.expiry_us, &metadata)?;
         records += 1;
+        let before = bytes;
         bytes += (entry.key.len() + entry.value.len()) as u64;
+        if before / YIELD_BYTES < bytes / YIELD_BYTES {
+            tokio::task::yield_now().await;
+        }
         if records.is_multiple_of(1024) {
             progress.update(bytes, 0, || counted(records, "record"));
         }

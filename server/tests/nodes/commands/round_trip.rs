@@ -125,7 +125,9 @@ async fn the_import_of_a_failed_export_fails() {
     for n in 0..120 {
         client.put(format!("k/{n}"), vec![b'x'; 500_000]).await.unwrap();
     }
-    for cause in ["a wrong flag", "SIGTERM", "a crash", "no node"] {
+    // With a handler here, a child does not ignore the signal even if the tests do.
+    let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
+    for cause in ["a wrong flag", "SIGTERM", "SIGHUP", "a crash", "no node"] {
         let timeout = if cause == "a wrong flag" { "soon" } else { "5s" };
         let args = ["export", "--endpoints", &source.client, "--timeout", timeout];
         let mut export = Command::new(BINARY).args(args).stdout(Stdio::piped()).spawn().unwrap();
@@ -133,6 +135,7 @@ async fn the_import_of_a_failed_export_fails() {
         let first = lines.next().unwrap();
         match cause {
             "SIGTERM" => kill_process(Pid::from_child(&export), Signal::TERM).unwrap(),
+            "SIGHUP" => kill_process(Pid::from_child(&export), Signal::HUP).unwrap(),
             "a crash" => source.kill(),
             _ => {}
         }
