@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use mainstay_backup::Repository;
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_node::codes::Exit;
@@ -11,7 +12,7 @@ use mainstay_proto::v1::StatusResponse;
 
 use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
-use crate::{DEFAULT_ENDPOINT, Global, output};
+use crate::{DEFAULT_ENDPOINT, Global, connect, output};
 
 /// Maximum wait for a cluster that a command does not need.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,25 +73,30 @@ pub(super) async fn check(
     Ok(Err(Mismatch { why, has_timeline }))
 }
 
-/// Says why the repository does not belong to the cluster, if the user has named one, and its primary answers at once.
-async fn mismatch(global: &Global, repository: &Repository) -> Option<Mismatch> {
+/// Says why the repository does not belong to the cluster, if the user has named one. Fails unless its primary answers at once.
+async fn mismatch(global: &Global, repository: &Repository) -> anyhow::Result<Option<Mismatch>> {
     if global.endpoints == [DEFAULT_ENDPOINT] && !has_flag("--endpoints") {
-        return None;
+        return Ok(None);
     }
-    let answers = ask(&Global { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await.ok()?;
-    check(primary(&answers)?, repository).await.ok()?.err()
+    let answers = ask(&Global { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await?;
+    let primary = primary(&answers).with_context(|| connect::no_primary(&answers))?;
+    // The command meets the same error of the repository, and has advice for it.
+    Ok(check(primary, repository).await.ok().and_then(Result::err))
 }
 
 /// Warns if the repository does not belong to the cluster that the user has named.
 pub(crate) async fn warn(global: &Global, repository: &Repository) {
-    if let Some(Mismatch { why, .. }) = mismatch(global, repository).await {
+    if let Ok(Some(Mismatch { why, .. })) = mismatch(global, repository).await {
         output::eprint(format!("warning: {why}"));
     }
 }
 
 /// Like [`warn`], before a change. Fails if the user has typed only the cluster, and a variable names a repository without its timeline.
 pub(super) async fn check_change(global: &Global, repository: &Repository) -> anyhow::Result<()> {
-    let Some(Mismatch { why, has_timeline }) = mismatch(global, repository).await else { return Ok(()) };
+    let found = mismatch(global, repository).await.inspect_err(|e| {
+        output::eprint(format!("warning: cannot check whether {} belongs to the cluster: {e}", repository.url()));
+    });
+    let Ok(Some(Mismatch { why, has_timeline })) = found else { return Ok(()) };
     if !has_timeline && has_flag("--endpoints") && !has_flag("--repository") {
         let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
         return Err(Hint { what: why, next: next.to_owned(), exit: Exit::Failed }.into());

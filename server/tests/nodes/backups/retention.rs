@@ -125,4 +125,5 @@ async fn no_command_takes_a_repository_for_that_of_another_cluster() {
     production.stop();
     let out = run(&production, &["backup", "unpin", "kept"]);
     assert!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains(&url), "{out:?}");
+    assert!(String::from_utf8_lossy(&out.stderr).contains("cannot check whether"), "{out:?}");
 }
