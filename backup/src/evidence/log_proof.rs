@@ -57,7 +57,7 @@ pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> 
     let [exposure, restore] = known.gaps(from_us, to_us);
     let in_gaps = |gaps: Vec<(u64, u64)>, objective: usize| {
         let each = gaps.into_iter().flat_map(|(from_us, to_us)| {
-            let all = intervals(known, from_us, uploads).into_iter();
+            let all = intervals(known, (from_us, to_us), uploads).into_iter();
             let all = flatten(all.filter_map(|both| both.get(objective)?.within(from_us, to_us)));
             all.into_iter().filter(|i| i.state == State::Measured)
         });
@@ -66,14 +66,20 @@ pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> 
     History { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..History::default() }
 }
 
-/// Returns what each of the uploads says about the RPO and the RTO in a gap that begins at `from_us`.
-fn intervals(known: &History, from_us: u64, uploads: &[Uploads]) -> Vec<[Interval; 2]> {
+/// Returns what each of the uploads says about the RPO and the RTO in a gap.
+fn intervals(known: &History, (from_us, to_us): (u64, u64), uploads: &[Uploads]) -> Vec<[Interval; 2]> {
     let Some(summary) = known.known_at(from_us, |summary| Some(*summary)) else { return Vec::new() };
     let last_us = from_us.saturating_add(SUMMARY_DELAY_US);
     if summary.is_unrestorable || known.known_at(last_us, |summary| Some(summary.is_unrestorable)) == Some(true) {
         return Vec::new();
     }
-    let (speed, behind_us) = (known.known_at(last_us, |summary| summary.speed), store_behind_us(known, from_us));
+    // A gap for the RTO begins when the backups outgrow a sample, so a measurement within it may be the one that fits.
+    let later =
+        known.summaries.iter().filter(|s| (from_us..=to_us.saturating_add(SUMMARY_DELAY_US)).contains(&s.time_us));
+    let mut speeds = Vec::from_iter(known.known_at(from_us, |summary| summary.speed));
+    speeds.extend(later.filter_map(|summary| summary.speed));
+    speeds.dedup();
+    let behind_us = store_behind_us(known, from_us);
     let both = |upload: &Uploads| {
         let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
         let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
@@ -81,7 +87,7 @@ fn intervals(known: &History, from_us: u64, uploads: &[Uploads]) -> Vec<[Interva
             let state = if is_good { State::Measured } else { State::Unknown };
             Interval { worst_ms: ms, is_upper_bound: true, ..Interval::new(start_us, end_us, state, objective_ms) }
         };
-        let predicted = speed.and_then(|speed| speed.predict_ms(upload.size));
+        let predicted = speeds.iter().find_map(|speed| speed.predict_ms(upload.size));
         let (age_ms, end_us) =
             (written_us.saturating_sub(upload.first_us).div_ceil(1000), written_us.max(upload.last_us));
         Some([interval(end_us, Some(age_ms), summary.rpo_ms), interval(end_us, predicted, summary.rto_ms)])
@@ -259,7 +265,7 @@ mod tests {
     use crate::evidence::speed::Speed;
 
     #[test]
-    fn the_summary_that_came_with_the_last_records_counts_for_the_gap_after_them() {
+    fn summaries_that_arrive_during_a_gap_count_for_it() {
         let summary = |seconds: u64, log_bytes| {
             let speed = Speed { log_bytes, log: Duration::from_secs(1), objects: 1, ..Speed::default() };
             Summary { time_us: seconds * SECOND_US, rto_ms: Some(60_000), speed: Some(speed), ..Summary::default() }
@@ -271,10 +277,11 @@ mod tests {
             written_us: 30 * SECOND_US,
             size: Size { log_bytes: 1 << 20, objects: 1, ..Size::default() },
         }];
-        // The records end at 20 s, and are uploaded a second later.
+        // The gap lasts from 20 s to 30 s.
         for (summaries, predicted_ms) in [
-            ([summary(10, 1000), summary(21, 1 << 19)], vec![Some(2000)]),
-            ([summary(10, 1000), summary(29, 1 << 19)], vec![]),
+            ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2000)]),
+            ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2000)]),
+            ([summary(10, 1000), summary(60, 1 << 19)], vec![]),
             ([summary(10, 1 << 19), Summary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
         ] {
             let known = History { summaries: summaries.to_vec(), ..History::default() };
