@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstay_backup::names::ObjectName;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_status::period::Period;
 use mainstay_status::{Kind, Level, Overview};
@@ -172,17 +173,18 @@ impl World {
         self.until_evidence(nodes).await;
         let url = &self.config(nodes[0]).repository.unwrap();
         let period = self.report(url, nodes, since_us).await;
+        let written = self.bucket(url).written_us.lock().clone();
         // A node that leads just after its transfer lacks the log before that.
-        let has_gap = self
-            .bucket(url)
-            .written_us
-            .lock()
-            .iter()
-            .any(|(name, us)| name.as_ref().starts_with("gap/") && *us >= since_us);
+        let has_gap = written.iter().any(|(name, us)| name.as_ref().starts_with("gap/") && *us >= since_us);
+        // The empty records of a new epoch outgrow the sample of a young cluster. It may end before it has measured again.
+        let is_unmeasured = written.iter().any(|(name, us)| {
+            matches!(ObjectName::parse(name.as_ref()), Some(ObjectName::Wal(wal)) if wal.last.0 - wal.first.0 >= 10_000)
+                && period.recoveries.iter().any(|recovery| recovery.record.last_sign_us.abs_diff(*us) < 10_000_000)
+        });
         let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
-        for (name, outcome) in [("RPO", period.rpo), ("RTO", period.rto)] {
+        for (name, outcome, is_excused) in [("RPO", period.rpo, false), ("RTO", period.rto, is_unmeasured)] {
             assert!(
-                outcome.is_met.is_some() || is_open || has_gap,
+                outcome.is_met.is_some() || is_open || has_gap || is_excused,
                 "false alarm: report: the {name} is unknown: {}",
                 outcome.reasons[0]
             );
