@@ -52,10 +52,10 @@ async fn a_restore_counts_what_the_archive_shows_and_its_record_outlives_the_clu
     new.archived("new").await;
     let found = recovery(&new.client, is_complete).await;
     assert_eq!((found["kept_lsn"].to_string(), &found["lost_writes_at_least"]), (kept, &3.into()), "{found:#}");
-    // The old cluster has outlived the given time, so that says nothing about the loss.
+    // The old cluster has outlived the given time, so that says nothing about the loss. It stands for a minute, so the RTO is a bound.
     let verdicts =
         ["rpo", "rto"].map(|name| (found[name]["is_upper_bound"].as_bool(), found[name]["is_met"].as_bool()));
-    assert_eq!(verdicts, [(Some(true), Some(true)), (Some(false), Some(false))], "{found:#}");
+    assert_eq!(verdicts, [(Some(true), Some(true)), (Some(true), Some(false))], "{found:#}");
     let incident = succeed(&["incident", "report", "--since", "1h", "--endpoints", &new.client]);
     for part in [
         "Clients could not write for at most 3",
