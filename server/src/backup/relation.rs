@@ -80,8 +80,7 @@ async fn mismatch(global: &Global, repository: &Repository) -> anyhow::Result<Op
     }
     let answers = ask(&Global { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await?;
     let primary = primary(&answers).with_context(|| connect::no_primary(&answers))?;
-    // The command meets the same error of the repository, and has advice for it.
-    Ok(check(primary, repository).await.ok().and_then(Result::err))
+    Ok(check(primary, repository).await?.err())
 }
 
 /// Warns if the repository does not belong to the cluster that the user has named.
