@@ -88,9 +88,9 @@ pub(crate) struct Space {
 
 /// Permission to flush. Dropping it releases the reserved space.
 #[derive(Debug)]
-pub(crate) struct Granted<'a>(&'a Space);
+pub(crate) struct FlushReservation<'a>(&'a Space);
 
-impl Drop for Granted<'_> {
+impl Drop for FlushReservation<'_> {
     fn drop(&mut self) {
         self.0.flushing.store(0, Ordering::Relaxed);
     }
@@ -99,12 +99,12 @@ impl Drop for Granted<'_> {
 /// The space that the outputs of a merge occupy. It is not missing for writes, because it is free again when the merge
 /// ends or is canceled.
 #[derive(Debug)]
-pub(crate) struct Borrowed {
+pub(crate) struct CompactionReservation {
     space: Arc<Space>,
     bytes: u64,
 }
 
-impl Borrowed {
+impl CompactionReservation {
     pub(crate) fn new(space: &Arc<Space>) -> Self {
         Self { space: Arc::clone(space), bytes: 0 }
     }
@@ -116,7 +116,7 @@ impl Borrowed {
     }
 }
 
-impl Drop for Borrowed {
+impl Drop for CompactionReservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -296,14 +296,14 @@ impl Space {
 
     /// Refuses to flush a memtable of this size if there is too little space. The flush may use the reserve if
     /// writers or the log are waiting for it.
-    pub(crate) fn for_flush(&self, bytes: u64, awaited: bool) -> Result<Granted<'_>> {
+    pub(crate) fn for_flush(&self, bytes: u64, awaited: bool) -> Result<FlushReservation<'_>> {
         let own = bytes + FLUSH_SLACK_BYTES;
         let making = self.making.load(Ordering::Relaxed);
         let is_urgent = awaited || self.segment_refused() || self.writes_refused();
         let kept = if is_urgent { 0 } else { self.segment_bytes() + self.reserve_bytes() };
         self.ask(Work::Flush, own + making + kept)?;
         self.flushing.store(own, Ordering::Relaxed);
-        Ok(Granted(self))
+        Ok(FlushReservation(self))
     }
 
     /// Whether a flush of this size would fit into the reserve.

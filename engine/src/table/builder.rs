@@ -15,7 +15,7 @@ use crate::value::Value;
 
 use super::block_builder::{BlockBuilder, reuse};
 use super::filter::{Filter, key_hash};
-use super::format::{BlockKind, Footer, Origin, Place, Properties, encode_ranges, put_block, section_parts};
+use super::format::{BlockHandle, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, section_parts};
 use super::index::IndexBuilder;
 use super::superseded::Superseded;
 use super::times::Times;
@@ -181,7 +181,7 @@ impl TableBuilder {
         Ok(())
     }
 
-    fn put(&mut self, kind: BlockKind, raw: &[u8]) -> Result<Place> {
+    fn put(&mut self, kind: BlockKind, raw: &[u8]) -> Result<BlockHandle> {
         let offset = self.written + self.buffer.len() as u64;
         let before = self.buffer.len();
         put_block(&mut self.buffer, (self.id, offset, kind), raw);
@@ -189,16 +189,16 @@ impl TableBuilder {
         if self.buffer.len() >= WRITE_BYTES {
             self.write_out()?;
         }
-        Ok(Place { offset, len })
+        Ok(BlockHandle { offset, len })
     }
 
-    fn put_section(&mut self, kind: BlockKind, payload: &[u8]) -> Result<Place> {
+    fn put_section(&mut self, kind: BlockKind, payload: &[u8]) -> Result<BlockHandle> {
         let offset = self.written + self.buffer.len() as u64;
         let mut len = 0;
         for part in section_parts(payload) {
             len += self.put(kind, part)?.len;
         }
-        Ok(Place { offset, len })
+        Ok(BlockHandle { offset, len })
     }
 
     fn write_out(&mut self) -> Result<()> {

@@ -11,7 +11,7 @@ use crate::lsn::Lsn;
 
 use super::block::Block;
 use super::cache::Caching;
-use super::format::Place;
+use super::format::BlockHandle;
 use super::index::Index;
 use super::meta_cache::MetaBlockRef;
 use super::read_ahead::ReadAhead;
@@ -28,7 +28,7 @@ const LOOKUP_BYPASS: usize = 4096;
 #[derive(Clone, Copy, Debug)]
 struct BlockStep {
     number: usize,
-    place: Place,
+    place: BlockHandle,
     /// Whether the range may end in this block.
     last: bool,
 }

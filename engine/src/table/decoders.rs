@@ -13,8 +13,8 @@ use super::cache::Caching;
 use super::cursor::TableCursor;
 use super::filter::{Filter, key_hash};
 use super::format::{
-    BlockKind, FOOTER_BYTES, Footer, Origin, Place, Properties, decode_ranges, encode_ranges, put_block, take_block,
-    take_section,
+    BlockHandle, BlockKind, FOOTER_BYTES, Footer, Origin, Properties, decode_ranges, encode_ranges, put_block,
+    take_block, take_section,
 };
 use super::index::{Index, IndexBuilder};
 use super::reader::Table;
@@ -258,7 +258,7 @@ fn properties(bytes: &[u8]) -> bool {
 }
 
 fn properties_seeds() -> Vec<Vec<u8>> {
-    let place = Place { offset: 4096, len: 99 };
+    let place = BlockHandle { offset: 4096, len: 99 };
     let full = Properties {
         origin: Origin::History,
         entries: 300,
@@ -285,7 +285,7 @@ fn footer(bytes: &[u8]) -> bool {
 }
 
 fn footer_seeds() -> Vec<Vec<u8>> {
-    vec![Footer { id: ID, properties: Place { offset: 4096, len: 99 } }.encode()]
+    vec![Footer { id: ID, properties: BlockHandle { offset: 4096, len: 99 } }.encode()]
 }
 
 fn superseded(bytes: &[u8]) -> bool {

@@ -8,7 +8,7 @@ use crate::codec::Malformed;
 use crate::error::{Error, Result};
 
 use super::format::{
-    BlockKind, FOOTER_BYTES, Footer, FooterError, Place, Properties, VERSION, decode_ranges, take_section,
+    BlockHandle, BlockKind, FOOTER_BYTES, Footer, FooterError, Properties, VERSION, decode_ranges, take_section,
 };
 use super::index::Index;
 use super::{below_end, internal_key, internal_prefix_end};
@@ -24,7 +24,7 @@ pub enum Extents {
 
 /// Why a search has stopped.
 enum Stop {
-    Unknown(Place),
+    Unknown(BlockHandle),
     Failed(Error),
 }
 
@@ -41,7 +41,7 @@ struct Known<'a> {
 /// # Errors
 /// `Corruption` or `Format`.
 pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefix: &[u8]) -> Result<Extents> {
-    let range = |place: Place| place.offset..place.offset.saturating_add(place.len);
+    let range = |place: BlockHandle| place.offset..place.offset.saturating_add(place.len);
     match (Known { path, bytes, parts }).needed(prefix) {
         Ok(places) => Ok(Extents::Needed(places.into_iter().filter(|place| place.len > 0).map(range).collect())),
         Err(Stop::Unknown(place)) => Ok(Extents::AfterReading(range(place))),
@@ -50,9 +50,9 @@ pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefi
 }
 
 impl Known<'_> {
-    fn needed(&self, prefix: &[u8]) -> std::result::Result<Vec<Place>, Stop> {
+    fn needed(&self, prefix: &[u8]) -> std::result::Result<Vec<BlockHandle>, Stop> {
         let (low, high) = (internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
-        let end = Place { offset: self.bytes.saturating_sub(FOOTER_BYTES as u64), len: FOOTER_BYTES as u64 };
+        let end = BlockHandle { offset: self.bytes.saturating_sub(FOOTER_BYTES as u64), len: FOOTER_BYTES as u64 };
         let Footer { id, properties: properties_at } = Footer::decode(self.read(end)?).map_err(|e| match e {
             FooterError::Malformed(m) => self.damaged(end, m),
             FooterError::Version(found) => {
@@ -62,7 +62,7 @@ impl Known<'_> {
         let properties = self.section(properties_at, id, BlockKind::Properties, Properties::decode)?;
         let has_keys = properties.entries > 0 && low <= properties.max_key && below_end(&properties.min_key, &high);
         if has_keys && low <= properties.min_key && below_end(&properties.max_key, &high) {
-            return Ok(vec![Place { offset: 0, len: self.bytes }]);
+            return Ok(vec![BlockHandle { offset: 0, len: self.bytes }]);
         }
         // Range deletes can extend beyond the keys of their table.
         let ranges = self.section(properties.ranges, id, BlockKind::Ranges, decode_ranges)?;
@@ -71,7 +71,7 @@ impl Known<'_> {
         }
         let index = self.section(properties.index, id, BlockKind::Index, Index::decode)?;
         let last = index.find(&high).min(index.len().saturating_sub(1));
-        let blocks = index.place(index.find(&low)).zip(index.place(last)).map(|(first, last)| Place {
+        let blocks = index.place(index.find(&low)).zip(index.place(last)).map(|(first, last)| BlockHandle {
             offset: first.offset,
             len: (last.offset + last.len).saturating_sub(first.offset),
         });
@@ -80,7 +80,7 @@ impl Known<'_> {
 
     fn section<T>(
         &self,
-        at: Place,
+        at: BlockHandle,
         id: u128,
         kind: BlockKind,
         decode: fn(&[u8]) -> std::result::Result<T, Malformed>,
@@ -88,7 +88,7 @@ impl Known<'_> {
         take_section(self.read(at)?, id, at.offset, kind).and_then(|raw| decode(&raw)).map_err(|m| self.damaged(at, m))
     }
 
-    fn read(&self, at: Place) -> std::result::Result<&[u8], Stop> {
+    fn read(&self, at: BlockHandle) -> std::result::Result<&[u8], Stop> {
         if at.end().is_none_or(|end| end > self.bytes) {
             return Err(self.damaged(at, Malformed("the file is too short")));
         }
@@ -98,7 +98,7 @@ impl Known<'_> {
         found.or((at.len == 0).then_some(&[])).ok_or(Stop::Unknown(at))
     }
 
-    fn damaged(&self, at: Place, m: Malformed) -> Stop {
+    fn damaged(&self, at: BlockHandle, m: Malformed) -> Stop {
         Stop::Failed(Error::corruption(self.path, at.offset, None, m.0))
     }
 }

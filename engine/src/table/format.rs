@@ -135,12 +135,12 @@ pub(super) fn take_section(bytes: &[u8], id: u128, offset: u64, kind: BlockKind)
 
 /// Offset and length of a section or block in the file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct BlockHandle {
     pub(super) offset: u64,
     pub(super) len: u64,
 }
 
-impl Place {
+impl BlockHandle {
     fn encode(self, out: &mut Vec<u8>) {
         put_varint(out, self.offset);
         put_varint(out, self.len);
@@ -191,10 +191,10 @@ pub(crate) struct Properties {
     pub(crate) expiry: (u64, u64),
     /// Highest superseding LSN of a history table; zero for other tables.
     pub(crate) superseded: Lsn,
-    pub(super) ranges: Place,
-    pub(super) times: Place,
-    pub(super) filter: Place,
-    pub(super) index: Place,
+    pub(super) ranges: BlockHandle,
+    pub(super) times: BlockHandle,
+    pub(super) filter: BlockHandle,
+    pub(super) index: BlockHandle,
 }
 
 impl Properties {
@@ -245,10 +245,10 @@ impl Properties {
             last_time: (Lsn(c.varint()?), CommitTs(c.varint()?)),
             expiry: (c.varint()?, c.varint()?),
             superseded: Lsn(c.varint()?),
-            ranges: Place::decode(&mut c)?,
-            times: Place::decode(&mut c)?,
-            filter: Place::decode(&mut c)?,
-            index: Place::decode(&mut c)?,
+            ranges: BlockHandle::decode(&mut c)?,
+            times: BlockHandle::decode(&mut c)?,
+            filter: BlockHandle::decode(&mut c)?,
+            index: BlockHandle::decode(&mut c)?,
         };
         c.finish()?;
         Ok(out)
@@ -259,7 +259,7 @@ impl Properties {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
     pub(super) id: u128,
-    pub(super) properties: Place,
+    pub(super) properties: BlockHandle,
 }
 
 /// Why a footer was rejected.
@@ -306,7 +306,7 @@ impl Footer {
             return Err(FooterError::Version(version));
         }
         let mut c = Cursor::new(covered);
-        let properties = Place { offset: c.u64()?, len: u64::from(c.u32()?) };
+        let properties = BlockHandle { offset: c.u64()?, len: u64::from(c.u32()?) };
         Ok(Self { properties, id: c.u128()? })
     }
 }
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn an_unknown_version_is_not_reported_as_damage() {
-        let f = Footer { id: 3, properties: Place { offset: 5, len: 6 } };
+        let f = Footer { id: 3, properties: BlockHandle { offset: 5, len: 6 } };
         assert_eq!(Footer::decode(&f.encode()), Ok(f));
         let mut newer = f.encode();
         newer[36] = 9;

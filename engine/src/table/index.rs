@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 
 use super::block::{HEAD, INTERNAL_KEY_MAX, head_of};
-use super::format::{FRAME_BYTES, Place, RAW_BYTES_MAX};
+use super::format::{BlockHandle, FRAME_BYTES, RAW_BYTES_MAX};
 
 /// Number of heads in a group. They fill four cache lines.
 const GROUP: usize = 32;
@@ -198,10 +198,10 @@ impl Index {
     }
 
     /// Returns the location of a block.
-    pub(super) fn place(&self, block: usize) -> Option<Place> {
+    pub(super) fn place(&self, block: usize) -> Option<BlockHandle> {
         let from = self.offsets.get(block)?;
         let to = self.offsets.get(block + 1)?;
-        Some(Place { offset: from, len: to - from })
+        Some(BlockHandle { offset: from, len: to - from })
     }
 
     /// Returns the first block that may contain `key` or a higher key, or `len()` if there is none.
@@ -342,7 +342,7 @@ mod tests {
                 prop_assert_eq!(at, (0..index.len()).find(|i| index.reaches(*i, probe)).unwrap_or(index.len()));
                 prop_assert_eq!(at, (0..index.len()).find(|i| index.separator(*i) >= *probe).unwrap_or(index.len()));
             }
-            prop_assert_eq!(index.place(blocks.len() - 1).and_then(Place::end), Some(10 * blocks.len() as u64));
+            prop_assert_eq!(index.place(blocks.len() - 1).and_then(BlockHandle::end), Some(10 * blocks.len() as u64));
         }
 
         #[test]

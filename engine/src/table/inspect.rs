@@ -12,7 +12,7 @@ use crate::lsn::{CommitTs, Lsn};
 use super::cache::BlockCache;
 use super::cache::Caching;
 use super::cursor::TableCursor;
-use super::format::{FOOTER_BYTES, FRAME_BYTES, Origin, Place, VERSION};
+use super::format::{BlockHandle, FOOTER_BYTES, FRAME_BYTES, Origin, VERSION};
 use super::reader::Table;
 use super::superseded::Superseded;
 use super::{Bounds, internal_end, internal_key};
@@ -153,7 +153,7 @@ impl TableView {
     pub fn properties(&self) -> TableProperties {
         let table = &*self.0;
         let p = self.0.properties();
-        let part = |name, at: Place| Section { name, offset: at.offset, bytes: at.len };
+        let part = |name, at: BlockHandle| Section { name, offset: at.offset, bytes: at.len };
         let footer = FOOTER_BYTES as u64;
         TableProperties {
             format: VERSION,
@@ -220,7 +220,7 @@ impl TableView {
         let index = self.0.index()?;
         let at = index.place(number).unwrap_or_default();
         let block = table.block(at, Caching::Bypass)?;
-        let frame = table.read_raw(Place { len: FRAME_BYTES as u64, ..at })?;
+        let frame = table.read_raw(BlockHandle { len: FRAME_BYTES as u64, ..at })?;
         let raw = frame.get(8..12).and_then(|b| b.first_chunk()).map_or(0, |b| u32::from_le_bytes(*b));
         Ok(BlockView {
             number: number as u64,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::cache::BlockCache;
 use super::cache::Caching;
-use super::format::Place;
+use super::format::BlockHandle;
 
 /// Maximum number of bytes to read at once. Reads that bypass the cache always use it.
 pub(crate) const READ_AHEAD_BYTES: u64 = 256 << 10;
@@ -62,7 +62,7 @@ impl ReadAhead {
         self.next /= 2;
     }
 
-    pub(super) fn has(&self, place: Place) -> bool {
+    pub(super) fn has(&self, place: BlockHandle) -> bool {
         let end = self.at + self.bytes.len() as u64;
         place.offset >= self.at && place.end().is_some_and(|e| e <= end)
     }
@@ -73,7 +73,12 @@ impl ReadAhead {
     }
 
     /// Returns how many bytes to read at once from `place` on, or `None` to read only this block.
-    pub(super) fn bytes_wanted(&mut self, place: Place, caching: Caching, cache: &Arc<BlockCache>) -> Option<u64> {
+    pub(super) fn bytes_wanted(
+        &mut self,
+        place: BlockHandle,
+        caching: Caching,
+        cache: &Arc<BlockCache>,
+    ) -> Option<u64> {
         if caching == Caching::Bypass {
             return Some(READ_AHEAD_BYTES);
         }
@@ -105,7 +110,7 @@ impl ReadAhead {
 
     /// Notes that `place` could not be read at once. Its blocks are then read one by one, which finds the damaged one.
     /// Do not try longer reads again, because a disk may take seconds for each attempt.
-    pub(super) fn failed(&mut self, place: Place) {
+    pub(super) fn failed(&mut self, place: BlockHandle) {
         self.bytes.clear();
         self.unreadable = place.offset..place.offset.saturating_add(place.len);
     }
@@ -117,7 +122,7 @@ mod tests {
     use crate::limits::Options;
 
     fn wanted(run: &mut ReadAhead, at: u64, cache: &Arc<BlockCache>) -> Option<u64> {
-        run.bytes_wanted(Place { offset: at, len: 4096 }, Caching::Keep, cache)
+        run.bytes_wanted(BlockHandle { offset: at, len: 4096 }, Caching::Keep, cache)
     }
 
     #[test]
@@ -130,7 +135,7 @@ mod tests {
         run.cache_hit();
         run.cache_hit();
         assert_eq!(wanted(&mut run, 9 << 20, &cache), Some(READ_AHEAD_BYTES / 2), "two blocks were in the cache");
-        let bypass = ReadAhead::default().bytes_wanted(Place { offset: 0, len: 4096 }, Caching::Bypass, &cache);
+        let bypass = ReadAhead::default().bytes_wanted(BlockHandle { offset: 0, len: 4096 }, Caching::Bypass, &cache);
         assert_eq!(bypass, Some(READ_AHEAD_BYTES));
     }
 
@@ -139,7 +144,7 @@ mod tests {
         let cache = Arc::new(BlockCache::of(&Options::with_memory_limit(64 << 20)));
         let mut run = ReadAhead::default();
         assert!((0..5).filter_map(|n| wanted(&mut run, n << 20, &cache)).count() == 3);
-        run.failed(Place { offset: 5 << 20, len: 64 << 10 });
+        run.failed(BlockHandle { offset: 5 << 20, len: 64 << 10 });
         let blocks: Vec<_> = (0..17).map(|n| wanted(&mut run, (5 << 20) + (n << 12), &cache)).collect();
         assert_eq!(blocks.iter().position(Option::is_some), Some(16), "{blocks:?}");
     }

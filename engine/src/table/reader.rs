@@ -20,7 +20,7 @@ use super::block::Block;
 use super::cache::{BlockCache, Caching};
 use super::filter::{Filter, Probe};
 use super::format::{
-    BlockKind, FOOTER_BYTES, FRAME_BYTES, Footer, FooterError, Origin, Place, Properties, RAW_BYTES_MAX, VERSION,
+    BlockHandle, BlockKind, FOOTER_BYTES, FRAME_BYTES, Footer, FooterError, Origin, Properties, RAW_BYTES_MAX, VERSION,
     decode_ranges, take_block, take_section,
 };
 use super::index::Index;
@@ -84,7 +84,7 @@ pub(crate) struct Table {
     number: u64,
     pub(super) id: u128,
     pub(super) bytes: u64,
-    pub(super) properties_at: Place,
+    pub(super) properties_at: BlockHandle,
     pub(super) properties: Properties,
     /// Index and filter, if they are pinned.
     index: OnceLock<Index>,
@@ -321,7 +321,7 @@ impl Table {
         places.for_each(|place| self.cache.forget(self.number, place.offset));
     }
 
-    pub(super) fn block(&self, at: Place, caching: Caching) -> Result<Arc<Block>> {
+    pub(super) fn block(&self, at: BlockHandle, caching: Caching) -> Result<Arc<Block>> {
         if caching == Caching::Keep
             && let Some(block) = self.cache.get(self.number, at.offset)
         {
@@ -334,17 +334,17 @@ impl Table {
         Ok(block)
     }
 
-    pub(super) fn read_block(&self, at: Place) -> Result<Arc<Block>> {
+    pub(super) fn read_block(&self, at: BlockHandle) -> Result<Arc<Block>> {
         let raw = self.raw().block(at, self.id, BlockKind::Data)?;
         Ok(Arc::new(Block::decode(raw).map_err(|m| self.damaged(at.offset, m))?))
     }
 
     /// Returns the block if it is in the cache.
-    pub(super) fn cached(&self, at: Place) -> Option<Arc<Block>> {
+    pub(super) fn cached(&self, at: BlockHandle) -> Option<Arc<Block>> {
         self.cache.get(self.number, at.offset)
     }
 
-    pub(super) fn offer(&self, at: Place, block: &Arc<Block>) {
+    pub(super) fn offer(&self, at: BlockHandle, block: &Arc<Block>) {
         self.cache.offer(self.number, at.offset, block);
     }
 
@@ -353,7 +353,7 @@ impl Table {
     }
 
     /// As [`Table::block`], for a point read.
-    fn block_for_get(&self, at: Place, counts: &mut GetCounts) -> Result<Arc<Block>> {
+    fn block_for_get(&self, at: BlockHandle, counts: &mut GetCounts) -> Result<Arc<Block>> {
         if let Some(block) = self.cache.get_uncounted(self.number, at.offset) {
             counts.hits += 1;
             return Ok(block);
@@ -456,8 +456,8 @@ impl Table {
     pub(super) fn read_ahead(
         &self,
         run: &mut ReadAhead,
-        first: Place,
-        next: impl Iterator<Item = Place>,
+        first: BlockHandle,
+        next: impl Iterator<Item = BlockHandle>,
         bytes: u64,
     ) -> Result<()> {
         let raw = self.raw();
@@ -467,12 +467,12 @@ impl Table {
     }
 
     /// Reads bytes of the file without verifying them.
-    pub(super) fn read_raw(&self, at: Place) -> Result<Vec<u8>> {
+    pub(super) fn read_raw(&self, at: BlockHandle) -> Result<Vec<u8>> {
         self.raw().read(at)
     }
 
     /// Decodes a data block from bytes that [`Table::read_run`] returned.
-    pub(super) fn block_in(&self, place: Place, (run, run_at): (&[u8], u64)) -> Result<Block> {
+    pub(super) fn block_in(&self, place: BlockHandle, (run, run_at): (&[u8], u64)) -> Result<Block> {
         let damaged = |m: Malformed| self.damaged(place.offset, m);
         let early = || damaged(Malformed("the file is too short"));
         let from = usize::try_from(place.offset.saturating_sub(run_at)).unwrap_or(usize::MAX);
@@ -485,10 +485,10 @@ impl Table {
 }
 
 /// Returns the range of `first` and as many of the `next` blocks as fit into `bytes`.
-fn run_of(first: Place, next: impl Iterator<Item = Place>, bytes: u64) -> Place {
-    let fits = |p: &Place| p.end().is_some_and(|end| end - first.offset <= bytes);
+fn run_of(first: BlockHandle, next: impl Iterator<Item = BlockHandle>, bytes: u64) -> BlockHandle {
+    let fits = |p: &BlockHandle| p.end().is_some_and(|end| end - first.offset <= bytes);
     let last = next.take_while(fits).last().unwrap_or(first);
-    Place { offset: first.offset, len: last.offset + last.len - first.offset }
+    BlockHandle { offset: first.offset, len: last.offset + last.len - first.offset }
 }
 
 impl Drop for Table {
@@ -530,20 +530,20 @@ impl RawTable<'_> {
         self.report(Error::corruption(self.path, offset, None, m.0))
     }
 
-    fn read(&self, at: Place) -> Result<Vec<u8>> {
+    fn read(&self, at: BlockHandle) -> Result<Vec<u8>> {
         let mut out = vec![0; self.len_of(at)?];
         self.read_into(&mut out, at)?;
         Ok(out)
     }
 
     /// Returns the length of a range, or an error if it extends past the end of the file.
-    fn len_of(&self, at: Place) -> Result<usize> {
+    fn len_of(&self, at: BlockHandle) -> Result<usize> {
         let fits = at.end().is_some_and(|end| end <= self.bytes);
         let len = usize::try_from(at.len).ok().filter(|_| fits);
         len.ok_or_else(|| self.damaged(at.offset, Malformed("the file is too short")))
     }
 
-    fn read_into(&self, out: &mut [u8], at: Place) -> Result<()> {
+    fn read_into(&self, out: &mut [u8], at: BlockHandle) -> Result<()> {
         let from_file = |out: &mut [u8]| in_memory::read(self.file, out, at.offset);
         held::read(self.path, out, at.offset, from_file).map_err(|e| self.report(Error::io("read", self.path, e)))
     }
@@ -551,14 +551,14 @@ impl RawTable<'_> {
     fn footer(&self) -> Result<Footer> {
         let short = || self.damaged(0, Malformed("the file is too short to be a table"));
         let offset = self.bytes.checked_sub(FOOTER_BYTES as u64).ok_or_else(short)?;
-        let bytes = self.read(Place { offset, len: FOOTER_BYTES as u64 })?;
+        let bytes = self.read(BlockHandle { offset, len: FOOTER_BYTES as u64 })?;
         Footer::decode(&bytes).map_err(|e| match e {
             FooterError::Malformed(m) => self.damaged(offset, m),
             FooterError::Version(found) => Error::Format { path: self.path.to_owned(), found, known: VERSION },
         })
     }
 
-    fn block(&self, at: Place, id: u128, kind: BlockKind) -> Result<Vec<u8>> {
+    fn block(&self, at: BlockHandle, id: u128, kind: BlockKind) -> Result<Vec<u8>> {
         let damaged = |m: Malformed| self.damaged(at.offset, m);
         if at.len > (RAW_BYTES_MAX + FRAME_BYTES) as u64 {
             return Err(damaged(Malformed("block too long")));
@@ -582,7 +582,7 @@ impl RawTable<'_> {
 
     fn section<T>(
         &self,
-        at: Place,
+        at: BlockHandle,
         id: u128,
         kind: BlockKind,
         decode: impl FnOnce(Vec<u8>) -> std::result::Result<T, Malformed>,

@@ -12,7 +12,7 @@ use crate::value::Value;
 use super::block::Block;
 use super::cache::BlockCache;
 use super::filter::{Filter, key_hash};
-use super::format::{FOOTER_BYTES, Origin, Place, Properties};
+use super::format::{BlockHandle, FOOTER_BYTES, Origin, Properties};
 use super::reader::Table;
 use super::superseded::Superseded;
 use super::{TableFile, parse_table_name};
@@ -213,14 +213,14 @@ impl TableCheck {
         run.0.len() as u64
     }
 
-    fn place(&self, number: usize) -> Option<Place> {
+    fn place(&self, number: usize) -> Option<BlockHandle> {
         self.table.index().ok().and_then(|i| i.place(number))
     }
 
     /// Hashes what follows the data blocks. It was verified when the table was opened and in the first step.
     fn hash_rest(&mut self, bytes: u64) -> u64 {
         let len = (self.table.bytes - self.hashed).min(bytes.max(1));
-        match self.table.read_raw(Place { offset: self.hashed, len }) {
+        match self.table.read_raw(BlockHandle { offset: self.hashed, len }) {
             Ok(read) => {
                 self.hasher.update(&read);
                 self.hashed += len;
@@ -253,7 +253,7 @@ fn check_places(table: &Table) -> Result<()> {
     let footer = table.bytes.saturating_sub(FOOTER_BYTES as u64);
     let index = table.index()?;
     let blocks = (0..index.len()).filter_map(|n| index.place(n));
-    let rest = [p.ranges, p.times, p.filter, p.index, table.properties_at, Place { offset: footer, len: 0 }];
+    let rest = [p.ranges, p.times, p.filter, p.index, table.properties_at, BlockHandle { offset: footer, len: 0 }];
     let mut end = 0;
     for place in blocks.chain(rest) {
         if place.offset != end {

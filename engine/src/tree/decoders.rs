@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::manifest::HISTORY;
-use super::manifest::{Edit, EpochStart, Event, Placed, State, framed, put_header, replay, whole_state};
+use super::manifest::{Edit, EpochStart, Event, LeveledTable, State, framed, put_header, replay, whole_state};
 use super::manifest_file::{manifest_name, parse_manifest_name, state_bytes};
 use crate::codec::Cursor;
 use crate::decoder::Decoder;
@@ -56,7 +56,7 @@ fn file(bytes: &[u8]) -> bool {
 }
 
 fn some_edits() -> Vec<Edit> {
-    let table = |id, level| Placed { level, file: TableFile { id, bytes: 4096, blake3: [9; 32], entries: 30 } };
+    let table = |id, level| LeveledTable { level, file: TableFile { id, bytes: 4096, blake3: [9; 32], entries: 30 } };
     let epoch = Epoch(3);
     let lsn = Lsn(400);
     let ts = CommitTs(1_000_000);

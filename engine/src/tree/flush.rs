@@ -12,8 +12,8 @@ use crate::table::times::Times;
 
 use super::compaction::job::below;
 use super::compaction::outputs::Outputs;
-use super::compaction::rule::{Dropped, Fate, Rule};
-use super::manifest::{Edit, Placed};
+use super::compaction::version_filter::{Dropped, Fate, VersionFilter};
+use super::manifest::{Edit, LeveledTable};
 use super::memtable::Memtable;
 use super::range_index::RangeIndex;
 use super::{Tree, lock};
@@ -63,7 +63,7 @@ impl Tree {
         let version = self.version();
         let ranged = Arc::new(RangeIndex::of(ranges.iter()));
         // A concurrent compaction moves keys between tables, but does not add any.
-        let mut rule = Rule::new(ranged, version.floor, below(&version, 0, &[]));
+        let mut rule = VersionFilter::new(ranged, version.floor, below(&version, 0, &[]));
         let mut read = 0;
         let mut dropped = Dropped::default();
         let mut out = Outputs::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
@@ -98,7 +98,7 @@ impl Tree {
     }
 
     fn install_flush(&self, memtable: &Arc<Memtable>, out: &Outputs) -> Result<()> {
-        let open = |p: &Placed| self.open_table(p, &self.table_path(p.file.id), false).map(|t| (p.level, t));
+        let open = |p: &LeveledTable| self.open_table(p, &self.table_path(p.file.id), false).map(|t| (p.level, t));
         let tables = out.done().iter().map(open).collect::<Result<Vec<_>>>()?;
         let mut manifest = lock(&self.manifest);
         let edit =

@@ -11,7 +11,7 @@ use crate::record::TimelineStart;
 use crate::table::TableFile;
 
 use super::manifest::HISTORY;
-use super::manifest::{Edit, Event, FRAME_BYTES, MANIFEST_BYTES_MAX, Placed, Replayed, State, replay_into};
+use super::manifest::{Edit, Event, FRAME_BYTES, LeveledTable, MANIFEST_BYTES_MAX, Replayed, State, replay_into};
 use super::manifest_file::{manifest_name, read_current};
 
 /// A table and its level.
@@ -23,8 +23,8 @@ pub struct PlacedTable {
     pub file: TableFile,
 }
 
-impl From<&Placed> for PlacedTable {
-    fn from(p: &Placed) -> Self {
+impl From<&LeveledTable> for PlacedTable {
+    fn from(p: &LeveledTable) -> Self {
         Self { level: (p.level != HISTORY).then_some(p.level), file: p.file }
     }
 }

@@ -57,7 +57,7 @@ pub(crate) enum Event {
 
 /// A table and its level, which is [`HISTORY`] for history tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Placed {
+pub(crate) struct LeveledTable {
     pub(crate) level: u8,
     pub(crate) file: TableFile,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Placed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
     /// In the order in which they were added, so the tables of level 0 are sorted from old to new.
-    pub(crate) tables: Vec<Placed>,
+    pub(crate) tables: Vec<LeveledTable>,
     pub(crate) flushed: Position,
     pub(crate) epochs: Vec<EpochStart>,
     pub(crate) timeline: Option<TimelineStart>,
@@ -77,7 +77,7 @@ pub(crate) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
     pub(crate) removed: Vec<u128>,
-    pub(crate) added: Vec<Placed>,
+    pub(crate) added: Vec<LeveledTable>,
     pub(crate) flushed: Option<Position>,
     pub(crate) events: Vec<Event>,
     pub(crate) floor: Option<(Lsn, CommitTs)>,
@@ -175,7 +175,7 @@ impl Edit {
         while !c.is_empty() {
             match c.u8()? {
                 TAG_REMOVE => out.removed.push(c.u128()?),
-                TAG_ADD => out.added.push(decode_placed(&mut c)?),
+                TAG_ADD => out.added.push(decode_table(&mut c)?),
                 TAG_FLUSHED => {
                     let epoch = Epoch(c.varint()?);
                     let lsn = Lsn(c.varint()?);
@@ -197,13 +197,13 @@ impl Edit {
     }
 }
 
-fn decode_placed(c: &mut Cursor<'_>) -> std::result::Result<Placed, Malformed> {
+fn decode_table(c: &mut Cursor<'_>) -> std::result::Result<LeveledTable, Malformed> {
     let level = c.u8()?;
     if level > HISTORY {
         return Err(Malformed("unknown level"));
     }
     let file = TableFile { id: c.u128()?, bytes: c.varint()?, blake3: c.array()?, entries: c.varint()? };
-    Ok(Placed { level, file })
+    Ok(LeveledTable { level, file })
 }
 
 fn chain_after(prev: Chain, hash: u128) -> Chain {

@@ -48,7 +48,7 @@ impl Source {
 /// A source that has a current entry, with the first bytes of that entry's key. Comparing those bytes is usually
 /// enough, and faster than reading the entry.
 #[derive(Clone, Copy, Debug)]
-struct Standing {
+struct SourceHead {
     head: u128,
     source: usize,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Merge {
     /// Sources never move, because they are large.
     sources: Vec<Source>,
     /// Sources with a current entry, in reverse order of these entries. The last one has the merge's current entry.
-    standing: Vec<Standing>,
+    standing: Vec<SourceHead>,
     reverse: bool,
     primed: bool,
 }
@@ -124,7 +124,7 @@ impl Merge {
         let mut standing = Vec::with_capacity(self.sources.len());
         for (n, source) in self.sources.iter_mut().enumerate() {
             if source.advance()? {
-                standing.push(Standing { head: head(source, self.reverse), source: n });
+                standing.push(SourceHead { head: head(source, self.reverse), source: n });
             }
         }
         standing.sort_by(|a, b| self.order(b, a));
@@ -134,19 +134,19 @@ impl Merge {
 
     fn step(&mut self) -> Result<bool> {
         // With a single remaining source, no order has to be determined.
-        if let [Standing { source: n, .. }] = self.standing.as_slice() {
+        if let [SourceHead { source: n, .. }] = self.standing.as_slice() {
             let moved = self.sources.get_mut(*n).map_or(Ok(false), Source::advance)?;
             if !moved {
                 self.standing.clear();
             }
             return Ok(moved);
         }
-        let Some(Standing { source: n, .. }) = self.standing.pop() else { return Ok(false) };
+        let Some(SourceHead { source: n, .. }) = self.standing.pop() else { return Ok(false) };
         let Some(source) = self.sources.get_mut(n) else { return Ok(false) };
         if !source.advance()? {
             return Ok(!self.standing.is_empty());
         }
-        let moved = Standing { head: head(source, self.reverse), source: n };
+        let moved = SourceHead { head: head(source, self.reverse), source: n };
         // The same source often has the next entry too, which one comparison shows.
         let at = match self.standing.last() {
             Some(next) if self.order(next, &moved).is_lt() => {
@@ -158,9 +158,9 @@ impl Merge {
         Ok(true)
     }
 
-    fn order(&self, a: &Standing, b: &Standing) -> Ordering {
+    fn order(&self, a: &SourceHead, b: &SourceHead) -> Ordering {
         let by_key = || {
-            let entry = |s: &Standing| self.sources.get(s.source).and_then(Source::entry);
+            let entry = |s: &SourceHead| self.sources.get(s.source).and_then(Source::entry);
             let Some((a, b)) = entry(a).zip(entry(b)) else { return Ordering::Equal };
             let forward = a.key.cmp(b.key).then_with(|| b.lsn.cmp(&a.lsn));
             if self.reverse { forward.reverse() } else { forward }

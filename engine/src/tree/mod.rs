@@ -75,9 +75,9 @@ pub(crate) use scrub::TableScrub;
 pub use stats::{DroppedStats, HeldStats, LevelStats, TreeStats};
 pub use view::{Entry, Found, Scan, ScanEntry, View};
 
-use compaction::{Compacting, Sweeper};
+use compaction::{CompactionState, Sweeper};
 use damage::Damage;
-use manifest::{EpochStart, Event, HISTORY, Placed, State};
+use manifest::{EpochStart, Event, HISTORY, LeveledTable, State};
 use manifest_file::Manifest;
 use memtable::{Change, ChunkPool, Memtable};
 use pressure::Pressure;
@@ -104,7 +104,7 @@ pub struct Tree {
     applier: Mutex<Applier>,
     manifest: Mutex<Manifest>,
     flushing: Mutex<()>,
-    compacting: Mutex<Compacting>,
+    compacting: Mutex<CompactionState>,
     sweeper: Sweeper,
     horizon: floor::Horizon,
     damaged: Damage,
@@ -558,7 +558,7 @@ impl Tree {
     }
 
     /// Opens a new table, or a new file of an existing one, at `path`. `bottom` is true for the deepest level.
-    fn open_table(&self, placed: &Placed, path: &Path, bottom: bool) -> Result<Arc<Table>> {
+    fn open_table(&self, placed: &LeveledTable, path: &Path, bottom: bool) -> Result<Arc<Table>> {
         let id = placed.file.id;
         let table = Table::open(&self.env.fs, path, &self.cache)?.of_tree(&self.removal, &self.suspects);
         let version = self.version();
@@ -584,7 +584,7 @@ fn open_tables(
 ) -> Result<Version> {
     let deepest = state.tables.iter().map(|p| p.level).filter(|l| *l < HISTORY).max().unwrap_or_default();
     let mut tables = Vec::new();
-    for Placed { level, file } in &state.tables {
+    for LeveledTable { level, file } in &state.tables {
         let path = dir.join(table_name(file.id));
         let table = Table::open(&env.fs, &path, cache)?.of_tree(removal, suspects);
         if table.id() != file.id || table.bytes() != file.bytes {
@@ -603,7 +603,7 @@ fn open_tables(
 
 fn remove_unnamed(env: &Env, dir: &Path, state: &State) -> Result<()> {
     let names = env.fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-    let unnamed = |id: &u128| !state.tables.iter().any(|t: &Placed| t.file.id == *id);
+    let unnamed = |id: &u128| !state.tables.iter().any(|t: &LeveledTable| t.file.id == *id);
     for id in names.iter().filter_map(|n| parse_table_name(n)).filter(unnamed) {
         let path = dir.join(table_name(id));
         env.fs.remove_file(&path).map_err(|e| Error::io("remove", &path, e))?;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Tree;
-use super::compaction::shape::Targets;
+use super::compaction::layout::Targets;
 use super::manifest::LEVELS;
 use super::version::Version;
 use crate::limits::Options;

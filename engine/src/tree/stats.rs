@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Tree;
-use super::compaction::rule::Dropped;
+use super::compaction::version_filter::Dropped;
 use super::manifest::LEVELS;
 use super::memtable::Memtable;
 use super::version::Version;

@@ -160,8 +160,8 @@ impl View {
         let version = Arc::clone(&self.version);
         let ranged = self.version.has_ranges();
         let key = Vec::new();
-        let held = Held::default();
-        let passed = Passed::default();
+        let held = ReverseCandidate::default();
+        let passed = SkipCounter::default();
         Scan {
             merge,
             version,
@@ -211,7 +211,7 @@ pub struct ScanEntry<'a> {
 
 /// In a reverse scan, the newest visible version of [`Scan::key`] so far. It is final when the next key is reached.
 #[derive(Debug, Default)]
-struct Held {
+struct ReverseCandidate {
     lsn: Lsn,
     put: bool,
     envelope: Vec<u8>,
@@ -222,15 +222,15 @@ const SKIP_BUDGET: u64 = 1024;
 
 /// The number of skipped entries: deletes, and versions that are hidden, expired or too new.
 #[derive(Debug, Default)]
-struct Passed {
+struct SkipCounter {
     all: u64,
     /// Number of skipped entries in tables and in the active memtable since the last visible entry or the last mark.
     /// Frozen memtables do not count, because they are flushed soon.
     runs: [u64; 2],
 }
 
-impl Passed {
-    fn one(&mut self, merge: &Merge, version: &Version) {
+impl SkipCounter {
+    fn record_skip(&mut self, merge: &Merge, version: &Version) {
         self.all += 1;
         let [in_tables, in_active] = &mut self.runs;
         let run = match merge.memtable() {
@@ -258,8 +258,8 @@ pub struct Scan {
     ts: CommitTs,
     /// The last key that the scan decided on. Keys start with a keyspace byte, so the initial, empty key equals none.
     key: Vec<u8>,
-    held: Held,
-    passed: Passed,
+    held: ReverseCandidate,
+    passed: SkipCounter,
     /// In a reverse scan, whether `merge` is at an entry that was not processed yet.
     ahead: bool,
     ended: bool,
@@ -305,13 +305,13 @@ impl Scan {
         while self.merge.advance()? {
             let Some(entry) = self.merge.entry() else { break };
             if entry.lsn > self.lsn || entry.key == self.key {
-                self.passed.one(&self.merge, &self.version);
+                self.passed.record_skip(&self.merge, &self.version);
                 continue;
             }
             self.key.clear();
             self.key.extend_from_slice(entry.key);
             if self.ranged && self.version.covering(entry.key, self.lsn) > entry.lsn {
-                self.passed.one(&self.merge, &self.version);
+                self.passed.record_skip(&self.merge, &self.version);
                 continue;
             }
             if let Some(envelope) = entry.value
@@ -319,7 +319,7 @@ impl Scan {
             {
                 return Ok(true);
             }
-            self.passed.one(&self.merge, &self.version);
+            self.passed.record_skip(&self.merge, &self.version);
         }
         Ok(false)
     }
@@ -331,7 +331,7 @@ impl Scan {
                 return Ok(false);
             }
             if !self.hold(true) {
-                self.passed.one(&self.merge, &self.version);
+                self.passed.record_skip(&self.merge, &self.version);
                 continue;
             }
             while self.merge.advance()? {
@@ -339,14 +339,14 @@ impl Scan {
                     self.ahead = true;
                     break;
                 }
-                self.passed.one(&self.merge, &self.version);
+                self.passed.record_skip(&self.merge, &self.version);
                 self.hold(false);
             }
             let hidden = self.ranged && self.version.covering(&self.key, self.lsn) > self.held.lsn;
             if self.held.put && !hidden && !Value::decode(&self.held.envelope)?.expired_at(self.ts) {
                 return Ok(true);
             }
-            self.passed.one(&self.merge, &self.version);
+            self.passed.record_skip(&self.merge, &self.version);
         }
     }
 

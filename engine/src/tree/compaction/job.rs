@@ -23,11 +23,11 @@ use crate::tree::manifest::HISTORY;
 use crate::tree::merge::{LevelCursor, Merge, Source};
 use crate::tree::version::Version;
 
-use super::choose::HISTORY_SMALL_BYTES;
+use super::layout::Candidate;
 use super::outputs::Outputs;
-use super::rule::{KeySpans, Rule};
-use super::shape::Candidate;
+use super::picker::HISTORY_SMALL_BYTES;
 use super::subcompaction::{Kind, Subcompaction, cut};
+use super::version_filter::{KeySpans, VersionFilter};
 
 /// Maximum size of the commit timestamps in one history table, in bytes.
 const TIMES_BYTES: usize = 8 << 20;
@@ -70,7 +70,8 @@ impl Job {
             let kind = if level == HISTORY {
                 Kind::History(floor.0)
             } else {
-                let rule = Rule::new(Arc::clone(&version.ranges), floor, below(version, usize::from(level), ids));
+                let rule =
+                    VersionFilter::new(Arc::clone(&version.ranges), floor, below(version, usize::from(level), ids));
                 Kind::Main(rule.with_above(above.cloned()))
             };
             let outputs = Outputs::new(tree, Origin::Compaction, level, max_ts);

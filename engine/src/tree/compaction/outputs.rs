@@ -14,7 +14,7 @@ use crate::table::times::Times;
 use crate::table::{EntryRef, RangeDelete, TableFile, table_name};
 use crate::tree::Tree;
 use crate::tree::manifest::HISTORY;
-use crate::tree::manifest::Placed;
+use crate::tree::manifest::LeveledTable;
 use crate::tree::stop::Stop;
 
 /// Maximum size of a history table in bytes. Its index and filter are in memory until it is finished.
@@ -35,7 +35,7 @@ pub(crate) struct Outputs {
     /// In boxes, because a builder is large, and is taken and put back for each entry.
     main: Option<Box<TableBuilder>>,
     history: Option<Box<TableBuilder>>,
-    done: Vec<Placed>,
+    done: Vec<LeveledTable>,
     keep: bool,
 }
 
@@ -110,14 +110,14 @@ impl Outputs {
     fn end_main(&mut self, ranges: &[RangeDelete], times: &Times) -> Result<()> {
         let Some(builder) = self.main.take() else { return Ok(()) };
         let file = builder.finish(ranges, times, self.max_ts).map_err(|e| self.build_error(e))?;
-        self.done.push(Placed { level: self.level, file });
+        self.done.push(LeveledTable { level: self.level, file });
         Ok(())
     }
 
     fn end_history(&mut self, times: &Times) -> Result<()> {
         let Some(builder) = self.history.take() else { return Ok(()) };
         let file = builder.finish(&[], times, self.max_ts).map_err(|e| self.build_error(e))?;
-        self.done.push(Placed { level: HISTORY, file });
+        self.done.push(LeveledTable { level: HISTORY, file });
         Ok(())
     }
 
@@ -151,7 +151,7 @@ impl Outputs {
     }
 
     /// Returns the finished tables.
-    pub(crate) fn done(&self) -> &[Placed] {
+    pub(crate) fn done(&self) -> &[LeveledTable] {
         &self.done
     }
 
@@ -172,7 +172,7 @@ impl Outputs {
 
     /// Returns the number of entries in the finished tables.
     pub(crate) fn entries(&self) -> u64 {
-        self.done.iter().map(|p: &Placed| p.file).map(|f: TableFile| f.entries).sum()
+        self.done.iter().map(|p: &LeveledTable| p.file).map(|f: TableFile| f.entries).sum()
     }
 
     /// Keeps the files, because the tree uses them now.

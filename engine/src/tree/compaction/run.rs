@@ -11,17 +11,17 @@ use std::sync::{Arc, MutexGuard};
 use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
-use crate::space::Borrowed;
-use crate::tree::manifest::{Edit, Placed};
+use crate::space::CompactionReservation;
+use crate::tree::manifest::{Edit, LeveledTable};
 use crate::tree::manifest::{HISTORY, LAST_LEVEL};
 use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
 
-use super::choose::{Plan, Rules, choose, choose_history, choose_main, choose_small, choose_useless};
 use super::job::Job;
-use super::rule::{Dropped, Reason};
-use super::shape::Shape;
+use super::layout::LevelLayout;
+use super::picker::{PickerOptions, Plan, pick, pick_all_history, pick_all_main, pick_delete_only, pick_small};
 use super::subcompaction::Subcompaction;
+use super::version_filter::{Dropped, Reason};
 
 /// Bytes to merge in one step.
 const STEP_BYTES: usize = 1 << 20;
@@ -33,8 +33,8 @@ const ROOM_PART: u64 = 8;
 
 /// The state of compaction between two steps.
 #[derive(Debug, Default)]
-pub(in crate::tree) struct Compacting {
-    running: Option<Running>,
+pub(in crate::tree) struct CompactionState {
+    running: Option<ActiveCompaction>,
     /// Number of jobs so far.
     started: u64,
     /// Whether the compaction thread found no part to work on. The next part is then reserved for it.
@@ -43,7 +43,7 @@ pub(in crate::tree) struct Compacting {
 
 /// A job, and its parts that no thread is working on.
 #[derive(Debug)]
-struct Running {
+struct ActiveCompaction {
     /// Identifies the job.
     number: u64,
     job: Arc<Job>,
@@ -51,7 +51,7 @@ struct Running {
     merged: Vec<Subcompaction>,
     /// Bytes that each part had written after its last step.
     written: Vec<u64>,
-    borrowed: Option<Borrowed>,
+    borrowed: Option<CompactionReservation>,
     /// The expected size of the outputs, if the job is the rewrite of a table that frees space.
     rewrite_bytes: Option<u64>,
 }
@@ -63,7 +63,7 @@ struct TakenPart {
     part: Subcompaction,
 }
 
-impl Running {
+impl ActiveCompaction {
     /// Returns the maximum number of bytes that the outputs may still need.
     fn bytes_left(&self) -> u64 {
         self.job.input_bytes().saturating_sub(self.written.iter().sum())
@@ -103,7 +103,7 @@ impl Running {
     }
 }
 
-impl Compacting {
+impl CompactionState {
     /// Cancels the running job if it reads this table.
     pub(in crate::tree) fn drop_job_with(&mut self, id: u128) {
         if self.running.as_ref().is_some_and(|r| r.job.inputs.iter().any(|t| t.id() == id)) {
@@ -116,13 +116,14 @@ impl Compacting {
         self.reserved = false;
         let written = vec![0; parts.len()];
         let waiting = parts.into();
-        let (number, job, borrowed) = (self.started, Arc::new(job), tree.space.get().map(Borrowed::new));
-        self.running = Some(Running { number, job, waiting, merged: Vec::new(), written, borrowed, rewrite_bytes });
+        let (number, job, borrowed) = (self.started, Arc::new(job), tree.space.get().map(CompactionReservation::new));
+        self.running =
+            Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, borrowed, rewrite_bytes });
     }
 
     /// Returns whether the compaction thread has something to do.
     fn has_step_waiting(&self) -> bool {
-        let ready = |r: &Running| self.reserved && (!r.waiting.is_empty() || r.is_merged());
+        let ready = |r: &ActiveCompaction| self.reserved && (!r.waiting.is_empty() || r.is_merged());
         self.running.as_ref().is_none_or(ready)
     }
 
@@ -133,7 +134,7 @@ impl Compacting {
     }
 
     /// Returns the running job if it has this number.
-    fn job(&mut self, number: u64) -> Option<&mut Running> {
+    fn job(&mut self, number: u64) -> Option<&mut ActiveCompaction> {
         self.running.as_mut().filter(|r| r.number == number)
     }
 }
@@ -209,13 +210,13 @@ impl Tree {
         state.running = None;
         self.horizon()?;
         let mut worked = Progress::Idle;
-        for choice in [choose_useless, choose_main, choose_history] {
+        for choice in [pick_delete_only, pick_all_main, pick_all_history] {
             let version = self.version();
             let rules = self.rules(&version, false)?;
-            let Some(plan) = choice(&Shape::of(&version), &rules) else { continue };
+            let Some(plan) = choice(&LevelLayout::of(&version), &rules) else { continue };
             self.start(&mut state, &version, plan, rules.floor)?;
             self.check_room(&mut state)?;
-            if let Some(Running { job, waiting, .. }) = state.running.take() {
+            if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
                 self.run_to_end(&job, waiting.into())?;
             }
             worked = Progress::Worked;
@@ -232,11 +233,11 @@ impl Tree {
         self.horizon()?;
         loop {
             let version = self.version();
-            let rules = Rules { bytes_max, ..self.rules(&version, true)? };
-            let Some(plan) = choose_small(&Shape::of(&version), &rules) else { return Ok(()) };
+            let rules = PickerOptions { bytes_max, ..self.rules(&version, true)? };
+            let Some(plan) = pick_small(&LevelLayout::of(&version), &rules) else { return Ok(()) };
             self.start(&mut state, &version, plan, rules.floor)?;
             self.check_room(&mut state)?;
-            if let Some(Running { job, waiting, .. }) = state.running.take() {
+            if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
                 self.run_to_end(&job, waiting.into())?;
                 // A job that gains nothing must not be repeated for long.
                 bytes_max = bytes_max.saturating_sub(job.input_bytes().max(STEP_BYTES as u64));
@@ -251,7 +252,7 @@ impl Tree {
         self.run_to_end(&job, parts)
     }
 
-    /// The caller must hold the lock of [`Compacting`].
+    /// The caller must hold the lock of [`CompactionState`].
     fn run_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
         for part in &mut parts {
             while !self.merge_some(part, STEP_BYTES)? {}
@@ -277,7 +278,7 @@ impl Tree {
         }
         let version = self.version();
         let rules = self.rules(&version, idle)?;
-        let Some(plan) = choose(&Shape::of(&version), &rules) else {
+        let Some(plan) = pick(&LevelLayout::of(&version), &rules) else {
             self.space.get().inspect(|s| s.no_merge());
             self.merge_file.clear();
             return Ok(Progress::Idle);
@@ -295,13 +296,13 @@ impl Tree {
 
     /// Starts a smaller merge, if there is not enough disk space for the one that is due. Returns false if no merge
     /// fits.
-    fn start_smaller(&self, state: &mut Compacting, idle: bool) -> Result<bool> {
+    fn start_smaller(&self, state: &mut CompactionState, idle: bool) -> Result<bool> {
         let Some(space) = self.space.get() else { return Ok(false) };
         let version = self.version();
         // Leave some space to flushes and the log, or they would soon cause the merge to be canceled.
         let room = space.merge_room();
-        let rules = Rules { bytes_max: room - room / ROOM_PART, ..self.rules(&version, idle)? };
-        let Some(plan) = choose(&Shape::of(&version), &rules) else { return Ok(false) };
+        let rules = PickerOptions { bytes_max: room - room / ROOM_PART, ..self.rules(&version, idle)? };
+        let Some(plan) = pick(&LevelLayout::of(&version), &rules) else { return Ok(false) };
         self.start(state, &version, plan, rules.floor)?;
         Ok(self.check_room(state).is_ok())
     }
@@ -316,10 +317,10 @@ impl Tree {
         (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
-    fn rules(&self, version: &Version, idle: bool) -> Result<Rules> {
+    fn rules(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
         let mut avoid = self.damaged.ids();
         avoid.extend(version.all_tables().filter(|t| !t.is_local()).map(|t| t.id()));
-        Ok(Rules {
+        Ok(PickerOptions {
             level0_tables: self.options.level0_tables,
             base_bytes: self.options.level_base_bytes,
             floor: self.next_floor()?,
@@ -336,7 +337,7 @@ impl Tree {
         let version = self.version();
         let rules = self.rules(&version, false)?;
         let nothing = (at_once && version.floor < rules.floor).then(|| Plan::Delete(Vec::new()));
-        let plan = choose_useless(&Shape::of(&version), &rules).or(nothing).filter(|_| state.running.is_none());
+        let plan = pick_delete_only(&LevelLayout::of(&version), &rules).or(nothing).filter(|_| state.running.is_none());
         plan.map_or(Ok(()), |plan| self.start(&mut state, &version, plan, rules.floor))
     }
 
@@ -357,7 +358,7 @@ impl Tree {
     }
 
     /// Starts a merge, or immediately does what needs no merge.
-    fn start(&self, state: &mut Compacting, version: &Version, plan: Plan, floor: (Lsn, CommitTs)) -> Result<()> {
+    fn start(&self, state: &mut CompactionState, version: &Version, plan: Plan, floor: (Lsn, CommitTs)) -> Result<()> {
         let found = |id: u128| version.all_tables().find(|t| t.id() == id).cloned();
         match plan {
             Plan::Delete(ids) => {
@@ -378,7 +379,7 @@ impl Tree {
                 let Some(table) = found(id) else { return Ok(()) };
                 let placed = lock(&self.manifest).state().tables.iter().find(|p| p.file.id == id).copied();
                 let Some(placed) = placed else { return Ok(()) };
-                let added = vec![Placed { level, ..placed }];
+                let added = vec![LeveledTable { level, ..placed }];
                 let edit = Edit { removed: vec![id], added, ..Edit::default() };
                 let moved = Arc::clone(&table);
                 self.install(&edit, &[(level, table)])?;
@@ -394,7 +395,7 @@ impl Tree {
     }
 
     /// Cancels the running job if its remaining outputs would leave too little disk space.
-    fn check_room(&self, state: &mut Compacting) -> Result<()> {
+    fn check_room(&self, state: &mut CompactionState) -> Result<()> {
         let (Some(space), Some(running)) = (self.space.get(), &state.running) else { return Ok(()) };
         if running.waiting.is_empty() {
             // Each part that a thread works on is checked when it is returned. Merged parts need no more space.
@@ -409,7 +410,7 @@ impl Tree {
 
     /// Does a step of a part, and finishes the job after its last part. Returns `Idle` if other threads work on all
     /// parts. An error cancels the job.
-    fn step(&self, mut state: MutexGuard<'_, Compacting>, bytes: usize) -> Result<Progress> {
+    fn step(&self, mut state: MutexGuard<'_, CompactionState>, bytes: usize) -> Result<Progress> {
         let taken = state.take_part();
         state.reserved = taken.is_none();
         drop(state);
@@ -466,11 +467,12 @@ impl Tree {
         merged
     }
 
-    /// Adds the outputs of a finished job to the tree. The caller must hold the lock of [`Compacting`].
+    /// Adds the outputs of a finished job to the tree. The caller must hold the lock of [`CompactionState`].
     fn install_job(&self, job: &Job, parts: &mut [Subcompaction]) -> Result<()> {
-        let added: Vec<Placed> = parts.iter().flat_map(|p| p.outputs.done()).copied().collect();
-        let open =
-            |p: &Placed| self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t));
+        let added: Vec<LeveledTable> = parts.iter().flat_map(|p| p.outputs.done()).copied().collect();
+        let open = |p: &LeveledTable| {
+            self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t))
+        };
         let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
         let removed = job.inputs.iter().map(|t| t.id()).collect();
         self.install(&Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;

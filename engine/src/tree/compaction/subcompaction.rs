@@ -10,14 +10,14 @@ use crate::table::{Bounds, EntryRef};
 use crate::tree::merge::Merge;
 
 use super::outputs::Outputs;
-use super::rule::{Dropped, Fate, Reason, Rule};
+use super::version_filter::{Dropped, Fate, Reason, VersionFilter};
 
 /// Number of entries between two checks of the progress.
 const ENTRIES: u32 = 64;
 
 #[derive(Debug)]
 pub(super) enum Kind {
-    Main(Rule),
+    Main(VersionFilter),
     /// Merges history tables. Versions that were superseded at or below this LSN are dropped.
     History(Lsn),
 }

@@ -19,7 +19,7 @@ use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
 
 use super::job::below;
-use super::rule::{Fate, Rule};
+use super::version_filter::{Fate, VersionFilter};
 
 /// Number of blocks that are sampled in each table.
 const SAMPLES: usize = 64;
@@ -281,7 +281,7 @@ impl Tree {
             return Ok(0);
         }
         let level = usize::from(version.level_of(table.id()).unwrap_or_default());
-        let rule = Rule::new(Arc::clone(&version.ranges), floor, below(version, level, &[table.id()]));
+        let rule = VersionFilter::new(Arc::clone(&version.ranges), floor, below(version, level, &[table.id()]));
         let mut rule = rule.with_above(Some(Arc::new(version.above(table.id()))));
         let (mut all, mut useless) = (0_u64, 0_u64);
         table.sample_entries(SAMPLES, |entry| {

@@ -49,7 +49,7 @@ pub(crate) type KeySpans = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Decides about the versions of each key, which must come from new to old.
 #[derive(Debug)]
-pub(crate) struct Rule {
+pub(crate) struct VersionFilter {
     ranges: Arc<RangeIndex>,
     floor: (Lsn, CommitTs),
     /// The keys of tables below the output, by level, each with the index of the first table that the merge has not
@@ -62,7 +62,7 @@ pub(crate) struct Rule {
     above: Option<Arc<Version>>,
 }
 
-impl Rule {
+impl VersionFilter {
     /// `below` has the keys of tables that may contain older versions.
     pub(crate) fn new(ranges: Arc<RangeIndex>, floor: (Lsn, CommitTs), below: Vec<KeySpans>) -> Self {
         let below = below.into_iter().map(|spans| (spans, 0)).collect();

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use crate::lsn::{CommitTs, Lsn};
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 
-use super::shape::{Candidate, Shape, Targets};
+use super::layout::{Candidate, LevelLayout, Targets};
 
 /// Maximum number of tables of level 0 in one merge.
 const LEVEL0_MAX: usize = 16;
@@ -52,7 +52,7 @@ pub(super) enum Plan {
 
 /// Input for the selection besides the tables.
 #[derive(Clone, Debug)]
-pub(super) struct Rules {
+pub(super) struct PickerOptions {
     /// Number of tables in level 0 that triggers a merge.
     pub(super) level0_tables: usize,
     /// See [`Targets::of`].
@@ -66,7 +66,7 @@ pub(super) struct Rules {
     pub(super) bytes_max: u64,
 }
 
-impl Rules {
+impl PickerOptions {
     fn avoids(&self, t: &Candidate) -> bool {
         self.avoid.contains(&t.id)
     }
@@ -76,7 +76,7 @@ impl Rules {
         tables.into_iter().map(|t| t.bytes).sum::<u64>() <= self.bytes_max
     }
 
-    fn has_room(&self, shape: &Shape, plan: &Plan) -> bool {
+    fn has_room(&self, shape: &LevelLayout, plan: &Plan) -> bool {
         match plan {
             Plan::Delete(_) | Plan::Move(..) => true,
             Plan::Merge(ids, _) | Plan::MergeHistory(ids) => {
@@ -86,34 +86,34 @@ impl Rules {
     }
 }
 
-pub(super) fn choose(shape: &Shape, rules: &Rules) -> Option<Plan> {
+pub(super) fn pick(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
     let sizes = shape.sizes();
     let targets = Targets::of(&sizes, rules.base_bytes);
-    choose_useless(shape, rules)
+    pick_delete_only(shape, rules)
         .or_else(|| history(shape, rules, HISTORY_TABLES_MAX).filter(|p| rules.has_room(shape, p)))
         .or_else(|| {
             let mut due = scores(shape, rules, &targets);
             due.sort_by(|a, b| b.0.total_cmp(&a.0));
-            due.into_iter().find_map(|(_, level)| go_down(shape, rules, &targets, level))
+            due.into_iter().find_map(|(_, level)| pick_level(shape, rules, &targets, level))
         })
-        .or_else(|| deletes(shape, rules, &targets).filter(|p| rules.has_room(shape, p)))
+        .or_else(|| pick_tombstone_heavy(shape, rules, &targets).filter(|p| rules.has_room(shape, p)))
         .or_else(|| history(shape, rules, HISTORY_TABLES).filter(|p| rules.has_room(shape, p)))
         .or_else(|| reclaim(shape, rules).filter(|p| rules.has_room(shape, p)))
         .or_else(|| settle(shape, rules, &targets))
 }
 
-/// As [`choose`], if `bytes_max` limits the time and not the disk space. Level 0 is then merged within itself if it is too much work
+/// As [`pick`], if `bytes_max` limits the time and not the disk space. Level 0 is then merged within itself if it is too much work
 /// to merge it down.
-pub(super) fn choose_small(shape: &Shape, rules: &Rules) -> Option<Plan> {
-    let within = || within_level0(shape, &Rules { bytes_max: u64::MAX, ..rules.clone() });
-    choose(shape, rules).or_else(|| {
+pub(super) fn pick_small(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
+    let within = || within_level0(shape, &PickerOptions { bytes_max: u64::MAX, ..rules.clone() });
+    pick(shape, rules).or_else(|| {
         within().into_iter().chain(history(shape, rules, HISTORY_TABLES_FEW)).find(|plan| rules.has_room(shape, plan))
     })
 }
 
 /// Selects tables in which no read at or above the floor can see anything: history tables that are too old, and tables
 /// that a range delete covers completely.
-pub(super) fn choose_useless(shape: &Shape, rules: &Rules) -> Option<Plan> {
+pub(super) fn pick_delete_only(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
     let floor = rules.floor.0;
     let over = shape.history.iter().filter(|t| t.superseded <= floor && t.last_time <= floor);
     let covering: Vec<_> = shape.tables().flat_map(|t| &t.ranges).filter(|r| r.lsn <= floor).collect();
@@ -125,19 +125,19 @@ pub(super) fn choose_useless(shape: &Shape, rules: &Rules) -> Option<Plan> {
 }
 
 /// Selects all tables except history tables, to merge them into the deepest level.
-pub(super) fn choose_main(shape: &Shape, _: &Rules) -> Option<Plan> {
+pub(super) fn pick_all_main(shape: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
     let ids: Vec<u128> = shape.tables().map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::Merge(ids, LAST_LEVEL))
 }
 
 /// Selects all history tables.
-pub(super) fn choose_history(shape: &Shape, _: &Rules) -> Option<Plan> {
+pub(super) fn pick_all_history(shape: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
     let ids: Vec<u128> = shape.history.iter().map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::MergeHistory(ids))
 }
 
 /// Returns the levels that are due, with the ratio by which they exceed their limits.
-fn scores(shape: &Shape, rules: &Rules, targets: &Targets) -> Vec<(f64, usize)> {
+fn scores(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Vec<(f64, usize)> {
     let mut out = Vec::new();
     let waiting = shape.level(0).len();
     if waiting > 0 && waiting >= rules.level0_tables {
@@ -152,7 +152,7 @@ fn scores(shape: &Shape, rules: &Rules, targets: &Targets) -> Vec<(f64, usize)> 
     out
 }
 
-fn go_down(shape: &Shape, rules: &Rules, targets: &Targets, level: usize) -> Option<Plan> {
+fn pick_level(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets, level: usize) -> Option<Plan> {
     match level {
         0 => level0_down(shape, rules, targets.base).or_else(|| within_level0(shape, rules)),
         _ => table_down(shape, rules, level),
@@ -161,7 +161,7 @@ fn go_down(shape: &Shape, rules: &Rules, targets: &Targets, level: usize) -> Opt
 
 /// Moves the oldest table of level 0 down if it overlaps nothing. Otherwise merges the oldest tables with the
 /// overlapping tables of the base level.
-fn level0_down(shape: &Shape, rules: &Rules, base: usize) -> Option<Plan> {
+fn level0_down(shape: &LevelLayout, rules: &PickerOptions, base: usize) -> Option<Plan> {
     let oldest_first: Vec<&Candidate> = shape.level(0).iter().rev().take_while(|t| !rules.avoids(t)).collect();
     let oldest = *oldest_first.first()?;
     if let Some(to) = movable(shape, oldest, 0).filter(|to| *to >= base) {
@@ -177,7 +177,7 @@ fn level0_down(shape: &Shape, rules: &Rules, base: usize) -> Option<Plan> {
 
 /// Merges the newest tables of level 0 into one if a damaged table prevents them from moving down, so that reads search
 /// fewer tables. Stops before a table that is larger than all newer ones together.
-fn within_level0(shape: &Shape, rules: &Rules) -> Option<Plan> {
+fn within_level0(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
     if rules.bytes_max < u64::MAX {
         // If disk space is the problem, a larger table would need even more space to move down.
         return None;
@@ -195,7 +195,7 @@ fn within_level0(shape: &Shape, rules: &Rules) -> Option<Plan> {
 }
 
 /// Selects the table of a level whose merge rewrites the fewest bytes of the next level, relative to its size.
-fn table_down(shape: &Shape, rules: &Rules, level: usize) -> Option<Plan> {
+fn table_down(shape: &LevelLayout, rules: &PickerOptions, level: usize) -> Option<Plan> {
     let mut best: Option<(f64, Plan)> = None;
     for t in shape.level(level).iter().filter(|t| !rules.avoids(t)) {
         if let Some(to) = movable(shape, t, level) {
@@ -212,7 +212,7 @@ fn table_down(shape: &Shape, rules: &Rules, level: usize) -> Option<Plan> {
     best.map(|(_, plan)| plan)
 }
 
-fn merge_into(shape: &Shape, rules: &Rules, taken: &[&Candidate], to: usize) -> Option<Plan> {
+fn merge_into(shape: &LevelLayout, rules: &PickerOptions, taken: &[&Candidate], to: usize) -> Option<Plan> {
     let below = shape.overlapping(to, taken);
     if below.iter().any(|t| rules.avoids(t)) || !rules.fits(taken.iter().chain(&below).copied()) {
         return None;
@@ -223,7 +223,7 @@ fn merge_into(shape: &Shape, rules: &Rules, taken: &[&Candidate], to: usize) -> 
 
 /// Returns the deepest level that the table can move to without passing overlapping keys. A table with range deletes
 /// must be merged instead, or they would never be removed.
-fn movable(shape: &Shape, t: &Candidate, from: usize) -> Option<usize> {
+fn movable(shape: &LevelLayout, t: &Candidate, from: usize) -> Option<usize> {
     if t.keys.is_none() || !t.ranges.is_empty() {
         return None;
     }
@@ -234,7 +234,7 @@ fn movable(shape: &Shape, t: &Candidate, from: usize) -> Option<usize> {
 
 /// Selects a table that consists mostly of deletes, or in which scans skipped many deletes. It is merged with the
 /// versions that the deletes hide. Deletes that hide nothing are dropped.
-fn deletes(shape: &Shape, rules: &Rules, targets: &Targets) -> Option<Plan> {
+fn pick_tombstone_heavy(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Option<Plan> {
     let full = |t: &Candidate| t.deletes.saturating_mul(DELETES_DIVISOR) >= t.entries;
     let due = |level: usize, t: &Candidate| t.deletes > 0 && (t.crowded || (level > 0 && full(t))) && !rules.avoids(t);
     let down = |level: usize, t: &Candidate| match movable(shape, t, level) {
@@ -255,7 +255,7 @@ fn deletes(shape: &Shape, rules: &Rules, targets: &Targets) -> Option<Plan> {
 
 /// Selects small history tables, if there are at least this many. The limit for tables without entries is lower: a
 /// merge of larger ones would create as many tables as it reads.
-fn history(shape: &Shape, rules: &Rules, at_least: usize) -> Option<Plan> {
+fn history(shape: &LevelLayout, rules: &PickerOptions, at_least: usize) -> Option<Plan> {
     let small_below = |t: &Candidate| if t.entries > 0 { HISTORY_SMALL_BYTES } else { TIMES_SMALL_BYTES };
     let is_small = |t: &&Candidate| t.bytes < small_below(t) && !rules.avoids(t);
     let small: Vec<&Candidate> = shape.history.iter().filter(is_small).collect();
@@ -276,7 +276,7 @@ fn history(shape: &Shape, rules: &Rules, at_least: usize) -> Option<Plan> {
 
 /// Selects a table of the deepest level with many useless entries. Without this, they would remain if no more writes
 /// reach the table.
-fn reclaim(shape: &Shape, rules: &Rules) -> Option<Plan> {
+fn reclaim(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
     let level = (1..LEVELS).rev().find(|l| !shape.level(*l).is_empty())?;
     shape.level(level).iter().filter(|t| !rules.avoids(t)).find_map(|t| {
         let settled = t.max_lsn <= rules.floor.0;
@@ -291,7 +291,7 @@ fn reclaim(shape: &Shape, rules: &Rules) -> Option<Plan> {
 
 /// Merges a table with all tables that its range deletes cover, so that the range deletes can be dropped. This is not
 /// possible if another level has older versions of such keys.
-fn reclaim_ranges(shape: &Shape, rules: &Rules, t: &Candidate, level: usize) -> Option<Plan> {
+fn reclaim_ranges(shape: &LevelLayout, rules: &PickerOptions, t: &Candidate, level: usize) -> Option<Plan> {
     let touched = |o: &Candidate| o.id != t.id && t.ranges.iter().any(|r| o.partly_covered_by(r));
     let elsewhere = (0..LEVELS).filter(|l| *l != level).any(|l| shape.level(l).iter().any(touched));
     let beside: Vec<&Candidate> = shape.level(level).iter().filter(|o| touched(o)).collect();
@@ -320,7 +320,7 @@ fn expired(t: &Candidate, now: CommitTs) -> u64 {
 }
 
 /// When the tree is idle, merges the upper levels down if they are large compared to the deepest one.
-fn settle(shape: &Shape, rules: &Rules, targets: &Targets) -> Option<Plan> {
+fn settle(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Option<Plan> {
     let sizes = shape.sizes();
     let deepest = (1..LEVELS).rev().find(|l| !shape.level(*l).is_empty()).unwrap_or(LEVELS - 1);
     let bottom = sizes.get(deepest).copied().unwrap_or_default();
@@ -328,5 +328,5 @@ fn settle(shape: &Shape, rules: &Rules, targets: &Targets) -> Option<Plan> {
     if !rules.idle || above == 0 || above.saturating_mul(SETTLED_DIVISOR) < bottom {
         return None;
     }
-    (0..deepest).filter(|l| !shape.level(*l).is_empty()).find_map(|l| go_down(shape, rules, targets, l))
+    (0..deepest).filter(|l| !shape.level(*l).is_empty()).find_map(|l| pick_level(shape, rules, targets, l))
 }

@@ -75,13 +75,13 @@ impl Candidate {
 
 /// All tables by level.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shape {
+pub(super) struct LevelLayout {
     /// Level 0 is sorted from new to old, the others by key.
     pub(super) levels: [Vec<Candidate>; LEVELS],
     pub(super) history: Vec<Candidate>,
 }
 
-impl Shape {
+impl LevelLayout {
     pub(super) fn of(version: &Version) -> Self {
         let candidates = |tables: &[Arc<Table>]| tables.iter().map(Candidate::of).collect();
         Self {
