@@ -62,7 +62,7 @@ pub struct Options {
     pub block_bytes: usize,
     /// Maximum size of a table written by compaction, in bytes.
     pub table_bytes: u64,
-    /// Number of tables in level 0 that triggers a compaction.
+    /// Number of flushes in level 0 that triggers a compaction. A flush writes one table there, and a second one for system keys.
     pub level0_tables: usize,
     /// Maximum size of the last level for which level 0 is merged directly into it, in bytes. Above this size,
     /// intermediate levels are added, each a tenth of the next.
@@ -153,6 +153,11 @@ impl Options {
     pub fn first_segment_bytes(&self) -> u64 {
         // A segment of 8 KiB has room for its header and a few small records.
         (self.segment_bytes / 2).clamp(8 << 10, FIRST_SEGMENT_BYTES).min(self.segment_bytes)
+    }
+
+    /// Bytes of entries before compression from which a table is large enough to stay on its own. A full memtable has more.
+    pub(crate) fn large_table_bytes(&self) -> u64 {
+        (self.table_bytes / 8).min(self.memtable_bytes as u64 / 4)
     }
 
     /// Maximum size of the batches of incomplete writes. The log holds them twice, in its write buffer and its tail,

@@ -279,7 +279,7 @@ impl Store {
             small: small::Small::new(),
             scrub: scrub::Scrub::default(),
             saved_damage: damage::Saved::default(),
-            wake_flush: Wake::new(),
+            wake_flush: tree.flush_wake(),
             wake_compaction: Wake::new(),
             wake_helpers: (1..options.merge_threads).map(|_| Wake::new()).collect(),
             wake_flusher: Wake::new(),

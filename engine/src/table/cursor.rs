@@ -94,6 +94,10 @@ impl TableCursor {
         &self.table
     }
 
+    pub(crate) const fn is_reverse(&self) -> bool {
+        self.reverse
+    }
+
     /// Returns the current entry, or `None` before the first one and at the end.
     pub(crate) fn entry(&self) -> Option<EntryRef<'_>> {
         if !self.valid {
@@ -108,12 +112,34 @@ impl TableCursor {
         let moved = self.step();
         self.valid = matches!(moved, Ok(true));
         if !self.valid {
-            (self.block, self.next_block) = (None, Next::None);
-            self.ahead.clear();
-            self.read_ahead = ReadAhead::default();
-            (self.at, self.end) = (0, 0);
+            self.continue_at(Next::None);
         }
         moved
+    }
+
+    /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`TableCursor::advance`] next.
+    pub(crate) fn seek(&mut self, to: &[u8]) -> Result<()> {
+        self.valid = false;
+        let Some(bounds) = self.bounds.after_seek(to, self.reverse) else {
+            self.continue_at(Next::None);
+            return Ok(());
+        };
+        self.bounds = bounds;
+        if let Some(block) = &self.block {
+            let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.offset, m))?;
+            (self.at, self.end) = if self.reverse { (self.at, slot.min(self.end)) } else { (slot, self.end) };
+        }
+        if self.at >= self.end {
+            self.continue_at(Next::First);
+        }
+        Ok(())
+    }
+
+    fn continue_at(&mut self, next: Next) {
+        (self.block, self.next_block) = (None, next);
+        self.ahead.clear();
+        self.read_ahead = ReadAhead::default();
+        (self.at, self.end) = (0, 0);
     }
 
     fn step(&mut self) -> Result<bool> {

@@ -111,6 +111,26 @@ impl Bounds {
     pub(crate) fn all() -> Arc<Self> {
         Arc::default()
     }
+
+    /// Returns the keys that a cursor has left after a seek: those from `to` on, or in reverse those below it. Returns `None` if
+    /// there are none. An empty `to` is beyond all keys.
+    pub(crate) fn after_seek(&self, to: &[u8], reverse: bool) -> Option<Arc<Self>> {
+        let (low, high) = if reverse { (&*self.low, to) } else { (to, &*self.high) };
+        (!to.is_empty() && below_end(low, high)).then(|| Self::new(low.to_vec(), high.to_vec()))
+    }
+}
+
+/// Number of versions of a key that a cursor steps over before it seeks to the next key.
+pub(crate) const VERSIONS_BEFORE_SEEK: u64 = 8;
+
+/// Returns the lowest key above `key`.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Returns whether a key with its keyspace byte belongs to the system keyspace.
+pub(crate) fn is_system_key(key: &[u8]) -> bool {
+    key.first() == Some(&Keyspace::SYSTEM.0)
 }
 
 /// A version found by a point read.
@@ -169,7 +189,6 @@ pub(crate) struct RangeDelete {
 }
 
 impl RangeDelete {
-    #[cfg(test)]
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.start.as_slice() <= key && below_end(key, &self.end)
     }

@@ -18,7 +18,7 @@ use crate::suspects::Suspects;
 
 use super::block::Block;
 use super::cache::{BlockCache, Caching};
-use super::filter::{Filter, Probe};
+use super::filter::{Filter, Probe, key_hash};
 use super::format::{
     BlockHandle, BlockKind, FOOTER_BYTES, FRAME_BYTES, Footer, FooterError, Origin, Properties, RAW_BYTES_MAX, VERSION,
     decode_ranges, take_block, take_section,
@@ -28,7 +28,10 @@ use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
 use super::tally::{Event, GetCounts};
 use super::times::Times;
-use super::{Hit, RangeDelete, held, in_memory};
+use super::{Hit, RangeDelete, held, in_memory, successor};
+
+/// Each call of [`Table::may_have`] justifies loading the filter of this many entries, which has about as many bytes.
+const ENTRIES_PER_QUESTION: u64 = 1024;
 
 /// Permission to remove the files of a tree's obsolete tables. After the tree has ended, another tree may have files
 /// with the same names.
@@ -92,8 +95,12 @@ pub(crate) struct Table {
     bottom: AtomicBool,
     /// Whether a table of the deepest level is read without its filter. Set when the filter is first needed.
     unfiltered: OnceLock<bool>,
-    ranges: Vec<RangeDelete>,
-    crowded: AtomicBool,
+    /// Sorted by LSN.
+    ranges: Arc<[RangeDelete]>,
+    /// Number of steps that scans have wasted on deleted keys in this table.
+    wasted_steps: AtomicU64,
+    /// Number of calls of [`Table::may_have`] without a pinned filter.
+    questions: AtomicU64,
     /// Where reads report damage. `None` if the table does not belong to a tree.
     suspects: Option<Suspects>,
 }
@@ -114,7 +121,8 @@ impl Table {
         let properties = raw
             .block(properties_at, id, BlockKind::Properties)
             .and_then(|b| Properties::decode(&b).map_err(|m| Error::corruption(path, at, None, m.0)))?;
-        let ranges = raw.section(properties.ranges, id, BlockKind::Ranges, |b| decode_ranges(&b))?;
+        let mut ranges = raw.section(properties.ranges, id, BlockKind::Ranges, |b| decode_ranges(&b))?;
+        ranges.sort_by_key(|r| r.lsn);
         let shared =
             SharedPath { fs: Arc::clone(fs), path: path.to_owned(), obsolete: AtomicBool::new(false), removal: None };
         Ok(Self {
@@ -129,8 +137,9 @@ impl Table {
             filter: OnceLock::new(),
             bottom: AtomicBool::new(false),
             unfiltered: OnceLock::new(),
-            ranges,
-            crowded: AtomicBool::new(false),
+            ranges: ranges.into(),
+            wasted_steps: AtomicU64::new(0),
+            questions: AtomicU64::new(0),
             suspects: None,
             file,
         })
@@ -243,7 +252,8 @@ impl Table {
         &self.properties
     }
 
-    pub(crate) fn ranges(&self) -> &[RangeDelete] {
+    /// Returns the range deletes, sorted by LSN.
+    pub(crate) const fn ranges(&self) -> &Arc<[RangeDelete]> {
         &self.ranges
     }
 
@@ -254,13 +264,13 @@ impl Table {
         }
     }
 
-    /// Notes that a scan skipped many deletes in a row in this table. Compaction then merges it.
-    pub(crate) fn mark_crowded(&self) {
-        self.crowded.store(true, Ordering::Relaxed);
+    pub(crate) fn add_wasted_steps(&self, steps: u64) {
+        self.wasted_steps.fetch_add(steps, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.crowded.load(Ordering::Relaxed)
+    /// Returns the number of steps that scans have wasted on deleted keys in this table.
+    pub(crate) fn wasted_steps(&self) -> u64 {
+        self.wasted_steps.load(Ordering::Relaxed)
     }
 
     pub(super) fn damaged(&self, offset: u64, m: Malformed) -> Error {
@@ -369,8 +379,21 @@ impl Table {
         self.filter.get().is_none_or(|filter| filter.passes(probe))
     }
 
+    /// As [`Table::may_hold`], for flushes and merges. They load the filter once, after a number of questions that grows with its size.
+    /// Otherwise, a few scattered deletes could load the filters of all tables.
+    pub(crate) fn may_have(&self, key: &[u8]) -> bool {
+        let hash = key_hash(key);
+        let is_due =
+            || self.questions.fetch_add(1, Ordering::Relaxed) == self.properties.entries / ENTRIES_PER_QUESTION;
+        if self.filter.get().is_none() && self.is_local() && is_due() {
+            // The read has reported any damage, and the answer is safe without the filter.
+            let _ = self.check_filter(hash);
+        }
+        self.may_hold(&Probe::of(hash))
+    }
+
     /// Returns the newest version of `key` at or below `lsn`. `hash` is the key's
-    /// [`key_hash`](super::filter::key_hash). Adds the work to `counts`.
+    /// [`key_hash`]. Adds the work to `counts`.
     pub(crate) fn get(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
         let passed = match self.filter.get() {
             Some(filter) => Some(filter.may_contain(hash)),
@@ -407,23 +430,26 @@ impl Table {
     fn look_up(&self, index: &Index, key: &[u8], lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
         counts.tables += 1;
         let mut at = index.find(key);
+        // The versions of a key can fill many blocks. This is a binary search among them, which starts with the first one.
+        let (mut from, mut end, mut hit) = (at, None, None);
         while let Some(place) = index.place(at) {
             let block = self.block_for_get(place, counts)?;
             let damaged = |m| self.damaged(place.offset, m);
             let (slot, found) = block.search(key, lsn).map_err(damaged)?;
-            if found {
-                let entry = block.entry(slot).map_err(damaged)?;
-                let lsn = entry.lsn;
-                let value = entry.value;
-                return Ok(Some(Hit::in_block(lsn, block, value)));
+            let to = if slot < block.len() {
+                let entry = found.then(|| block.entry(slot)).transpose().map_err(damaged)?.map(|e| (e.lsn, e.value));
+                hit = entry.map(|(lsn, value)| Hit::in_block(lsn, block, value));
+                at
+            } else {
+                from = at + 1;
+                end.unwrap_or_else(|| index.len().min(index.find(&successor(key)) + 1))
+            };
+            if from >= to {
+                break;
             }
-            if slot < block.len() {
-                return Ok(None);
-            }
-            // The next block may start with this key or with its older versions.
-            at += 1;
+            (at, end) = (from.midpoint(to - 1), Some(to));
         }
-        Ok(None)
+        Ok(hit)
     }
 
     /// Returns the version of `key` that a read at `lsn` sees, if this history table contains it.

@@ -111,7 +111,7 @@ impl Tree {
         for dir in [&tables, &manifest] {
             fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
         }
-        for placed in &state.tables {
+        for placed in state.tables.iter() {
             let link = tables.join(table_name(placed.file.id));
             fs.hard_link(&self.table_path(placed.file.id), &link).map_err(|e| Error::io("link", &link, e))?;
         }

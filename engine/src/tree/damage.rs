@@ -74,7 +74,7 @@ impl Tree {
             (manifest.state().tables.clone(), self.version())
         };
         let facts = |(id, what): (u128, String)| {
-            let placed = placed.iter().find(|p| p.file.id == id)?;
+            let placed = placed.get(id)?;
             let properties = version.all_tables().find(|t| t.id() == id)?.properties();
             Some(DamagedTable {
                 file: placed.file,

@@ -28,7 +28,7 @@ pub(crate) fn main_tables(manifest: &[u8]) -> Result<Vec<u128>> {
 /// Creates the manifest of a tree that has only some tables of a checkpoint, or that is empty.
 pub(crate) fn install_excerpt(env: &Env, dir: &Path, manifest: Option<&[u8]>, tables: &[u128]) -> Result<()> {
     let mut state: State = manifest.map(whole_state).transpose()?.unwrap_or_default();
-    state.tables.retain(|t| tables.contains(&t.file.id));
+    state.tables.retain(|id| tables.contains(&id));
     // Below this floor, flushes and rewrites drop every version but the newest.
     state.floor = (Lsn::MAX, CommitTs(0));
     for dir in [tables_dir(dir), manifest_dir(dir)] {

@@ -1,4 +1,4 @@
-//! Flush: writes the oldest frozen memtable to a table of level 0, and superseded versions to a history table.
+//! Flush: writes the oldest frozen memtable to level 0, and superseded versions to a history table. System keys get a table of their own.
 //!
 //! The table files and their directory are synced before the manifest names them. Only then is the memtable released.
 
@@ -10,12 +10,12 @@ use crate::exec::Progress;
 use crate::table::format::Origin;
 use crate::table::times::Times;
 
-use super::compaction::job::below;
+use super::compaction::other_tables::OtherTables;
 use super::compaction::outputs::Outputs;
 use super::compaction::version_filter::{Dropped, Fate, VersionFilter};
+use super::flushed_ranges::FlushedRanges;
 use super::manifest::{Edit, LeveledTable};
 use super::memtable::Memtable;
-use super::range_index::RangeIndex;
 use super::{Tree, lock};
 
 impl Tree {
@@ -56,20 +56,19 @@ impl Tree {
         Ok(Progress::Worked)
     }
 
-    /// Writes the newest version of each key to the main table, and older versions to a history table.
+    /// Writes the newest version of each key to the main tables, and older versions to a history table.
     fn write_tables(&self, memtable: &Memtable) -> Result<Outputs> {
         let times = memtable.times();
         let ranges = memtable.ranges();
         let version = self.version();
-        let ranged = Arc::new(RangeIndex::of(ranges.iter()));
-        // A concurrent compaction moves keys between tables, but does not add any.
-        let mut rule = VersionFilter::new(ranged, version.floor, below(&version, 0, &[]));
+        let ranged = Arc::new(FlushedRanges::of(&ranges));
+        let mut filter = VersionFilter::new(ranged, version.floor, OtherTables::of_flush(&version));
         let mut read = 0;
         let mut dropped = Dropped::default();
         let mut out = Outputs::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
         memtable.for_each(|entry| {
             read += 1;
-            match rule.judge(entry)? {
+            match filter.judge(entry)? {
                 Fate::Keep => out.add(entry)?,
                 Fate::Superseded(by) => out.add_superseded(entry, by)?,
                 Fate::Drop(why) => {

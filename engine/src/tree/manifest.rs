@@ -7,6 +7,7 @@
 //! As in the log, `chain = xxh3-128(previous chain, hash of the body)`, and the checksum covers hash and chain. The
 //! first edit of a file contains the whole state. The body of an edit consists of tagged fields.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
@@ -62,11 +63,57 @@ pub(crate) struct LeveledTable {
     pub(crate) file: TableFile,
 }
 
+/// The tables of a tree, in the order in which they were added.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TableList {
+    /// By a number that grows with each added table.
+    tables: BTreeMap<u64, LeveledTable>,
+    numbers: BTreeMap<u128, u64>,
+}
+
+impl TableList {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &LeveledTable> {
+        self.tables.values()
+    }
+
+    pub(crate) fn get(&self, id: u128) -> Option<LeveledTable> {
+        self.tables.get(self.numbers.get(&id)?).copied()
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl Fn(u128) -> bool) {
+        self.tables.retain(|_, table| keep(table.file.id));
+        self.numbers.retain(|id, _| keep(*id));
+    }
+
+    fn add(&mut self, table: LeveledTable) -> std::result::Result<(), Malformed> {
+        if self.numbers.contains_key(&table.file.id) {
+            return Err(Malformed("the edit adds an existing table"));
+        }
+        let number = self.tables.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.numbers.insert(table.file.id, number);
+        self.tables.insert(number, table);
+        Ok(())
+    }
+
+    fn remove(&mut self, id: u128) -> std::result::Result<(), Malformed> {
+        let number = self.numbers.remove(&id).ok_or(Malformed("the edit removes an unknown table"))?;
+        self.tables.remove(&number);
+        Ok(())
+    }
+}
+
+impl PartialEq for TableList {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for TableList {}
+
 /// The state of the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
-    /// In the order in which they were added, so the tables of level 0 are sorted from old to new.
-    pub(crate) tables: Vec<LeveledTable>,
+    pub(crate) tables: TableList,
     pub(crate) flushed: Position,
     pub(crate) epochs: Vec<EpochStart>,
     pub(crate) timeline: Option<TimelineStart>,
@@ -86,16 +133,8 @@ pub(crate) struct Edit {
 impl State {
     /// Applies an edit.
     pub(crate) fn apply(&mut self, edit: &Edit) -> std::result::Result<(), Malformed> {
-        for id in &edit.removed {
-            let at = self.tables.iter().position(|t| t.file.id == *id);
-            self.tables.remove(at.ok_or(Malformed("the edit removes an unknown table"))?);
-        }
-        for table in &edit.added {
-            if self.tables.iter().any(|t| t.file.id == table.file.id) {
-                return Err(Malformed("the edit adds an existing table"));
-            }
-            self.tables.push(*table);
-        }
+        edit.removed.iter().try_for_each(|id| self.tables.remove(*id))?;
+        edit.added.iter().try_for_each(|table| self.tables.add(*table))?;
         if let Some(flushed) = edit.flushed {
             if flushed.lsn < self.flushed.lsn {
                 return Err(Malformed("the flushed position decreases"));
@@ -122,7 +161,7 @@ impl State {
         let epochs = self.epochs.iter().map(|e| Event::Epoch(*e));
         Edit {
             removed: Vec::new(),
-            added: self.tables.clone(),
+            added: self.tables.iter().copied().collect(),
             flushed: Some(self.flushed),
             events: epochs.chain(self.timeline.map(Event::Timeline)).collect(),
             floor: Some(self.floor),

@@ -1,18 +1,22 @@
 //! Merges sorted sources: by key (ascending) and LSN (descending), or in exactly the opposite order.
 //!
-//! Entries are borrowed from their source. The merge returns all versions, and ends after an error.
+//! Entries are borrowed from their source. The merge returns all versions that its sources return, and ends after an error.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::Result;
+use crate::fault::TreeBug;
 use crate::lsn::Lsn;
 use crate::table::cache::Caching;
 use crate::table::cursor::TableCursor;
+use crate::table::filter::key_hash;
 use crate::table::reader::Table;
 use crate::table::superseded::Superseded;
-use crate::table::{Bounds, EntryRef, below_end, key_head};
+use crate::table::{
+    Bounds, EntryRef, GetCounts, Hit, RangeDelete, VERSIONS_BEFORE_SEEK, below_end, key_head, successor,
+};
 
 use super::memtable::{Memtable, MemtableCursor};
 
@@ -26,13 +30,35 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    fn advance(&mut self) -> Result<bool> {
+    fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         match self {
-            Self::Memtable(m) => Ok(m.advance()),
+            Self::Memtable(m) => Ok(m.advance(skipped)),
             Self::Table(t) => t.advance(),
             Self::Level(l) => l.advance(),
-            Self::History(h) => h.advance(),
+            Self::History(h) => h.advance(skipped),
         }
+    }
+
+    /// Returns the table of the current entry.
+    fn table(&self) -> Option<&Table> {
+        match self {
+            Self::Memtable(_) => None,
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => Some(t.table()),
+            Self::Level(l) => l.current.as_ref().map(TableCursor::table),
+        }
+    }
+
+    /// Seeks beyond a range delete that covers the current entry, unless the source may have a key that was written after it.
+    fn jump_over(&mut self, range: &RangeDelete, reverse: bool) -> Result<()> {
+        let to = if reverse { &range.start } else { &range.end };
+        let is_older = self.table().is_some_and(|table| is_older_than(table.properties().max_lsn, range));
+        match self {
+            Self::Memtable(m) if is_older_than(m.max_lsn(), range) => m.seek(to),
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) if is_older => t.seek(to)?,
+            Self::Level(l) if is_older => l.jump_over(range, to)?,
+            _ => {}
+        }
+        Ok(())
     }
 
     fn entry(&self) -> Option<EntryRef<'_>> {
@@ -43,6 +69,11 @@ impl Source {
             Self::History(h) => h.entry(),
         }
     }
+}
+
+/// Returns whether a range delete is newer than everything in a source. Only the LSNs show that: a deeper level can be newer.
+fn is_older_than(max_lsn: Lsn, range: &RangeDelete) -> bool {
+    max_lsn < range.lsn || TreeBug::JumpOverNewerKeys.is_planted()
 }
 
 /// A source that has a current entry, with the first bytes of that entry's key. Comparing those bytes is usually
@@ -62,11 +93,18 @@ pub(crate) struct Merge {
     standing: Vec<SourceHead>,
     reverse: bool,
     primed: bool,
+    /// Number of entries that the sources have stepped over without returning them.
+    skipped: u64,
 }
 
 impl Merge {
     pub(crate) const fn new(sources: Vec<Source>, reverse: bool) -> Self {
-        Self { sources, standing: Vec::new(), reverse, primed: false }
+        Self { sources, standing: Vec::new(), reverse, primed: false, skipped: 0 }
+    }
+
+    /// Returns the number of entries that the sources have stepped over without returning them.
+    pub(crate) const fn skipped(&self) -> u64 {
+        self.skipped
     }
 
     fn first(&self) -> Option<&Source> {
@@ -94,20 +132,17 @@ impl Merge {
         }
     }
 
-    /// Marks the table or memtable of the current entry as crowded. Returns false if compaction cannot help: in tables
-    /// it only removes deletes.
-    pub(crate) fn mark_crowded(&self) -> bool {
-        let table = match self.first() {
-            Some(Source::Memtable(m)) => {
-                m.memtable().mark_crowded();
-                return true;
-            }
-            Some(Source::Table(t)) => Some(t.table()),
-            Some(Source::Level(l)) => l.current.as_ref().map(TableCursor::table),
-            Some(Source::History(_)) | None => None,
-        };
-        let table = table.filter(|_| self.entry().is_some_and(|e| e.value.is_none()));
-        table.inspect(|t| t.mark_crowded()).is_some()
+    /// Returns the main table that the current entry is in, if any.
+    pub(crate) fn main_table(&self) -> Option<&Table> {
+        self.first().filter(|source| !matches!(source, Source::History(_)))?.table()
+    }
+
+    /// As [`Merge::advance`], if a range delete covers the current entry. It may skip further entries that this one covers.
+    pub(crate) fn advance_over(&mut self, range: &RangeDelete) -> Result<bool> {
+        if let Some(source) = self.standing.last().and_then(|head| self.sources.get_mut(head.source)) {
+            source.jump_over(range, self.reverse).inspect_err(|_| self.standing.clear())?;
+        }
+        self.advance()
     }
 
     /// Moves to the next entry. Returns false at the end.
@@ -123,7 +158,7 @@ impl Merge {
         self.primed = true;
         let mut standing = Vec::with_capacity(self.sources.len());
         for (n, source) in self.sources.iter_mut().enumerate() {
-            if source.advance()? {
+            if source.advance(&mut self.skipped)? {
                 standing.push(SourceHead { head: head(source, self.reverse), source: n });
             }
         }
@@ -135,7 +170,7 @@ impl Merge {
     fn step(&mut self) -> Result<bool> {
         // With a single remaining source, no order has to be determined.
         if let [SourceHead { source: n, .. }] = self.standing.as_slice() {
-            let moved = self.sources.get_mut(*n).map_or(Ok(false), Source::advance)?;
+            let moved = self.sources.get_mut(*n).map_or(Ok(false), |source| source.advance(&mut self.skipped))?;
             if !moved {
                 self.standing.clear();
             }
@@ -143,7 +178,7 @@ impl Merge {
         }
         let Some(SourceHead { source: n, .. }) = self.standing.pop() else { return Ok(false) };
         let Some(source) = self.sources.get_mut(n) else { return Ok(false) };
-        if !source.advance()? {
+        if !source.advance(&mut self.skipped)? {
             return Ok(!self.standing.is_empty());
         }
         let moved = SourceHead { head: head(source, self.reverse), source: n };
@@ -215,9 +250,25 @@ impl LevelCursor {
             self.current = Some(TableCursor::new(table, bounds, self.reverse, self.caching));
         }
     }
+
+    /// Seeks to `to` in the current table, and leaves out the following tables that the range delete covers completely.
+    fn jump_over(&mut self, range: &RangeDelete, to: &[u8]) -> Result<()> {
+        let is_covered = |n: &usize| {
+            let properties = self.tables.get(*n).map(|table| table.properties());
+            properties.is_some_and(|p| {
+                is_older_than(p.max_lsn, range) && range.contains(&p.min_key) && range.contains(&p.max_key)
+            })
+        };
+        if self.reverse {
+            self.left.end -= self.left.clone().rev().take_while(is_covered).count();
+        } else {
+            self.left.start += self.left.clone().take_while(is_covered).count();
+        }
+        self.current.as_mut().map_or(Ok(()), |current| current.seek(to))
+    }
 }
 
-/// Iterates over the versions in a history table that a read at `lsn` can see, or over all if there is no `lsn`.
+/// Iterates over the versions in a history table: over all if there is no `lsn`, or else over those that a read at `lsn` needs.
 #[derive(Debug)]
 pub(crate) struct HistoryCursor {
     table: TableCursor,
@@ -226,26 +277,55 @@ pub(crate) struct HistoryCursor {
     by: Lsn,
     /// Whether the current version is a put, and the offset of its envelope.
     present: (bool, usize),
+    /// The current key, and the number of its versions so far.
+    key: Vec<u8>,
+    versions: u64,
+    /// The current version, if a point read has found it. The table's cursor is beyond its key then.
+    hit: Option<Hit>,
 }
 
 impl HistoryCursor {
     pub(crate) const fn new(table: TableCursor, lsn: Option<Lsn>) -> Self {
-        Self { table, lsn, by: Lsn::ZERO, present: (false, 0) }
+        Self { table, lsn, by: Lsn::ZERO, present: (false, 0), key: Vec::new(), versions: 0, hit: None }
     }
 
-    fn advance(&mut self) -> Result<bool> {
+    fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
+        self.hit = None;
         while self.table.advance()? {
             let Some(entry) = self.table.entry() else { break };
             let s = Superseded::decode(entry.value.unwrap_or_default())?;
             (self.by, self.present) = (s.by, (s.put, s.envelope_at));
-            if self.lsn.is_none_or(|lsn| entry.lsn <= lsn && lsn < s.by) {
+            let Some(lsn) = self.lsn else { return Ok(true) };
+            if entry.key != self.key {
+                entry.key.clone_into(&mut self.key);
+                self.versions = 0;
+            }
+            self.versions += 1;
+            let is_visible = if self.versions < VERSIONS_BEFORE_SEEK {
+                entry.lsn <= lsn && lsn < s.by
+            } else {
+                self.finish_key(lsn)?
+            };
+            if is_visible {
                 return Ok(true);
             }
+            *skipped += 1;
         }
         Ok(false)
     }
 
+    /// Seeks to the next key, and returns whether a point read finds a version of the current one.
+    fn finish_key(&mut self, lsn: Lsn) -> Result<bool> {
+        let (table, key) = (self.table.table(), &self.key);
+        self.hit = table.get_superseded(key, key_hash(key), lsn, &mut GetCounts::default())?;
+        self.table.seek(&if self.table.is_reverse() { key.clone() } else { successor(key) })?;
+        Ok(self.hit.is_some())
+    }
+
     fn entry(&self) -> Option<EntryRef<'_>> {
+        if let Some(hit) = &self.hit {
+            return Some(EntryRef { key: &self.key, lsn: hit.lsn, value: hit.value() });
+        }
         let entry = self.table.entry()?;
         let (put, at) = self.present;
         let envelope = entry.value.and_then(|v| v.get(at..));

@@ -16,6 +16,7 @@ use arc_swap::Guard;
 use crate::batch::{Batch, Keyspace};
 use crate::env::Env;
 use crate::error::{Error, Result};
+use crate::exec::Wake;
 use crate::limits::{Options, TIMELINE_LSN_JUMP};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
@@ -36,6 +37,7 @@ mod decoders;
 mod excerpt;
 mod floor;
 mod flush;
+mod flushed_ranges;
 pub(crate) mod inspect;
 mod manifest;
 mod manifest_file;
@@ -57,6 +59,7 @@ mod stop;
 mod tests;
 mod version;
 mod view;
+mod waste;
 
 pub use changes::{Changes, KeyChange};
 pub use checkpoint::{Checkpoint, PinnedTables, install_manifest};
@@ -236,8 +239,9 @@ impl Tree {
         let pool = Memtable::pool(options.memtable_bytes);
         let active = Memtable::new(options.memtable_bytes, &pool);
         let (removal, suspects) = (Arc::default(), Suspects::default());
-        let version = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state, active)
-            .map_err(|e| manifest.explain(e))?;
+        let mut version = Version::new(active, state, Arc::clone(&cache), options);
+        let tables = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state);
+        version.change_tables(&[], &tables.map_err(|e| manifest.explain(e))?);
         let applier = Applier { epochs: state.epochs.clone(), timeline: state.timeline };
         let sweeper = Sweeper::new(state.floor.0);
         let published = Published::new(version, state.flushed);
@@ -378,11 +382,16 @@ impl Tree {
         self.published.with(|v| v.tables().map(|t| t.bytes()).sum())
     }
 
-    /// Freezes the active memtable if a scan had to skip many hidden entries in a row there. The flush drops them.
+    /// Freezes the active memtable if scans have wasted enough steps on its deleted keys to justify a flush, and no other flush is waiting.
     pub fn freeze_crowded(&self) {
-        if self.published.with(|v| v.active.is_crowded()) {
+        if self.published.with(|v| v.frozen.is_empty() && v.flush_trigger.is_due(&v.active)) {
             self.freeze();
         }
+    }
+
+    /// Returns the signal with which scans request a call of [`Tree::freeze_crowded`].
+    pub(crate) fn flush_wake(&self) -> Wake {
+        self.version().flush_trigger.wake.clone()
     }
 
     /// Freezes the active memtable, whatever its size. Does nothing if it is empty.
@@ -575,6 +584,7 @@ impl Tree {
     }
 }
 
+/// Opens the tables that the manifest names. Returns each with its level.
 fn open_tables(
     env: &Env,
     dir: &Path,
@@ -582,11 +592,10 @@ fn open_tables(
     removal: &Arc<FileRemoval>,
     suspects: &Suspects,
     state: &State,
-    active: Memtable,
-) -> Result<Version> {
+) -> Result<Vec<(u8, Arc<Table>)>> {
     let deepest = state.tables.iter().map(|p| p.level).filter(|l| *l < HISTORY).max().unwrap_or_default();
     let mut tables = Vec::new();
-    for LeveledTable { level, file } in &state.tables {
+    for LeveledTable { level, file } in state.tables.iter() {
         let path = dir.join(table_name(file.id));
         let table = Table::open(&env.fs, &path, cache)?.of_tree(removal, suspects);
         if table.id() != file.id || table.bytes() != file.bytes {
@@ -598,14 +607,12 @@ fn open_tables(
         }
         tables.push((*level, Arc::new(table)));
     }
-    let mut version = Version::new(active, state.flushed, state.floor, Arc::clone(cache));
-    version.change_tables(&[], &tables);
-    Ok(version)
+    Ok(tables)
 }
 
 fn remove_unnamed(env: &Env, dir: &Path, state: &State) -> Result<()> {
     let names = env.fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-    let unnamed = |id: &u128| !state.tables.iter().any(|t: &LeveledTable| t.file.id == *id);
+    let unnamed = |id: &u128| state.tables.get(*id).is_none();
     for id in names.iter().filter_map(|n| parse_table_name(n)).filter(unnamed) {
         let path = dir.join(table_name(id));
         env.fs.remove_file(&path).map_err(|e| Error::io("remove", &path, e))?;

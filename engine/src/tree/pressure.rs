@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Tree;
-use super::compaction::layout::Targets;
+use super::compaction::layout::{Candidate, Targets, flushes};
 use super::manifest::LEVELS;
 use super::version::Version;
 use crate::limits::Options;
 
-/// Writers are slowed down when level 0 has this many times the number of tables that triggers a compaction.
+/// Writers are slowed down when level 0 has this many times the number of flushes that triggers a compaction.
 const LEVEL0_FROM: f64 = 2.0;
 /// At this many times that number, writers are as fast as compaction.
 const LEVEL0_FULL: f64 = 5.0;
@@ -71,7 +71,8 @@ impl Pressure {
         self.frozen.store(version.frozen.len() as u64, Ordering::Relaxed);
         let trigger = options.level0_tables.max(1) as f64;
         let [level0, ..] = &version.levels;
-        self.level0.store(part(level0.len() as f64 / trigger, LEVEL0_FROM, LEVEL0_FULL), Ordering::Relaxed);
+        let level0: Vec<Candidate> = level0.iter().map(Candidate::of).collect();
+        self.level0.store(part(flushes(&level0).count() as f64 / trigger, LEVEL0_FROM, LEVEL0_FULL), Ordering::Relaxed);
         let sizes: [u64; LEVELS] =
             std::array::from_fn(|n| version.levels.get(n).map_or(0, |t| t.iter().map(|t| t.bytes()).sum()));
         let targets = Targets::of(&sizes, options.level_base_bytes);

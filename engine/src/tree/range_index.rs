@@ -51,10 +51,6 @@ impl RangeIndex {
         out
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.newest.is_empty()
-    }
-
     /// Returns the approximate memory in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
@@ -62,6 +58,8 @@ impl RangeIndex {
 
     /// Adds a range delete. Its LSN must not be lower than the previous one.
     pub(crate) fn insert(&mut self, r: &RangeDelete) {
+        #[cfg(test)]
+        tests::INSERTS.set(tests::INSERTS.get() + 1);
         if !below_end(&r.start, &r.end) {
             return;
         }
@@ -94,18 +92,27 @@ impl RangeIndex {
 
     /// Returns the highest LSN, at most `at`, of a range delete that covers `key`, or `ZERO`.
     pub(crate) fn covering(&self, key: &[u8], at: Lsn) -> Lsn {
-        let Some(newest) = find(&self.newest, key) else { return Lsn::ZERO };
-        if *newest <= at {
-            return *newest;
+        self.covering_fragment(key, at).map_or(Lsn::ZERO, |(_, _, lsn)| lsn)
+    }
+
+    /// Returns a part of the range delete that [`RangeIndex::covering`] finds. It contains `key`.
+    pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
+        let (start, end, lsn) = self.covering_fragment(key, at)?;
+        Some(RangeDelete { start: start.to_vec(), end: end.to_vec(), lsn })
+    }
+
+    fn covering_fragment(&self, key: &[u8], at: Lsn) -> Option<(&[u8], &[u8], Lsn)> {
+        let (start, newest) = find(&self.newest, key)?;
+        if newest.lsns <= at {
+            return Some((start, &newest.end, newest.lsns));
         }
         let before = self.blocks.partition_point(|b| b.first <= at);
-        let blocks = self.blocks.iter().take(before).rev();
-        blocks.filter_map(|b| b.at_most(key, at)).next().unwrap_or_default()
+        self.blocks.iter().take(before).rev().find_map(|b| b.at_most(key, at))
     }
 
     /// Returns the lowest LSN above `lsn` of a range delete that covers `key`.
     pub(crate) fn first_above(&self, key: &[u8], lsn: Lsn) -> Option<Lsn> {
-        find(&self.newest, key).filter(|newest| **newest > lsn)?;
+        find(&self.newest, key).filter(|(_, newest)| newest.lsns > lsn)?;
         let before = self.blocks.partition_point(|b| b.last <= lsn);
         self.blocks.iter().skip(before).find_map(|b| b.above(key, lsn))
     }
@@ -142,13 +149,13 @@ impl Block {
         grown
     }
 
-    fn at_most(&self, key: &[u8], at: Lsn) -> Option<Lsn> {
-        let lsns = find(&self.fragments, key)?;
-        lsns.get(lsns.partition_point(|l| *l <= at).checked_sub(1)?).copied()
+    fn at_most(&self, key: &[u8], at: Lsn) -> Option<(&[u8], &[u8], Lsn)> {
+        let (start, Fragment { end, lsns }) = find(&self.fragments, key)?;
+        Some((start, end, *lsns.get(lsns.partition_point(|l| *l <= at).checked_sub(1)?)?))
     }
 
     fn above(&self, key: &[u8], lsn: Lsn) -> Option<Lsn> {
-        let lsns = find(&self.fragments, key)?;
+        let (_, Fragment { lsns, .. }) = find(&self.fragments, key)?;
         lsns.get(lsns.partition_point(|l| *l <= lsn)).copied()
     }
 }
@@ -194,12 +201,12 @@ fn cut<T: Weigh + Clone>(fragments: &mut Fragments<T>, key: &[u8]) -> usize {
     0
 }
 
-/// Returns the LSNs of the fragment that contains `key`.
-fn find<'a, T>(fragments: &'a Fragments<T>, key: &[u8]) -> Option<&'a T> {
+/// Returns the fragment that contains `key`, with its start.
+fn find<'a, T>(fragments: &'a Fragments<T>, key: &[u8]) -> Option<(&'a Vec<u8>, &'a Fragment<T>)> {
     #[cfg(test)]
     tests::SEARCHES.set(tests::SEARCHES.get() + 1);
     let last = fragments.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-    last.filter(|(_, f)| below_end(key, &f.end)).map(|(_, f)| &f.lsns)
+    last.filter(|(_, f)| below_end(key, &f.end))
 }
 
 #[cfg(test)]
@@ -212,6 +219,8 @@ pub(crate) mod tests {
     thread_local! {
         /// Number of searches by this thread.
         pub(crate) static SEARCHES: Cell<u64> = const { Cell::new(0) };
+        /// Number of range deletes that this thread has indexed.
+        pub(crate) static INSERTS: Cell<u64> = const { Cell::new(0) };
     }
 
     type Bounds = (Vec<u8>, Vec<u8>);
@@ -261,6 +270,12 @@ pub(crate) mod tests {
                 for lsn in (0..list.len() as u64 + 2).step_by(times).map(Lsn) {
                     let covering = covers().filter(|l| *l <= lsn).max().unwrap_or_default();
                     prop_assert_eq!(index.covering(&[key], lsn), covering);
+                    let range = index.covering_range(&[key], lsn);
+                    prop_assert_eq!(range.as_ref().map_or(Lsn::ZERO, |r| r.lsn), covering);
+                    if let Some(range) = range {
+                        let whole = &list[range.lsn.0 as usize - 1];
+                        prop_assert!(range.contains(&[key]) && (0u8..14).all(|k| !range.contains(&[k]) || whole.contains(&[k])));
+                    }
                     prop_assert_eq!(index.first_above(&[key], lsn), covers().filter(|l| *l > lsn).min());
                 }
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::manifest::whole_state;
 use super::memtable::Memtable;
+use super::version::Version;
 use super::{Tree, TreeStats, View, open_tables, tables_dir};
 use crate::env::Env;
 use crate::error::Result;
@@ -37,8 +38,9 @@ impl ReadOnly {
         let state = whole_state(manifest)?;
         let cache = Arc::new(BlockCache::of(options));
         let active = Memtable::new(options.memtable_bytes, &Memtable::pool(options.memtable_bytes));
-        let version =
-            open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &Suspects::default(), &state, active)?;
+        let tables = open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &Suspects::default(), &state)?;
+        let mut version = Version::new(active, &state, cache, options);
+        version.change_tables(&[], &tables);
         Ok(View::new(Arc::new(version), state.flushed.lsn, state.flushed.ts))
     }
 

@@ -52,7 +52,7 @@ impl Tree {
 
     /// Opens the copy that will replace the table's file.
     fn open_copy(&self, id: u128, copy: &Path) -> Result<Arc<Table>> {
-        let placed = lock(&self.manifest).state().tables.iter().find(|p| p.file.id == id).copied();
+        let placed = lock(&self.manifest).state().tables.get(id);
         let placed = placed.ok_or_else(|| unknown(&self.tables_dir, id))?;
         let bottom = placed.level > 0 && usize::from(placed.level) + 1 == LEVELS;
         self.open_table(&placed, copy, bottom)
@@ -61,7 +61,7 @@ impl Tree {
     /// Returns the table with this id from the manifest.
     fn named(&self, id: u128) -> Result<TableFile> {
         let manifest = lock(&self.manifest);
-        let found = manifest.state().tables.iter().find(|p| p.file.id == id).map(|p| p.file);
+        let found = manifest.state().tables.get(id).map(|p| p.file);
         found.ok_or_else(|| unknown(&self.tables_dir, id))
     }
 }
@@ -79,7 +79,7 @@ pub(crate) fn repair_closed(env: &Env, dir: &Path, id: u128, source: &Path) -> R
     let stop = Stop::new(Arc::clone(&env.fatal));
     let manifest = Manifest::open(&env.fs, &manifest_dir(dir))?;
     let tables = tables_dir(dir);
-    let file = manifest.state().tables.iter().find(|p| p.file.id == id).map(|p| p.file);
+    let file = manifest.state().tables.get(id).map(|p| p.file);
     let file = file.ok_or_else(|| unknown(&tables, id))?;
     remove_leftovers(&*env.fs, &tables)?;
     let copy = verified_copy(env, &tables, &file, source, &stop)?;

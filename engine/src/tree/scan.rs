@@ -1,9 +1,13 @@
 //! Scans: iterate over the keys that a view can see.
+//!
+//! The cost of a scan must follow what it returns. Its sources seek over the old versions of a key, and over deleted ranges. Single
+//! deletes must be stepped over, so the scan counts those steps, and `waste` decides when a flush or a compaction removes them.
 
 use std::sync::Arc;
 
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
+use crate::table::{EntryRef, RangeDelete};
 use crate::value::Value;
 
 use super::merge::Merge;
@@ -29,30 +33,38 @@ struct ReverseCandidate {
     envelope: Vec<u8>,
 }
 
-/// Number of entries that a scan may skip in a row before it marks the table or memtable as crowded.
-const SKIP_BUDGET: u64 = 1024;
+impl ReverseCandidate {
+    fn set(&mut self, entry: EntryRef<'_>) {
+        (self.lsn, self.put) = (entry.lsn, entry.value.is_some());
+        entry.value.unwrap_or_default().clone_into(&mut self.envelope);
+    }
+}
 
-/// The number of skipped entries: deletes, and versions that are hidden, expired or too new.
+/// A scan reports its wasted steps in units of this many, to the source that it is in at that moment.
+const WASTE_UNIT: u64 = 16;
+
+/// Counts the entries that a scan skips.
 #[derive(Debug, Default)]
 struct SkipCounter {
+    /// Deletes, and versions that are hidden, expired or too new.
     all: u64,
-    /// Number of skipped entries in tables and in the active memtable since the last visible entry or the last mark.
-    /// Frozen memtables do not count, because they are flushed soon.
-    runs: [u64; 2],
+    /// The steps that a flush or a compaction can save.
+    wasted: u64,
 }
 
 impl SkipCounter {
-    fn record_skip(&mut self, merge: &Merge, version: &Version) {
-        self.all += 1;
-        let [in_tables, in_active] = &mut self.runs;
-        let run = match merge.memtable() {
-            None => in_tables,
-            Some(m) if std::ptr::eq(m, &*version.active) => in_active,
-            Some(_) => return,
-        };
-        *run += 1;
-        if *run >= SKIP_BUDGET && merge.mark_crowded() {
-            *run = 0;
+    /// Counts the current entry of the merge as a wasted step. It is a delete, or the range delete with this LSN covers it.
+    fn record_waste(&mut self, merge: &Merge, version: &Version, range_lsn: Lsn) {
+        self.wasted += 1;
+        if !self.wasted.is_multiple_of(WASTE_UNIT) {
+            return;
+        }
+        // No compaction can remove an entry before the range delete that covers it is flushed.
+        let unflushed = (range_lsn > version.flushed.lsn).then_some(&*version.active);
+        if let Some(memtable) = merge.memtable().or(unflushed) {
+            version.flush_trigger.add_wasted_steps(memtable, WASTE_UNIT);
+        } else if let Some(table) = merge.main_table() {
+            table.add_wasted_steps(WASTE_UNIT);
         }
     }
 }
@@ -65,13 +77,15 @@ pub struct Scan {
     version: Arc<Version>,
     /// Whether there are range deletes.
     ranged: bool,
+    /// The part of a range delete that has covered an entry last. It often covers the next one, too.
+    deleted: Option<RangeDelete>,
     reverse: bool,
     lsn: Lsn,
     ts: CommitTs,
     /// The last key that the scan decided on. Keys start with a keyspace byte, so the initial, empty key equals none.
     key: Vec<u8>,
     held: ReverseCandidate,
-    passed: SkipCounter,
+    skipped: SkipCounter,
     /// In a reverse scan, whether `merge` is at an entry that was not processed yet.
     ahead: bool,
     ended: bool,
@@ -79,32 +93,27 @@ pub struct Scan {
 
 impl Scan {
     pub(super) fn new(view: &View, low: Vec<u8>, high: Vec<u8>, reverse: bool) -> Self {
-        let merge = view.version().merge(low, high, reverse, view.lsn());
-        let version = Arc::clone(view.version());
-        let ranged = view.version().has_ranges();
-        let key = Vec::new();
-        let held = ReverseCandidate::default();
-        let passed = SkipCounter::default();
         Self {
-            merge,
-            version,
-            ranged,
+            merge: view.version().merge(low, high, reverse, view.lsn()),
+            version: Arc::clone(view.version()),
+            ranged: view.version().has_ranges(),
+            deleted: None,
             reverse,
             lsn: view.lsn(),
             ts: view.ts(),
-            key,
-            held,
-            passed,
+            key: Vec::new(),
+            held: ReverseCandidate::default(),
+            skipped: SkipCounter::default(),
             ahead: false,
             ended: false,
         }
     }
 
-    /// Returns the number of entries that the scan has skipped, because they are not visible. Compaction removes them
-    /// if there are many in a row.
+    /// Returns the number of entries that the scan has stepped over, because they are not visible. Those that it could seek over do
+    /// not count.
     #[must_use]
     pub const fn passed_over(&self) -> u64 {
-        self.passed.all
+        self.skipped.all + self.merge.skipped()
     }
 
     /// Returns the key that [`Scan::next_entry`] has just returned.
@@ -125,7 +134,6 @@ impl Scan {
         if !moved? {
             return Ok(None);
         }
-        self.passed.runs = [0; 2];
         let key = self.key.get(1..).unwrap_or_default();
         if self.reverse {
             return Ok(Some(ScanEntry { key, lsn: self.held.lsn, envelope: &self.held.envelope }));
@@ -134,69 +142,70 @@ impl Scan {
         Ok(entry.and_then(|e| Some(ScanEntry { key, lsn: e.lsn, envelope: e.value? })))
     }
 
-    /// Moves `merge` to the next visible version. The versions of a key come from new to old.
-    fn forward(&mut self) -> Result<bool> {
-        while self.merge.advance()? {
-            let Some(entry) = self.merge.entry() else { break };
-            if entry.lsn > self.lsn || entry.key == self.key {
-                self.passed.record_skip(&self.merge, &self.version);
-                continue;
+    /// Moves `merge` to the next entry that is neither too new nor covered by a range delete.
+    fn advance(&mut self) -> Result<bool> {
+        let mut moved = self.merge.advance()?;
+        while moved && let Some(entry) = self.merge.entry() {
+            let covers = |range: &RangeDelete| entry.lsn < range.lsn && range.contains(entry.key);
+            let mut is_covered = self.deleted.as_ref().is_some_and(covers);
+            if !is_covered && self.ranged && self.version.covering(entry.key, self.lsn) > entry.lsn {
+                (self.deleted, is_covered) = (self.version.covering_range(entry.key, self.lsn), true);
             }
-            self.key.clear();
-            self.key.extend_from_slice(entry.key);
-            if self.ranged && self.version.covering(entry.key, self.lsn) > entry.lsn {
-                self.passed.record_skip(&self.merge, &self.version);
-                continue;
-            }
-            if let Some(envelope) = entry.value
-                && !Value::decode(envelope)?.expired_at(self.ts)
-            {
+            if entry.lsn > self.lsn {
+                moved = self.merge.advance()?;
+            } else if is_covered && let Some(range) = &self.deleted {
+                self.skipped.record_waste(&self.merge, &self.version, range.lsn);
+                moved = self.merge.advance_over(range)?;
+            } else {
+                if entry.value.is_none() {
+                    self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO);
+                }
                 return Ok(true);
             }
-            self.passed.record_skip(&self.merge, &self.version);
+            self.skipped.all += 1;
+        }
+        Ok(false)
+    }
+
+    /// Moves `merge` to the next visible version. The versions of a key come from new to old.
+    fn forward(&mut self) -> Result<bool> {
+        while self.advance()? {
+            let Some(entry) = self.merge.entry() else { break };
+            if entry.key != self.key {
+                entry.key.clone_into(&mut self.key);
+                if let Some(envelope) = entry.value
+                    && !Value::decode(envelope)?.expired_at(self.ts)
+                {
+                    return Ok(true);
+                }
+            }
+            self.skipped.all += 1;
         }
         Ok(false)
     }
 
     /// Stores the next visible version in `held`. The versions of a key come from old to new.
     fn backward(&mut self) -> Result<bool> {
-        loop {
-            if !std::mem::take(&mut self.ahead) && !self.merge.advance()? {
-                return Ok(false);
-            }
-            if !self.hold(true) {
-                self.passed.record_skip(&self.merge, &self.version);
-                continue;
-            }
-            while self.merge.advance()? {
-                if self.merge.entry().is_some_and(|e| e.key != self.key) {
-                    self.ahead = true;
+        while std::mem::take(&mut self.ahead) || self.advance()? {
+            let Some(entry) = self.merge.entry() else { break };
+            entry.key.clone_into(&mut self.key);
+            self.held.set(entry);
+            while self.advance()?
+                && let Some(entry) = self.merge.entry()
+            {
+                self.ahead = entry.key != self.key;
+                if self.ahead {
                     break;
                 }
-                self.passed.record_skip(&self.merge, &self.version);
-                self.hold(false);
+                self.skipped.all += 1;
+                self.held.set(entry);
             }
-            let hidden = self.ranged && self.version.covering(&self.key, self.lsn) > self.held.lsn;
-            if self.held.put && !hidden && !Value::decode(&self.held.envelope)?.expired_at(self.ts) {
+            if self.held.put && !Value::decode(&self.held.envelope)?.expired_at(self.ts) {
                 return Ok(true);
             }
-            self.passed.record_skip(&self.merge, &self.version);
+            self.skipped.all += 1;
         }
-    }
-
-    /// Stores the current entry in `held`, unless it is too new. Also stores its key if the entry is the `first` one of
-    /// that key.
-    fn hold(&mut self, first: bool) -> bool {
-        let Some(entry) = self.merge.entry().filter(|e| e.lsn <= self.lsn) else { return false };
-        if first {
-            self.key.clear();
-            self.key.extend_from_slice(entry.key);
-        }
-        self.held.lsn = entry.lsn;
-        self.held.put = entry.value.is_some();
-        self.held.envelope.clear();
-        self.held.envelope.extend_from_slice(entry.value.unwrap_or_default());
-        true
+        Ok(false)
     }
 }
 

@@ -83,7 +83,7 @@ impl Tree {
             file,
             check: None,
         };
-        let facts = |t: &Arc<Table>| files.iter().find(|p| p.file.id == t.id()).map(|p| p.file);
+        let facts = |t: &Arc<Table>| files.get(t.id()).map(|p| p.file);
         let named = version.all_tables().filter_map(|t| Some((facts(t)?, t)));
         named.map(of).collect()
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::Tree;
 use super::compaction::version_filter::Dropped;
 use super::manifest::LEVELS;
 use super::memtable::Memtable;
 use super::version::Version;
+use super::{Tree, waste};
 use crate::table::reader::Table;
 
 /// Statistics of one level.
@@ -81,7 +81,7 @@ pub struct TreeStats {
     pub compacted_bytes: u64,
     /// Entries that flushes and compactions dropped.
     pub dropped: DroppedStats,
-    /// Number of tables in which a scan skipped many deletes in a row. Compaction merges them.
+    /// Number of tables whose deleted keys have cost scans more than a rewrite of the table would.
     pub crowded_tables: u64,
     /// Number of damaged tables, which compaction leaves unchanged.
     pub damaged_tables: u64,
@@ -233,7 +233,7 @@ impl Tree {
             deleted_unread: count(&c.deleted_unread),
             compacted_bytes: count(&c.compacted_bytes),
             dropped: c.dropped_stats(),
-            crowded_tables: version.tables().filter(|t| t.is_crowded()).count() as u64,
+            crowded_tables: version.tables().filter(|t| t.wasted_steps() >= waste::price(t.bytes())).count() as u64,
             damaged_tables: self.damaged.len(),
             gets: reads.gets,
             get_tables: reads.get_tables,

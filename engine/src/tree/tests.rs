@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::*;
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::exec::Progress;
+use crate::fault::{TREE_BUG, TreeBug};
 use crate::lsn::{Chain, ClusterId, CommitTs, TimelineId};
 use crate::record::{self, Header, Kind};
 use crate::rng::{Rng, SeededRng};
@@ -76,12 +77,16 @@ fn settle(tree: &Tree) {
     while tree.compact_step().unwrap() == Progress::Worked {}
 }
 
+const SYSTEM_KEY: &[u8] = b"key";
+
 type Versions = BTreeMap<Vec<u8>, Vec<(Lsn, Option<Vec<u8>>)>>;
 
-/// All versions of all keys in the user keyspace.
+/// All versions of all keys.
 #[derive(Default)]
 pub(super) struct Model {
     versions: Versions,
+    /// The LSNs that have written [`SYSTEM_KEY`].
+    system: BTreeSet<Lsn>,
     times: BTreeMap<Lsn, CommitTs>,
 }
 
@@ -94,6 +99,7 @@ impl Model {
         }
         for op in ops(r.body) {
             match op.unwrap() {
+                Op::Put { keyspace: Keyspace::SYSTEM, .. } => _ = self.system.insert(r.header.lsn),
                 Op::Put { key, envelope, .. } => self.set(key, r.header.lsn, Some(envelope.to_vec())),
                 Op::Delete { key, .. } => self.set(key, r.header.lsn, None),
                 Op::DeleteRange { start, end, .. } => {
@@ -134,6 +140,8 @@ pub(super) fn check_view(view: &View, model: &Model, rng: &dyn Rng, what: &str) 
     let mut backwards = scan(view, b"", b"", true);
     backwards.reverse();
     assert_eq!(backwards, want, "{what}: reverse at {}", view.lsn());
+    let system = view.get(Keyspace::SYSTEM, SYSTEM_KEY).unwrap().map(|found| found.lsn);
+    assert_eq!(system.as_ref(), model.system.range(..=view.lsn()).last(), "{what}: system key at {}", view.lsn());
     let start = key(rng);
     let end = key(rng);
     let part: Vec<_> = want.iter().filter(|(k, ..)| *k >= start && *k < end).cloned().collect();
@@ -177,6 +185,9 @@ pub(super) fn random_batch(rng: &dyn Rng, now: u64) -> Batch {
             }
         };
     }
+    if rng.below(3) == 0 {
+        b.put_with(Keyspace::SYSTEM, SYSTEM_KEY, &Value::plain(b"value")).unwrap();
+    }
     b
 }
 
@@ -185,7 +196,8 @@ fn options(rng: &dyn Rng) -> Options {
         history_window_us: [0, 300, 1_000, 20_000][rng.below(4) as usize],
         // From many levels with many tables to a single one.
         level_base_bytes: [200, 2_000, 12_000][rng.below(3) as usize],
-        table_bytes: [300, 4_000][rng.below(2) as usize],
+        table_bytes: [300, 4_000, 40_000][rng.below(3) as usize],
+        level0_tables: [2, 4][rng.below(2) as usize],
         ..Options::tiny()
     }
 }
@@ -228,6 +240,16 @@ fn model_run(seed: u64) {
                 views.push(view);
             }
             6 if tree.applied().lsn > Lsn::ZERO => views.push(tree.view()),
+            8 => {
+                // Scans of so few keys would never waste enough steps to cause a merge.
+                let version = tree.version();
+                let table = version.tables().nth(rng.below(8) as usize);
+                table.inspect(|table| table.add_wasted_steps(waste::price(rng.below(8_000))));
+            }
+            9 => {
+                tree.flush_all().unwrap();
+                (0..rng.below(4)).for_each(|_| _ = tree.compact_step().unwrap());
+            }
             _ => {
                 while tree.needs_flush() {
                     tree.flush_step().unwrap();
@@ -270,7 +292,15 @@ pub(super) fn check_files(tree: &Tree, dir: &Path, what: &str) {
 
 #[test]
 fn random_histories_equal_the_model_at_every_lsn() {
-    (0..12).for_each(model_run);
+    (0..if std::env::var_os("MAINSTAY_TEST_FULL").is_some() { 1_000 } else { 12 }).for_each(model_run);
+}
+
+#[test]
+fn the_model_detects_a_wrong_jump_and_a_wrongly_skipped_table() {
+    for bug in [TreeBug::JumpOverNewerKeys, TreeBug::SkipTableOfDelete] {
+        TREE_BUG.set(Some(bug));
+        assert!((0..100).any(|seed| std::panic::catch_unwind(|| model_run(seed)).is_err()), "{bug:?}");
+    }
 }
 
 #[test]

@@ -3,21 +3,24 @@
 //! A version never changes, except that the active memtable gets new entries, whose LSNs are above those of all
 //! existing views. Flush and compaction create new versions.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::error::Result;
+use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn, Position};
 use crate::table::cache::BlockCache;
 use crate::table::cache::Caching;
 use crate::table::cursor::TableCursor;
 use crate::table::filter::{Probe, key_hash};
 use crate::table::reader::Table;
-use crate::table::{Bounds, GetCounts, Hit, key_head};
+use crate::table::{Bounds, GetCounts, Hit, RangeDelete, below_end, key_head};
 
-use super::manifest::LEVELS;
+use super::flushed_ranges::FlushedRanges;
+use super::manifest::{LEVELS, State};
 use super::memtable::{Memtable, MemtableCursor};
 use super::merge::{HistoryCursor, LevelCursor, Merge, Source};
-use super::range_index::RangeIndex;
+use super::waste::FlushTrigger;
 
 /// Number of filters of level 0 to check at once.
 const TOGETHER: usize = 8;
@@ -36,17 +39,18 @@ pub(crate) struct Version {
     /// Tables of superseded versions. Only reads at an older LSN need them.
     pub(crate) history: Vec<Arc<Table>>,
     /// The range deletes of all tables.
-    pub(crate) ranges: Arc<RangeIndex>,
+    pub(crate) ranges: Arc<FlushedRanges>,
     /// All records up to here are in tables.
     pub(crate) flushed: Position,
     /// The oldest position that can be read.
     pub(crate) floor: (Lsn, CommitTs),
     /// The cache, which also counts point reads.
     cache: Arc<BlockCache>,
+    pub(crate) flush_trigger: Arc<FlushTrigger>,
 }
 
 impl Version {
-    pub(crate) fn new(active: Memtable, flushed: Position, floor: (Lsn, CommitTs), cache: Arc<BlockCache>) -> Self {
+    pub(crate) fn new(active: Memtable, state: &State, cache: Arc<BlockCache>, options: &Options) -> Self {
         Self {
             active: Arc::new(active),
             frozen: Vec::new(),
@@ -54,9 +58,10 @@ impl Version {
             ends: Default::default(),
             history: Vec::new(),
             ranges: Arc::default(),
-            flushed,
-            floor,
+            flushed: state.flushed,
+            floor: state.floor,
             cache,
+            flush_trigger: Arc::new(FlushTrigger::new(options)),
         }
     }
 
@@ -76,6 +81,7 @@ impl Version {
             flushed: self.flushed,
             floor: self.floor,
             cache: Arc::clone(&self.cache),
+            flush_trigger: Arc::clone(&self.flush_trigger),
         }
     }
 
@@ -120,13 +126,23 @@ impl Version {
         (0..).zip(&self.levels).find(|(_, tables)| tables.iter().any(|t| t.id() == id)).map(|(level, _)| level)
     }
 
-    /// Returns whether this is a history table.
-    pub(crate) fn is_history(&self, table: &Table) -> bool {
-        self.history.iter().any(|t| t.id() == table.id())
+    /// Panics if [`Version::change_tables`] would make two tables of a level below level 0 overlap. Reads would miss keys there.
+    pub(super) fn assert_no_overlap(&self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
+        let removed: BTreeSet<&u128> = removed.iter().collect();
+        for (level, tables) in
+            (0..).zip(&self.levels).skip(1).filter(|(level, _)| added.iter().any(|(l, _)| l == level))
+        {
+            let new = added.iter().filter(|(l, _)| *l == level).map(|(_, t)| t);
+            let all = tables.iter().filter(|t| !removed.contains(&t.id())).chain(new).map(|t| t.properties());
+            let mut spans: Vec<_> = all.filter(|p| p.entries > 0).map(|p| (&p.min_key, &p.max_key)).collect();
+            spans.sort();
+            assert!(spans.is_sorted_by(|(_, last), (first, _)| last < first), "tables of level {level} would overlap");
+        }
     }
 
     /// Removes some tables, and adds others to their levels.
     pub(crate) fn change_tables(&mut self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
+        let removed: BTreeSet<u128> = removed.iter().copied().collect();
         let mut ranged = added.iter().any(|(_, t)| !t.ranges().is_empty());
         let mut retain = |tables: &mut Vec<Arc<Table>>| {
             tables.retain(|t| {
@@ -152,7 +168,7 @@ impl Version {
         }
         for ((n, tables), _) in self.levels.iter_mut().enumerate().zip(grown).filter(|(_, grown)| *grown) {
             match n {
-                // Tables with entries have separate ranges of LSNs. The order of the others does not matter.
+                // Tables that can have a key in common have separate ranges of LSNs. The order of the others does not matter.
                 0 => Arc::make_mut(tables).sort_by_key(|t| std::cmp::Reverse(t.properties().max_lsn)),
                 _ => sort_by_key(Arc::make_mut(tables).as_mut_slice()),
             }
@@ -162,7 +178,8 @@ impl Version {
             *ends = Arc::new(tables.iter().map(|t| key_head(&t.properties().max_key)).collect());
         }
         if ranged {
-            self.ranges = Arc::new(RangeIndex::of(self.tables().flat_map(|t| t.ranges())));
+            let tables: Vec<&Table> = self.levels.iter().flat_map(|level| level.iter()).map(|t| &**t).collect();
+            Arc::make_mut(&mut self.ranges).update(&tables);
         }
     }
 
@@ -176,8 +193,14 @@ impl Version {
     /// Returns the highest LSN, at most `lsn`, of a range delete that covers `key`, or `ZERO`. Range deletes can extend
     /// beyond the keys of their table, so this checks all of them.
     pub(crate) fn covering(&self, key: &[u8], lsn: Lsn) -> Lsn {
-        let in_tables = if self.ranges.is_empty() { Lsn::ZERO } else { self.ranges.covering(key, lsn) };
+        let in_tables = self.ranges.covering(key, lsn);
         self.memtables().filter(|m| m.has_ranges()).map(|m| m.covering(key, lsn)).fold(in_tables, Lsn::max)
+    }
+
+    /// Returns a part of the range delete that [`Version::covering`] finds. It contains `key`.
+    pub(crate) fn covering_range(&self, key: &[u8], lsn: Lsn) -> Option<RangeDelete> {
+        let in_memtables = self.memtables().filter_map(|m| m.covering_range(key, lsn));
+        in_memtables.chain(self.ranges.covering_range(key, lsn)).max_by_key(|range| range.lsn)
     }
 
     /// Returns the lowest LSN above `above`, and at most `upto`, of a range delete that covers `key`.
@@ -241,11 +264,11 @@ impl Version {
     /// others.
     pub(crate) fn merge(&self, low: Vec<u8>, high: Vec<u8>, reverse: bool, lsn: Lsn) -> Merge {
         let bounds = Bounds::new(low, high);
-        let mut sources = self.sources(&bounds, reverse, lsn);
+        let mut sources = self.sources(&bounds, reverse, lsn, true);
         if lsn < self.flushed.lsn {
             let seen = |t: &&Arc<Table>| t.properties().min_lsn <= lsn && t.properties().superseded > lsn;
             let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(&bounds), reverse, Caching::Keep);
-            let seen = self.history.iter().filter(seen);
+            let seen = self.history.iter().filter(seen).filter(|t| overlaps(t, &bounds));
             sources.extend(seen.map(|t| Source::History(HistoryCursor::new(cursor(t), Some(lsn)))));
         }
         Merge::new(sources, reverse)
@@ -253,22 +276,22 @@ impl Version {
 
     /// Merges all versions of the keys within `bounds` up to `lsn`, and possibly newer ones.
     pub(crate) fn merge_all(&self, bounds: &Arc<Bounds>, lsn: Lsn) -> Merge {
-        let mut sources = self.sources(bounds, false, lsn);
+        let mut sources = self.sources(bounds, false, lsn, false);
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), false, Caching::Keep);
         sources.extend(self.history.iter().map(|t| Source::History(HistoryCursor::new(cursor(t), None))));
         Merge::new(sources, false)
     }
 
     /// Returns the memtables and tables, without history tables.
-    fn sources(&self, bounds: &Arc<Bounds>, reverse: bool, lsn: Lsn) -> Vec<Source> {
+    fn sources(&self, bounds: &Arc<Bounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<Source> {
         let mut sources: Vec<Source> = Vec::with_capacity(8);
         for m in self.memtables().filter(|m| m.end().is_some()) {
             let cursor = MemtableCursor::new(Arc::clone(m), Arc::clone(bounds), reverse, lsn);
-            sources.push(Source::Memtable(cursor));
+            sources.push(Source::Memtable(if newest_only { cursor.newest_only() } else { cursor }));
         }
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, Caching::Keep);
         let [level0, sorted @ ..] = &self.levels;
-        sources.extend(level0.iter().map(|t| Source::Table(cursor(t))));
+        sources.extend(level0.iter().filter(|t| overlaps(t, bounds)).map(|t| Source::Table(cursor(t))));
         for level in sorted.iter().filter(|l| !l.is_empty()) {
             let level = LevelCursor::new(level, Arc::clone(bounds), reverse, Caching::Keep);
             sources.push(Source::Level(level));
@@ -302,6 +325,11 @@ impl Version {
         }
         Ok(best)
     }
+}
+
+fn overlaps(table: &Table, bounds: &Bounds) -> bool {
+    let p = table.properties();
+    p.entries > 0 && bounds.low <= p.max_key && below_end(&p.min_key, &bounds.high)
 }
 
 /// Searches tables that can overlap, from new to old. Their filters are checked in groups, so that the processor loads

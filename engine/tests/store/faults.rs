@@ -431,7 +431,7 @@ fn a_damaged_table_only_affects_reads_that_need_it() {
     let write = |prefixes: &str| {
         for n in 0..40 {
             let mut batch = Batch::new();
-            for prefix in prefixes.chars() {
+            for prefix in prefixes.split(' ') {
                 batch.put(format!("{prefix}{n:03}").as_bytes(), b"a value of some bytes").unwrap();
             }
             store.write(&batch, &[], Durability::Synced).unwrap();
@@ -443,8 +443,8 @@ fn a_damaged_table_only_affects_reads_that_need_it() {
     let tables: Vec<_> = fs.files().into_iter().filter(|f| f.extension().is_some_and(|e| e == "table")).collect();
     let [table] = &tables[..] else { panic!("one table expected: {tables:?}") };
     fs.flip_bit(table, 40, 3).unwrap();
-    // Some tables overlap the damaged one, others do not.
-    for prefixes in ["az", "by", "az", "p", "q", "az", "by", "p"] {
+    // The keys of some tables fall into the damaged one, and those of others surround it.
+    for prefixes in ["a z", "b m0 y", "a z", "p", "q", "a z", "b y", "p"] {
         write(prefixes);
         while store.maintain_step().unwrap() == Progress::Worked {}
     }

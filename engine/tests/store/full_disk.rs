@@ -57,15 +57,26 @@ impl World {
     /// Writes about a kilobyte of incompressible data. An error must not have changed anything.
     pub(crate) fn write(&mut self) -> Result<(), Error> {
         let key = format!("key-{:03}", self.rng.below(150)).into_bytes();
-        let value: Vec<u8> = (0..1000).map(|_| self.rng.next_u64() as u8).collect();
+        self.put(&[key], 1000)
+    }
+
+    /// As [`World::write`], in keys that are spread over all tables.
+    fn write_everywhere(&mut self) -> Result<(), Error> {
+        let keys: Vec<_> = (0..20).map(|_| format!("key-{:03}+", self.rng.below(150)).into_bytes()).collect();
+        self.put(&keys, 40)
+    }
+
+    fn put(&mut self, keys: &[Vec<u8>], value_bytes: usize) -> Result<(), Error> {
+        let value = || (0..value_bytes).map(|_| self.rng.next_u64() as u8).collect::<Vec<u8>>();
+        let puts: Vec<_> = keys.iter().map(|key| (key.clone(), value())).collect();
         let mut batch = Batch::new();
-        batch.put(&key, &value).unwrap();
+        puts.iter().for_each(|(key, value)| _ = batch.put(key, value).unwrap());
         let durability = [Durability::Synced, Durability::Written, Durability::Buffered][self.rng.below(3) as usize];
         let before = self.store().log().last();
         match self.store().write(&batch, &[], durability) {
             Ok(written) => {
                 assert_eq!(self.store().view().lsn(), written.position.lsn, "acknowledged and not visible");
-                self.model.insert(key, value);
+                self.model.extend(puts);
                 Ok(())
             }
             Err(e) => {
@@ -202,7 +213,7 @@ fn compaction_stops_first_then_flushes_then_writes() {
         world.others_take(take);
         let before = world.store().stats().tree.flushes;
         for _ in 0..2 {
-            let _ = world.write();
+            let _ = world.write_everywhere();
             world.maintain();
         }
         let room = world.room();

@@ -4,8 +4,8 @@
 //! `finish` writes them. It also verifies that no entry was lost.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,16 +18,17 @@ use crate::table::read_ahead::READ_AHEAD_BYTES;
 use crate::table::reader::Table;
 use crate::table::times::Times;
 use crate::table::{Bounds, RangeDelete};
-use crate::tree::Tree;
 use crate::tree::manifest::HISTORY;
 use crate::tree::merge::{LevelCursor, Merge, Source};
 use crate::tree::version::Version;
+use crate::tree::{Tree, waste};
 
-use super::layout::Candidate;
+use super::layout::LevelLayout;
+use super::other_tables::OtherTables;
 use super::outputs::Outputs;
 use super::picker::HISTORY_SMALL_BYTES;
 use super::subcompaction::{Kind, Subcompaction, cut};
-use super::version_filter::{KeySpans, VersionFilter};
+use super::version_filter::VersionFilter;
 
 /// Maximum size of the commit timestamps in one history table, in bytes.
 const TIMES_BYTES: usize = 8 << 20;
@@ -60,22 +61,25 @@ impl Job {
         floor: (Lsn, CommitTs),
         above: Option<&Arc<Version>>,
     ) -> (Self, Vec<Subcompaction>) {
-        let inputs: Vec<Arc<Table>> = version.all_tables().filter(|t| ids.contains(&t.id())).cloned().collect();
+        let ids: BTreeSet<u128> = ids.iter().copied().collect();
+        let is_input = |t: &Table| ids.contains(&t.id());
+        let inputs: Vec<Arc<Table>> = version.all_tables().filter(|t| is_input(t)).cloned().collect();
         let max_ts = inputs.iter().map(|t| t.properties().max_ts).max().unwrap_or_default();
-        let ranges = if level == HISTORY { Vec::new() } else { ranges_left(version, &inputs, floor.0) };
+        let ranges = ranges_left(version, &inputs, &ids, floor.0);
         let [level0, ..] = &version.levels;
-        let from_level0 = level0.iter().filter(|t| ids.contains(&t.id()) && level > 0);
-        let level0_bytes = from_level0.map(|t| t.properties().raw_bytes).sum();
+        let level0_bytes = level0.iter().filter(|t| level > 0 && is_input(t)).map(|t| t.properties().raw_bytes).sum();
+        let target = version.levels.get(usize::from(level)).filter(|_| level > 0).into_iter().flat_map(|l| l.iter());
+        let fences: Vec<&[u8]> = target.filter(|t| !is_input(t)).map(|t| &*t.properties().min_key).collect();
         let part = |(number, bounds): (usize, Arc<Bounds>)| {
             let kind = if level == HISTORY {
                 Kind::History(floor.0)
             } else {
-                let rule =
-                    VersionFilter::new(Arc::clone(&version.ranges), floor, below(version, usize::from(level), ids));
-                Kind::Main(rule.with_above(above.cloned()))
+                let others = OtherTables::of_merge(version, usize::from(level), is_input);
+                Kind::Main(VersionFilter::new(Arc::clone(&version.ranges), floor, others).with_above(above.cloned()))
             };
-            let outputs = Outputs::new(tree, Origin::Compaction, level, max_ts);
-            Subcompaction::new(number, kind, merge(version, ids, &bounds), outputs, !ranges.is_empty())
+            let mut outputs = Outputs::new(tree, Origin::Compaction, level, max_ts);
+            outputs.set_fences(&fences);
+            Subcompaction::new(number, kind, merge(version, &ids, &bounds), outputs, !ranges.is_empty())
         };
         let parts = parts_of(tree, &inputs, level).into_iter().enumerate().map(part).collect();
         let started = tree.env.clock.monotonic();
@@ -85,6 +89,17 @@ impl Job {
     /// Returns the size of all inputs in bytes.
     pub(super) fn input_bytes(&self) -> u64 {
         self.inputs.iter().map(|t| t.bytes()).sum()
+    }
+
+    /// Passes on the wasted steps that this job has not used up, as far as their deletes are still there. Otherwise small merges would
+    /// reset the count again and again, and the large one that removes the deletes would never be justified.
+    pub(super) fn pass_on_wasted_steps(&self, outputs: &[(u8, Arc<Table>)]) {
+        let wasted: u64 = self.inputs.iter().map(|t| t.wasted_steps()).sum();
+        let left = wasted.saturating_sub(waste::price(self.input_bytes()));
+        let deletes: u64 = self.inputs.iter().map(|t| t.properties().deletes).sum();
+        for (_, table) in outputs {
+            table.add_wasted_steps(left.saturating_mul(table.properties().deletes) / deletes.max(1));
+        }
     }
 
     /// Writes range deletes and commit timestamps after all parts are merged, and makes the outputs durable.
@@ -151,33 +166,18 @@ impl Job {
     }
 }
 
-/// Returns the keys of the tables below an output at `level` that replaces the tables `ids`. These are the tables of
-/// deeper levels and, for an output in level 0, the other tables of level 0. A flush creates a table in level 0 and
-/// replaces none.
-pub(in crate::tree) fn below(version: &Version, level: usize, ids: &[u128]) -> Vec<KeySpans> {
-    let keys = |t: &Arc<Table>| {
-        let p = t.properties();
-        (p.entries > 0).then(|| (p.min_key.clone(), p.max_key.clone()))
-    };
-    let [level0, ..] = &version.levels;
-    let beside = level0.iter().filter(|t| level == 0 && !ids.contains(&t.id())).filter_map(keys).map(|span| vec![span]);
-    let deeper = version.levels.iter().skip(level + 1).filter(|tables| !tables.is_empty());
-    beside.chain(deeper.map(|tables| tables.iter().filter_map(keys).collect())).collect()
-}
-
 /// Returns the range deletes of the inputs that are above the floor, or that hide something outside of the inputs.
-fn ranges_left(version: &Version, inputs: &[Arc<Table>], floor: Lsn) -> Vec<RangeDelete> {
-    let all = inputs.iter().flat_map(|t| t.ranges());
+fn ranges_left(version: &Version, inputs: &[Arc<Table>], ids: &BTreeSet<u128>, floor: Lsn) -> Vec<RangeDelete> {
     if inputs.iter().all(|t| t.ranges().is_empty()) {
         return Vec::new();
     }
-    let is_input = |t: &&Arc<Table>| inputs.iter().any(|i| i.id() == t.id());
-    let others: Vec<Candidate> = version.tables().filter(|t| !is_input(t)).map(Candidate::of).collect();
-    all.filter(|r| r.lsn > floor || others.iter().any(|t| t.partly_covered_by(r))).cloned().collect()
+    let layout = LevelLayout::of(version);
+    let is_needed = |r: &&RangeDelete| r.lsn > floor || layout.touched_by(r).any(|(_, t)| !ids.contains(&t.id));
+    inputs.iter().flat_map(|t| t.ranges().iter()).filter(is_needed).cloned().collect()
 }
 
-/// Divides the keys into ranges, one per merging thread if there is enough data. A merge within level 0 must create a
-/// single table, so it is not divided.
+/// Divides the keys into ranges, one per merging thread if there is enough data. A merge within level 0 is meant to
+/// reduce the number of tables, so it is not divided.
 fn parts_of(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<Bounds>> {
     let bytes: u64 = inputs.iter().map(|t| t.bytes()).sum();
     // Small history tables would have to be merged again.
@@ -199,7 +199,7 @@ fn parts_of(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<Bounds>> {
     samples.collect::<Result<Vec<_>>>().map_or_else(|_| vec![Bounds::all()], |s| cut(s.concat(), parts))
 }
 
-fn merge(version: &Version, ids: &[u128], bounds: &Arc<Bounds>) -> Merge {
+fn merge(version: &Version, ids: &BTreeSet<u128>, bounds: &Arc<Bounds>) -> Merge {
     let picked = |tables: &[Arc<Table>]| tables.iter().filter(|t| ids.contains(&t.id())).cloned().collect::<Vec<_>>();
     let cursor = |t: Arc<Table>| TableCursor::new(t, Arc::clone(bounds), false, Caching::Bypass);
     let [level0, sorted @ ..] = &version.levels;

@@ -1,56 +1,105 @@
 //! Describes the tables of a tree for the selection of a compaction, and computes the target sizes of levels.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
-use crate::lsn::Lsn;
+use crate::fault::TreeBug;
+use crate::lsn::{CommitTs, Lsn};
+use crate::table::cache::Caching;
+use crate::table::cursor::TableCursor;
 use crate::table::reader::Table;
-use crate::table::{RangeDelete, below_end};
+use crate::table::{Bounds, RangeDelete, below_end, is_system_key};
+use crate::tree::flushed_ranges::FlushedRanges;
 use crate::tree::manifest::LEVELS;
 use crate::tree::version::Version;
 
 /// Ratio between the target sizes of two adjacent levels.
 pub(super) const FANOUT: u64 = 10;
 
+/// The keys of a table, including those of its deletes.
+pub(super) trait KeySet: Debug {
+    /// Returns the lowest key at or above `from`. If that is unknown, it may return `from` itself.
+    fn first_from(self: Arc<Self>, from: &[u8]) -> Option<Vec<u8>>;
+}
+
+impl KeySet for Table {
+    fn first_from(self: Arc<Self>, from: &[u8]) -> Option<Vec<u8>> {
+        let mut cursor = TableCursor::new(self, Bounds::new(from.to_vec(), Vec::new()), false, Caching::Keep);
+        loop {
+            // The merge will meet the same error, and report it.
+            let Ok(_) = cursor.advance() else { return Some(from.to_vec()) };
+            let entry = cursor.entry()?;
+            if entry.value.is_some() || !TreeBug::SkipTableOfDelete.is_planted() {
+                return Some(entry.key.to_vec());
+            }
+        }
+    }
+}
+
 /// The properties of a table that matter for the selection.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Candidate {
+#[derive(Clone, Debug, Default)]
+pub(in crate::tree) struct Candidate {
     pub(super) id: u128,
     pub(super) bytes: u64,
+    /// Size of the entries before compression.
+    pub(super) raw_bytes: u64,
     /// First and last key; `None` without entries.
     pub(super) keys: Option<(Vec<u8>, Vec<u8>)>,
+    /// Without it, the table counts as having every key between those two.
+    pub(super) key_set: Option<Arc<dyn KeySet>>,
     pub(super) entries: u64,
     pub(super) deletes: u64,
     pub(super) expiring: u64,
     /// Earliest and latest expiry.
     pub(super) expiry: (u64, u64),
-    pub(super) ranges: Vec<RangeDelete>,
+    /// Sorted by LSN.
+    pub(super) ranges: Arc<[RangeDelete]>,
     pub(super) min_lsn: Lsn,
     pub(super) max_lsn: Lsn,
+    /// Commit timestamp of the newest record that the table was made from. It is the same for all tables of a flush or merge.
+    pub(super) max_ts: CommitTs,
     /// LSN of the newest record whose commit timestamp is in this table.
     pub(super) last_time: Lsn,
     /// Highest superseding LSN of a history table.
     pub(super) superseded: Lsn,
-    /// Whether scans skipped many deletes in a row in this table.
-    pub(super) crowded: bool,
+    /// Number of steps that scans have wasted on its deleted keys.
+    pub(super) wasted_steps: u64,
 }
 
 impl Candidate {
-    pub(super) fn of(table: &Arc<Table>) -> Self {
+    pub(in crate::tree) fn of(table: &Arc<Table>) -> Self {
         let p = table.properties();
         Self {
             id: table.id(),
             bytes: table.bytes(),
+            raw_bytes: p.raw_bytes,
             keys: (p.entries > 0).then(|| (p.min_key.clone(), p.max_key.clone())),
+            key_set: Some(Arc::clone(table) as Arc<dyn KeySet>),
             entries: p.entries,
             deletes: p.deletes,
             expiring: p.expiring,
             expiry: p.expiry,
-            ranges: table.ranges().to_vec(),
+            ranges: Arc::clone(table.ranges()),
             min_lsn: p.min_lsn,
             max_lsn: p.max_lsn,
+            max_ts: p.max_ts,
             last_time: p.last_time.0,
             superseded: p.superseded,
-            crowded: table.is_crowded(),
+            wasted_steps: table.wasted_steps(),
+        }
+    }
+
+    /// Returns the first and the last key. They are empty without entries, and so below all keys.
+    pub(super) fn span(&self) -> (&[u8], &[u8]) {
+        self.keys.as_ref().map_or((&[], &[]), |(first, last)| (first, last))
+    }
+
+    /// Returns the lowest key at or above `from`, or one below that if it is unknown. This may read a block.
+    pub(super) fn first_key_from(&self, from: &[u8]) -> Option<Vec<u8>> {
+        let (first, last) = self.keys.as_ref().filter(|(_, last)| from <= last.as_slice())?;
+        match &self.key_set {
+            Some(keys) if first.as_slice() < from && from < last.as_slice() => Arc::clone(keys).first_from(from),
+            _ => Some(from.max(first).to_vec()),
         }
     }
 
@@ -60,25 +109,30 @@ impl Candidate {
         a <= d && c <= b
     }
 
-    /// Returns whether the range delete covers older entries of this table.
-    pub(super) fn partly_covered_by(&self, r: &RangeDelete) -> bool {
-        let Some((first, last)) = &self.keys else { return false };
-        self.min_lsn < r.lsn && below_end(first, &r.end) && r.start <= *last
+    /// Returns whether both tables have system keys, or both have others. Only then can a merge make one table of them.
+    pub(super) fn has_same_kind_of_keys(&self, other: &Self) -> bool {
+        let ((a, b), (c, d)) = (self.span(), other.span());
+        (is_system_key(a) && is_system_key(c)) || (!is_system_key(b) && !is_system_key(d))
     }
+}
 
-    /// Returns whether the range delete covers all entries of this table.
-    pub(super) fn covered_by(&self, r: &RangeDelete) -> bool {
-        let Some((first, last)) = &self.keys else { return false };
-        self.max_lsn < r.lsn && r.start <= *first && below_end(last, &r.end)
-    }
+/// Groups the tables of level 0, which are sorted from new to old, by the flush or merge that has written them. The groups have
+/// separate ranges of LSNs, so the order of two groups is that of their versions of any key.
+pub(in crate::tree) fn flushes(level0: &[Candidate]) -> impl Iterator<Item = &[Candidate]> {
+    let mut min_lsn = Lsn::MAX;
+    level0.chunk_by(move |newer, older| {
+        min_lsn = min_lsn.min(newer.min_lsn);
+        newer.max_ts == older.max_ts || min_lsn <= older.max_lsn
+    })
 }
 
 /// All tables by level.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LevelLayout {
-    /// Level 0 is sorted from new to old, the others by key.
+    /// Level 0 is sorted from new to old. The others are sorted by key, and start with their tables without entries.
     pub(super) levels: [Vec<Candidate>; LEVELS],
     pub(super) history: Vec<Candidate>,
+    pub(super) ranges: Arc<FlushedRanges>,
 }
 
 impl LevelLayout {
@@ -87,6 +141,7 @@ impl LevelLayout {
         Self {
             levels: std::array::from_fn(|n| version.levels.get(n).map(|t| candidates(t)).unwrap_or_default()),
             history: candidates(&version.history),
+            ranges: Arc::clone(&version.ranges),
         }
     }
 
@@ -102,14 +157,31 @@ impl LevelLayout {
         std::array::from_fn(|n| self.level(n).iter().map(|t| t.bytes).sum())
     }
 
-    /// Returns the tables of a level that overlap the range from the first to the last key of `others`, and all tables
-    /// without entries.
-    pub(super) fn overlapping<'a>(&'a self, level: usize, others: &[&Candidate]) -> Vec<&'a Candidate> {
-        let keys = || others.iter().filter_map(|o| o.keys.as_ref());
-        let first = keys().map(|(first, _)| first).min();
-        let last = keys().map(|(_, last)| last).max();
-        let hull = Candidate { keys: first.cloned().zip(last.cloned()), ..Candidate::default() };
-        self.level(level).iter().filter(|t| t.keys.is_none() || hull.overlaps(t)).collect()
+    /// Returns the deepest level below level 0 that has tables.
+    pub(super) fn deepest(&self) -> Option<usize> {
+        (1..LEVELS).rev().find(|level| !self.level(*level).is_empty())
+    }
+
+    /// Divides a level below level 0 into the tables that end before `key`, and the others.
+    pub(super) fn split_at(&self, level: usize, key: &[u8]) -> (&[Candidate], &[Candidate]) {
+        let tables = self.level(level);
+        tables.split_at(tables.partition_point(|t| t.span().1 < key))
+    }
+
+    /// Returns the tables of a level below level 0 that overlap a table.
+    pub(super) fn overlapping<'a>(&'a self, level: usize, table: &'a Candidate) -> impl Iterator<Item = &'a Candidate> {
+        self.split_at(level, table.span().0).1.iter().take_while(|t| t.overlaps(table))
+    }
+
+    /// Returns the tables in which a range delete may cover entries, each with its level.
+    pub(super) fn touched_by<'a>(&'a self, range: &'a RangeDelete) -> impl Iterator<Item = (usize, &'a Candidate)> {
+        let starts_in_time = |t: &&Candidate| below_end(t.span().0, &range.end);
+        let level0 =
+            self.level(0).iter().filter(starts_in_time).filter(|t| *range.start <= *t.span().1).map(|t| (0, t));
+        let sorted = (1..LEVELS).flat_map(move |level| {
+            self.split_at(level, &range.start).1.iter().take_while(starts_in_time).map(move |t| (level, t))
+        });
+        level0.chain(sorted).filter(|(_, t)| t.min_lsn < range.lsn)
     }
 }
 

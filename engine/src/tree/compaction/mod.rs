@@ -6,8 +6,11 @@
 //! unchanged and do not stop the compaction of others. `sweep` finds the tables that are worth a rewrite although no
 //! merge is due.
 
-pub(super) mod job;
+mod inputs;
+mod job;
 pub(super) mod layout;
+mod level0;
+pub(super) mod other_tables;
 pub(super) mod outputs;
 mod picker;
 mod run;

@@ -1,5 +1,8 @@
 //! Writes the tables of a flush or merge: main tables, and history tables for superseded versions.
 //!
+//! A main table ends when it is full, before a table that stays in its level, and after the system keys. Those sort first and change with
+//! most writes, so a table that had both kinds of keys would overlap everything up to its last key.
+//!
 //! If the outputs are dropped before [`Outputs::keep`], their files are removed.
 
 use std::path::PathBuf;
@@ -11,7 +14,7 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::table::builder::{BuildError, TableBuilder};
 use crate::table::format::Origin;
 use crate::table::times::Times;
-use crate::table::{EntryRef, RangeDelete, TableFile, table_name};
+use crate::table::{EntryRef, RangeDelete, TableFile, is_system_key, table_name};
 use crate::tree::Tree;
 use crate::tree::manifest::HISTORY;
 use crate::tree::manifest::LeveledTable;
@@ -32,6 +35,8 @@ pub(crate) struct Outputs {
     origin: Origin,
     level: u8,
     max_ts: CommitTs,
+    /// The first keys of the tables that stay in the level, and that the merge has not passed yet. The lowest one is last.
+    fences: Vec<Vec<u8>>,
     /// In boxes, because a builder is large, and is taken and put back for each entry.
     main: Option<Box<TableBuilder>>,
     history: Option<Box<TableBuilder>>,
@@ -48,11 +53,12 @@ impl Outputs {
             dir: tree.tables_dir.clone(),
             stop: tree.stop.clone(),
             block_bytes: tree.options.block_bytes,
-            // A flush must create a single table, because level 0 is ordered by table.
+            // Each further table in level 0 would cost reads another search.
             table_bytes: if level == 0 { u64::MAX } else { tree.options.table_bytes },
             origin,
             level,
             max_ts,
+            fences: Vec::new(),
             main: None,
             history: None,
             done: Vec::new(),
@@ -60,11 +66,21 @@ impl Outputs {
         }
     }
 
+    /// Sets the first keys of the tables that stay in the level, in ascending order. No output will overlap them.
+    pub(crate) fn set_fences(&mut self, first_keys: &[&[u8]]) {
+        self.fences = first_keys.iter().rev().map(|key| key.to_vec()).collect();
+    }
+
     /// Adds the newest version of a key to the main tables.
     pub(crate) fn add(&mut self, entry: EntryRef<'_>) -> Result<()> {
-        // Tables of a level must not overlap, so all versions of a key must be in the same table.
-        let full = |b: &TableBuilder| b.bytes() >= self.table_bytes && b.last_key() != entry.key;
-        if self.main.as_deref().is_some_and(full) {
+        let mut has_passed_fence = false;
+        while self.fences.pop_if(|fence| fence.as_slice() <= entry.key).is_some() {
+            has_passed_fence = true;
+        }
+        let has_ended = |b: &TableBuilder| {
+            has_passed_fence || b.bytes() >= self.table_bytes || is_system_key(b.last_key()) != is_system_key(entry.key)
+        };
+        if self.main.as_deref().is_some_and(has_ended) {
             self.end_main(&[], &Times::default())?;
         }
         if planted(Bug::LoseInCompaction) && self.origin == Origin::Compaction {

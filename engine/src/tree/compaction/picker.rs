@@ -1,27 +1,41 @@
-//! Selects what to compact next.
+//! Picks what to compact next, from a description of the tables. It changes nothing.
 //!
-//! This is a pure function of the tables. It must keep the versions of each key ordered from level to level. So a table
-//! of level 0 only moves down together with all older tables that overlap it, and every merge includes the overlapping
-//! tables of the target level.
+//! The first of these that applies is done:
+//!
+//! | | work | because |
+//! |---|---|---|
+//! | 1 | delete tables that no read can see | it frees space, and reads nothing |
+//! | 2 | merge small history tables, if there are very many | each is an open file, and under steady writes a level is always due |
+//! | 3 | compact the level that exceeds its limit most | writers are slowed down if it falls behind |
+//! | 4 | merge tables in which scans have wasted steps | those steps have cost as much as the merge does |
+//! | 5 | merge down a table that consists mostly of deletes | it frees what they hide |
+//! | 6 | merge small history tables | reads at an older LSN search all of them |
+//! | 7 | rewrite tables of the deepest level with old range deletes or useless entries | no merge may ever reach them |
+//! | 8 | if the tree is idle, merge the upper levels down | it frees overwritten values |
+//!
+//! Each plan must keep the versions of a key ordered from level to level. `level0` and `inputs` have the rules for that.
 
 use std::collections::BTreeSet;
 
 use crate::lsn::{CommitTs, Lsn};
+use crate::table::{RangeDelete, successor};
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
+use crate::tree::waste;
 
-use super::layout::{Candidate, LevelLayout, Targets};
+use super::inputs::{MergeInputs, has_small_neighbor};
+use super::layout::{Candidate, LevelLayout, Targets, flushes};
+use super::level0;
 
-/// Maximum number of tables of level 0 in one merge.
-const LEVEL0_MAX: usize = 16;
 /// A level that exceeds its target by more than this factor goes before level 0, however many tables wait there. Each merge of
 /// level 0 rewrites the whole base level. If that kept growing, a backlog would get ever more expensive, and might never end.
 const LEVEL0_SCORE_MAX: f64 = 2.0;
 /// A table above the deepest level is merged early if at least 1/2 of its entries are deletes.
 const DELETES_DIVISOR: u64 = 2;
+/// That merge may read at most this many entries for each of those deletes.
+const ENTRIES_PER_DELETE: u64 = 32;
 /// Number of small history tables that trigger a merge.
 const HISTORY_TABLES: usize = 16;
-/// Number of small history tables that are merged before anything else. Under steady writes a level is always due, so
-/// they would otherwise never be merged, and each of them is an open file.
+/// Number of small history tables that are merged before any level.
 const HISTORY_TABLES_MAX: usize = 64;
 /// The same as [`HISTORY_TABLES`] for a short run. Each table costs every backup and restore some requests.
 const HISTORY_TABLES_FEW: usize = 3;
@@ -53,10 +67,12 @@ pub(super) enum Plan {
 /// Input for the selection besides the tables.
 #[derive(Clone, Debug)]
 pub(super) struct PickerOptions {
-    /// Number of tables in level 0 that triggers a merge.
+    /// Number of flushes in level 0 that triggers a merge.
     pub(super) level0_tables: usize,
     /// See [`Targets::of`].
     pub(super) base_bytes: u64,
+    /// A table whose entries have fewer bytes before compression is small. Merges absorb the small tables beside their outputs.
+    pub(super) large_bytes: u64,
     pub(super) floor: (Lsn, CommitTs),
     /// Whether nothing writes to the tree. Then merge also what is not due yet.
     pub(super) idle: bool,
@@ -67,198 +83,158 @@ pub(super) struct PickerOptions {
 }
 
 impl PickerOptions {
-    fn avoids(&self, t: &Candidate) -> bool {
+    pub(super) fn avoids(&self, t: &Candidate) -> bool {
         self.avoid.contains(&t.id)
     }
 
-    /// Returns whether there is enough disk space to merge all these tables.
-    fn fits<'a>(&self, tables: impl IntoIterator<Item = &'a Candidate>) -> bool {
-        tables.into_iter().map(|t| t.bytes).sum::<u64>() <= self.bytes_max
-    }
-
-    fn has_room(&self, shape: &LevelLayout, plan: &Plan) -> bool {
-        match plan {
-            Plan::Delete(_) | Plan::Move(..) => true,
-            Plan::Merge(ids, _) | Plan::MergeHistory(ids) => {
-                self.fits(shape.tables().chain(&shape.history).filter(|t| ids.contains(&t.id)))
-            }
-        }
+    pub(super) const fn is_small(&self, t: &Candidate) -> bool {
+        t.raw_bytes < self.large_bytes
     }
 }
 
-pub(super) fn pick(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
-    let sizes = shape.sizes();
-    let targets = Targets::of(&sizes, rules.base_bytes);
-    pick_delete_only(shape, rules)
-        .or_else(|| history(shape, rules, HISTORY_TABLES_MAX).filter(|p| rules.has_room(shape, p)))
+/// Picks the most important work, in the order of the table above.
+pub(super) fn pick(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
+    let targets = Targets::of(&layout.sizes(), options.base_bytes);
+    pick_delete_only(layout, options)
+        .or_else(|| pick_history(layout, options, HISTORY_TABLES_MAX))
         .or_else(|| {
-            let mut due = scores(shape, rules, &targets);
-            due.sort_by(|a, b| b.0.total_cmp(&a.0));
-            due.into_iter().find_map(|(_, level)| pick_level(shape, rules, &targets, level))
+            due_levels(layout, options, &targets).find_map(|level| pick_level(layout, options, &targets, level))
         })
-        .or_else(|| pick_tombstone_heavy(shape, rules, &targets).filter(|p| rules.has_room(shape, p)))
-        .or_else(|| history(shape, rules, HISTORY_TABLES).filter(|p| rules.has_room(shape, p)))
-        .or_else(|| reclaim(shape, rules).filter(|p| rules.has_room(shape, p)))
-        .or_else(|| settle(shape, rules, &targets))
+        .or_else(|| pick_scanned(layout, options, &targets))
+        .or_else(|| pick_tombstone_heavy(layout, options))
+        .or_else(|| pick_history(layout, options, HISTORY_TABLES))
+        .or_else(|| pick_bottom_rewrite(layout, options))
+        .or_else(|| pick_idle(layout, options, &targets))
 }
 
 /// As [`pick`], if `bytes_max` limits the time and not the disk space. Level 0 is then merged within itself if it is too much work
 /// to merge it down.
-pub(super) fn pick_small(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
-    let within = || within_level0(shape, &PickerOptions { bytes_max: u64::MAX, ..rules.clone() });
-    pick(shape, rules).or_else(|| {
-        within().into_iter().chain(history(shape, rules, HISTORY_TABLES_FEW)).find(|plan| rules.has_room(shape, plan))
-    })
+pub(super) fn pick_small(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
+    pick(layout, options)
+        .or_else(|| level0::pick_within(layout, options, options.level0_tables))
+        .or_else(|| pick_history(layout, options, HISTORY_TABLES_FEW))
 }
 
-/// Selects tables in which no read at or above the floor can see anything: history tables that are too old, and tables
-/// that a range delete covers completely.
-pub(super) fn pick_delete_only(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
-    let floor = rules.floor.0;
-    let over = shape.history.iter().filter(|t| t.superseded <= floor && t.last_time <= floor);
-    let covering: Vec<_> = shape.tables().flat_map(|t| &t.ranges).filter(|r| r.lsn <= floor).collect();
-    let covered = shape
-        .tables()
-        .filter(|t| t.ranges.is_empty() && t.last_time <= floor && covering.iter().any(|r| t.covered_by(r)));
-    let ids: Vec<u128> = over.chain(covered).map(|t| t.id).collect();
+/// Picks tables in which no read at or above the floor can see anything: history tables that are too old, and tables
+/// that range deletes cover completely.
+pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
+    let floor = options.floor.0;
+    let over = layout.history.iter().filter(|t| t.superseded <= floor);
+    let is_covered = |t: &&Candidate| {
+        // The table's own range deletes go with it. So newer ones must cover their keys, too, unless no other table has such keys.
+        let is_needless = |r: &RangeDelete| {
+            layout.touched_by(r).all(|(_, other)| other.id == t.id)
+                || layout.ranges.covers(&r.start, &r.end, r.lsn, floor)
+        };
+        let (first, last) = t.span();
+        t.keys.is_some()
+            && layout.ranges.covers(first, &successor(last), t.max_lsn, floor)
+            && t.ranges.iter().all(is_needless)
+    };
+    let covered = layout.tables().filter(is_covered);
+    let ids: Vec<u128> = over.chain(covered).filter(|t| t.last_time <= floor).map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::Delete(ids))
 }
 
-/// Selects all tables except history tables, to merge them into the deepest level.
-pub(super) fn pick_all_main(shape: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
-    let ids: Vec<u128> = shape.tables().map(|t| t.id).collect();
+/// Picks all tables except history tables, to merge them into the deepest level.
+pub(super) fn pick_all_main(layout: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
+    let ids: Vec<u128> = layout.tables().map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::Merge(ids, LAST_LEVEL))
 }
 
-/// Selects all history tables.
-pub(super) fn pick_all_history(shape: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
-    let ids: Vec<u128> = shape.history.iter().map(|t| t.id).collect();
+/// Picks all history tables.
+pub(super) fn pick_all_history(layout: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
+    let ids: Vec<u128> = layout.history.iter().map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::MergeHistory(ids))
 }
 
-/// Returns the levels that are due, with the ratio by which they exceed their limits.
-fn scores(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Vec<(f64, usize)> {
-    let mut out = Vec::new();
-    let waiting = shape.level(0).len();
-    if waiting > 0 && waiting >= rules.level0_tables {
-        out.push(((waiting as f64 / rules.level0_tables.max(1) as f64).min(LEVEL0_SCORE_MAX), 0));
+/// Returns the levels that exceed their limits, sorted by the ratio by which they do. The worst one comes first.
+fn due_levels(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> impl Iterator<Item = usize> {
+    let mut due = Vec::new();
+    let waiting = flushes(layout.level(0)).count();
+    if waiting > 0 && waiting >= options.level0_tables {
+        due.push(((waiting as f64 / options.level0_tables.max(1) as f64).min(LEVEL0_SCORE_MAX), 0));
     }
-    for (level, size) in shape.sizes().into_iter().enumerate().take(LEVELS - 1).skip(1) {
+    for (level, size) in layout.sizes().into_iter().enumerate().take(LEVELS - 1).skip(1) {
         let target = targets.level(level);
         if size > target {
-            out.push((size as f64 / target.max(1) as f64, level));
+            due.push((size as f64 / target.max(1) as f64, level));
         }
     }
-    out
+    due.sort_by(|a, b| b.0.total_cmp(&a.0));
+    due.into_iter().map(|(_, level)| level)
 }
 
-fn pick_level(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets, level: usize) -> Option<Plan> {
-    match level {
-        0 => level0_down(shape, rules, targets.base).or_else(|| within_level0(shape, rules)),
-        _ => table_down(shape, rules, level),
+/// Picks the cheapest way to make a level smaller: a move, or the table that overlaps the fewest bytes of the next level, relative to
+/// its size.
+fn pick_level(layout: &LevelLayout, options: &PickerOptions, targets: &Targets, level: usize) -> Option<Plan> {
+    if level == 0 {
+        return level0::pick_due(layout, options, targets.base);
     }
-}
-
-/// Moves the oldest table of level 0 down if it overlaps nothing. Otherwise merges the oldest tables with the
-/// overlapping tables of the base level.
-fn level0_down(shape: &LevelLayout, rules: &PickerOptions, base: usize) -> Option<Plan> {
-    let oldest_first: Vec<&Candidate> = shape.level(0).iter().rev().take_while(|t| !rules.avoids(t)).collect();
-    let oldest = *oldest_first.first()?;
-    if let Some(to) = movable(shape, oldest, 0).filter(|to| *to >= base) {
-        return Some(Plan::Move(oldest.id, to as u8));
-    }
-    let most = oldest_first.len().min(LEVEL0_MAX);
-    let taken = (1..=most).rev().filter_map(|n| oldest_first.get(..n)).find(|taken| {
-        let below = shape.overlapping(base, taken);
-        rules.fits(taken.iter().chain(&below).copied())
-    })?;
-    merge_into(shape, rules, taken, base)
-}
-
-/// Merges the newest tables of level 0 into one if a damaged table prevents them from moving down, so that reads search
-/// fewer tables. Stops before a table that is larger than all newer ones together.
-fn within_level0(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
-    if rules.bytes_max < u64::MAX {
-        // If disk space is the problem, a larger table would need even more space to move down.
-        return None;
-    }
-    let mut ids = Vec::new();
-    let mut bytes = 0;
-    for t in shape.level(0).iter().take_while(|t| !rules.avoids(t)) {
-        if ids.len() > 1 && t.bytes > bytes {
-            break;
-        }
-        ids.push(t.id);
-        bytes += t.bytes;
-    }
-    (ids.len() >= rules.level0_tables.max(2)).then_some(Plan::Merge(ids, 0))
-}
-
-/// Selects the table of a level whose merge rewrites the fewest bytes of the next level, relative to its size.
-fn table_down(shape: &LevelLayout, rules: &PickerOptions, level: usize) -> Option<Plan> {
-    let mut best: Option<(f64, Plan)> = None;
-    for t in shape.level(level).iter().filter(|t| !rules.avoids(t)) {
-        if let Some(to) = movable(shape, t, level) {
-            return Some(Plan::Move(t.id, to as u8));
-        }
-        let dragged: u64 = shape.overlapping(level + 1, &[t]).iter().map(|o| o.bytes).sum();
-        let cost = dragged as f64 / t.bytes.max(1) as f64;
-        if best.as_ref().is_none_or(|(c, _)| cost < *c)
-            && let Some(plan) = merge_into(shape, rules, &[t], level + 1)
-        {
-            best = Some((cost, plan));
-        }
-    }
-    best.map(|(_, plan)| plan)
-}
-
-fn merge_into(shape: &LevelLayout, rules: &PickerOptions, taken: &[&Candidate], to: usize) -> Option<Plan> {
-    let below = shape.overlapping(to, taken);
-    if below.iter().any(|t| rules.avoids(t)) || !rules.fits(taken.iter().chain(&below).copied()) {
-        return None;
-    }
-    let ids = taken.iter().chain(&below).map(|t| t.id).collect();
-    Some(Plan::Merge(ids, to as u8))
-}
-
-/// Returns the deepest level that the table can move to without passing overlapping keys. A table with range deletes
-/// must be merged instead, or they would never be removed.
-fn movable(shape: &LevelLayout, t: &Candidate, from: usize) -> Option<usize> {
-    if t.keys.is_none() || !t.ranges.is_empty() {
-        return None;
-    }
-    let meets = |level: &usize| shape.level(*level).iter().any(|o| o.overlaps(t));
-    let stop = (from + 1..LEVELS).find(meets).unwrap_or(LEVELS);
-    Some(stop - 1).filter(|to| *to > from)
-}
-
-/// Selects a table that consists mostly of deletes, or in which scans skipped many deletes. It is merged with the
-/// versions that the deletes hide. Deletes that hide nothing are dropped.
-fn pick_tombstone_heavy(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Option<Plan> {
-    let full = |t: &Candidate| t.deletes.saturating_mul(DELETES_DIVISOR) >= t.entries;
-    let due = |level: usize, t: &Candidate| t.deletes > 0 && (t.crowded || (level > 0 && full(t))) && !rules.avoids(t);
-    let down = |level: usize, t: &Candidate| match movable(shape, t, level) {
-        // Rewrite the table even though it could move, because moving would keep the deletes.
-        Some(to) => Some(Plan::Merge(vec![t.id], to as u8)),
-        None if level == LEVELS - 1 => Some(Plan::Merge(vec![t.id], LAST_LEVEL)),
-        None => merge_into(shape, rules, &[t], level + 1),
-    };
-    (0..LEVELS).find_map(|level| {
-        let mut all = shape.level(level).iter().filter(|t| due(level, t));
-        if level == 0 {
-            return all.next().and_then(|_| level0_down(shape, rules, targets.base));
-        }
-        // A damaged table in the next level can block some of these tables.
-        all.find_map(|t| down(level, t))
+    let tables = layout.level(level);
+    tables.iter().find_map(|t| Some(Plan::Move(t.id, move_down(layout, options, t, level)? as u8))).or_else(|| {
+        let cost = |t| layout.overlapping(level + 1, t).map(|o| o.bytes).sum::<u64>() as f64 / t.bytes.max(1) as f64;
+        let mut by_cost: Vec<(f64, &Candidate)> = tables.iter().map(|t| (cost(t), t)).collect();
+        by_cost.sort_by(|a, b| a.0.total_cmp(&b.0));
+        by_cost.into_iter().find_map(|(_, t)| merge_down(layout, options, t, level)).map(MergeInputs::plan)
     })
 }
 
-/// Selects small history tables, if there are at least this many. The limit for tables without entries is lower: a
+/// Returns the deepest level that a table can reach without passing one that it overlaps. That may be its own.
+fn deepest_free_level(layout: &LevelLayout, table: &Candidate, from: usize) -> usize {
+    (from + 1..LEVELS).find(|level| layout.overlapping(*level, table).next().is_some()).unwrap_or(LEVELS) - 1
+}
+
+/// Returns the level to which a table can move unchanged, if there is one.
+pub(super) fn move_down(
+    layout: &LevelLayout,
+    options: &PickerOptions,
+    table: &Candidate,
+    from: usize,
+) -> Option<usize> {
+    let to = deepest_free_level(layout, table, from);
+    let may_move = to > from && table.keys.is_some() && !options.avoids(table);
+    (may_move && !has_small_neighbor(layout, options, table, to)).then_some(to)
+}
+
+/// Returns the inputs for a merge that takes a table below level 0 down. A table of the last level is rewritten there.
+fn merge_down<'a>(
+    layout: &'a LevelLayout,
+    options: &PickerOptions,
+    table: &'a Candidate,
+    from: usize,
+) -> Option<MergeInputs<'a>> {
+    let to = deepest_free_level(layout, table, from).max(from + 1).min(LEVELS - 1);
+    MergeInputs::of(layout, options, &[table], to)
+}
+
+/// Picks tables whose deleted keys have cost scans as much as a merge does. It drops the deletes, or takes them closer to what they hide.
+fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> Option<Plan> {
+    level0::pick_scanned(layout, options, targets.base).or_else(|| {
+        let tables = (1..LEVELS).flat_map(|level| layout.level(level).iter().map(move |t| (level, t)));
+        let scanned = tables.filter(|(_, t)| t.wasted_steps >= waste::price(t.bytes));
+        let mut merges = scanned.filter_map(|(level, t)| merge_down(layout, options, t, level));
+        merges.find(MergeInputs::is_justified_by_scans).map(MergeInputs::plan)
+    })
+}
+
+/// Picks a table below level 0 that consists mostly of deletes, unless they are too few for the tables that they fall into.
+fn pick_tombstone_heavy(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
+    let tables = (1..LEVELS).flat_map(|level| layout.level(level).iter().map(move |t| (level, t)));
+    let mut heavy = tables.filter(|(_, t)| t.deletes > 0 && t.deletes.saturating_mul(DELETES_DIVISOR) >= t.entries);
+    heavy.find_map(|(level, table)| {
+        let inputs = merge_down(layout, options, table, level)?;
+        let entries: u64 = inputs.tables().map(|t| t.entries).sum();
+        (entries <= table.deletes.saturating_mul(ENTRIES_PER_DELETE)).then(|| inputs.plan())
+    })
+}
+
+/// Picks small history tables, if there are at least this many. The limit for tables without entries is lower: a
 /// merge of larger ones would create as many tables as it reads.
-fn history(shape: &LevelLayout, rules: &PickerOptions, at_least: usize) -> Option<Plan> {
+fn pick_history(layout: &LevelLayout, options: &PickerOptions, at_least: usize) -> Option<Plan> {
     let small_below = |t: &Candidate| if t.entries > 0 { HISTORY_SMALL_BYTES } else { TIMES_SMALL_BYTES };
-    let is_small = |t: &&Candidate| t.bytes < small_below(t) && !rules.avoids(t);
-    let small: Vec<&Candidate> = shape.history.iter().filter(is_small).collect();
+    let is_small = |t: &&Candidate| t.bytes < small_below(t) && !options.avoids(t);
+    let small: Vec<&Candidate> = layout.history.iter().filter(is_small).collect();
     if small.len() < at_least {
         return None;
     }
@@ -271,41 +247,41 @@ fn history(shape: &LevelLayout, rules: &PickerOptions, at_least: usize) -> Optio
         ids.push(t.id);
         bytes += t.bytes;
     }
-    Some(Plan::MergeHistory(ids))
+    (bytes <= options.bytes_max).then_some(Plan::MergeHistory(ids))
 }
 
-/// Selects a table of the deepest level with many useless entries. Without this, they would remain if no more writes
-/// reach the table.
-fn reclaim(shape: &LevelLayout, rules: &PickerOptions) -> Option<Plan> {
-    let level = (1..LEVELS).rev().find(|l| !shape.level(*l).is_empty())?;
-    shape.level(level).iter().filter(|t| !rules.avoids(t)).find_map(|t| {
-        let settled = t.max_lsn <= rules.floor.0;
-        if !t.ranges.is_empty() {
-            return if settled { reclaim_ranges(shape, rules, t, level) } else { None };
-        }
-        let useless = t.deletes + if settled { expired(t, rules.floor.1) } else { 0 };
-        let much = useless > 0 && useless.saturating_mul(USELESS_DIVISOR) >= t.entries;
-        much.then(|| Plan::Merge(vec![t.id], level as u8))
+/// Picks a table of the deepest level whose range deletes can be dropped, or that has many useless entries.
+fn pick_bottom_rewrite(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
+    let level = layout.deepest()?;
+    layout.level(level).iter().find_map(|t| {
+        let useless = t.deletes + if t.max_lsn <= options.floor.0 { expired(t, options.floor.1) } else { 0 };
+        let is_mostly_useless = useless > 0 && useless.saturating_mul(USELESS_DIVISOR) >= t.entries;
+        let taken = with_covered_tables(layout, options, t, level).or_else(|| is_mostly_useless.then(|| vec![t]))?;
+        MergeInputs::of(layout, options, &taken, level).map(MergeInputs::plan)
     })
 }
 
-/// Merges a table with all tables that its range deletes cover, so that the range deletes can be dropped. This is not
-/// possible if another level has older versions of such keys.
-fn reclaim_ranges(shape: &LevelLayout, rules: &PickerOptions, t: &Candidate, level: usize) -> Option<Plan> {
-    let touched = |o: &Candidate| o.id != t.id && t.ranges.iter().any(|r| o.partly_covered_by(r));
-    let elsewhere = (0..LEVELS).filter(|l| *l != level).any(|l| shape.level(l).iter().any(touched));
-    let beside: Vec<&Candidate> = shape.level(level).iter().filter(|o| touched(o)).collect();
-    if elsewhere {
+/// Returns a table and those in which its range deletes at or below the floor may cover something. A merge of these drops the range
+/// deletes. Returns `None` if another level has such a table. It also waits until at least half of the range deletes are that old,
+/// because the floor rises in small steps.
+fn with_covered_tables<'a>(
+    layout: &'a LevelLayout,
+    options: &PickerOptions,
+    table: &'a Candidate,
+    level: usize,
+) -> Option<Vec<&'a Candidate>> {
+    let (old, new) = table.ranges.split_at(table.ranges.partition_point(|r| r.lsn <= options.floor.0));
+    if old.len() < new.len().max(1) {
         return None;
     }
-    // Include the tables in between, because the output would overlap them.
-    let all: Vec<&Candidate> = std::iter::once(t).chain(beside).collect();
-    let mut ids: Vec<u128> = shape.overlapping(level, &all).iter().map(|o| o.id).collect();
-    if !ids.contains(&t.id) {
-        ids.push(t.id);
+    let (mut tables, mut ids) = (vec![table], BTreeSet::from([table.id]));
+    for (other_level, other) in old.iter().flat_map(|range| layout.touched_by(range)) {
+        if other_level != level || options.avoids(other) {
+            return None;
+        }
+        tables.extend(ids.insert(other.id).then_some(other));
     }
-    let avoided = ids.iter().any(|id| rules.avoid.contains(id));
-    (!avoided).then_some(Plan::Merge(ids, level as u8))
+    Some(tables)
 }
 
 /// Estimates the number of expired entries, as if all expiry times were distributed evenly.
@@ -320,13 +296,13 @@ fn expired(t: &Candidate, now: CommitTs) -> u64 {
 }
 
 /// When the tree is idle, merges the upper levels down if they are large compared to the deepest one.
-fn settle(shape: &LevelLayout, rules: &PickerOptions, targets: &Targets) -> Option<Plan> {
-    let sizes = shape.sizes();
-    let deepest = (1..LEVELS).rev().find(|l| !shape.level(*l).is_empty()).unwrap_or(LEVELS - 1);
+fn pick_idle(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> Option<Plan> {
+    let sizes = layout.sizes();
+    let deepest = layout.deepest().unwrap_or(LEVELS - 1);
     let bottom = sizes.get(deepest).copied().unwrap_or_default();
     let above: u64 = sizes.iter().take(deepest).sum();
-    if !rules.idle || above == 0 || above.saturating_mul(SETTLED_DIVISOR) < bottom {
+    if !options.idle || above == 0 || above.saturating_mul(SETTLED_DIVISOR) < bottom {
         return None;
     }
-    (0..deepest).filter(|l| !shape.level(*l).is_empty()).find_map(|l| pick_level(shape, rules, targets, l))
+    (0..deepest).find_map(|level| pick_level(layout, options, targets, level))
 }

@@ -4,7 +4,7 @@
 //! results of its parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed,
 //! then the inputs are released.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
@@ -12,6 +12,7 @@ use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
 use crate::space::CompactionReservation;
+use crate::table::format::Origin;
 use crate::tree::manifest::{Edit, LeveledTable};
 use crate::tree::manifest::{HISTORY, LAST_LEVEL};
 use crate::tree::version::Version;
@@ -323,6 +324,7 @@ impl Tree {
         Ok(PickerOptions {
             level0_tables: self.options.level0_tables,
             base_bytes: self.options.level_base_bytes,
+            large_bytes: self.options.large_table_bytes(),
             floor: self.next_floor()?,
             idle,
             avoid,
@@ -365,19 +367,24 @@ impl Tree {
                 let edit = Edit { removed: ids.clone(), floor: Some(floor), ..Edit::default() };
                 self.install(&edit, &[])?;
                 let mut dropped = Dropped::default();
-                for table in ids.into_iter().filter_map(found) {
-                    let why = if version.is_history(&table) { Reason::History } else { Reason::RangeDeleted };
+                let ids: BTreeSet<u128> = ids.into_iter().collect();
+                for table in version.all_tables().filter(|t| ids.contains(&t.id())) {
+                    let why = if table.properties().origin == Origin::History {
+                        Reason::History
+                    } else {
+                        Reason::RangeDeleted
+                    };
                     if let Some(count) = dropped.get_mut(why as usize) {
                         *count += table.properties().entries;
                     }
-                    self.retired.add(&table);
+                    self.retired.add(table);
                 }
                 self.counters.dropped(&dropped);
                 self.counters.deleted_unread.fetch_add(1, Ordering::Relaxed);
             }
             Plan::Move(id, level) => {
                 let Some(table) = found(id) else { return Ok(()) };
-                let placed = lock(&self.manifest).state().tables.iter().find(|p| p.file.id == id).copied();
+                let placed = lock(&self.manifest).state().tables.get(id);
                 let Some(placed) = placed else { return Ok(()) };
                 let added = vec![LeveledTable { level, ..placed }];
                 let edit = Edit { removed: vec![id], added, ..Edit::default() };
@@ -474,6 +481,7 @@ impl Tree {
             self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t))
         };
         let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
+        job.pass_on_wasted_steps(&tables);
         let removed = job.inputs.iter().map(|t| t.id()).collect();
         self.install(&Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
         job.inputs.iter().for_each(|t| self.retired.add(t));
@@ -492,6 +500,7 @@ impl Tree {
 
     fn install(&self, edit: &Edit, tables: &[(u8, Arc<crate::table::reader::Table>)]) -> Result<()> {
         let mut manifest = lock(&self.manifest);
+        self.version().assert_no_overlap(&edit.removed, tables);
         manifest.append(edit, &self.stop)?;
         self.change_version(|version| {
             version.change_tables(&edit.removed, tables);

@@ -79,7 +79,7 @@ impl Subcompaction {
 /// Decides what happens to an entry, and whether it belongs in a main table.
 fn fate(kind: &mut Kind, entry: EntryRef<'_>) -> Result<(Fate, bool)> {
     match kind {
-        Kind::Main(rule) => Ok((rule.judge(entry)?, true)),
+        Kind::Main(filter) => Ok((filter.judge(entry)?, true)),
         Kind::History(floor) => {
             let by = Superseded::decode(entry.value.unwrap_or_default())?.by;
             Ok((if by <= *floor { Fate::Drop(Reason::History) } else { Fate::Keep }, false))

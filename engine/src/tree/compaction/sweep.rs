@@ -2,7 +2,7 @@
 //!
 //! Merges are caused by writes, and need space for all their inputs. A *sweep* needs neither. It samples each table to
 //! estimate how much of it is hidden from all reads within the history window, and rewrites the worthwhile tables one by
-//! one, each in its level. The estimate uses the rule of the rewrite, so no table is rewritten twice for the same reason.
+//! one, each in its level. The estimate uses the version filter of the rewrite, so no table is rewritten twice for the same reason.
 //!
 //! An idle store samples four times per history window, and less often if that would take more than 1 % of its time. It rewrites
 //! a table of which a quarter is useless. While space is short, 1/16 is enough, and the store need not be idle. A rewrite needs
@@ -18,7 +18,7 @@ use crate::table::reader::Table;
 use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
 
-use super::job::below;
+use super::other_tables::OtherTables;
 use super::version_filter::{Fate, VersionFilter};
 
 /// Number of blocks that are sampled in each table.
@@ -281,13 +281,14 @@ impl Tree {
             return Ok(0);
         }
         let level = usize::from(version.level_of(table.id()).unwrap_or_default());
-        let rule = VersionFilter::new(Arc::clone(&version.ranges), floor, below(version, level, &[table.id()]));
-        let mut rule = rule.with_above(Some(Arc::new(version.above(table.id()))));
+        let others = OtherTables::of_merge(version, level, |t| t.id() == table.id());
+        let filter = VersionFilter::new(Arc::clone(&version.ranges), floor, others);
+        let mut filter = filter.with_above(Some(Arc::new(version.above(table.id()))));
         let (mut all, mut useless) = (0_u64, 0_u64);
         table.sample_entries(SAMPLES, |entry| {
             let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
             all += bytes;
-            useless += if matches!(rule.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
+            useless += if matches!(filter.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
             Ok(())
         })?;
         let share = u128::from(table.bytes()) * u128::from(useless) / u128::from(all.max(1));

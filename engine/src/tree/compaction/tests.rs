@@ -1,19 +1,23 @@
 //! Tests the selection of compactions on generated tables. Every selection must keep the order of each key's versions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::layout::{Candidate, LevelLayout};
+use super::layout::{Candidate, KeySet, LevelLayout, flushes};
 use super::picker::{PickerOptions, Plan, pick};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::RangeDelete;
+use crate::tree::flushed_ranges::FlushedRanges;
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
+use crate::tree::waste::price;
 
 fn rules() -> PickerOptions {
     PickerOptions {
         level0_tables: 2,
         base_bytes: 1000,
+        large_bytes: 0,
         floor: (Lsn(0), CommitTs(0)),
         idle: false,
         avoid: BTreeSet::new(),
@@ -25,12 +29,30 @@ fn table(id: u128, first: u8, last: u8, bytes: u64) -> Candidate {
     Candidate {
         id,
         bytes,
+        raw_bytes: bytes,
         keys: Some((vec![first], vec![last])),
         entries: 10,
-        min_lsn: Lsn(1),
+        min_lsn: Lsn(id as u64),
         max_lsn: Lsn(id as u64),
+        max_ts: CommitTs(id as u64),
         ..Candidate::default()
     }
+}
+
+impl KeySet for BTreeSet<u8> {
+    fn first_from(self: Arc<Self>, from: &[u8]) -> Option<Vec<u8>> {
+        self.iter().map(|key| vec![*key]).find(|key| key.as_slice() >= from)
+    }
+}
+
+/// Returns a table that has only these keys, which must be ascending.
+fn sparse(id: u128, keys: &[u8], bytes: u64) -> Candidate {
+    let key_set: Arc<BTreeSet<u8>> = Arc::new(keys.iter().copied().collect());
+    Candidate { key_set: Some(key_set), ..table(id, keys[0], keys[keys.len() - 1], bytes) }
+}
+
+fn merge(ids: &[u128], level: u8) -> Option<Plan> {
+    Some(Plan::Merge(ids.to_vec(), level))
 }
 
 fn shape(level0: Vec<Candidate>, last: Vec<Candidate>) -> LevelLayout {
@@ -53,12 +75,70 @@ fn tables_without_overlap_move_to_the_deepest_level_oldest_first() {
 }
 
 #[test]
-fn a_merge_of_level_0_includes_all_tables_between_its_keys() {
-    let last = vec![table(11, 1, 2, 10), table(12, 4, 5, 10), table(13, 9, 12, 10), table(14, 20, 30, 10)];
-    let s = shape(vec![table(2, 8, 10, 10), table(1, 2, 3, 10)], last);
-    let Some(Plan::Merge(mut ids, to)) = pick(&s, &rules()) else { panic!() };
-    ids.sort_unstable();
-    assert_eq!((ids, to), (vec![1, 2, 11, 12, 13], LAST_LEVEL), "an output may overlap the table in between");
+fn a_table_moves_past_older_ones_that_it_does_not_overlap_even_with_range_deletes() {
+    let ranges = [RangeDelete { start: vec![1], end: vec![2], lsn: Lsn(2) }].into();
+    let s = |first| vec![Candidate { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
+    let at = |first| pick(&shape(s(first), vec![table(11, 1, 2, 10)]), &rules());
+    assert_eq!((at(5), at(4)), (Some(Plan::Move(2, LAST_LEVEL)), merge(&[1, 2, 11], LAST_LEVEL)));
+}
+
+#[test]
+fn a_merge_rewrites_only_the_tables_that_its_keys_fall_into() {
+    let last = (1..=6).map(|n| table(10 + n, 10 * n as u8, 10 * n as u8 + 5, 100)).collect();
+    let s = shape(vec![sparse(2, &[10, 27, 65], 50), sparse(1, &[12, 43], 50)], last);
+    assert_eq!(pick(&s, &rules()), merge(&[1, 2, 11, 14, 16], LAST_LEVEL));
+}
+
+#[test]
+fn small_tables_beside_the_outputs_are_absorbed() {
+    let sizes = [10, 60, 60, 100, 100, 10, 100, 10, 100];
+    let last: Vec<_> =
+        (1..).zip(sizes).map(|(n, bytes)| table(10 + n, 10 * n as u8, 10 * n as u8 + 5, bytes)).collect();
+    let s = shape(vec![sparse(2, &[40, 77], 100), sparse(1, &[41, 77], 100)], last.clone());
+    let rules = PickerOptions { large_bytes: 100, ..rules() };
+    assert_eq!(pick(&s, &rules), merge(&[1, 2, 12, 13, 14, 18], LAST_LEVEL), "no output is beside table 16");
+    assert_eq!(pick(&s, &PickerOptions { bytes_max: 300, ..rules.clone() }), merge(&[1, 2, 14], LAST_LEVEL));
+    let beside = |bytes| pick(&shape(vec![table(2, 77, 78, bytes), table(1, 77, 78, bytes)], last.clone()), &rules);
+    assert_eq!((beside(100), beside(99)), (Some(Plan::Move(1, LAST_LEVEL)), merge(&[1, 2, 18], LAST_LEVEL)));
+}
+
+#[test]
+fn the_two_tables_of_a_flush_count_once() {
+    let flush = |n: u64| {
+        let system = Candidate { max_ts: CommitTs(n), ..table(u128::from(2 * n), 0, 0, 10) };
+        [system, Candidate { max_ts: CommitTs(n), ..table(u128::from(2 * n - 1), 1, 9, 10) }]
+    };
+    let last = vec![table(11, 0, 0, 10), table(12, 1, 9, 10)];
+    assert_eq!(pick(&shape(flush(1).to_vec(), last.clone()), &rules()), None);
+    assert_eq!(pick(&shape([flush(2), flush(1)].concat(), last), &rules()), merge(&[1, 2, 3, 4, 11, 12], LAST_LEVEL));
+}
+
+#[test]
+fn small_flushes_are_merged_with_each_other_until_they_justify_a_large_merge() {
+    let rules = PickerOptions { large_bytes: 100, base_bytes: 100_000, ..rules() };
+    let at = |sizes: &[u64]| {
+        let level0 = (1..=sizes.len() as u128).rev().zip(sizes).map(|(id, bytes)| table(id, 1, 9, *bytes)).collect();
+        pick(&shape(level0, vec![table(11, 1, 9, 10_000)]), &rules)
+    };
+    assert_eq!(at(&[10, 10, 50]), merge(&[2, 3], 0));
+    assert_eq!(at(&[1, 50, 60]), merge(&[1, 2], 0));
+    assert_eq!(at(&[1, 10, 100]), None);
+    assert_eq!(at(&[1, 3, 10, 100]), merge(&[1, 2, 3, 4, 11], LAST_LEVEL), "more would slow down writers");
+    assert_eq!(at(&[100, 100]), merge(&[1, 2, 11], LAST_LEVEL));
+}
+
+#[test]
+fn scans_cause_only_the_merges_that_their_wasted_steps_justify() {
+    let rules = PickerOptions { level0_tables: 8, base_bytes: 1 << 30, ..rules() };
+    let at = |wasted_steps| {
+        let scanned = Candidate { wasted_steps, deletes: 1, ..table(4, 2, 3, 1_000) };
+        let level0 = vec![table(5, 1, 9, 1_000), scanned, table(3, 7, 8, 1_000), table(2, 3, 4, 1_000)];
+        pick(&shape(level0, vec![table(11, 1, 5, 1_000_000), table(12, 6, 9, 1_000_000)]), &rules)
+    };
+    assert_eq!(at(price(2_000) - 1), None);
+    assert_eq!(at(price(2_000)), merge(&[3, 4], 0));
+    assert_eq!(at(price(1_002_000) - 1), merge(&[2, 3, 4], 0), "the table in between is not left out");
+    assert_eq!(at(price(1_002_000)), merge(&[2, 4, 11], LAST_LEVEL));
 }
 
 #[test]
@@ -77,9 +157,9 @@ fn a_damaged_table_only_blocks_merges_that_need_it() {
     let last = vec![table(11, 1, 2, 10), table(12, 50, 60, 10)];
     let s = shape(vec![table(2, 51, 52, 10), table(1, 1, 1, 10)], last);
     let rules = PickerOptions { avoid: BTreeSet::from([11]), ..rules() };
-    assert_eq!(pick(&s, &rules), Some(Plan::Merge(vec![2, 1], 0)), "level 0 as a whole needs it");
+    assert_eq!(pick(&s, &rules), merge(&[1, 2], 0), "level 0 as a whole needs it");
     let s = shape(vec![table(3, 1, 1, 10), table(2, 51, 52, 10), table(1, 1, 1, 100)], s.levels[LEVELS - 1].clone());
-    assert_eq!(pick(&s, &rules), Some(Plan::Merge(vec![3, 2], 0)), "the large table stays");
+    assert_eq!(pick(&s, &rules), merge(&[2, 3], 0), "the large table stays");
     let s = shape(vec![table(2, 51, 52, 10), table(1, 51, 51, 10)], s.levels[LEVELS - 1].clone());
     assert!(matches!(pick(&s, &rules), Some(Plan::Merge(ids, _)) if !ids.contains(&11)));
 }
@@ -105,13 +185,38 @@ fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
 #[test]
 fn useless_tables_are_deleted_without_being_read() {
     let mut burier = table(3, 1, 1, 10);
-    burier.ranges = vec![RangeDelete { start: vec![4], end: vec![8], lsn: Lsn(30) }];
-    let mut s = shape(vec![burier], vec![table(1, 4, 7, 10), table(2, 4, 8, 10)]);
+    burier.ranges = vec![RangeDelete { start: vec![4], end: vec![8], lsn: Lsn(30) }].into();
+    let ranges = Arc::new(FlushedRanges::of(&burier.ranges));
+    let mut s = LevelLayout { ranges, ..shape(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
     s.history = vec![Candidate { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
     let at = |floor| pick(&s, &PickerOptions { floor: (Lsn(floor), CommitTs(floor)), ..rules() });
     assert_eq!(at(29), None);
     assert_eq!(at(30), Some(Plan::Delete(vec![1])), "the range does not cover the other table");
     assert_eq!(at(40), Some(Plan::Delete(vec![21, 1])));
+}
+
+#[test]
+fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
+    let at = |own_start: u8, newer_start: u8| {
+        let range = |start: u8, end: u8, lsn| RangeDelete { start: vec![start], end: vec![end], lsn: Lsn(lsn) };
+        let (own, newer) = (range(own_start, 10, 20), range(newer_start, 16, 30));
+        let last = vec![table(11, 1, 5, 10), Candidate { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
+        let s = LevelLayout { ranges: Arc::new(FlushedRanges::of(&[own, newer])), ..shape(vec![], last) };
+        pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..rules() }) == Some(Plan::Delete(vec![20]))
+    };
+    assert_eq!([at(6, 10), at(5, 10), at(5, 5)], [true, false, true]);
+}
+
+#[test]
+fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
+    let at = |lsns: &[u64], above: Vec<Candidate>| {
+        let ranges = lsns.iter().map(|lsn| RangeDelete { start: vec![2], end: vec![3], lsn: Lsn(*lsn) }).collect();
+        let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), Candidate { ranges, ..table(99, 20, 25, 10) }];
+        pick(&shape(above, last), &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..rules() })
+    };
+    assert_eq!(at(&[50, 51], vec![]), merge(&[11, 99], LAST_LEVEL));
+    assert_eq!(at(&[50, 51, 52], vec![]), None, "most of them would stay");
+    assert_eq!(at(&[50], vec![table(20, 2, 2, 10)]), None, "they still cover a table above");
 }
 
 #[test]
@@ -137,16 +242,17 @@ fn deletes_move_down_to_what_they_hide_or_are_dropped() {
     assert_eq!(pick(&s, &rules()), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)), "half of it is deletes");
     s.levels[5].remove(0);
     assert_eq!(pick(&s, &rules()), None);
-    s.levels[5][0].crowded = true;
-    assert_eq!(pick(&s, &rules()), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)), "scans have to skip them");
+    s.levels[5][0].wasted_steps = price(9_000) - 1;
+    assert_eq!(pick(&s, &rules()), None);
+    s.levels[5][0].wasted_steps = price(9_010);
+    assert_eq!(pick(&s, &rules()), merge(&[2, 12], LAST_LEVEL), "scans have to skip them");
     s.levels[6][1] = table(12, 20, 30, 9_000);
-    assert_eq!(pick(&s, &rules()), Some(Plan::Merge(vec![2], LAST_LEVEL)), "rewritten, not moved");
-    let crowded = |deletes| Candidate { crowded: true, deletes, ..table(3, 2, 3, 10) };
-    let level0 = |t: Candidate| pick(&shape(vec![t], vec![table(11, 2, 3, 900)]), &rules());
-    assert_eq!(level0(crowded(1)), Some(Plan::Merge(vec![3, 11], LAST_LEVEL)));
-    assert_eq!(level0(crowded(0)), None, "nothing can be dropped");
-    let bottom = |t: Candidate| pick(&shape(vec![], vec![t]), &rules());
-    assert_eq!(bottom(crowded(1)), Some(Plan::Merge(vec![3], LAST_LEVEL)));
+    assert_eq!(pick(&s, &rules()), merge(&[2], LAST_LEVEL), "rewritten, not moved");
+    let scanned = Candidate { wasted_steps: price(10), deletes: 1, ..table(3, 2, 3, 10) };
+    assert_eq!(pick(&shape(vec![], vec![scanned]), &rules()), merge(&[3], LAST_LEVEL));
+    s.levels[5] = vec![Candidate { deletes: 10, ..table(1, 1, 4, 10) }];
+    s.levels[6][0].entries = 1_000;
+    assert_eq!(pick(&s, &rules()), None, "a few deletes do not justify the rewrite of a large table");
 }
 
 #[test]
@@ -196,7 +302,7 @@ fn under_steady_writes_history_tables_are_merged_in_small_steps() {
     let history = |count: u128| {
         (100..100 + count).map(|n| Candidate { superseded: Lsn(9), ..table(n, 1, 9, 10 << 20) }).collect()
     };
-    let due = shape(vec![table(1, 1, 9, 10), table(2, 1, 9, 10)], vec![]);
+    let due = shape(vec![table(2, 1, 9, 10), table(1, 1, 9, 10)], vec![]);
     let few = pick(&LevelLayout { history: history(63), ..due.clone() }, &rules());
     assert!(!matches!(few, Some(Plan::MergeHistory(_))), "level 0 is due: {few:?}");
     let many = pick(&LevelLayout { history: history(64), ..due }, &rules());
@@ -226,15 +332,36 @@ fn sorted(first_id: u128) -> impl Strategy<Value = Vec<Candidate>> {
     })
 }
 
+/// Generates level 0, from new to old. Its tables have few keys, and some belong to the same flush.
+fn any_level0() -> impl Strategy<Value = Vec<Candidate>> {
+    let keys = proptest::collection::btree_set(0u8..70, 1..5);
+    let wasted = prop_oneof![Just(0), price(0)..price(3_000)];
+    proptest::collection::vec((keys, 1u64..300, wasted, any::<bool>()), 0..6).prop_map(|tables| {
+        let mut flush = 0;
+        let of = |((keys, bytes, wasted_steps, is_new), id): ((BTreeSet<u8>, _, _, bool), _)| {
+            flush += u64::from(is_new);
+            Candidate { wasted_steps, max_ts: CommitTs(flush), ..sparse(id, &Vec::from_iter(keys), bytes) }
+        };
+        let mut level0: Vec<_> = tables.into_iter().zip(1..).map(of).collect();
+        level0.reverse();
+        level0
+    })
+}
+
 fn any_shape() -> impl Strategy<Value = LevelLayout> {
-    let level0 = proptest::collection::vec((0u8..50, 0u8..20, 1u64..300), 0..6).prop_map(|tables| {
-        tables.into_iter().zip(1..).map(|((a, len, bytes), id)| table(id, a, a + len, bytes)).collect::<Vec<_>>()
-    });
-    (level0, sorted(100), sorted(200), sorted(300), sorted(400)).prop_map(|(l0, a, b, c, d)| {
+    (any_level0(), sorted(100), sorted(200), sorted(300), sorted(400)).prop_map(|(l0, a, b, c, d)| {
         let mut s = LevelLayout::default();
         (s.levels[0], s.levels[3], s.levels[4], s.levels[5], s.levels[6]) = (l0, a, b, c, d);
         s
     })
+}
+
+fn keys_of(table: &Candidate) -> impl Iterator<Item = u8> {
+    (0..=u8::MAX).filter(|key| table.first_key_from(&[*key]) == Some(vec![*key]))
+}
+
+fn spans(table: &Candidate, key: u8) -> bool {
+    (table.span().0[0]..=table.span().1[0]).contains(&key)
 }
 
 /// Returns level, age and tables. The versions of a key must be in ascending positions from new to old.
@@ -245,8 +372,8 @@ fn places(s: &LevelLayout) -> Vec<(usize, usize, &Candidate)> {
 
 proptest! {
     #[test]
-    fn newer_versions_never_end_up_below_older_ones(s in any_shape(), idle: bool, avoid in proptest::collection::btree_set(1u128..404, 0..3), bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000]) {
-        let rules = PickerOptions { idle, avoid: avoid.clone(), bytes_max, ..rules() };
+    fn newer_versions_never_end_up_below_older_ones(s in any_shape(), idle: bool, large_bytes in 0u64..400, avoid in proptest::collection::btree_set(1u128..404, 0..3), bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000]) {
+        let rules = PickerOptions { idle, large_bytes, avoid: avoid.clone(), bytes_max, ..rules() };
         let Some(plan) = pick(&s, &rules) else { return Ok(()) };
         let is_move = matches!(plan, Plan::Move(..));
         let (ids, to) = match plan {
@@ -262,17 +389,17 @@ proptest! {
             let mut at: Vec<_> = ids.iter().map(|id| at(id).unwrap()).collect();
             at.sort_unstable();
             prop_assert!(at.windows(2).all(|w| w[0] + 1 == w[1]), "a table in between was left out");
+            let is_split = |flush: &[Candidate]| flush.iter().any(|t| ids.contains(&t.id) != ids.contains(&flush[0].id));
+            prop_assert!(!flushes(&s.levels[0]).any(is_split), "a part of a flush was left out");
             return Ok(());
         }
         let all = places(&s);
         let inputs: Vec<_> = all.iter().filter(|(_, _, t)| ids.contains(&t.id)).collect();
         prop_assert_eq!(inputs.len(), ids.len());
-        let first = inputs.iter().filter_map(|(_, _, t)| t.keys.as_ref().map(|k| k.0[0])).min().unwrap();
-        let last = inputs.iter().filter_map(|(_, _, t)| t.keys.as_ref().map(|k| k.1[0])).max().unwrap();
         for (level, age, other) in all.iter().filter(|(_, _, t)| !ids.contains(&t.id)) {
-            let hull = Candidate { keys: Some((vec![first], vec![last])), ..Candidate::default() };
-            prop_assert!(*level != to || !other.overlaps(&hull), "output would overlap a table of its level");
-            for (from, input_age, input) in inputs.iter().filter(|(_, _, t)| t.overlaps(other)) {
+            let meets = |t: &Candidate| if is_move { t.overlaps(other) } else { keys_of(t).any(|key| spans(other, key)) };
+            for (from, input_age, input) in inputs.iter().filter(|(_, _, t)| meets(t)) {
+                prop_assert!(*level != to, "a key of table {} falls into {}, which stays", input.id, other.id);
                 let older = (*level, *age) > (*from, *input_age);
                 let passed = older && *level <= to;
                 prop_assert!(!passed, "table {} goes below {}, which is older", input.id, other.id);
@@ -281,10 +408,10 @@ proptest! {
     }
 
     #[test]
-    fn it_comes_to_an_end(s in any_shape()) {
+    fn it_comes_to_an_end(s in any_shape(), large_bytes in 0u64..400) {
         // Apply the selected merges without dropping any entry, and check that the total work is limited.
         let mut s = s;
-        let rules = PickerOptions { idle: true, ..rules() };
+        let rules = PickerOptions { idle: true, large_bytes, ..rules() };
         for round in 0.. {
             prop_assert!(round < 300, "it never settles: {s:?}");
             let Some(plan) = pick(&s, &rules) else { break };
@@ -294,18 +421,22 @@ proptest! {
                 Plan::Delete(_) | Plan::MergeHistory(_) => unreachable!("no table is useless"),
             };
             let mut taken = Vec::new();
+            let at = s.levels[0].iter().position(|t| ids.contains(&t.id));
             for level in &mut s.levels {
-                taken.extend(level.iter().filter(|t| ids.contains(&t.id)).cloned());
-                level.retain(|t| !ids.contains(&t.id));
+                taken.extend(level.extract_if(.., |t| ids.contains(&t.id)));
             }
-            let first = taken.iter().filter_map(|t| t.keys.as_ref().map(|k| k.0[0])).min().unwrap();
-            let last = taken.iter().filter_map(|t| t.keys.as_ref().map(|k| k.1[0])).max().unwrap();
-            let made = table(1000 + round as u128, first, last, taken.iter().map(|t| t.bytes).sum());
+            let keys = Vec::from_iter(taken.iter().flat_map(keys_of).collect::<BTreeSet<u8>>());
+            let bytes = taken.iter().map(|t| t.bytes).sum::<u64>();
             if to == 0 {
-                s.levels[0].insert(0, made);
+                let Candidate { min_lsn, max_lsn, max_ts, .. } = taken[0];
+                s.levels[0].insert(at.unwrap(), Candidate { min_lsn, max_lsn, max_ts, ..sparse(1000 * (round + 1), &keys, bytes) });
                 continue;
             }
-            s.levels[to].push(made);
+            let stay = s.levels[to].clone();
+            let outputs = keys.chunk_by(|a, b| !stay.iter().any(|t| (*a..*b).contains(&t.span().0[0])));
+            for (n, part) in (0..).zip(outputs) {
+                s.levels[to].push(sparse(1000 * (round + 1) + n, part, (bytes * part.len() as u64 / keys.len() as u64).max(1)));
+            }
             s.levels[to].sort_by(|a, b| a.keys.cmp(&b.keys));
         }
     }

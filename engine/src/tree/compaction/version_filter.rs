@@ -1,8 +1,9 @@
 //! Decides which versions a flush or merge keeps.
 //!
 //! - The newest version of a key stays in the main tables. It is dropped if it is a delete with no older version below
-//!   it to hide. At or below the floor, it is also dropped if a range delete at or below the floor covers it, or if it
-//!   has expired by the floor's time and has no older version below it.
+//!   it to hide. It is also dropped if it has expired by the time of the history floor, and has no older version below it.
+//! - A range delete supersedes the versions that it covers, like a newer version. It must be flushed with or before them, because
+//!   reads at the flushed LSN or above do not look into history tables.
 //! - An older version goes into a history table if it was superseded above the history floor. The history table records
 //!   which LSN superseded it, so reads at an older LSN need no delete to hide it.
 //! - An older version that was superseded at or below the floor is dropped, because reads below the floor are rejected.
@@ -11,12 +12,14 @@
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::fault::{Bug, planted};
+use crate::fault::{Bug, TreeBug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::EntryRef;
-use crate::tree::range_index::RangeIndex;
+use crate::tree::flushed_ranges::FlushedRanges;
 use crate::tree::version::Version;
 use crate::value::Value;
+
+use super::other_tables::OtherTables;
 
 /// What to do with a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,30 +47,23 @@ pub(crate) enum Reason {
 /// Number of dropped versions by [`Reason`].
 pub(crate) type Dropped = [u64; 5];
 
-/// First and last keys of the tables of one level, in ascending order. They do not overlap.
-pub(crate) type KeySpans = Vec<(Vec<u8>, Vec<u8>)>;
-
 /// Decides about the versions of each key, which must come from new to old.
 #[derive(Debug)]
-pub(crate) struct VersionFilter {
-    ranges: Arc<RangeIndex>,
+pub(in crate::tree) struct VersionFilter {
+    ranges: Arc<FlushedRanges>,
     floor: (Lsn, CommitTs),
-    /// The keys of tables below the output, by level, each with the index of the first table that the merge has not
-    /// passed.
-    below: Vec<(KeySpans, usize)>,
+    others: OtherTables,
     key: Vec<u8>,
     /// LSN of the previous version of `key`.
     newer: Option<Lsn>,
-    /// The tables above the input, if their newer versions count.
+    /// The memtables and tables above the input, if their newer versions count.
     above: Option<Arc<Version>>,
 }
 
 impl VersionFilter {
-    /// `below` has the keys of tables that may contain older versions.
-    pub(crate) fn new(ranges: Arc<RangeIndex>, floor: (Lsn, CommitTs), below: Vec<KeySpans>) -> Self {
-        let below = below.into_iter().map(|spans| (spans, 0)).collect();
+    pub(in crate::tree) const fn new(ranges: Arc<FlushedRanges>, floor: (Lsn, CommitTs), others: OtherTables) -> Self {
         // Keys start with a keyspace byte, so the initial, empty key equals none.
-        Self { ranges, floor, below, key: Vec::new(), newer: None, above: None }
+        Self { ranges, floor, others, key: Vec::new(), newer: None, above: None }
     }
 
     /// Also drops the versions that `above` hides from all reads at or above the floor.
@@ -75,14 +71,13 @@ impl VersionFilter {
         Self { above, ..self }
     }
 
-    pub(crate) fn judge(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
+    pub(in crate::tree) fn judge(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
         if entry.key != self.key {
-            self.key.clear();
-            self.key.extend_from_slice(entry.key);
+            entry.key.clone_into(&mut self.key);
             self.newer = None;
         }
-        let Some(newer) = self.newer.replace(entry.lsn) else { return self.newest(entry) };
-        let deleted = if self.ranges.is_empty() { None } else { self.ranges.first_above(entry.key, entry.lsn) };
+        let deleted = self.ranges.first_above(entry.key, entry.lsn);
+        let Some(newer) = self.newer.replace(entry.lsn) else { return self.newest(entry, deleted) };
         let by = deleted.map_or(newer, |d| d.min(newer));
         if by > self.floor.0 {
             return Ok(Fate::Superseded(by));
@@ -90,33 +85,31 @@ impl VersionFilter {
         Ok(Fate::Drop(if by < newer { Reason::RangeDeleted } else { Reason::Superseded }))
     }
 
-    fn newest(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
+    /// `deleted` is the LSN of the earliest range delete that covers the entry.
+    fn newest(&mut self, entry: EntryRef<'_>, deleted: Option<Lsn>) -> Result<Fate> {
         let (floor, floor_ts) = self.floor;
-        if entry.lsn < floor && self.above.as_ref().is_some_and(|above| above.hides(entry.key, entry.lsn, floor)) {
-            let is_ranged = self.ranges.first_above(entry.key, entry.lsn).is_some_and(|l| l <= floor);
-            return Ok(Fate::Drop(if is_ranged { Reason::RangeDeleted } else { Reason::Superseded }));
-        }
-        let Some(envelope) = entry.value else {
-            let useless = self.nothing_below(entry.key) || planted(Bug::DropHidingDeletes);
-            return Ok(if useless { Fate::Drop(Reason::Delete) } else { Fate::Keep });
-        };
-        if entry.lsn > floor {
-            return Ok(Fate::Keep);
-        }
-        if self.ranges.first_above(entry.key, entry.lsn).is_some_and(|l| l <= floor) {
+        if deleted.is_some_and(|lsn| lsn <= floor) {
             return Ok(Fate::Drop(Reason::RangeDeleted));
         }
-        let gone = Value::decode(envelope)?.expired_at(floor_ts) && self.nothing_below(entry.key);
-        Ok(if gone { Fate::Drop(Reason::Expired) } else { Fate::Keep })
-    }
-
-    /// Returns whether no table below can contain the key. Keys must come in ascending order.
-    fn nothing_below(&mut self, key: &[u8]) -> bool {
-        self.below.iter_mut().all(|(spans, at)| {
-            while spans.get(*at).is_some_and(|(_, last)| last.as_slice() < key) {
-                *at += 1;
+        if entry.lsn < floor && self.above.as_ref().is_some_and(|above| above.hides(entry.key, entry.lsn, floor)) {
+            return Ok(Fate::Drop(Reason::Superseded));
+        }
+        let useless = match entry.value {
+            None => Some(Reason::Delete),
+            Some(envelope) if entry.lsn <= floor && Value::decode(envelope)?.expired_at(floor_ts) => {
+                Some(Reason::Expired)
             }
-            spans.get(*at).is_none_or(|(first, _)| key < first.as_slice())
-        })
+            Some(_) => None,
+        };
+        if let Some(why) = useless
+            && (!self.others.may_have_older(entry.key) || (why == Reason::Delete && planted(Bug::DropHidingDeletes)))
+        {
+            return Ok(Fate::Drop(why));
+        }
+        // A delete above is dropped once no main table has an older version. If it came before the range delete, reads between
+        // the two would then find this version in its history table.
+        let is_next =
+            |lsn: &Lsn| !self.others.may_have_newer(entry.key, *lsn) || TreeBug::IgnoreVersionsAbove.is_planted();
+        Ok(deleted.filter(is_next).map_or(Fate::Keep, Fate::Superseded))
     }
 }

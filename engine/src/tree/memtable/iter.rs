@@ -6,14 +6,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::lsn::Lsn;
-use crate::table::{Bounds, EntryRef, below_end};
+use crate::table::{Bounds, EntryRef, VERSIONS_BEFORE_SEEK, below_end};
 
 use super::Memtable;
+use super::arena::Entry;
 use super::slots::Probe;
 
 /// Limits per lock: copied entries, visited entries and copied bytes.
 const CHUNK_ITEMS: usize = 64;
-const CHUNK_VISITS: usize = 1024;
+const CHUNK_VISITS: u64 = 1024;
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Number of entries to copy first. Many scans are short and need no more.
 const FIRST_ITEMS: usize = 8;
@@ -51,7 +52,11 @@ pub(crate) struct MemtableCursor {
     bounds: Arc<Bounds>,
     reverse: bool,
     lsn: Lsn,
-    /// The last visited entry. The next chunk starts after it.
+    /// Whether to return only the newest version of each key.
+    newest_only: bool,
+    /// The LSN of the memtable's last record when the chunk was copied.
+    max_lsn: Lsn,
+    /// The next chunk starts after this position.
     last: Option<(Vec<u8>, Lsn)>,
     /// Number of entries to copy next time.
     items: usize,
@@ -64,8 +69,29 @@ pub(crate) struct MemtableCursor {
 impl MemtableCursor {
     /// Creates a cursor before the first entry. Call [`MemtableCursor::advance`] next.
     pub(crate) fn new(memtable: Arc<Memtable>, bounds: Arc<Bounds>, reverse: bool, lsn: Lsn) -> Self {
-        let chunk = Chunk::default();
-        Self { memtable, bounds, reverse, lsn, last: None, items: FIRST_ITEMS, chunk, next: 0, done: false }
+        Self {
+            memtable,
+            bounds,
+            reverse,
+            lsn,
+            newest_only: false,
+            max_lsn: Lsn::MAX,
+            last: None,
+            items: FIRST_ITEMS,
+            chunk: Chunk::default(),
+            next: 0,
+            done: false,
+        }
+    }
+
+    /// Leaves out all versions of a key except the newest one at or below the cursor's LSN.
+    pub(crate) fn newest_only(self) -> Self {
+        Self { newest_only: true, ..self }
+    }
+
+    /// Returns an LSN that no entry of the memtable exceeds, except for those that were added after the current one was read.
+    pub(crate) const fn max_lsn(&self) -> Lsn {
+        self.max_lsn
     }
 
     pub(crate) fn memtable(&self) -> &Memtable {
@@ -77,8 +103,8 @@ impl MemtableCursor {
         self.chunk.get(self.next.checked_sub(1)?)
     }
 
-    /// Moves to the next entry. Returns false at the end.
-    pub(crate) fn advance(&mut self) -> bool {
+    /// Moves to the next entry. Returns false at the end. Adds the number of entries that it steps over to `skipped`.
+    pub(crate) fn advance(&mut self, skipped: &mut u64) -> bool {
         while self.next >= self.chunk.entries.len() {
             self.next = 0;
             self.chunk.bytes.clear();
@@ -86,51 +112,76 @@ impl MemtableCursor {
             if self.done {
                 return false;
             }
-            self.fill();
+            *skipped += self.fill();
         }
         self.next += 1;
         true
     }
 
-    fn fill(&mut self) {
+    /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
+    pub(crate) fn seek(&mut self, to: &[u8]) {
+        let is_skipped = |key: &[u8]| if self.reverse { key >= to } else { below_end(key, to) };
+        while self.chunk.get(self.next).is_some_and(|entry| is_skipped(entry.key)) {
+            self.next += 1;
+        }
+        if self.next >= self.chunk.entries.len() {
+            (self.last, self.items) = (Some((to.to_vec(), Lsn::MAX)), FIRST_ITEMS);
+            self.done |= to.is_empty();
+        }
+    }
+
+    /// Copies the next chunk. Returns the number of entries that it has visited and not copied.
+    fn fill(&mut self) -> u64 {
         let inner = self.memtable.read();
-        let edge = if self.reverse { &self.bounds.high } else { &self.bounds.low };
-        let from = match &self.last {
+        let (reverse, lsn) = (self.reverse, self.lsn);
+        self.max_lsn = inner.end.map_or(Lsn::ZERO, |end| end.lsn);
+        let walk_from = |from: Option<Probe<'_>>| {
+            inner.trees.walk(&inner.arena, from.as_ref(), reverse).map(|addr| inner.arena.entry(addr)).peekable()
+        };
+        // No entry has one of these LSNs, so a walk from there leaves out all versions of a key.
+        let beyond = if reverse { Lsn::MAX } else { Lsn::ZERO };
+        let edge = if reverse { &self.bounds.high } else { &self.bounds.low };
+        let mut walk = walk_from(match &self.last {
             Some((key, lsn)) => Some(Probe { key, lsn: *lsn }),
             None => (!edge.is_empty()).then_some(Probe { key: edge, lsn: Lsn::MAX }),
-        };
-        let mut walk = inner.trees.walk(&inner.arena, from.as_ref(), self.reverse).peekable();
+        });
         if let Some((key, lsn)) = &self.last {
             // Skip the last visited entry, unless it was overwritten.
-            walk.next_if(|addr| matches!(inner.arena.entry(*addr), entry if entry.lsn == *lsn && entry.key == key));
+            walk.next_if(|entry| entry.lsn == *lsn && entry.key == key);
         }
+        let is_inside =
+            |e: &Entry<'_>| if reverse { e.key >= &*self.bounds.low } else { below_end(e.key, &self.bounds.high) };
         let mut visits = 0;
-        let mut bytes = 0;
         self.done = true;
-        for addr in walk {
-            let entry = inner.arena.entry(addr);
-            let inside = if self.reverse {
-                entry.key >= self.bounds.low.as_slice()
-            } else {
-                below_end(entry.key, &self.bounds.high)
-            };
-            if !inside {
-                break;
+        while let Some(first) = walk.next_if(is_inside) {
+            let mut newest = Some(first).filter(|entry| entry.lsn <= lsn);
+            let mut versions = 1;
+            while self.newest_only
+                && let Some(entry) = walk.next_if(|entry| entry.key == first.key)
+            {
+                versions += 1;
+                if versions == VERSIONS_BEFORE_SEEK {
+                    newest = inner.find(first.key, lsn).map(|addr| inner.arena.entry(addr));
+                    walk = walk_from(Some(Probe { key: first.key, lsn: beyond }));
+                } else if entry.lsn <= lsn && (reverse || newest.is_none()) {
+                    newest = Some(entry);
+                }
             }
-            visits += 1;
-            if entry.lsn <= self.lsn {
-                bytes += entry.key.len() + entry.value.map_or(0, <[u8]>::len);
-                self.chunk.push(EntryRef { key: entry.key, lsn: entry.lsn, value: entry.value });
+            visits += versions;
+            if let Some(Entry { key, lsn, value }) = newest {
+                self.chunk.push(EntryRef { key, lsn, value });
             }
-            if self.chunk.entries.len() >= self.items || visits >= CHUNK_VISITS || bytes >= CHUNK_BYTES {
+            if self.chunk.entries.len() >= self.items || visits >= CHUNK_VISITS || self.chunk.bytes.len() >= CHUNK_BYTES
+            {
                 let (key, lsn) = self.last.get_or_insert_default();
                 key.clear();
-                key.extend_from_slice(entry.key);
-                *lsn = entry.lsn;
+                key.extend_from_slice(first.key);
+                *lsn = if self.newest_only { beyond } else { first.lsn };
                 self.done = false;
                 break;
             }
         }
         self.items = (self.items * 2).min(CHUNK_ITEMS);
+        visits - self.chunk.entries.len() as u64
     }
 }

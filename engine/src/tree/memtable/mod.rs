@@ -5,7 +5,7 @@
 //!
 //! Most records of a node also store the result of their session. Only the newest one is ever read, so it overwrites the one before.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::batch::{Keyspace, Op, is_session_key, raw_ops};
@@ -67,7 +67,7 @@ pub(crate) struct Memtable {
     // sees their changes.
     filter: Filter,
     has_ranges: AtomicBool,
-    crowded: AtomicBool,
+    wasted_steps: AtomicU64,
     bytes: AtomicUsize,
 }
 
@@ -118,7 +118,7 @@ impl Memtable {
             inner: RwLock::new(Inner { arena: Arena::new(pool.clone()), ..Inner::default() }),
             filter: Filter::new(memtable_bytes),
             has_ranges: AtomicBool::new(false),
-            crowded: AtomicBool::new(false),
+            wasted_steps: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -200,13 +200,13 @@ impl Memtable {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Notes that a scan skipped many hidden entries in a row.
-    pub(crate) fn mark_crowded(&self) {
-        self.crowded.store(true, Ordering::Relaxed);
+    /// Counts steps that a scan has wasted on deleted keys. Returns the number before.
+    pub(crate) fn add_wasted_steps(&self, steps: u64) -> u64 {
+        self.wasted_steps.fetch_add(steps, Ordering::Relaxed)
     }
 
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.crowded.load(Ordering::Relaxed)
+    pub(crate) fn wasted_steps(&self) -> u64 {
+        self.wasted_steps.load(Ordering::Relaxed)
     }
 
     /// Returns the position of the last record; `None` if there is none.
@@ -244,6 +244,11 @@ impl Memtable {
     /// Returns the highest LSN, at most `at`, of a range delete that covers `key`.
     pub(crate) fn covering(&self, key: &[u8], at: Lsn) -> Lsn {
         if self.has_ranges() { self.read().range_index.covering(key, at) } else { Lsn::ZERO }
+    }
+
+    /// See [`RangeIndex::covering_range`].
+    pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
+        if self.has_ranges() { self.read().range_index.covering_range(key, at) } else { None }
     }
 
     /// Returns the lowest LSN above `lsn` of a range delete that covers `key`.

@@ -19,7 +19,7 @@ impl Iterator for MemtableCursor {
     type Item = Item;
 
     fn next(&mut self) -> Option<Item> {
-        if self.advance() { self.entry().map(Item::of) } else { None }
+        if self.advance(&mut 0) { self.entry().map(Item::of) } else { None }
     }
 }
 
@@ -230,6 +230,14 @@ impl Run {
             for reverse in [false, true] {
                 let equal = self.scan(&low, &high, reverse, lsn) == self.model.scan(&low, &high, reverse, lsn);
                 assert!(equal, "{what}: scan {low:?}..{high:?} at {lsn}, reverse {reverse}");
+                let mut newest = self.model.scan(&low, &high, false, lsn);
+                newest.dedup_by(|older, newer| older.key == newer.key);
+                if reverse {
+                    newest.reverse();
+                }
+                let bounds = Bounds::new(low.clone(), high.clone());
+                let cursor = MemtableCursor::new(Arc::clone(&self.memtable), bounds, reverse, lsn).newest_only();
+                assert!(cursor.eq(newest), "{what}: newest of {low:?}..{high:?} at {lsn}, reverse {reverse}");
             }
         }
     }

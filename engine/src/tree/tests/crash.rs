@@ -295,7 +295,7 @@ fn short_reads_change_nothing() {
 fn an_unreadable_sector_only_stops_merges_of_its_table() {
     let script = Script::new(27);
     let mut noted = 0;
-    for nth in 1..30 {
+    for nth in 1..50 {
         let world = World::new(nth);
         let tree = Tree::create(world.env.clone(), Path::new(DATA), &options(), Position::default()).unwrap();
         for record in &script.records {

@@ -441,3 +441,75 @@ fn ten_thousand_range_deletes_cost_a_read_one_search_in_tables_and_one_in_the_me
     assert_eq!(many.1, one.1);
     assert!(many.0 < 2 * none.0, "{many:?} and {none:?}");
 }
+
+/// Deletes a key and then its range. The value is merged while the delete is still above it, and the delete is dropped after that.
+/// Returns what a read between the two deletes finds.
+fn between_two_deletes() -> Option<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { level0_tables: 8, ..many_levels(u64::MAX) };
+    let tree = Tree::create(env(14), dir.path(), &options, Position::default()).unwrap();
+    let mut head = Head::default();
+    put(&mut head, &tree, "k", "old");
+    flush(&tree);
+    tree.compact_all().unwrap();
+    apply(&tree, &head.batch(1, Batch::new().delete(b"k").unwrap()));
+    let deleted = head.0.lsn;
+    flush(&tree);
+    apply(&tree, &head.batch(1, Batch::new().delete_range(b"a", b"z").unwrap()));
+    flush(&tree);
+    tree.version().levels[6][0].add_wasted_steps(waste::price(1_000));
+    let before = tree.stats().compactions;
+    drain(&tree);
+    assert_eq!((tree.stats().compactions - before, tree.stats().levels[0].deletes), (1, 1));
+    tree.compact_all().unwrap();
+    assert_eq!(get(&tree.view_at(deleted.prev()).unwrap(), "k").as_deref(), Some("old"));
+    get(&tree.view_at(deleted).unwrap(), "k")
+}
+
+#[test]
+fn a_range_delete_does_not_prolong_the_history_of_a_deleted_value() {
+    assert_eq!(between_two_deletes(), None);
+    TREE_BUG.set(Some(TreeBug::IgnoreVersionsAbove));
+    assert_eq!(between_two_deletes().as_deref(), Some("old"), "the test does not reach the rule");
+}
+
+#[test]
+fn a_flush_drops_the_deletes_of_keys_that_the_filters_below_exclude() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, table_bytes: 1 << 20, ..many_levels(0) };
+    let tree = Tree::create(env(15), dir.path(), &options, Position::default()).unwrap();
+    let mut head = Head::default();
+    (0..=5_000).step_by(10).for_each(|n| _ = put(&mut head, &tree, &numbered(n), "v"));
+    flush(&tree);
+    (0..5_000).for_each(|n| apply(&tree, &head.batch(1, Batch::new().delete(numbered(n).as_bytes()).unwrap())));
+    flush(&tree);
+    assert!((500..1_000).contains(&tree.stats().levels[0].deletes), "{:?}", tree.stats());
+    assert_eq!(scan(&tree.view(), b"", b"", false).len(), 1);
+}
+
+#[test]
+fn a_flush_does_not_index_all_range_deletes_again() {
+    use crate::tree::range_index::tests::INSERTS;
+
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, ..many_levels(u64::MAX) };
+    let tree = Tree::create(env(16), dir.path(), &options, Position::default()).unwrap();
+    let mut head = Head::default();
+    (0..21_000).step_by(500).for_each(|n| _ = put(&mut head, &tree, &numbered(n), "v"));
+    flush(&tree);
+    let mut delete = |keys: std::ops::Range<u64>| {
+        let (mut b, before) = (Batch::new(), INSERTS.get());
+        keys.for_each(|n| _ = b.delete_range(numbered(n).as_bytes(), numbered(n + 1).as_bytes()).unwrap());
+        apply(&tree, &head.batch(1, &b));
+        flush(&tree);
+        drain(&tree);
+        (INSERTS.get() - before, head.0.lsn)
+    };
+    let (_, first) = delete(0..20_000);
+    for n in [20_000, 20_010, 20_020] {
+        assert!(delete(n..n + 10).0 < 100);
+    }
+    for reverse in [false, true] {
+        assert_eq!([first, Lsn::MAX].map(|lsn| scan(&tree.view_at(lsn).unwrap(), b"", b"", reverse).len()), [2, 1]);
+    }
+}

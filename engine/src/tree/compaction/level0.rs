@@ -1,0 +1,98 @@
+//! Picks the compactions of level 0, whose tables overlap.
+//!
+//! A table may go down only together with all older tables that overlap it. A merge within the level takes whole flushes that are
+//! adjacent in age, because its outputs take their place in the order.
+
+use crate::tree::waste;
+
+use super::inputs::MergeInputs;
+use super::layout::{Candidate, FANOUT, LevelLayout, flushes};
+use super::picker::{PickerOptions, Plan, move_down};
+
+/// Maximum number of flushes in one merge.
+const FLUSHES_MAX: usize = 16;
+/// A merge within level 0 stops before a flush that is more than this many times as large as the newer ones together.
+const TIER_RATIO: u64 = 2;
+/// Small flushes stay in level 0 until there are this many times the number that makes it due. Beyond that, writers are slowed down.
+const BACKLOG_FACTOR: usize = 2;
+
+/// Picks the work for a level 0 that is due. It moves a table down if it can, and otherwise merges the oldest flushes into the base level.
+/// It merges within the level if the flushes are too small to justify that, or if a damaged table is in the way.
+pub(super) fn pick_due(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Option<Plan> {
+    if let Some(plan) = pick_move(layout, options, base) {
+        return Some(plan);
+    }
+    // If disk space is short, a larger table would need even more space to go down.
+    let has_space = options.bytes_max == u64::MAX;
+    match oldest_flushes(layout, options, base) {
+        Some(inputs) if has_space && is_premature(layout, options, &inputs) => pick_within(layout, options, 2),
+        Some(inputs) => Some(inputs.plan()),
+        None => pick_within(layout, options, options.level0_tables).filter(|_| has_space),
+    }
+}
+
+fn pick_move(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Option<Plan> {
+    let oldest_first = || layout.level(0).iter().rev().take(2 * FLUSHES_MAX);
+    oldest_first().enumerate().find_map(|(n, table)| {
+        let is_free = !oldest_first().take(n).any(|older| older.overlaps(table));
+        move_down(layout, options, table, 0)
+            .filter(|to| is_free && *to >= base)
+            .map(|to| Plan::Move(table.id, to as u8))
+    })
+}
+
+/// Returns the inputs for a merge of as many of the oldest flushes as possible.
+fn oldest_flushes<'a>(layout: &'a LevelLayout, options: &PickerOptions, base: usize) -> Option<MergeInputs<'a>> {
+    let flushes: Vec<&[Candidate]> = flushes(layout.level(0)).collect();
+    let oldest: Vec<&Candidate> = flushes.iter().rev().take(FLUSHES_MAX).flat_map(|flush| flush.iter().rev()).collect();
+    (1..=oldest.len()).rev().find_map(|count| MergeInputs::of(layout, options, oldest.get(..count)?, base))
+}
+
+/// Returns whether level 0 has only a few small flushes, and the merge would rewrite far more than those.
+fn is_premature(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<'_>) -> bool {
+    let level0 = layout.level(0);
+    let (bytes, raw_bytes) = level0.iter().fold((0, 0), |(bytes, raw), t| (bytes + t.bytes, raw + t.raw_bytes));
+    flushes(level0).count() < options.level0_tables.saturating_mul(BACKLOG_FACTOR)
+        && raw_bytes < options.large_bytes.saturating_mul(options.level0_tables as u64)
+        && inputs.bytes() > bytes * FANOUT
+}
+
+/// Picks the newest adjacent flushes of similar size, if there are at least this many, to merge them within level 0.
+pub(super) fn pick_within(layout: &LevelLayout, options: &PickerOptions, at_least: usize) -> Option<Plan> {
+    let flushes: Vec<&[Candidate]> = flushes(layout.level(0)).collect();
+    (0..flushes.len().min(FLUSHES_MAX)).find_map(|first| {
+        let mut bytes = 0;
+        let is_similar = |flush: &&&[Candidate]| {
+            let (newer, own) = (bytes, flush.iter().map(|t| t.bytes).sum::<u64>());
+            bytes += own;
+            (newer == 0 || own <= newer * TIER_RATIO) && !flush.iter().any(|t| options.avoids(t))
+        };
+        let run: Vec<_> = flushes.iter().skip(first).take_while(is_similar).copied().collect();
+        let inputs = MergeInputs::exactly(options, run.iter().copied().flatten(), 0);
+        inputs.filter(|_| run.len() >= at_least.max(2)).map(MergeInputs::plan)
+    })
+}
+
+/// Picks a merge that the wasted steps of scans justify: of the tables with those steps into the base level, or else of the newest one
+/// with the flushes before it.
+pub(super) fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Option<Plan> {
+    let is_scanned = |t: &Candidate| t.wasted_steps > 0;
+    let wasted: u64 = layout.level(0).iter().map(|t| t.wasted_steps).sum();
+    if wasted < waste::price(0) {
+        return None;
+    }
+    let mut taken: Vec<&Candidate> = Vec::new();
+    for table in layout.level(0) {
+        if is_scanned(table) || taken.iter().any(|newer| newer.overlaps(table)) {
+            taken.push(table);
+        }
+    }
+    let down = MergeInputs::of(layout, options, &taken, base).filter(MergeInputs::is_justified_by_scans);
+    let within = || {
+        let flushes = flushes(layout.level(0)).skip_while(|flush| !flush.iter().any(is_scanned));
+        let flushes: Vec<&[Candidate]> = flushes.take(FLUSHES_MAX).collect();
+        let run = |count: usize| MergeInputs::exactly(options, flushes.iter().take(count).copied().flatten(), 0);
+        (2..=flushes.len()).rev().filter_map(run).find(MergeInputs::is_justified_by_scans)
+    };
+    down.or_else(within).map(MergeInputs::plan)
+}

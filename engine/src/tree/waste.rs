@@ -1,0 +1,46 @@
+//! Decides when scans have wasted enough steps on deleted keys to justify a flush or a compaction.
+//!
+//! Each memtable and table counts the steps that were wasted in it. The work starts when they have taken about as long as it will.
+//! So scans can at most double the cost of the tree, whatever they read and however large it is.
+
+use crate::exec::Wake;
+use crate::limits::Options;
+
+use super::memtable::Memtable;
+
+/// Bytes of tables that a compaction writes in the time that a scan needs for a deleted key.
+const BYTES_PER_STEP: u64 = 16;
+/// What the syncs and the edit of the manifest cost in each flush and compaction, as bytes of tables.
+const JOB_BYTES: u64 = 256 << 10;
+/// An early flush costs this fraction of a full memtable. Its bytes would be written anyway, but it adds tables that must be merged.
+const FLUSH_PART: u64 = 4;
+
+/// Returns the number of wasted steps that justify a compaction of this many bytes.
+pub(super) const fn price(bytes: u64) -> u64 {
+    bytes.saturating_add(JOB_BYTES) / BYTES_PER_STEP
+}
+
+/// Requests a flush when scans have wasted enough steps in a memtable.
+#[derive(Debug)]
+pub(crate) struct FlushTrigger {
+    price: u64,
+    /// Wakes the thread that flushes.
+    pub(crate) wake: Wake,
+}
+
+impl FlushTrigger {
+    pub(super) fn new(options: &Options) -> Self {
+        Self { price: price(options.memtable_bytes as u64 / FLUSH_PART), wake: Wake::new() }
+    }
+
+    pub(super) fn add_wasted_steps(&self, memtable: &Memtable, steps: u64) {
+        let before = memtable.add_wasted_steps(steps);
+        if before < self.price && self.price <= before + steps {
+            self.wake.wake();
+        }
+    }
+
+    pub(super) fn is_due(&self, memtable: &Memtable) -> bool {
+        memtable.wasted_steps() >= self.price
+    }
+}
