@@ -9,6 +9,7 @@
 )]
 
 mod clock;
+mod cost;
 mod create;
 mod damage;
 mod db;
