@@ -7,19 +7,22 @@
 //! merge is due.
 
 mod inputs;
+mod install;
 mod job;
 pub(super) mod layout;
 mod level0;
+mod manual;
 pub(super) mod other_tables;
 pub(super) mod outputs;
 mod picker;
 mod run;
+mod state;
 mod subcompaction;
 mod sweep;
 #[cfg(test)]
 mod tests;
 pub(super) mod version_filter;
 
-pub(super) use run::CompactionState;
+pub(super) use state::CompactionState;
 pub(super) use sweep::Sweeper;
 pub(crate) use sweep::Swept;

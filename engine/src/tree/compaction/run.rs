@@ -4,141 +4,27 @@
 //! results of its parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed,
 //! then the inputs are released.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
-use crate::space::CompactionReservation;
-use crate::table::format::Origin;
-use crate::tree::manifest::{Edit, LeveledTable};
-use crate::tree::manifest::{HISTORY, LAST_LEVEL};
+use crate::tree::manifest::HISTORY;
 use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
 
 use super::job::Job;
 use super::layout::LevelLayout;
-use super::picker::{PickerOptions, Plan, pick, pick_all_history, pick_all_main, pick_delete_only, pick_small};
+use super::picker::{PickerOptions, Plan, pick, pick_delete_only};
+use super::state::{CompactionState, TakenPart};
 use super::subcompaction::Subcompaction;
-use super::version_filter::{Dropped, Reason};
 
 /// Bytes to merge in one step.
-const STEP_BYTES: usize = 1 << 20;
-/// Maximum size of the merges that a program waits for when it closes or restores its database.
-const SMALL_MERGES_BYTES: u64 = 64 << 20;
+pub(super) const STEP_BYTES: usize = 1 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and
 /// the log.
 const ROOM_PART: u64 = 8;
-
-/// The state of compaction between two steps.
-#[derive(Debug, Default)]
-pub(in crate::tree) struct CompactionState {
-    running: Option<ActiveCompaction>,
-    /// Number of jobs so far.
-    started: u64,
-    /// Whether the compaction thread found no part to work on. The next part is then reserved for it.
-    reserved: bool,
-}
-
-/// A job, and its parts that no thread is working on.
-#[derive(Debug)]
-struct ActiveCompaction {
-    /// Identifies the job.
-    number: u64,
-    job: Arc<Job>,
-    waiting: VecDeque<Subcompaction>,
-    merged: Vec<Subcompaction>,
-    /// Bytes that each part had written after its last step.
-    written: Vec<u64>,
-    borrowed: Option<CompactionReservation>,
-    /// The expected size of the outputs, if the job is the rewrite of a table that frees space.
-    rewrite_bytes: Option<u64>,
-}
-
-/// A part that a thread is working on.
-struct TakenPart {
-    /// Number of its job.
-    number: u64,
-    part: Subcompaction,
-}
-
-impl ActiveCompaction {
-    /// Returns the maximum number of bytes that the outputs may still need.
-    fn bytes_left(&self) -> u64 {
-        self.job.input_bytes().saturating_sub(self.written.iter().sum())
-    }
-
-    /// Returns the number of bytes that a rewrite is expected to write, but at least those of the next step.
-    fn rewrite_left(&self) -> Option<u64> {
-        let left = self.rewrite_bytes?.saturating_sub(self.written.iter().sum());
-        Some(left.max((STEP_BYTES * self.written.len()) as u64).min(self.bytes_left()))
-    }
-
-    fn is_merged(&self) -> bool {
-        self.merged.len() == self.written.len()
-    }
-
-    /// Returns a part after a step.
-    fn put_back(&mut self, part: Subcompaction, merged: bool) {
-        if let Some(written) = self.written.get_mut(part.number) {
-            *written = part.outputs.written_bytes();
-        }
-        if let Some(borrowed) = &mut self.borrowed {
-            borrowed.set(self.written.iter().sum());
-        }
-        if merged {
-            self.merged.push(part);
-        } else {
-            self.waiting.push_back(part);
-        }
-    }
-
-    /// Returns all parts in order when they are merged, but only once.
-    fn take_merged(&mut self) -> Option<Vec<Subcompaction>> {
-        self.is_merged().then(|| {
-            self.merged.sort_by_key(|p| p.number);
-            std::mem::take(&mut self.merged)
-        })
-    }
-}
-
-impl CompactionState {
-    /// Cancels the running job if it reads this table.
-    pub(in crate::tree) fn drop_job_with(&mut self, id: u128) {
-        if self.running.as_ref().is_some_and(|r| r.job.inputs.iter().any(|t| t.id() == id)) {
-            self.running = None;
-        }
-    }
-
-    fn run(&mut self, tree: &Tree, (job, parts): (Job, Vec<Subcompaction>), rewrite_bytes: Option<u64>) {
-        self.started += 1;
-        self.reserved = false;
-        let written = vec![0; parts.len()];
-        let waiting = parts.into();
-        let (number, job, borrowed) = (self.started, Arc::new(job), tree.space.get().map(CompactionReservation::new));
-        self.running =
-            Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, borrowed, rewrite_bytes });
-    }
-
-    /// Returns whether the compaction thread has something to do.
-    fn has_step_waiting(&self) -> bool {
-        let ready = |r: &ActiveCompaction| self.reserved && (!r.waiting.is_empty() || r.is_merged());
-        self.running.as_ref().is_none_or(ready)
-    }
-
-    fn take_part(&mut self) -> Option<TakenPart> {
-        let running = self.running.as_mut()?;
-        let part = running.waiting.pop_front()?;
-        Some(TakenPart { number: running.number, part })
-    }
-
-    /// Returns the running job if it has this number.
-    fn job(&mut self, number: u64) -> Option<&mut ActiveCompaction> {
-        self.running.as_mut().filter(|r| r.number == number)
-    }
-}
 
 impl Tree {
     /// Does a step of the compaction that is due, about one megabyte. Returns `Idle` if there is nothing to do, or not
@@ -200,68 +86,6 @@ impl Tree {
         (running.is_some(), running.is_some_and(|r| !r.waiting.is_empty()))
     }
 
-    /// Merges all tables into the deepest level, whatever their number. This removes old versions from tables that no
-    /// later write reaches. Returns `Idle` if there is no table.
-    ///
-    /// # Errors
-    /// As [`Tree::compact_step`], and `Corruption` of an input (all tables stay unchanged then).
-    pub fn compact_all(&self) -> Result<Progress> {
-        self.stop.check()?;
-        let mut state = lock(&self.compacting);
-        state.running = None;
-        self.horizon()?;
-        let mut worked = Progress::Idle;
-        for choice in [pick_delete_only, pick_all_main, pick_all_history] {
-            let version = self.version();
-            let rules = self.rules(&version, false)?;
-            let Some(plan) = choice(&LevelLayout::of(&version), &rules) else { continue };
-            self.start(&mut state, &version, plan, rules.floor)?;
-            self.check_room(&mut state)?;
-            if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
-                self.run_to_end(&job, waiting.into())?;
-            }
-            worked = Progress::Worked;
-        }
-        Ok(worked)
-    }
-
-    /// Cancels the running job, and does what an idle tree would do until merges have read 64 MiB. No other thread may compact.
-    pub(crate) fn compact_small(&self) -> Result<()> {
-        let mut bytes_max = SMALL_MERGES_BYTES;
-        self.stop.check()?;
-        let mut state = lock(&self.compacting);
-        state.running = None;
-        self.horizon()?;
-        loop {
-            let version = self.version();
-            let rules = PickerOptions { bytes_max, ..self.rules(&version, true)? };
-            let Some(plan) = pick_small(&LevelLayout::of(&version), &rules) else { return Ok(()) };
-            self.start(&mut state, &version, plan, rules.floor)?;
-            self.check_room(&mut state)?;
-            if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
-                self.run_to_end(&job, waiting.into())?;
-                // A job that gains nothing must not be repeated for long.
-                bytes_max = bytes_max.saturating_sub(job.input_bytes().max(STEP_BYTES as u64));
-            }
-        }
-    }
-
-    /// Rewrites a table of level 0 without the versions that no read can see. No other job may be running.
-    pub(in crate::tree) fn rewrite_at_once(&self, version: &Version, id: u128) -> Result<()> {
-        let _compacting = lock(&self.compacting);
-        let (job, parts) = Job::new(self, version, &[id], 0, version.floor, Some(&Arc::new(version.above(id))));
-        self.run_to_end(&job, parts)
-    }
-
-    /// The caller must hold the lock of [`CompactionState`].
-    fn run_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
-        for part in &mut parts {
-            while !self.merge_some(part, STEP_BYTES)? {}
-        }
-        job.finish(&mut parts)?;
-        self.install_job(job, &mut parts)
-    }
-
     /// Does a step of about this many bytes.
     pub(in crate::tree) fn compact(&self, idle: bool, bytes: usize) -> Result<Progress> {
         self.compact_now(idle, bytes).inspect_err(|e| self.merge_file.refused(e))
@@ -318,7 +142,7 @@ impl Tree {
         (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
-    fn rules(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
+    pub(super) fn rules(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
         let mut avoid = self.damaged.ids();
         avoid.extend(version.all_tables().filter(|t| !t.is_local()).map(|t| t.id()));
         Ok(PickerOptions {
@@ -360,41 +184,16 @@ impl Tree {
     }
 
     /// Starts a merge, or immediately does what needs no merge.
-    fn start(&self, state: &mut CompactionState, version: &Version, plan: Plan, floor: (Lsn, CommitTs)) -> Result<()> {
-        let found = |id: u128| version.all_tables().find(|t| t.id() == id).cloned();
+    pub(super) fn start(
+        &self,
+        state: &mut CompactionState,
+        version: &Version,
+        plan: Plan,
+        floor: (Lsn, CommitTs),
+    ) -> Result<()> {
         match plan {
-            Plan::Delete(ids) => {
-                let edit = Edit { removed: ids.clone(), floor: Some(floor), ..Edit::default() };
-                self.install(&edit, &[])?;
-                let mut dropped = Dropped::default();
-                let ids: BTreeSet<u128> = ids.into_iter().collect();
-                for table in version.all_tables().filter(|t| ids.contains(&t.id())) {
-                    let why = if table.properties().origin == Origin::History {
-                        Reason::History
-                    } else {
-                        Reason::RangeDeleted
-                    };
-                    if let Some(count) = dropped.get_mut(why as usize) {
-                        *count += table.properties().entries;
-                    }
-                    self.retired.add(table);
-                }
-                self.counters.dropped(&dropped);
-                self.counters.deleted_unread.fetch_add(1, Ordering::Relaxed);
-            }
-            Plan::Move(id, level) => {
-                let Some(table) = found(id) else { return Ok(()) };
-                let placed = lock(&self.manifest).state().tables.get(id);
-                let Some(placed) = placed else { return Ok(()) };
-                let added = vec![LeveledTable { level, ..placed }];
-                let edit = Edit { removed: vec![id], added, ..Edit::default() };
-                let moved = Arc::clone(&table);
-                self.install(&edit, &[(level, table)])?;
-                if level == LAST_LEVEL {
-                    moved.mark_bottom();
-                }
-                self.counters.moved.fetch_add(1, Ordering::Relaxed);
-            }
+            Plan::Delete(ids) => self.delete_tables(version, ids, floor)?,
+            Plan::Move(id, level) => self.move_table(version, id, level)?,
             Plan::Merge(ids, level) => state.run(self, Job::new(self, version, &ids, level, floor, None), None),
             Plan::MergeHistory(ids) => state.run(self, Job::new(self, version, &ids, HISTORY, floor, None), None),
         }
@@ -402,7 +201,7 @@ impl Tree {
     }
 
     /// Cancels the running job if its remaining outputs would leave too little disk space.
-    fn check_room(&self, state: &mut CompactionState) -> Result<()> {
+    pub(super) fn check_room(&self, state: &mut CompactionState) -> Result<()> {
         let (Some(space), Some(running)) = (self.space.get(), &state.running) else { return Ok(()) };
         if running.waiting.is_empty() {
             // Each part that a thread works on is checked when it is returned. Merged parts need no more space.
@@ -467,48 +266,11 @@ impl Tree {
         done.or_else(|e| self.note_error(e)).map(|()| Progress::Worked)
     }
 
-    fn merge_some(&self, part: &mut Subcompaction, bytes: usize) -> Result<bool> {
+    pub(super) fn merge_some(&self, part: &mut Subcompaction, bytes: usize) -> Result<bool> {
         let before = part.processed;
         let merged = part.step(bytes);
         self.counters.merged_bytes.fetch_add(part.processed - before, Ordering::Relaxed);
         merged
-    }
-
-    /// Adds the outputs of a finished job to the tree. The caller must hold the lock of [`CompactionState`].
-    fn install_job(&self, job: &Job, parts: &mut [Subcompaction]) -> Result<()> {
-        let added: Vec<LeveledTable> = parts.iter().flat_map(|p| p.outputs.done()).copied().collect();
-        let open = |p: &LeveledTable| {
-            self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t))
-        };
-        let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
-        job.pass_on_wasted_steps(&tables);
-        let removed = job.inputs.iter().map(|t| t.id()).collect();
-        self.install(&Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
-        job.inputs.iter().for_each(|t| self.retired.add(t));
-        let c = &self.counters;
-        c.compactions.fetch_add(1, Ordering::Relaxed);
-        for part in parts {
-            c.dropped(&part.dropped);
-            c.compacted_bytes.fetch_add(part.outputs.bytes(), Ordering::Relaxed);
-            part.outputs.keep();
-        }
-        if job.level0_bytes > 0 {
-            self.pressure.merged(job.level0_bytes, self.env.clock.monotonic().saturating_sub(job.started));
-        }
-        Ok(())
-    }
-
-    fn install(&self, edit: &Edit, tables: &[(u8, Arc<crate::table::reader::Table>)]) -> Result<()> {
-        let mut manifest = lock(&self.manifest);
-        self.version().assert_no_overlap(&edit.removed, tables);
-        manifest.append(edit, &self.stop)?;
-        self.change_version(|version| {
-            version.change_tables(&edit.removed, tables);
-            version.floor = edit.floor.map_or(version.floor, |f| f.max(version.floor));
-        });
-        self.merge_file.clear();
-        self.forget_gone_damage();
-        Ok(())
     }
 }
 
