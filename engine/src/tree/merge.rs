@@ -90,7 +90,7 @@ pub(crate) struct Merge {
     /// Sources never move, because they are large.
     sources: Vec<Source>,
     /// Sources with a current entry, in reverse order of these entries. The last one has the merge's current entry.
-    standing: Vec<SourceHead>,
+    heads: Vec<SourceHead>,
     reverse: bool,
     primed: bool,
     /// Number of entries that the sources have stepped over without returning them.
@@ -99,7 +99,7 @@ pub(crate) struct Merge {
 
 impl Merge {
     pub(crate) const fn new(sources: Vec<Source>, reverse: bool) -> Self {
-        Self { sources, standing: Vec::new(), reverse, primed: false, skipped: 0 }
+        Self { sources, heads: Vec::new(), reverse, primed: false, skipped: 0 }
     }
 
     /// Returns the number of entries that the sources have stepped over without returning them.
@@ -108,7 +108,7 @@ impl Merge {
     }
 
     fn first(&self) -> Option<&Source> {
-        self.sources.get(self.standing.last()?.source)
+        self.sources.get(self.heads.last()?.source)
     }
 
     /// Returns the current entry, or `None` before the first one and at the end.
@@ -139,8 +139,8 @@ impl Merge {
 
     /// As [`Merge::advance`], if a range delete covers the current entry. It may skip further entries that this one covers.
     pub(crate) fn advance_over(&mut self, range: &RangeDelete) -> Result<bool> {
-        if let Some(source) = self.standing.last().and_then(|head| self.sources.get_mut(head.source)) {
-            source.jump_over(range, self.reverse).inspect_err(|_| self.standing.clear())?;
+        if let Some(source) = self.heads.last().and_then(|head| self.sources.get_mut(head.source)) {
+            source.jump_over(range, self.reverse).inspect_err(|_| self.heads.clear())?;
         }
         self.advance()
     }
@@ -149,47 +149,47 @@ impl Merge {
     pub(crate) fn advance(&mut self) -> Result<bool> {
         let moved = if self.primed { self.step() } else { self.prime() };
         if moved.is_err() {
-            self.standing.clear();
+            self.heads.clear();
         }
         moved
     }
 
     fn prime(&mut self) -> Result<bool> {
         self.primed = true;
-        let mut standing = Vec::with_capacity(self.sources.len());
+        let mut heads = Vec::with_capacity(self.sources.len());
         for (n, source) in self.sources.iter_mut().enumerate() {
             if source.advance(&mut self.skipped)? {
-                standing.push(SourceHead { head: head(source, self.reverse), source: n });
+                heads.push(SourceHead { head: head(source, self.reverse), source: n });
             }
         }
-        standing.sort_by(|a, b| self.order(b, a));
-        self.standing = standing;
-        Ok(!self.standing.is_empty())
+        heads.sort_by(|a, b| self.order(b, a));
+        self.heads = heads;
+        Ok(!self.heads.is_empty())
     }
 
     fn step(&mut self) -> Result<bool> {
         // With a single remaining source, no order has to be determined.
-        if let [SourceHead { source: n, .. }] = self.standing.as_slice() {
+        if let [SourceHead { source: n, .. }] = self.heads.as_slice() {
             let moved = self.sources.get_mut(*n).map_or(Ok(false), |source| source.advance(&mut self.skipped))?;
             if !moved {
-                self.standing.clear();
+                self.heads.clear();
             }
             return Ok(moved);
         }
-        let Some(SourceHead { source: n, .. }) = self.standing.pop() else { return Ok(false) };
+        let Some(SourceHead { source: n, .. }) = self.heads.pop() else { return Ok(false) };
         let Some(source) = self.sources.get_mut(n) else { return Ok(false) };
         if !source.advance(&mut self.skipped)? {
-            return Ok(!self.standing.is_empty());
+            return Ok(!self.heads.is_empty());
         }
         let moved = SourceHead { head: head(source, self.reverse), source: n };
         // The same source often has the next entry too, which one comparison shows.
-        let at = match self.standing.last() {
+        let at = match self.heads.last() {
             Some(next) if self.order(next, &moved).is_lt() => {
-                self.standing.partition_point(|other| self.order(other, &moved).is_gt())
+                self.heads.partition_point(|other| self.order(other, &moved).is_gt())
             }
-            _ => self.standing.len(),
+            _ => self.heads.len(),
         };
-        self.standing.insert(at, moved);
+        self.heads.insert(at, moved);
         Ok(true)
     }
 

@@ -31,12 +31,12 @@ impl Tree {
         let mut worked = Progress::Idle;
         for choice in [pick_delete_only, pick_all_main, pick_all_history] {
             let version = self.version();
-            let rules = self.rules(&version, false)?;
-            let Some(plan) = choice(&LevelLayout::of(&version), &rules) else { continue };
-            self.start(&mut state, &version, plan, rules.floor)?;
+            let options = self.picker_options(&version, false)?;
+            let Some(plan) = choice(&LevelLayout::of(&version), &options) else { continue };
+            self.start_plan(&mut state, &version, plan, options.floor)?;
             self.check_room(&mut state)?;
             if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
-                self.run_to_end(&job, waiting.into())?;
+                self.run_job_to_end(&job, waiting.into())?;
             }
             worked = Progress::Worked;
         }
@@ -52,12 +52,12 @@ impl Tree {
         self.horizon()?;
         loop {
             let version = self.version();
-            let rules = PickerOptions { bytes_max, ..self.rules(&version, true)? };
-            let Some(plan) = pick_small(&LevelLayout::of(&version), &rules) else { return Ok(()) };
-            self.start(&mut state, &version, plan, rules.floor)?;
+            let options = PickerOptions { bytes_max, ..self.picker_options(&version, true)? };
+            let Some(plan) = pick_small(&LevelLayout::of(&version), &options) else { return Ok(()) };
+            self.start_plan(&mut state, &version, plan, options.floor)?;
             self.check_room(&mut state)?;
             if let Some(ActiveCompaction { job, waiting, .. }) = state.running.take() {
-                self.run_to_end(&job, waiting.into())?;
+                self.run_job_to_end(&job, waiting.into())?;
                 // A job that gains nothing must not be repeated for long.
                 bytes_max = bytes_max.saturating_sub(job.input_bytes().max(STEP_BYTES as u64));
             }
@@ -68,13 +68,13 @@ impl Tree {
     pub(in crate::tree) fn rewrite_at_once(&self, version: &Version, id: u128) -> Result<()> {
         let _compacting = lock(&self.compacting);
         let (job, parts) = Job::new(self, version, &[id], 0, version.floor, Some(&Arc::new(version.above(id))));
-        self.run_to_end(&job, parts)
+        self.run_job_to_end(&job, parts)
     }
 
     /// The caller must hold the lock of [`super::CompactionState`].
-    fn run_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
+    fn run_job_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
         for part in &mut parts {
-            while !self.merge_some(part, STEP_BYTES)? {}
+            while !self.merge_entries(part, STEP_BYTES)? {}
         }
         job.finish(&mut parts)?;
         self.install_job(job, &mut parts)

@@ -1,10 +1,16 @@
 //! Compaction: merges tables, so that reads search few of them, and drops versions that no read can see.
 //!
-//! `layout` describes the tables, `picker` selects what to do, and `run` does it. A `job` merges some tables. It
-//! consists of one `part` per range of keys, which several threads can process at the same time. `rule` decides what
-//! happens to each version, and `outputs` writes the new tables. There is only one job at a time. Damaged tables stay
-//! unchanged and do not stop the compaction of others. `sweep` finds the tables that are worth a rewrite although no
-//! merge is due.
+//! | module | job |
+//! |---|---|
+//! | `layout` | describes the tables |
+//! | `picker`, `level0`, `inputs` | decide what to do next, and with which tables. Start reading at `picker` |
+//! | `run`, `state`; `manual` | run that in the background; run it for a caller that waits |
+//! | `job`, `subcompaction` | a merge, and its parts for several threads |
+//! | `version_filter`, `other_tables` | decide what happens to each version, also in a flush |
+//! | `outputs`, `install` | write the new tables, and add them to the tree |
+//! | `sweep` | finds the tables that are worth a rewrite although no merge is due |
+//!
+//! There is only one job at a time. Damaged tables stay unchanged, and do not stop the compaction of others.
 
 mod inputs;
 mod install;

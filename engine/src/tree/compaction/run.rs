@@ -1,4 +1,8 @@
-//! Runs compactions in steps.
+//! Runs compactions in the background, in steps.
+//!
+//! A step of the compaction thread is `start_or_continue`. Without a running job, it asks the picker, and `start_plan` deletes or moves
+//! tables at once, or creates a job. Then `continue_job` takes a part of the job, `work_on_part` merges some of it, and `finish_job`
+//! installs the outputs after the last part. Helper threads only call `work_on_part`.
 //!
 //! No lock is held while a part is merged, so other threads can merge other parts. If a job is canceled meanwhile, the
 //! results of its parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed,
@@ -64,7 +68,7 @@ impl Tree {
         }
         let Some(taken) = state.take_part() else { return Ok(Progress::Idle) };
         drop(state);
-        self.merge_taken(taken, STEP_BYTES).inspect_err(|e| self.merge_file.refused(e))
+        self.work_on_part(taken, STEP_BYTES).inspect_err(|e| self.merge_file.refused(e))
     }
 
     /// Returns whether the thread that calls [`Tree::compact_step`] has something to do again.
@@ -88,10 +92,10 @@ impl Tree {
 
     /// Does a step of about this many bytes.
     pub(in crate::tree) fn compact(&self, idle: bool, bytes: usize) -> Result<Progress> {
-        self.compact_now(idle, bytes).inspect_err(|e| self.merge_file.refused(e))
+        self.start_or_continue(idle, bytes).inspect_err(|e| self.merge_file.refused(e))
     }
 
-    fn compact_now(&self, idle: bool, bytes: usize) -> Result<Progress> {
+    fn start_or_continue(&self, idle: bool, bytes: usize) -> Result<Progress> {
         self.stop.check()?;
         let mut state = lock(&self.compacting);
         if state.running.is_some() {
@@ -99,36 +103,36 @@ impl Tree {
                 // Do not start the canceled job again at once.
                 return Ok(Progress::Idle);
             }
-            return self.step(state, bytes);
+            return self.continue_job(state, bytes);
         }
         let version = self.version();
-        let rules = self.rules(&version, idle)?;
-        let Some(plan) = pick(&LevelLayout::of(&version), &rules) else {
+        let options = self.picker_options(&version, idle)?;
+        let Some(plan) = pick(&LevelLayout::of(&version), &options) else {
             self.space.get().inspect(|s| s.no_merge());
             self.merge_file.clear();
             return Ok(Progress::Idle);
         };
-        self.start(&mut state, &version, plan, rules.floor)?;
-        if self.check_room(&mut state).is_err() && !self.start_smaller(&mut state, idle)? {
+        self.start_plan(&mut state, &version, plan, options.floor)?;
+        if self.check_room(&mut state).is_err() && !self.start_smaller_plan(&mut state, idle)? {
             return Ok(Progress::Idle);
         }
         if state.running.is_none() {
             // No merge was necessary.
             return Ok(Progress::Worked);
         }
-        self.step(state, bytes)
+        self.continue_job(state, bytes)
     }
 
     /// Starts a smaller merge, if there is not enough disk space for the one that is due. Returns false if no merge
     /// fits.
-    fn start_smaller(&self, state: &mut CompactionState, idle: bool) -> Result<bool> {
+    fn start_smaller_plan(&self, state: &mut CompactionState, idle: bool) -> Result<bool> {
         let Some(space) = self.space.get() else { return Ok(false) };
         let version = self.version();
         // Leave some space to flushes and the log, or they would soon cause the merge to be canceled.
         let room = space.merge_room();
-        let rules = PickerOptions { bytes_max: room - room / ROOM_PART, ..self.rules(&version, idle)? };
-        let Some(plan) = pick(&LevelLayout::of(&version), &rules) else { return Ok(false) };
-        self.start(state, &version, plan, rules.floor)?;
+        let options = PickerOptions { bytes_max: room - room / ROOM_PART, ..self.picker_options(&version, idle)? };
+        let Some(plan) = pick(&LevelLayout::of(&version), &options) else { return Ok(false) };
+        self.start_plan(state, &version, plan, options.floor)?;
         Ok(self.check_room(state).is_ok())
     }
 
@@ -142,7 +146,7 @@ impl Tree {
         (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
-    pub(super) fn rules(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
+    pub(super) fn picker_options(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
         let mut avoid = self.damaged.ids();
         avoid.extend(version.all_tables().filter(|t| !t.is_local()).map(|t| t.id()));
         Ok(PickerOptions {
@@ -161,10 +165,11 @@ impl Tree {
     pub(super) fn raise_floor(&self, at_once: bool) -> Result<()> {
         let mut state = lock(&self.compacting);
         let version = self.version();
-        let rules = self.rules(&version, false)?;
-        let nothing = (at_once && version.floor < rules.floor).then(|| Plan::Delete(Vec::new()));
-        let plan = pick_delete_only(&LevelLayout::of(&version), &rules).or(nothing).filter(|_| state.running.is_none());
-        plan.map_or(Ok(()), |plan| self.start(&mut state, &version, plan, rules.floor))
+        let options = self.picker_options(&version, false)?;
+        let nothing = (at_once && version.floor < options.floor).then(|| Plan::Delete(Vec::new()));
+        let plan =
+            pick_delete_only(&LevelLayout::of(&version), &options).or(nothing).filter(|_| state.running.is_none());
+        plan.map_or(Ok(()), |plan| self.start_plan(&mut state, &version, plan, options.floor))
     }
 
     /// Starts to rewrite a table in its level, without the versions that no read can see. About `bytes` will be left.
@@ -172,11 +177,11 @@ impl Tree {
     pub(super) fn start_rewrite(&self, id: u128, bytes: u64) -> Result<()> {
         let mut state = lock(&self.compacting);
         let version = self.version();
-        let rules = self.rules(&version, false)?;
-        let level = version.level_of(id).filter(|_| state.running.is_none() && !rules.avoid.contains(&id));
+        let options = self.picker_options(&version, false)?;
+        let level = version.level_of(id).filter(|_| state.running.is_none() && !options.avoid.contains(&id));
         if let Some(level) = level {
             let above = Arc::new(version.above(id));
-            state.run(self, Job::new(self, &version, &[id], level, rules.floor, Some(&above)), Some(bytes));
+            state.set_job(self, Job::new(self, &version, &[id], level, options.floor, Some(&above)), Some(bytes));
             // A later sweep finds the table again.
             let _ = self.check_room(&mut state);
         }
@@ -184,7 +189,7 @@ impl Tree {
     }
 
     /// Starts a merge, or immediately does what needs no merge.
-    pub(super) fn start(
+    pub(super) fn start_plan(
         &self,
         state: &mut CompactionState,
         version: &Version,
@@ -194,8 +199,8 @@ impl Tree {
         match plan {
             Plan::Delete(ids) => self.delete_tables(version, ids, floor)?,
             Plan::Move(id, level) => self.move_table(version, id, level)?,
-            Plan::Merge(ids, level) => state.run(self, Job::new(self, version, &ids, level, floor, None), None),
-            Plan::MergeHistory(ids) => state.run(self, Job::new(self, version, &ids, HISTORY, floor, None), None),
+            Plan::Merge(ids, level) => state.set_job(self, Job::new(self, version, &ids, level, floor, None), None),
+            Plan::MergeHistory(ids) => state.set_job(self, Job::new(self, version, &ids, HISTORY, floor, None), None),
         }
         Ok(())
     }
@@ -216,22 +221,23 @@ impl Tree {
 
     /// Does a step of a part, and finishes the job after its last part. Returns `Idle` if other threads work on all
     /// parts. An error cancels the job.
-    fn step(&self, mut state: MutexGuard<'_, CompactionState>, bytes: usize) -> Result<Progress> {
+    fn continue_job(&self, mut state: MutexGuard<'_, CompactionState>, bytes: usize) -> Result<Progress> {
         let taken = state.take_part();
         state.reserved = taken.is_none();
         drop(state);
-        let merged = taken.map_or(Ok(Progress::Idle), |taken| self.merge_taken(taken, bytes))?;
-        let finished = self.finish()?;
+        let merged = taken.map_or(Ok(Progress::Idle), |taken| self.work_on_part(taken, bytes))?;
+        let finished = self.finish_job()?;
         Ok(if finished == Progress::Idle { merged } else { finished })
     }
 
-    fn merge_taken(&self, mut taken: TakenPart, bytes: usize) -> Result<Progress> {
-        let merged = self.merge_some(&mut taken.part, bytes);
-        self.give_back(taken, merged)
+    /// Merges about this many bytes of a part without the lock, and returns it to its job.
+    fn work_on_part(&self, mut taken: TakenPart, bytes: usize) -> Result<Progress> {
+        let merged = self.merge_entries(&mut taken.part, bytes);
+        self.return_part(taken, merged)
     }
 
-    /// Returns a part after a step with the result `merged`.
-    fn give_back(&self, TakenPart { number, part }: TakenPart, merged: Result<bool>) -> Result<Progress> {
+    /// Gives a part back to its job after a step with the result `merged`. An error cancels the job.
+    fn return_part(&self, TakenPart { number, part }: TakenPart, merged: Result<bool>) -> Result<Progress> {
         let mut state = lock(&self.compacting);
         // The job was canceled, so neither the part nor its error matters.
         let Some(running) = state.job(number) else { return Ok(Progress::Worked) };
@@ -246,11 +252,11 @@ impl Tree {
     }
 
     /// Finishes the running job if all its parts are merged. Returns `Idle` if not.
-    fn finish(&self) -> Result<Progress> {
+    fn finish_job(&self) -> Result<Progress> {
         let mut state = lock(&self.compacting);
         let Some(running) = &mut state.running else { return Ok(Progress::Idle) };
         let Some(mut parts) = running.take_merged() else { return Ok(Progress::Idle) };
-        let borrowed = running.borrowed.take();
+        let reservation = running.reservation.take();
         let number = running.number;
         let job = Arc::clone(&running.job);
         drop(state);
@@ -261,12 +267,13 @@ impl Tree {
         }
         state.running = None;
         let done = finished.and_then(|()| self.install_job(&job, &mut parts));
-        // The space is borrowed until the files of the inputs are removed.
-        drop((state, parts, job, borrowed));
+        // The space is reserved until the files of the inputs are removed.
+        drop((state, parts, job, reservation));
         done.or_else(|e| self.note_error(e)).map(|()| Progress::Worked)
     }
 
-    pub(super) fn merge_some(&self, part: &mut Subcompaction, bytes: usize) -> Result<bool> {
+    /// Merges about this many bytes of a part. Returns true at its end.
+    pub(super) fn merge_entries(&self, part: &mut Subcompaction, bytes: usize) -> Result<bool> {
         let before = part.processed;
         let merged = part.step(bytes);
         self.counters.merged_bytes.fetch_add(part.processed - before, Ordering::Relaxed);
@@ -315,16 +322,16 @@ mod tests {
             drop(state);
             for _ in 0..merged_before {
                 let mut other = lock(&tree.compacting).take_part().unwrap();
-                let merged = tree.merge_some(&mut other.part, usize::MAX);
-                tree.give_back(other, merged).unwrap();
+                let merged = tree.merge_entries(&mut other.part, usize::MAX);
+                tree.return_part(other, merged).unwrap();
             }
-            let merged = tree.merge_some(&mut taken.part, if finished { usize::MAX } else { 1 });
+            let merged = tree.merge_entries(&mut taken.part, if finished { usize::MAX } else { 1 });
             assert!(matches!(merged, Ok(done) if done == finished));
             let input = inputs(&tree).first().map(|t| t.id()).unwrap();
             lock(&tree.compacting).drop_job_with(input);
             // By then, another merge of the same tables has started.
             assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
-            assert_eq!(tree.give_back(taken, merged).unwrap(), Progress::Worked);
+            assert_eq!(tree.return_part(taken, merged).unwrap(), Progress::Worked);
             while tree.compact_step().unwrap() == Progress::Worked {}
             assert_eq!(get(&tree.view(), "199").as_deref(), Some(&*format!("2 199 {:x<40}", "")));
             assert_eq!(tree.stats().compactions, 1);
@@ -343,8 +350,8 @@ mod tests {
         // Other threads work on all parts.
         assert_eq!(tree.compact(false, 1).unwrap(), Progress::Idle);
         assert!(!tree.has_step_waiting());
-        assert!(matches!(tree.merge_some(&mut theirs.part, 1), Ok(false)));
-        tree.give_back(theirs, Ok(false)).unwrap();
+        assert!(matches!(tree.merge_entries(&mut theirs.part, 1), Ok(false)));
+        tree.return_part(theirs, Ok(false)).unwrap();
         assert!(tree.has_step_waiting());
         assert_eq!(tree.help_step().unwrap(), Progress::Idle, "a helper took the last part");
         assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
@@ -364,9 +371,9 @@ mod tests {
         let input = inputs(&tree).first().map(|t| t.path().to_owned()).unwrap();
         let other = lock(&tree.compacting).take_part().unwrap();
         let damaged = Error::corruption(&input, 7, None, "a planted error");
-        assert_eq!(tree.give_back(taken, Err(damaged)).unwrap(), Progress::Worked);
+        assert_eq!(tree.return_part(taken, Err(damaged)).unwrap(), Progress::Worked);
         assert_eq!(tree.merging(), (false, false));
-        assert_eq!(tree.give_back(other, Ok(true)).unwrap(), Progress::Worked);
+        assert_eq!(tree.return_part(other, Ok(true)).unwrap(), Progress::Worked);
         assert!(tree.damage().iter().any(|d| d.contains("a planted error")));
         check_files(&tree, dir.path(), "after the error");
     }

@@ -30,7 +30,7 @@ pub(super) struct ActiveCompaction {
     merged: Vec<Subcompaction>,
     /// Bytes that each part had written after its last step.
     written: Vec<u64>,
-    pub(super) borrowed: Option<CompactionReservation>,
+    pub(super) reservation: Option<CompactionReservation>,
     /// The expected size of the outputs, if the job is the rewrite of a table that frees space.
     rewrite_bytes: Option<u64>,
 }
@@ -58,13 +58,13 @@ impl ActiveCompaction {
         self.merged.len() == self.written.len()
     }
 
-    /// Returns a part after a step.
+    /// Takes a part back after a step.
     pub(super) fn put_back(&mut self, part: Subcompaction, merged: bool) {
         if let Some(written) = self.written.get_mut(part.number) {
             *written = part.outputs.written_bytes();
         }
-        if let Some(borrowed) = &mut self.borrowed {
-            borrowed.set(self.written.iter().sum());
+        if let Some(reservation) = &mut self.reservation {
+            reservation.set(self.written.iter().sum());
         }
         if merged {
             self.merged.push(part);
@@ -90,14 +90,15 @@ impl CompactionState {
         }
     }
 
-    pub(super) fn run(&mut self, tree: &Tree, (job, parts): (Job, Vec<Subcompaction>), rewrite_bytes: Option<u64>) {
+    pub(super) fn set_job(&mut self, tree: &Tree, (job, parts): (Job, Vec<Subcompaction>), rewrite_bytes: Option<u64>) {
         self.started += 1;
         self.reserved = false;
         let written = vec![0; parts.len()];
         let waiting = parts.into();
-        let (number, job, borrowed) = (self.started, Arc::new(job), tree.space.get().map(CompactionReservation::new));
+        let (number, job, reservation) =
+            (self.started, Arc::new(job), tree.space.get().map(CompactionReservation::new));
         self.running =
-            Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, borrowed, rewrite_bytes });
+            Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, reservation, rewrite_bytes });
     }
 
     /// Returns whether the compaction thread has something to do.

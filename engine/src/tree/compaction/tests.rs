@@ -13,7 +13,7 @@ use crate::tree::flushed_ranges::FlushedRanges;
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 use crate::tree::waste::price;
 
-fn rules() -> PickerOptions {
+fn options() -> PickerOptions {
     PickerOptions {
         level0_tables: 2,
         base_bytes: 1000,
@@ -55,7 +55,7 @@ fn merge(ids: &[u128], level: u8) -> Option<Plan> {
     Some(Plan::Merge(ids.to_vec(), level))
 }
 
-fn shape(level0: Vec<Candidate>, last: Vec<Candidate>) -> LevelLayout {
+fn layout(level0: Vec<Candidate>, last: Vec<Candidate>) -> LevelLayout {
     let mut out = LevelLayout::default();
     out.levels[0] = level0;
     out.levels[LEVELS - 1] = last;
@@ -64,29 +64,29 @@ fn shape(level0: Vec<Candidate>, last: Vec<Candidate>) -> LevelLayout {
 
 #[test]
 fn nothing_is_selected_below_the_limits() {
-    assert_eq!(pick(&LevelLayout::default(), &rules()), None);
-    assert_eq!(pick(&shape(vec![table(1, 1, 9, 10)], vec![]), &rules()), None);
+    assert_eq!(pick(&LevelLayout::default(), &options()), None);
+    assert_eq!(pick(&layout(vec![table(1, 1, 9, 10)], vec![]), &options()), None);
 }
 
 #[test]
 fn tables_without_overlap_move_to_the_deepest_level_oldest_first() {
-    let s = shape(vec![table(2, 5, 9, 10), table(1, 1, 4, 10)], vec![]);
-    assert_eq!(pick(&s, &rules()), Some(Plan::Move(1, LAST_LEVEL)));
+    let s = layout(vec![table(2, 5, 9, 10), table(1, 1, 4, 10)], vec![]);
+    assert_eq!(pick(&s, &options()), Some(Plan::Move(1, LAST_LEVEL)));
 }
 
 #[test]
 fn a_table_moves_past_older_ones_that_it_does_not_overlap_even_with_range_deletes() {
     let ranges = [RangeDelete { start: vec![1], end: vec![2], lsn: Lsn(2) }].into();
     let s = |first| vec![Candidate { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
-    let at = |first| pick(&shape(s(first), vec![table(11, 1, 2, 10)]), &rules());
+    let at = |first| pick(&layout(s(first), vec![table(11, 1, 2, 10)]), &options());
     assert_eq!((at(5), at(4)), (Some(Plan::Move(2, LAST_LEVEL)), merge(&[1, 2, 11], LAST_LEVEL)));
 }
 
 #[test]
 fn a_merge_rewrites_only_the_tables_that_its_keys_fall_into() {
     let last = (1..=6).map(|n| table(10 + n, 10 * n as u8, 10 * n as u8 + 5, 100)).collect();
-    let s = shape(vec![sparse(2, &[10, 27, 65], 50), sparse(1, &[12, 43], 50)], last);
-    assert_eq!(pick(&s, &rules()), merge(&[1, 2, 11, 14, 16], LAST_LEVEL));
+    let s = layout(vec![sparse(2, &[10, 27, 65], 50), sparse(1, &[12, 43], 50)], last);
+    assert_eq!(pick(&s, &options()), merge(&[1, 2, 11, 14, 16], LAST_LEVEL));
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn small_tables_beside_the_outputs_are_absorbed() {
     let sizes = [10, 60, 60, 100, 100, 10, 100, 10, 100];
     let last: Vec<_> =
         (1..).zip(sizes).map(|(n, bytes)| table(10 + n, 10 * n as u8, 10 * n as u8 + 5, bytes)).collect();
-    let s = shape(vec![sparse(2, &[40, 77], 100), sparse(1, &[41, 77], 100)], last.clone());
-    let rules = PickerOptions { large_bytes: 100, ..rules() };
-    assert_eq!(pick(&s, &rules), merge(&[1, 2, 12, 13, 14, 18], LAST_LEVEL), "no output is beside table 16");
-    assert_eq!(pick(&s, &PickerOptions { bytes_max: 300, ..rules.clone() }), merge(&[1, 2, 14], LAST_LEVEL));
-    let beside = |bytes| pick(&shape(vec![table(2, 77, 78, bytes), table(1, 77, 78, bytes)], last.clone()), &rules);
+    let s = layout(vec![sparse(2, &[40, 77], 100), sparse(1, &[41, 77], 100)], last.clone());
+    let options = PickerOptions { large_bytes: 100, ..options() };
+    assert_eq!(pick(&s, &options), merge(&[1, 2, 12, 13, 14, 18], LAST_LEVEL), "no output is beside table 16");
+    assert_eq!(pick(&s, &PickerOptions { bytes_max: 300, ..options.clone() }), merge(&[1, 2, 14], LAST_LEVEL));
+    let beside = |bytes| pick(&layout(vec![table(2, 77, 78, bytes), table(1, 77, 78, bytes)], last.clone()), &options);
     assert_eq!((beside(100), beside(99)), (Some(Plan::Move(1, LAST_LEVEL)), merge(&[1, 2, 18], LAST_LEVEL)));
 }
 
@@ -109,16 +109,19 @@ fn the_two_tables_of_a_flush_count_once() {
         [system, Candidate { max_ts: CommitTs(n), ..table(u128::from(2 * n - 1), 1, 9, 10) }]
     };
     let last = vec![table(11, 0, 0, 10), table(12, 1, 9, 10)];
-    assert_eq!(pick(&shape(flush(1).to_vec(), last.clone()), &rules()), None);
-    assert_eq!(pick(&shape([flush(2), flush(1)].concat(), last), &rules()), merge(&[1, 2, 3, 4, 11, 12], LAST_LEVEL));
+    assert_eq!(pick(&layout(flush(1).to_vec(), last.clone()), &options()), None);
+    assert_eq!(
+        pick(&layout([flush(2), flush(1)].concat(), last), &options()),
+        merge(&[1, 2, 3, 4, 11, 12], LAST_LEVEL)
+    );
 }
 
 #[test]
 fn small_flushes_are_merged_with_each_other_until_they_justify_a_large_merge() {
-    let rules = PickerOptions { large_bytes: 100, base_bytes: 100_000, ..rules() };
+    let options = PickerOptions { large_bytes: 100, base_bytes: 100_000, ..options() };
     let at = |sizes: &[u64]| {
         let level0 = (1..=sizes.len() as u128).rev().zip(sizes).map(|(id, bytes)| table(id, 1, 9, *bytes)).collect();
-        pick(&shape(level0, vec![table(11, 1, 9, 10_000)]), &rules)
+        pick(&layout(level0, vec![table(11, 1, 9, 10_000)]), &options)
     };
     assert_eq!(at(&[10, 10, 50]), merge(&[2, 3], 0));
     assert_eq!(at(&[1, 50, 60]), merge(&[1, 2], 0));
@@ -129,11 +132,11 @@ fn small_flushes_are_merged_with_each_other_until_they_justify_a_large_merge() {
 
 #[test]
 fn scans_cause_only_the_merges_that_their_wasted_steps_justify() {
-    let rules = PickerOptions { level0_tables: 8, base_bytes: 1 << 30, ..rules() };
+    let options = PickerOptions { level0_tables: 8, base_bytes: 1 << 30, ..options() };
     let at = |wasted_steps| {
         let scanned = Candidate { wasted_steps, deletes: 1, ..table(4, 2, 3, 1_000) };
         let level0 = vec![table(5, 1, 9, 1_000), scanned, table(3, 7, 8, 1_000), table(2, 3, 4, 1_000)];
-        pick(&shape(level0, vec![table(11, 1, 5, 1_000_000), table(12, 6, 9, 1_000_000)]), &rules)
+        pick(&layout(level0, vec![table(11, 1, 5, 1_000_000), table(12, 6, 9, 1_000_000)]), &options)
     };
     assert_eq!(at(price(2_000) - 1), None);
     assert_eq!(at(price(2_000)), merge(&[3, 4], 0));
@@ -144,9 +147,9 @@ fn scans_cause_only_the_merges_that_their_wasted_steps_justify() {
 #[test]
 fn a_backlog_in_level_0_does_not_let_the_base_level_grow_without_limit() {
     let target_of = |base_bytes| {
-        let mut s = shape((100..200).rev().map(|id| table(id, 1, 9, 10)).collect(), vec![table(1, 1, 9, 5000)]);
+        let mut s = layout((100..200).rev().map(|id| table(id, 1, 9, 10)).collect(), vec![table(1, 1, 9, 5000)]);
         s.levels[LEVELS - 2] = vec![table(2, 1, 9, base_bytes)];
-        let Some(Plan::Merge(_, to)) = pick(&s, &rules()) else { panic!("no merge") };
+        let Some(Plan::Merge(_, to)) = pick(&s, &options()) else { panic!("no merge") };
         to
     };
     assert_eq!([900, 1100, 9000].map(target_of), [LAST_LEVEL - 1, LAST_LEVEL, LAST_LEVEL]);
@@ -155,20 +158,20 @@ fn a_backlog_in_level_0_does_not_let_the_base_level_grow_without_limit() {
 #[test]
 fn a_damaged_table_only_blocks_merges_that_need_it() {
     let last = vec![table(11, 1, 2, 10), table(12, 50, 60, 10)];
-    let s = shape(vec![table(2, 51, 52, 10), table(1, 1, 1, 10)], last);
-    let rules = PickerOptions { avoid: BTreeSet::from([11]), ..rules() };
-    assert_eq!(pick(&s, &rules), merge(&[1, 2], 0), "level 0 as a whole needs it");
-    let s = shape(vec![table(3, 1, 1, 10), table(2, 51, 52, 10), table(1, 1, 1, 100)], s.levels[LEVELS - 1].clone());
-    assert_eq!(pick(&s, &rules), merge(&[2, 3], 0), "the large table stays");
-    let s = shape(vec![table(2, 51, 52, 10), table(1, 51, 51, 10)], s.levels[LEVELS - 1].clone());
-    assert!(matches!(pick(&s, &rules), Some(Plan::Merge(ids, _)) if !ids.contains(&11)));
+    let s = layout(vec![table(2, 51, 52, 10), table(1, 1, 1, 10)], last);
+    let options = PickerOptions { avoid: BTreeSet::from([11]), ..options() };
+    assert_eq!(pick(&s, &options), merge(&[1, 2], 0), "level 0 as a whole needs it");
+    let s = layout(vec![table(3, 1, 1, 10), table(2, 51, 52, 10), table(1, 1, 1, 100)], s.levels[LEVELS - 1].clone());
+    assert_eq!(pick(&s, &options), merge(&[2, 3], 0), "the large table stays");
+    let s = layout(vec![table(2, 51, 52, 10), table(1, 51, 51, 10)], s.levels[LEVELS - 1].clone());
+    assert!(matches!(pick(&s, &options), Some(Plan::Merge(ids, _)) if !ids.contains(&11)));
 }
 
 #[test]
 fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
     let last = vec![table(11, 1, 5, 400), table(12, 20, 25, 400), table(13, 40, 60, 5_000)];
-    let s = shape(vec![table(3, 4, 50, 10), table(2, 22, 23, 10), table(1, 1, 2, 10)], last);
-    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, base_bytes: 10_000, ..rules() });
+    let s = layout(vec![table(3, 4, 50, 10), table(2, 22, 23, 10), table(1, 1, 2, 10)], last);
+    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, base_bytes: 10_000, ..options() });
     assert_eq!(at(u64::MAX), Some(Plan::Merge(vec![1, 2, 3, 11, 12, 13], LAST_LEVEL)));
     assert_eq!(at(5_829), Some(Plan::Merge(vec![1, 2, 11, 12], LAST_LEVEL)), "not the newest of level 0");
     assert_eq!(at(819), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)));
@@ -177,7 +180,7 @@ fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
     let mut s = LevelLayout::default();
     s.levels[5] = vec![table(1, 1, 4, 900), table(2, 6, 9, 300)];
     s.levels[6] = vec![table(11, 2, 3, 500), table(12, 7, 8, 900)];
-    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, ..rules() });
+    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, ..options() });
     assert_eq!(at(u64::MAX), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)));
     assert_eq!(at(1_300), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
 }
@@ -187,9 +190,9 @@ fn useless_tables_are_deleted_without_being_read() {
     let mut burier = table(3, 1, 1, 10);
     burier.ranges = vec![RangeDelete { start: vec![4], end: vec![8], lsn: Lsn(30) }].into();
     let ranges = Arc::new(FlushedRanges::of(&burier.ranges));
-    let mut s = LevelLayout { ranges, ..shape(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
+    let mut s = LevelLayout { ranges, ..layout(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
     s.history = vec![Candidate { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
-    let at = |floor| pick(&s, &PickerOptions { floor: (Lsn(floor), CommitTs(floor)), ..rules() });
+    let at = |floor| pick(&s, &PickerOptions { floor: (Lsn(floor), CommitTs(floor)), ..options() });
     assert_eq!(at(29), None);
     assert_eq!(at(30), Some(Plan::Delete(vec![1])), "the range does not cover the other table");
     assert_eq!(at(40), Some(Plan::Delete(vec![21, 1])));
@@ -201,8 +204,8 @@ fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
         let range = |start: u8, end: u8, lsn| RangeDelete { start: vec![start], end: vec![end], lsn: Lsn(lsn) };
         let (own, newer) = (range(own_start, 10, 20), range(newer_start, 16, 30));
         let last = vec![table(11, 1, 5, 10), Candidate { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
-        let s = LevelLayout { ranges: Arc::new(FlushedRanges::of(&[own, newer])), ..shape(vec![], last) };
-        pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..rules() }) == Some(Plan::Delete(vec![20]))
+        let s = LevelLayout { ranges: Arc::new(FlushedRanges::of(&[own, newer])), ..layout(vec![], last) };
+        pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() }) == Some(Plan::Delete(vec![20]))
     };
     assert_eq!([at(6, 10), at(5, 10), at(5, 5)], [true, false, true]);
 }
@@ -212,7 +215,7 @@ fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
     let at = |lsns: &[u64], above: Vec<Candidate>| {
         let ranges = lsns.iter().map(|lsn| RangeDelete { start: vec![2], end: vec![3], lsn: Lsn(*lsn) }).collect();
         let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), Candidate { ranges, ..table(99, 20, 25, 10) }];
-        pick(&shape(above, last), &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..rules() })
+        pick(&layout(above, last), &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() })
     };
     assert_eq!(at(&[50, 51], vec![]), merge(&[11, 99], LAST_LEVEL));
     assert_eq!(at(&[50, 51, 52], vec![]), None, "most of them would stay");
@@ -222,7 +225,7 @@ fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
 #[test]
 fn a_table_of_the_deepest_level_with_many_useless_entries_is_rewritten() {
     let at = |t: Candidate, floor| {
-        pick(&shape(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..rules() })
+        pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
     };
     let full_of_deletes = Candidate { deletes: 3, ..table(9, 1, 9, 10) };
     assert_eq!(at(full_of_deletes.clone(), 1), Some(Plan::Merge(vec![9], LAST_LEVEL)));
@@ -239,20 +242,20 @@ fn deletes_move_down_to_what_they_hide_or_are_dropped() {
     let mut s = LevelLayout::default();
     s.levels[5] = vec![Candidate { deletes: 5, ..table(1, 1, 4, 10) }, Candidate { deletes: 4, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
-    assert_eq!(pick(&s, &rules()), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)), "half of it is deletes");
+    assert_eq!(pick(&s, &options()), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)), "half of it is deletes");
     s.levels[5].remove(0);
-    assert_eq!(pick(&s, &rules()), None);
+    assert_eq!(pick(&s, &options()), None);
     s.levels[5][0].wasted_steps = price(9_000) - 1;
-    assert_eq!(pick(&s, &rules()), None);
+    assert_eq!(pick(&s, &options()), None);
     s.levels[5][0].wasted_steps = price(9_010);
-    assert_eq!(pick(&s, &rules()), merge(&[2, 12], LAST_LEVEL), "scans have to skip them");
+    assert_eq!(pick(&s, &options()), merge(&[2, 12], LAST_LEVEL), "scans have to skip them");
     s.levels[6][1] = table(12, 20, 30, 9_000);
-    assert_eq!(pick(&s, &rules()), merge(&[2], LAST_LEVEL), "rewritten, not moved");
+    assert_eq!(pick(&s, &options()), merge(&[2], LAST_LEVEL), "rewritten, not moved");
     let scanned = Candidate { wasted_steps: price(10), deletes: 1, ..table(3, 2, 3, 10) };
-    assert_eq!(pick(&shape(vec![], vec![scanned]), &rules()), merge(&[3], LAST_LEVEL));
+    assert_eq!(pick(&layout(vec![], vec![scanned]), &options()), merge(&[3], LAST_LEVEL));
     s.levels[5] = vec![Candidate { deletes: 10, ..table(1, 1, 4, 10) }];
     s.levels[6][0].entries = 1_000;
-    assert_eq!(pick(&s, &rules()), None, "a few deletes do not justify the rewrite of a large table");
+    assert_eq!(pick(&s, &options()), None, "a few deletes do not justify the rewrite of a large table");
 }
 
 #[test]
@@ -260,15 +263,15 @@ fn a_damaged_table_does_not_block_deletes_elsewhere() {
     let mut s = LevelLayout::default();
     s.levels[5] = vec![Candidate { deletes: 5, ..table(1, 1, 4, 10) }, Candidate { deletes: 5, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
-    let rules = PickerOptions { avoid: BTreeSet::from([11]), ..rules() };
-    assert_eq!(pick(&s, &rules), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
+    let options = PickerOptions { avoid: BTreeSet::from([11]), ..options() };
+    assert_eq!(pick(&s, &options), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
 }
 
 #[test]
 fn expired_entries_are_estimated_for_the_whole_range_of_times() {
     let at = |expiry, floor| {
         let t = Candidate { expiring: 10, expiry, ..table(9, 1, 9, 10) };
-        pick(&shape(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..rules() })
+        pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
     };
     let due = Some(Plan::Merge(vec![9], LAST_LEVEL));
     assert_eq!(at((0, u64::MAX), 1), None);
@@ -281,14 +284,14 @@ fn expired_entries_are_estimated_for_the_whole_range_of_times() {
 fn small_history_tables_are_merged() {
     let history: Vec<_> = (0..16).map(|n| Candidate { superseded: Lsn(9), ..table(n, 1, 9, 10) }).collect();
     let s = LevelLayout { history, ..LevelLayout::default() };
-    assert_eq!(pick(&s, &rules()), Some(Plan::MergeHistory((0..16).collect())));
+    assert_eq!(pick(&s, &options()), Some(Plan::MergeHistory((0..16).collect())));
 }
 
 #[test]
 fn history_tables_without_entries_are_not_merged_repeatedly() {
     let pick = |count: u128, bytes: u64| {
         let times = |n| Candidate { entries: 0, keys: None, last_time: Lsn(9), ..table(n, 1, 9, bytes) };
-        pick(&LevelLayout { history: (0..count).map(times).collect(), ..LevelLayout::default() }, &rules())
+        pick(&LevelLayout { history: (0..count).map(times).collect(), ..LevelLayout::default() }, &options())
     };
     // A merge creates tables of 8 MiB from them, and a smaller last one.
     assert_eq!(pick(100, 1 << 20), None);
@@ -302,20 +305,20 @@ fn under_steady_writes_history_tables_are_merged_in_small_steps() {
     let history = |count: u128| {
         (100..100 + count).map(|n| Candidate { superseded: Lsn(9), ..table(n, 1, 9, 10 << 20) }).collect()
     };
-    let due = shape(vec![table(2, 1, 9, 10), table(1, 1, 9, 10)], vec![]);
-    let few = pick(&LevelLayout { history: history(63), ..due.clone() }, &rules());
+    let due = layout(vec![table(2, 1, 9, 10), table(1, 1, 9, 10)], vec![]);
+    let few = pick(&LevelLayout { history: history(63), ..due.clone() }, &options());
     assert!(!matches!(few, Some(Plan::MergeHistory(_))), "level 0 is due: {few:?}");
-    let many = pick(&LevelLayout { history: history(64), ..due }, &rules());
+    let many = pick(&LevelLayout { history: history(64), ..due }, &options());
     assert_eq!(many, Some(Plan::MergeHistory((100..113).collect())));
 }
 
 #[test]
 fn an_idle_tree_is_compacted_until_nothing_is_left_to_do() {
-    let s = shape(vec![table(1, 3, 4, 300)], vec![table(11, 1, 9, 1000)]);
-    assert_eq!(pick(&s, &rules()), None);
-    let idle = PickerOptions { idle: true, ..rules() };
+    let s = layout(vec![table(1, 3, 4, 300)], vec![table(11, 1, 9, 1000)]);
+    assert_eq!(pick(&s, &options()), None);
+    let idle = PickerOptions { idle: true, ..options() };
     assert!(matches!(pick(&s, &idle), Some(Plan::Merge(ids, _)) if ids == [1, 11]));
-    assert_eq!(pick(&shape(vec![table(1, 3, 4, 100)], vec![table(11, 1, 9, 1000)]), &idle), None, "little enough");
+    assert_eq!(pick(&layout(vec![table(1, 3, 4, 100)], vec![table(11, 1, 9, 1000)]), &idle), None, "little enough");
 }
 
 /// Generates the tables of a level that do not overlap.
@@ -348,7 +351,7 @@ fn any_level0() -> impl Strategy<Value = Vec<Candidate>> {
     })
 }
 
-fn any_shape() -> impl Strategy<Value = LevelLayout> {
+fn any_layout() -> impl Strategy<Value = LevelLayout> {
     (any_level0(), sorted(100), sorted(200), sorted(300), sorted(400)).prop_map(|(l0, a, b, c, d)| {
         let mut s = LevelLayout::default();
         (s.levels[0], s.levels[3], s.levels[4], s.levels[5], s.levels[6]) = (l0, a, b, c, d);
@@ -372,9 +375,9 @@ fn places(s: &LevelLayout) -> Vec<(usize, usize, &Candidate)> {
 
 proptest! {
     #[test]
-    fn newer_versions_never_end_up_below_older_ones(s in any_shape(), idle: bool, large_bytes in 0u64..400, avoid in proptest::collection::btree_set(1u128..404, 0..3), bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000]) {
-        let rules = PickerOptions { idle, large_bytes, avoid: avoid.clone(), bytes_max, ..rules() };
-        let Some(plan) = pick(&s, &rules) else { return Ok(()) };
+    fn newer_versions_never_end_up_below_older_ones(s in any_layout(), idle: bool, large_bytes in 0u64..400, avoid in proptest::collection::btree_set(1u128..404, 0..3), bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000]) {
+        let options = PickerOptions { idle, large_bytes, avoid: avoid.clone(), bytes_max, ..options() };
+        let Some(plan) = pick(&s, &options) else { return Ok(()) };
         let is_move = matches!(plan, Plan::Move(..));
         let (ids, to) = match plan {
             Plan::Merge(ids, to) => (ids, usize::from(to)),
@@ -408,13 +411,13 @@ proptest! {
     }
 
     #[test]
-    fn it_comes_to_an_end(s in any_shape(), large_bytes in 0u64..400) {
+    fn it_comes_to_an_end(s in any_layout(), large_bytes in 0u64..400) {
         // Apply the selected merges without dropping any entry, and check that the total work is limited.
         let mut s = s;
-        let rules = PickerOptions { idle: true, large_bytes, ..rules() };
+        let options = PickerOptions { idle: true, large_bytes, ..options() };
         for round in 0.. {
             prop_assert!(round < 300, "it never settles: {s:?}");
-            let Some(plan) = pick(&s, &rules) else { break };
+            let Some(plan) = pick(&s, &options) else { break };
             let (ids, to) = match plan {
                 Plan::Merge(ids, to) => (ids, usize::from(to)),
                 Plan::Move(id, to) => (vec![id], usize::from(to)),
