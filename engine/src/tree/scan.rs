@@ -36,7 +36,8 @@ struct ReverseCandidate {
 impl ReverseCandidate {
     fn set(&mut self, entry: EntryRef<'_>) {
         (self.lsn, self.put) = (entry.lsn, entry.value.is_some());
-        entry.value.unwrap_or_default().clone_into(&mut self.envelope);
+        self.envelope.clear();
+        self.envelope.extend_from_slice(entry.value.unwrap_or_default());
     }
 }
 
@@ -55,6 +56,7 @@ struct SkipCounter {
 impl SkipCounter {
     /// Counts the current entry of the merge as a wasted step. It is a delete, or the range delete with this LSN covers it.
     fn record_waste(&mut self, merge: &Merge, version: &Version, range_lsn: Lsn) {
+        self.all += 1;
         self.wasted += 1;
         if !self.wasted.is_multiple_of(WASTE_UNIT) {
             return;
@@ -142,27 +144,24 @@ impl Scan {
         Ok(entry.and_then(|e| Some(ScanEntry { key, lsn: e.lsn, envelope: e.value? })))
     }
 
-    /// Moves `merge` to the next entry that is neither too new nor covered by a range delete.
+    /// Moves `merge` to the next entry that no range delete covers.
+    #[inline]
     fn advance(&mut self) -> Result<bool> {
-        let mut moved = self.merge.advance()?;
-        while moved && let Some(entry) = self.merge.entry() {
-            let covers = |range: &RangeDelete| entry.lsn < range.lsn && range.contains(entry.key);
-            let mut is_covered = self.deleted.as_ref().is_some_and(covers);
-            if !is_covered && self.ranged && self.version.covering(entry.key, self.lsn) > entry.lsn {
-                (self.deleted, is_covered) = (self.version.covering_range(entry.key, self.lsn), true);
-            }
-            if entry.lsn > self.lsn {
-                moved = self.merge.advance()?;
-            } else if is_covered && let Some(range) = &self.deleted {
-                self.skipped.record_waste(&self.merge, &self.version, range.lsn);
-                moved = self.merge.advance_over(range)?;
-            } else {
-                if entry.value.is_none() {
-                    self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO);
+        Ok(self.merge.advance()? && (!self.ranged || self.leave_deleted_ranges()?))
+    }
+
+    /// Moves `merge` on while a range delete covers its entry. Returns false at the end.
+    fn leave_deleted_ranges(&mut self) -> Result<bool> {
+        while let Some(entry) = self.merge.entry() {
+            if !self.deleted.as_ref().is_some_and(|range| entry.lsn < range.lsn && range.contains(entry.key)) {
+                if self.version.covering(entry.key, self.lsn) <= entry.lsn {
+                    return Ok(true);
                 }
-                return Ok(true);
+                self.deleted = self.version.covering_range(entry.key, self.lsn);
             }
-            self.skipped.all += 1;
+            let Some(range) = &self.deleted else { return Ok(true) };
+            self.skipped.record_waste(&self.merge, &self.version, range.lsn);
+            self.merge.advance_over(range)?;
         }
         Ok(false)
     }
@@ -171,15 +170,17 @@ impl Scan {
     fn forward(&mut self) -> Result<bool> {
         while self.advance()? {
             let Some(entry) = self.merge.entry() else { break };
-            if entry.key != self.key {
-                entry.key.clone_into(&mut self.key);
-                if let Some(envelope) = entry.value
-                    && !Value::decode(envelope)?.expired_at(self.ts)
-                {
-                    return Ok(true);
-                }
+            if entry.lsn > self.lsn || entry.key == self.key {
+                self.skipped.all += 1;
+                continue;
             }
-            self.skipped.all += 1;
+            self.key.clear();
+            self.key.extend_from_slice(entry.key);
+            match entry.value {
+                None => self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO),
+                Some(envelope) if Value::decode(envelope)?.expired_at(self.ts) => self.skipped.all += 1,
+                Some(_) => return Ok(true),
+            }
         }
         Ok(false)
     }
@@ -188,22 +189,30 @@ impl Scan {
     fn backward(&mut self) -> Result<bool> {
         while std::mem::take(&mut self.ahead) || self.advance()? {
             let Some(entry) = self.merge.entry() else { break };
-            entry.key.clone_into(&mut self.key);
-            self.held.set(entry);
-            while self.advance()?
-                && let Some(entry) = self.merge.entry()
-            {
+            self.key.clear();
+            self.key.extend_from_slice(entry.key);
+            self.held.put = false;
+            let mut next = Some(entry);
+            while let Some(entry) = next {
                 self.ahead = entry.key != self.key;
                 if self.ahead {
                     break;
                 }
-                self.skipped.all += 1;
-                self.held.set(entry);
+                if entry.lsn <= self.lsn {
+                    self.held.set(entry);
+                }
+                if entry.lsn <= self.lsn && entry.value.is_none() {
+                    self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO);
+                } else {
+                    self.skipped.all += 1;
+                }
+                next = if self.advance()? { self.merge.entry() } else { None };
             }
             if self.held.put && !Value::decode(&self.held.envelope)?.expired_at(self.ts) {
+                // One of the versions is returned.
+                self.skipped.all -= 1;
                 return Ok(true);
             }
-            self.skipped.all += 1;
         }
         Ok(false)
     }

@@ -73,7 +73,8 @@ impl VersionFilter {
 
     pub(in crate::tree) fn judge(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
         if entry.key != self.key {
-            entry.key.clone_into(&mut self.key);
+            self.key.clear();
+            self.key.extend_from_slice(entry.key);
             self.newer = None;
         }
         let deleted = self.ranges.first_above(entry.key, entry.lsn);
