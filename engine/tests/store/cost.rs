@@ -192,19 +192,14 @@ impl Shape {
     }
 }
 
-/// Runs shapes side by side, beside 4 and 40 MB. The seed chooses the history window, and where among the cold keys each prefix sorts.
-fn check_beside_cold_data(seed: u64, shapes: &[Shape]) {
+/// Runs shapes side by side, each with its prefix, beside 4 and 40 MB.
+fn check_beside_cold_data(seed: u64, shapes: &[(Shape, String)], window: u64, has_session: bool) {
     let what = format!("seed {seed}, {shapes:?}");
-    let rng = SeededRng::new(seed);
-    let window = [2_000, FOREVER][rng.below(2) as usize];
-    let place = || [0, COLD_END - 1, rng.below(COLD_END), rng.below(COLD_END)][rng.below(4) as usize];
-    let prefixes: Vec<String> = (0..shapes.len()).map(|n| format!("{:06}/{n}/", place())).collect();
-    let has_session = rng.below(4) > 0;
     let costs = [4, 40].map(|megabytes| {
         let mut bench = Bench { has_session, ..Bench::with_cold_data(seed, window, megabytes) };
         let cost = bench.cost_of(|bench| {
             for n in 0..6_000 {
-                shapes.iter().zip(&prefixes).for_each(|(shape, prefix)| shape.step(bench, prefix, n));
+                shapes.iter().for_each(|(shape, prefix)| shape.step(bench, prefix, n));
             }
         });
         bench.check_table_count(&what);
@@ -215,16 +210,18 @@ fn check_beside_cold_data(seed: u64, shapes: &[Shape]) {
 
 #[test]
 fn each_shape_of_work_costs_the_same_beside_more_cold_data() {
-    (0..).zip(SHAPES).for_each(|(seed, shape)| check_beside_cold_data(seed, &[shape]));
+    SHAPES.into_iter().for_each(|shape| check_beside_cold_data(1, &[(shape, "500000/".into())], FOREVER, true));
 }
 
+/// The seed also chooses where among the cold keys each prefix sorts.
 #[test]
 fn a_mix_of_shapes_costs_the_same_beside_more_cold_data() {
-    let seeds = if crate::is_full() { 100..140 } else { 100..102 };
-    for seed in seeds {
-        let rng = SeededRng::new(!seed);
-        let shapes: Vec<Shape> = (0..2 + rng.below(3)).map(|_| SHAPES[rng.below(5) as usize]).collect();
-        check_beside_cold_data(seed, &shapes);
+    for seed in 0..if crate::is_full() { 40 } else { 2 } {
+        let rng = SeededRng::new(seed);
+        let place = || [0, COLD_END - 1, rng.below(COLD_END), rng.below(COLD_END)][rng.below(4) as usize];
+        let shape = |n| (SHAPES[rng.below(5) as usize], format!("{:06}/{n}/", place()));
+        let shapes: Vec<_> = (0..2 + rng.below(3)).map(shape).collect();
+        check_beside_cold_data(seed, &shapes, [2_000, FOREVER][rng.below(2) as usize], rng.below(4) > 0);
     }
 }
 
@@ -246,6 +243,7 @@ fn a_delete_of_a_few_cold_keys_rewrites_a_few_tables() {
 fn appends_are_written_once_also_with_a_session() {
     let mut bench = Bench { has_session: true, ..Bench::new(1, FOREVER, MEMTABLE_BYTES) };
     let cost = bench.cost_of(|bench| (0..20_000).for_each(|n| bench.put(&format!("event/{n:08}"), 1_000)));
+    println!("appends: {cost:?}");
     assert!((19_000_000..22_000_000).contains(&cost.bytes), "20 MB of values: {cost:?}");
 }
 
