@@ -256,7 +256,6 @@ impl Tree {
         let mut state = lock(&self.compacting);
         let Some(running) = &mut state.running else { return Ok(Progress::Idle) };
         let Some(mut parts) = running.take_merged() else { return Ok(Progress::Idle) };
-        let reservation = running.reservation.take();
         let number = running.number;
         let job = Arc::clone(&running.job);
         drop(state);
@@ -267,8 +266,8 @@ impl Tree {
         }
         state.running = None;
         let done = finished.and_then(|()| self.install_job(&job, &mut parts));
-        // The space is reserved until the files of the inputs are removed.
-        drop((state, parts, job, reservation));
+        // The parts keep their space reserved until the files of the inputs are removed.
+        drop((state, job, parts));
         done.or_else(|e| self.note_error(e)).map(|()| Progress::Worked)
     }
 

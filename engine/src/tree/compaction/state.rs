@@ -30,7 +30,6 @@ pub(super) struct ActiveCompaction {
     merged: Vec<Subcompaction>,
     /// Bytes that each part had written after its last step.
     written: Vec<u64>,
-    pub(super) reservation: Option<CompactionReservation>,
     /// The expected size of the outputs, if the job is the rewrite of a table that frees space.
     rewrite_bytes: Option<u64>,
 }
@@ -63,9 +62,6 @@ impl ActiveCompaction {
         if let Some(written) = self.written.get_mut(part.number) {
             *written = part.outputs.written_bytes();
         }
-        if let Some(reservation) = &mut self.reservation {
-            reservation.set(self.written.iter().sum());
-        }
         if merged {
             self.merged.push(part);
         } else {
@@ -90,15 +86,18 @@ impl CompactionState {
         }
     }
 
-    pub(super) fn set_job(&mut self, tree: &Tree, (job, parts): (Job, Vec<Subcompaction>), rewrite_bytes: Option<u64>) {
+    pub(super) fn set_job(
+        &mut self,
+        tree: &Tree,
+        (job, mut parts): (Job, Vec<Subcompaction>),
+        rewrite_bytes: Option<u64>,
+    ) {
         self.started += 1;
         self.reserved = false;
         let written = vec![0; parts.len()];
-        let waiting = parts.into();
-        let (number, job, reservation) =
-            (self.started, Arc::new(job), tree.space.get().map(CompactionReservation::new));
-        self.running =
-            Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, reservation, rewrite_bytes });
+        parts.iter_mut().for_each(|part| part.reservation = tree.space.get().map(CompactionReservation::new));
+        let (number, job, waiting) = (self.started, Arc::new(job), parts.into());
+        self.running = Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, rewrite_bytes });
     }
 
     /// Returns whether the compaction thread has something to do.

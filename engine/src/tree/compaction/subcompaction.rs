@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::lsn::Lsn;
+use crate::space::CompactionReservation;
 use crate::table::superseded::Superseded;
 use crate::table::times::Times;
 use crate::table::{Bounds, EntryRef};
@@ -12,8 +13,8 @@ use crate::tree::merge::Merge;
 use super::outputs::Outputs;
 use super::version_filter::{Dropped, Fate, Reason, VersionFilter};
 
-/// Number of entries between two checks of the progress.
-const ENTRIES: u32 = 64;
+/// Bytes of keys and values after which a part reports how much disk space its outputs take.
+const REPORT_BYTES: u64 = 32 << 10;
 
 #[derive(Debug)]
 pub(super) enum Kind {
@@ -37,42 +38,63 @@ pub(super) struct Subcompaction {
     merge: Merge,
     /// Whether the last main table stays open, because range deletes will be added to it.
     stays_open: bool,
+    /// The last field, so that it ends after the files of the inputs or of discarded outputs are removed.
+    pub(super) reservation: Option<CompactionReservation>,
 }
 
 impl Subcompaction {
     pub(super) fn new(number: usize, kind: Kind, merge: Merge, outputs: Outputs, stays_open: bool) -> Self {
-        Self { number, outputs, dropped: Dropped::default(), processed: 0, read: 0, kind, merge, stays_open }
+        Self {
+            number,
+            outputs,
+            dropped: Dropped::default(),
+            processed: 0,
+            read: 0,
+            kind,
+            merge,
+            stays_open,
+            reservation: None,
+        }
     }
 
     /// Merges about `bytes` more. Returns true when the part is finished.
     pub(super) fn step(&mut self, bytes: usize) -> Result<bool> {
         let end = self.processed.saturating_add(bytes as u64);
-        loop {
-            for _ in 0..ENTRIES {
-                if !self.merge.advance()? {
-                    if !self.stays_open {
-                        self.outputs.finish_main(&[], &Times::default())?;
-                    }
-                    return Ok(true);
-                }
-                let Some(entry) = self.merge.entry() else { continue };
-                self.read += 1;
-                self.processed += (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
-                match fate(&mut self.kind, entry)? {
-                    (Fate::Keep, true) => self.outputs.add(entry)?,
-                    (Fate::Keep, false) => self.outputs.add_history(entry)?,
-                    (Fate::Superseded(by), _) => self.outputs.add_superseded(entry, by)?,
-                    (Fate::Drop(why), _) => {
-                        if let Some(count) = self.dropped.get_mut(why as usize) {
-                            *count += 1;
-                        }
-                    }
-                }
-            }
-            if self.processed >= end {
-                return Ok(false);
+        let mut is_finished = false;
+        while !is_finished && self.processed < end {
+            is_finished = self.merge_until(end.min(self.processed + REPORT_BYTES))?;
+            // Without this, writes would take the space of the outputs for lost until the step ends.
+            if let Some(reservation) = &mut self.reservation {
+                reservation.set(self.outputs.written_bytes());
             }
         }
+        Ok(is_finished)
+    }
+
+    /// Merges until `processed` has reached `end`. Returns true when the part is finished.
+    fn merge_until(&mut self, end: u64) -> Result<bool> {
+        while self.processed < end {
+            if !self.merge.advance()? {
+                if !self.stays_open {
+                    self.outputs.finish_main(&[], &Times::default())?;
+                }
+                return Ok(true);
+            }
+            let Some(entry) = self.merge.entry() else { continue };
+            self.read += 1;
+            self.processed += (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
+            match fate(&mut self.kind, entry)? {
+                (Fate::Keep, true) => self.outputs.add(entry)?,
+                (Fate::Keep, false) => self.outputs.add_history(entry)?,
+                (Fate::Superseded(by), _) => self.outputs.add_superseded(entry, by)?,
+                (Fate::Drop(why), _) => {
+                    if let Some(count) = self.dropped.get_mut(why as usize) {
+                        *count += 1;
+                    }
+                }
+            }
+        }
+        Ok(false)
     }
 }
 
