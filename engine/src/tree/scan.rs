@@ -41,32 +41,40 @@ impl ReverseCandidate {
     }
 }
 
-/// A scan reports its wasted steps in units of this many, to the source that it is in at that moment.
+/// A scan reports its wasted steps when it has this many, to the source that it is in at that moment.
 const WASTE_UNIT: u64 = 16;
+/// Reading this many bytes of a deleted value counts as another step.
+const VALUE_BYTES_PER_STEP: usize = 256;
 
 /// Counts the entries that a scan skips.
 #[derive(Debug, Default)]
 struct SkipCounter {
     /// Deletes, and versions that are hidden, expired or too new.
     all: u64,
-    /// The steps that a flush or a compaction can save.
+    /// The steps that a flush or a compaction can save, and that are not reported yet.
     wasted: u64,
 }
 
 impl SkipCounter {
+    /// Counts the bytes of a value that a delete hides.
+    const fn record_deleted_value(&mut self, value: &[u8]) {
+        self.wasted += (value.len() / VALUE_BYTES_PER_STEP) as u64;
+    }
+
     /// Counts the current entry of the merge as a wasted step. It is a delete, or the range delete with this LSN covers it.
     fn record_waste(&mut self, merge: &Merge, version: &Version, range_lsn: Lsn) {
         self.all += 1;
         self.wasted += 1;
-        if !self.wasted.is_multiple_of(WASTE_UNIT) {
+        if self.wasted < WASTE_UNIT {
             return;
         }
+        let steps = std::mem::take(&mut self.wasted);
         // No compaction can remove an entry before the range delete that covers it is flushed.
         let unflushed = (range_lsn > version.flushed.lsn).then_some(&*version.active);
         if let Some(memtable) = merge.memtable().or(unflushed) {
-            version.flush_trigger.add_wasted_steps(memtable, WASTE_UNIT);
+            version.flush_trigger.add_wasted_steps(memtable, steps);
         } else if let Some(table) = merge.main_table() {
-            table.add_wasted_steps(WASTE_UNIT);
+            table.add_wasted_steps(steps);
         }
     }
 }
@@ -160,6 +168,7 @@ impl Scan {
                 self.deleted = self.version.covering_range(entry.key, self.lsn);
             }
             let Some(range) = &self.deleted else { return Ok(true) };
+            self.skipped.record_deleted_value(entry.value.unwrap_or_default());
             self.skipped.record_waste(&self.merge, &self.version, range.lsn);
             self.merge.advance_over(range)?;
         }
@@ -168,12 +177,15 @@ impl Scan {
 
     /// Moves `merge` to the next visible version. The versions of a key come from new to old.
     fn forward(&mut self) -> Result<bool> {
+        let mut is_deleted = false;
         while self.advance()? {
             let Some(entry) = self.merge.entry() else { break };
             if entry.lsn > self.lsn || entry.key == self.key {
                 self.skipped.all += 1;
+                self.skipped.record_deleted_value(entry.value.filter(|_| is_deleted).unwrap_or_default());
                 continue;
             }
+            is_deleted = entry.value.is_none();
             self.key.clear();
             self.key.extend_from_slice(entry.key);
             match entry.value {
@@ -198,13 +210,14 @@ impl Scan {
                 if self.ahead {
                     break;
                 }
-                if entry.lsn <= self.lsn {
-                    self.held.set(entry);
-                }
                 if entry.lsn <= self.lsn && entry.value.is_none() {
+                    self.skipped.record_deleted_value(if self.held.put { &self.held.envelope } else { &[] });
                     self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO);
                 } else {
                     self.skipped.all += 1;
+                }
+                if entry.lsn <= self.lsn {
+                    self.held.set(entry);
                 }
                 next = if self.advance()? { self.merge.entry() } else { None };
             }

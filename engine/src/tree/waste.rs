@@ -1,7 +1,7 @@
 //! Decides when scans have wasted enough steps on deleted keys to justify a flush or a compaction.
 //!
 //! Each memtable and table counts the steps that were wasted in it. The work starts when they have taken about as long as it will.
-//! So scans can at most double the cost of the tree, whatever they read and however large it is.
+//! So the work that scans cause stays in proportion to their own, however large the tree is.
 
 use crate::exec::Wake;
 use crate::limits::Options;

@@ -329,3 +329,19 @@ fn scans_get_rid_of_deletes_when_they_have_wasted_as_much_as_that_costs() {
         assert!(last.bytes == 0 && last.steps < 50, "{what}: at the end: {last:?}");
     }
 }
+
+#[test]
+fn deletes_of_large_values_are_removed_after_fewer_scans() {
+    for reverse in [false, true] {
+        let [small, large] = [16, 2_000].map(|value_bytes| {
+            let mut bench = Bench::new(1, FOREVER, 64 << 20);
+            (0..100).for_each(|n| bench.put(&format!("job/{n:03}"), value_bytes));
+            bench.tree.flush_all().unwrap();
+            (0..100).for_each(|n| bench.delete(&format!("job/{n:03}")));
+            let mut is_free =
+                || bench.cost_of(|bench| _ = bench.scan(&bench.tree.view(), "job/", reverse, 1)).steps < 50;
+            (0..100_000).position(|_| is_free()).unwrap()
+        });
+        assert!(4 * large < small, "reverse {reverse}: {small} and {large} scans");
+    }
+}
