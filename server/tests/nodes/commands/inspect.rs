@@ -62,7 +62,8 @@ fn test_store() -> TestStore {
     };
     (0..39).for_each(|n| put(format!("user/{n:02}")));
     let mut batch = Batch::new();
-    batch.delete_range(b"user/10", b"user/20").unwrap();
+    // It covers no key, so the flush writes no history table.
+    batch.delete_range(b"user/40", b"user/50").unwrap();
     store.write(&batch, &[], Durability::Synced).unwrap();
     store.checkpoint(&checkpoint).unwrap();
     put("late".into());
@@ -115,7 +116,7 @@ fn log_table_and_manifest_are_printed_beside_an_open_store_and_nothing_changes()
     let data = test_store.data();
     says(&["log", data], 0, &["0000000000000001.log", "FIRST LSN", "CUT TAIL"]);
     let records =
-        says(&["log", data, "--from", "39", "--to", "41"], 0, &["LSN 40", "delete range  user  user/10 to user/20"]);
+        says(&["log", data, "--from", "39", "--to", "41"], 0, &["LSN 40", "delete range  user  user/40 to user/50"]);
     assert!(!records.contains("LSN 38 ") && records.contains("put  user  late  10 B"), "{records}");
     let lines = json(&["log", data, "--records"]);
     assert_eq!(lines.len(), 41);
@@ -134,7 +135,7 @@ fn log_table_and_manifest_are_printed_beside_an_open_store_and_nothing_changes()
     says(&["table", data], 0, &["user:user/00", "user:user/38"]);
     let table = test_store.only("tables", "table");
     let table = table.to_str().unwrap();
-    says(&["table", table], 0, &["entries: 39", "range delete: user:user/10 to user:user/20 below LSN 40", "footer"]);
+    says(&["table", table], 0, &["entries: 39", "range delete: user:user/40 to user:user/50 below LSN 40", "footer"]);
     says(&["table", table, "--blocks"], 0, &["block 0  offset 0", "39 entries"]);
     let some = says(
         &["table", table, "--entries", "--start", "user/05", "--end", "user/07"],
@@ -248,12 +249,15 @@ fn entries_of_one_keyspace_are_listed_alone() {
     );
     test_store.store.tree().flush_all().unwrap();
     let listed = &json(&["table", test_store.data()])[0]["tables"];
-    let of_all = listed.as_array().unwrap().iter().find(|t| t["max_lsn"] == lsn).unwrap();
-    assert_eq!((&of_all["min_key"], &of_all["max_key"]), (&"system:own".into(), &"9:other".into()));
-    let table = test_store.data.join("tables").join(format!("{}.table", of_all["id"].as_str().unwrap()));
-    let table = table.to_str().unwrap();
+    // System keys have a table of their own.
+    let [system_table, table] = ["system:user/00", "9:other"].map(|max_key| {
+        let listed =
+            listed.as_array().unwrap().iter().find(|t| t["max_lsn"] == lsn && t["max_key"] == max_key).unwrap();
+        test_store.data.join("tables").join(format!("{}.table", listed["id"].as_str().unwrap()))
+    });
+    let (system_table, table) = (system_table.to_str().unwrap(), table.to_str().unwrap());
     says(&["table", table], 0, &["range delete: system:a to system:b below LSN"]);
-    let entries = |more: &[&str]| -> Vec<(String, String)> {
+    let entries = |table: &str, more: &[&str]| -> Vec<(String, String)> {
         let o = inspect(&[&["table", table, "--entries", "-o", "json"], more].concat());
         assert_eq!(o.status.code(), Some(0), "{more:?}: {}", text(&o));
         let lines = String::from_utf8(o.stdout).unwrap();
@@ -265,14 +269,15 @@ fn entries_of_one_keyspace_are_listed_alone() {
     let system = [line("system", "own"), line("system", "user/00")];
     let users = [line("user", "late"), line("user", "user/00")];
     let other = [line("9", "other")];
-    assert_eq!(entries(&[]), [&system[..], &users, &other].concat());
-    assert_eq!(entries(&["--keyspace", "0"]), system);
-    assert_eq!(entries(&["--keyspace", "1"]), users);
-    assert_eq!(entries(&["--keyspace", "9"]), other);
-    assert_eq!(entries(&["--keyspace", "7"]), []);
-    assert_eq!(entries(&["--keyspace", "0", "--start", "own", "--end", "user"]), system[..1]);
-    assert_eq!(entries(&["--start", "m"]), users[1..], "with a bound and no keyspace: the users'");
-    says(&["table", table, "--entries", "--keyspace", "0"], 0, &["system\town\t42\tput\tof each"]);
+    assert_eq!(entries(table, &[]), [&users[..], &other].concat());
+    assert_eq!(entries(table, &["--keyspace", "0"]), []);
+    assert_eq!(entries(system_table, &["--keyspace", "0"]), system);
+    assert_eq!(entries(table, &["--keyspace", "1"]), users);
+    assert_eq!(entries(table, &["--keyspace", "9"]), other);
+    assert_eq!(entries(table, &["--keyspace", "7"]), []);
+    assert_eq!(entries(system_table, &["--keyspace", "0", "--start", "own", "--end", "user"]), system[..1]);
+    assert_eq!(entries(table, &["--start", "m"]), users[1..], "with a bound and no keyspace: the users'");
+    says(&["table", system_table, "--entries", "--keyspace", "0"], 0, &["system\town\t42\tput\tof each"]);
     says(&["table", table, "--keyspace", "0"], 2, &["--entries"]);
     says(&["table", table, "--entries", "--keyspace", "256"], 2, &["--keyspace"]);
 }

@@ -276,18 +276,22 @@ fn the_scrub_finds_damage_and_status_reports_it() {
     assert_eq!(one.json(&["status"])["nodes"][0]["trouble"], "");
     // Wait for the flush, because stopping the node does not flush tables.
     let end = std::time::Instant::now() + PATIENCE;
-    while std::fs::read_dir(one.node.data.join("tables")).unwrap().count() < 2 {
+    let data = one.node.data.clone();
+    let largest_table = || {
+        let named = mainstay(&["inspect", "manifest", data.to_str().unwrap(), "-o", "json"]);
+        let named: Value = serde_json::from_slice(&named.stdout).ok()?;
+        let largest = named["tables"].as_array()?.iter().max_by_key(|table| table["entries"].as_u64())?;
+        Some(format!("{}.table", largest["id"].as_str()?))
+    };
+    while largest_table().is_none() {
         assert!(std::time::Instant::now() < end, "no table was flushed");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
     one.node.kill();
     // Use a table from the manifest: the next start deletes all others.
-    let named = mainstay(&["inspect", "manifest", one.node.data.to_str().unwrap(), "-o", "json"]);
-    let named: Value = serde_json::from_slice(&named.stdout).unwrap();
-    let table = format!("{}.table", named["tables"][0]["id"].as_str().expect("a table is named"));
+    let table = largest_table().expect("a table is named");
     let table = one.node.data.join("tables").join(table);
     let mut bytes = std::fs::read(&table).unwrap();
-    // Not in the first block. It has the sessions, so the filter lets about one write in a hundred read it.
     let middle = bytes.len() / 2;
     bytes[middle] ^= 4;
     std::fs::write(&table, bytes).unwrap();
