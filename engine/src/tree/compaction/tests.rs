@@ -375,7 +375,13 @@ fn places(s: &LevelLayout) -> Vec<(usize, usize, &Candidate)> {
 
 proptest! {
     #[test]
-    fn newer_versions_never_end_up_below_older_ones(s in any_layout(), idle: bool, large_bytes in 0u64..400, avoid in proptest::collection::btree_set(1u128..404, 0..3), bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000]) {
+    fn newer_versions_never_end_up_below_older_ones(
+        s in any_layout(),
+        idle: bool,
+        large_bytes in 0u64..400,
+        avoid in proptest::collection::btree_set(1u128..404, 0..3),
+        bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000],
+    ) {
         let options = PickerOptions { idle, large_bytes, avoid: avoid.clone(), bytes_max, ..options() };
         let Some(plan) = pick(&s, &options) else { return Ok(()) };
         let is_move = matches!(plan, Plan::Move(..));
