@@ -1,4 +1,4 @@
-//! The indexes and filters of tables in memory.
+//! The indexes, filters and commit timestamps of tables in memory.
 //!
 //! Up to a limit, the indexes and filters that reads of current data need are *pinned*: they stay in memory while their
 //! table is open, and are accessed without a lock. All others, including those of history tables, are in a cache that
@@ -16,6 +16,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::cache_key::{CacheKey, Mix};
 use super::filter::Filter;
 use super::index::Index;
+use super::times::Times;
 use crate::limits::Options;
 
 /// Size of a cache shard in bytes. The index and the filter of a large table fit into it.
@@ -24,14 +25,15 @@ const SHARDS_MOST: u64 = 16;
 /// Estimated memory overhead of a cached block in bytes.
 const ENTRY_BYTES: u64 = 128;
 
-/// A cached index or filter.
+/// A cached meta block.
 #[derive(Clone, Debug)]
 pub(super) enum AnyMetaBlock {
     Index(Arc<Index>),
     Filter(Arc<Filter>),
+    Times(Arc<Times>),
 }
 
-/// An index or a filter, which are the meta blocks of a table.
+/// The index, the filter or the commit timestamps of a table.
 pub(super) trait MetaBlock: Sized {
     /// Distinguishes the meta blocks of a table in the cache.
     const KIND: u64;
@@ -76,6 +78,22 @@ impl MetaBlock for Filter {
     }
 }
 
+impl MetaBlock for Times {
+    const KIND: u64 = 2;
+
+    fn memory(&self) -> u64 {
+        self.used_bytes() as u64 + ENTRY_BYTES
+    }
+
+    fn into_any(block: Arc<Self>) -> AnyMetaBlock {
+        AnyMetaBlock::Times(block)
+    }
+
+    fn from_any(any: AnyMetaBlock) -> Option<Arc<Self>> {
+        if let AnyMetaBlock::Times(times) = any { Some(times) } else { None }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct ByBytes;
 
@@ -84,6 +102,7 @@ impl Weighter<CacheKey, AnyMetaBlock> for ByBytes {
         match block {
             AnyMetaBlock::Index(index) => index.memory(),
             AnyMetaBlock::Filter(filter) => filter.memory(),
+            AnyMetaBlock::Times(times) => times.memory(),
         }
     }
 }
@@ -165,6 +184,7 @@ impl MetaCache {
     pub(super) fn forget(&self, table: u64) {
         self.cache.remove(&(table, Index::KIND));
         self.cache.remove(&(table, Filter::KIND));
+        self.cache.remove(&(table, Times::KIND));
     }
 
     /// Counts this many bytes as pinned, if the limit allows it. `needed` is false for history tables, which reads of

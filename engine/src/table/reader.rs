@@ -286,6 +286,17 @@ impl Table {
         self.raw().section(self.properties.times, self.id, BlockKind::Times, Times::decode)
     }
 
+    /// As [`Table::times`], through the cache. They are never pinned, because reads of current data do not need them.
+    pub(crate) fn cached_times(&self) -> Result<Arc<Times>> {
+        if let Some(times) = self.cache.meta().get(self.number) {
+            return Ok(times);
+        }
+        let times = Arc::new(self.times()?);
+        self.cache.meta().insert(self.number, &times);
+        self.cache.divide_again();
+        Ok(times)
+    }
+
     /// Returns the last pair of the times section whose LSN is at or below `lsn`.
     pub(crate) fn time_at(&self, lsn: Lsn) -> Result<Option<(Lsn, CommitTs)>> {
         let first = self.properties.first_time;
@@ -296,7 +307,7 @@ impl Table {
         if lsn >= last.0 {
             return Ok(Some(last));
         }
-        Ok(self.times()?.last_where(|l, _| l <= lsn))
+        Ok(self.cached_times()?.last_where(|l, _| l <= lsn))
     }
 
     /// Returns the last pair of the times section whose timestamp is at or below `ts`.
@@ -309,7 +320,7 @@ impl Table {
         if ts >= last.1 {
             return Ok(Some(last));
         }
-        Ok(self.times()?.last_where(|_, t| t <= ts))
+        Ok(self.cached_times()?.last_where(|_, t| t <= ts))
     }
 
     /// Removes the blocks of an obsolete table from the cache. If its index is no longer in memory, they stay until

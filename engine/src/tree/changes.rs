@@ -9,8 +9,7 @@ use std::sync::Arc;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::times::Times;
-use crate::table::{Bounds, internal_end, internal_key};
+use crate::table::{Bounds, internal_end, internal_key, successor};
 
 use super::merge::Merge;
 use super::version::Version;
@@ -37,6 +36,8 @@ pub struct Changes {
     newer: (Vec<u8>, Lsn),
     /// The put before a delete that was returned last.
     next: Option<KeyChange>,
+    /// Whether the older changes of the last key are left out.
+    skips_key: bool,
     ended: bool,
 }
 
@@ -50,7 +51,15 @@ impl View {
         let merge = self.version().merge_all(&bounds, self.lsn());
         let version = Arc::clone(self.version());
         // Keys start with a keyspace byte, so the initial, empty key equals none.
-        Changes { merge, version, lsn: self.lsn(), newer: Default::default(), next: None, ended: false }
+        Changes {
+            merge,
+            version,
+            lsn: self.lsn(),
+            newer: Default::default(),
+            next: None,
+            skips_key: false,
+            ended: false,
+        }
     }
 
     /// Returns the oldest position whose data can be read.
@@ -64,24 +73,16 @@ impl View {
     /// # Errors
     /// `Corruption` or `Io` if a table cannot be read.
     pub fn find_times(&self, times: &mut BTreeMap<Lsn, Option<CommitTs>>) -> Result<()> {
-        let (Some((first, _)), Some((last, _))) = (times.first_key_value(), times.last_key_value()) else {
-            return Ok(());
-        };
-        let first = *first;
-        let last = *last;
-        let mut set = |found: &Times| {
-            for (lsn, ts) in found.iter() {
-                if let Some(time) = times.get_mut(&lsn) {
-                    *time = Some(ts);
-                }
-            }
-        };
-        self.version().memtables().for_each(|m| set(&m.times()));
+        let exactly = |lsn: Lsn, found: Option<(Lsn, CommitTs)>| found.filter(|(at, _)| *at == lsn).map(|(_, ts)| ts);
+        for (lsn, time) in times.iter_mut() {
+            *time = self.version().memtables().find_map(|m| exactly(*lsn, m.time_at(*lsn))).or(*time);
+        }
         for table in self.version().all_tables() {
-            let from = table.properties().first_time.0;
-            let to = table.properties().last_time.0;
-            if from <= last && first <= to {
-                set(&table.times()?);
+            let (first, last) = (table.properties().first_time.0, table.properties().last_time.0);
+            let mut within = times.range_mut(first..).take_while(|(lsn, _)| **lsn <= last).peekable();
+            if within.peek().is_some() {
+                let stored = table.cached_times()?;
+                within.for_each(|(lsn, time)| *time = exactly(*lsn, stored.last_where(|at, _| at <= *lsn)).or(*time));
             }
         }
         Ok(())
@@ -89,11 +90,26 @@ impl View {
 }
 
 impl Changes {
+    /// Leaves out the older changes of the key that was returned last. The cost does not depend on their number.
+    pub fn skip_key(&mut self) {
+        (self.next, self.skips_key) = (None, true);
+    }
+
+    fn advance(&mut self) -> Result<bool> {
+        let mut has_entry = self.merge.advance()?;
+        if std::mem::take(&mut self.skips_key) {
+            while self.merge.entry().is_some_and(|entry| entry.key == self.newer.0) {
+                has_entry = self.merge.advance_source_to(&successor(&self.newer.0))?;
+            }
+        }
+        Ok(has_entry)
+    }
+
     fn step(&mut self) -> Result<Option<KeyChange>> {
         if let Some(put) = self.next.take() {
             return Ok(Some(put));
         }
-        while self.merge.advance()? {
+        while self.advance()? {
             let superseded = self.merge.superseded();
             let Some(entry) = self.merge.entry() else { break };
             let newer = (entry.key == self.newer.0).then_some(self.newer.1);

@@ -48,6 +48,16 @@ impl Source {
         }
     }
 
+    /// Skips entries up to `to`, but at most to the end of the current table.
+    fn seek(&mut self, to: &[u8]) -> Result<()> {
+        match self {
+            Self::Memtable(m) => m.seek(to),
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.seek(to)?,
+            Self::Level(l) => l.current.as_mut().map_or(Ok(()), |t| t.seek(to))?,
+        }
+        Ok(())
+    }
+
     /// Seeks beyond a range delete that covers the current entry, unless the source may have a key that was written after it.
     fn jump_over(&mut self, range: &RangeDelete, reverse: bool) -> Result<()> {
         let to = if reverse { &range.start } else { &range.end };
@@ -139,10 +149,21 @@ impl Merge {
 
     /// As [`Merge::advance`], if a range delete covers the current entry. It may skip further entries that this one covers.
     pub(crate) fn advance_over(&mut self, range: &RangeDelete) -> Result<bool> {
-        if let Some(source) = self.heads.last().and_then(|head| self.sources.get_mut(head.source)) {
-            source.jump_over(range, self.reverse).inspect_err(|_| self.heads.clear())?;
-        }
+        let reverse = self.reverse;
+        self.change_first(|source| source.jump_over(range, reverse))?;
         self.advance()
+    }
+
+    /// As [`Merge::advance`], but the source of the current entry may skip its entries up to `to`. The others do not move.
+    pub(crate) fn advance_source_to(&mut self, to: &[u8]) -> Result<bool> {
+        self.change_first(|source| source.seek(to))?;
+        self.advance()
+    }
+
+    /// Calls `change` with the source of the current entry, if there is one.
+    fn change_first(&mut self, change: impl FnOnce(&mut Source) -> Result<()>) -> Result<()> {
+        let first = self.heads.last().and_then(|head| self.sources.get_mut(head.source));
+        first.map_or(Ok(()), change).inspect_err(|_| self.heads.clear())
     }
 
     /// Moves to the next entry. Returns false at the end.

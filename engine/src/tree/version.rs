@@ -278,7 +278,8 @@ impl Version {
     pub(crate) fn merge_all(&self, bounds: &Arc<Bounds>, lsn: Lsn) -> Merge {
         let mut sources = self.sources(bounds, false, lsn, false);
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), false, Caching::Keep);
-        sources.extend(self.history.iter().map(|t| Source::History(HistoryCursor::new(cursor(t), None))));
+        let history = self.history.iter().filter(|t| overlaps(t, bounds));
+        sources.extend(history.map(|t| Source::History(HistoryCursor::new(cursor(t), None))));
         Merge::new(sources, false)
     }
 

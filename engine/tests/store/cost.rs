@@ -2,12 +2,14 @@
 //!
 //! Beside ten times the cold data, or ten times the invisible entries, the same work takes at most twice the bytes and steps.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
-use mainstay_engine::fs::sim::SimFs;
+use mainstay_engine::fs::sim::{OpClass, SimFs};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::tree::{Tree, View};
 use mainstay_engine::value::Value;
@@ -33,6 +35,7 @@ struct Cost {
 
 /// A tree on a simulated disk, which does all background work after each write.
 struct Bench {
+    fs: Arc<SimFs>,
     tree: Tree,
     rng: SeededRng,
     steps: u64,
@@ -44,7 +47,7 @@ impl Bench {
     fn new(seed: u64, history_window_us: u64, memtable_bytes: u64) -> Self {
         let fs = SimFs::new(seed);
         fs.prepare_dir(Path::new(DIR)).unwrap();
-        let (env, _) = Env::sim(fs, SimClock::new(CommitTs(1)), seed);
+        let (env, _) = Env::sim(Arc::clone(&fs), SimClock::new(CommitTs(1)), seed);
         let options = Options {
             memtable_bytes: memtable_bytes as usize,
             table_bytes: MEMTABLE_BYTES * 3 / 2,
@@ -54,7 +57,7 @@ impl Bench {
             ..Options::default()
         };
         let tree = Tree::create(env, Path::new(DIR), &options, Position::default()).unwrap();
-        Self { tree, rng: SeededRng::new(seed), steps: 0, has_session: false }
+        Self { fs, tree, rng: SeededRng::new(seed), steps: 0, has_session: false }
     }
 
     /// Returns a tree with this many megabytes that have settled in the deepest level.
@@ -344,4 +347,43 @@ fn deletes_of_large_values_are_removed_after_fewer_scans() {
         });
         assert!(4 * large < small, "reverse {reverse}: {small} and {large} scans");
     }
+}
+
+/// Returns a tree in which the key `b` has this many versions in one table, and as many in the memtable.
+fn with_hot_key(writes: u64) -> Bench {
+    let mut bench = Bench::new(1, FOREVER, 64 << 20);
+    ["a", "c"].into_iter().for_each(|key| bench.put(key, 8));
+    (0..writes).for_each(|_| bench.put("b", 8));
+    bench.tree.flush_all().unwrap();
+    (0..writes).for_each(|_| bench.put("b", 8));
+    bench
+}
+
+#[test]
+fn reads_of_the_past_load_the_commit_times_once() {
+    let Bench { fs, tree, .. } = with_hot_key(5_000);
+    tree.view_at(Lsn(7)).unwrap();
+    let reads = fs.class_count(OpClass::Read);
+    for n in (1..10_000).step_by(99) {
+        assert_eq!(tree.view_at(Lsn(n)).unwrap().ts(), CommitTs(n));
+        assert_eq!(tree.view_at_time(CommitTs(n)).unwrap().lsn(), Lsn(n));
+        let mut times = BTreeMap::from([(Lsn(n), None), (Lsn(99_999), None)]);
+        tree.view().find_times(&mut times).unwrap();
+        assert_eq!(Vec::from_iter(times.into_values()), [Some(CommitTs(n)), None]);
+    }
+    assert_eq!(fs.class_count(OpClass::Read), reads);
+}
+
+#[test]
+fn the_last_changes_of_a_key_cost_the_same_after_many_more() {
+    let costs = [2_000, 20_000].map(|writes| {
+        let Bench { tree, .. } = with_hot_key(writes);
+        let mut changes = tree.view().changes(Keyspace::USER, b"", b"");
+        let lsns: Vec<_> = changes.by_ref().take(3).map(|change| change.unwrap().lsn.0).collect();
+        assert_eq!(lsns, [1, 2 * writes + 2, 2 * writes + 1]);
+        changes.skip_key();
+        assert_eq!(Vec::from_iter(changes.map(|change| change.unwrap().key)), [b"c"]);
+        Cost { bytes: 0, steps: tree.stats().cache_hits + tree.stats().cache_misses }
+    });
+    assert_similar("the last changes", costs);
 }

@@ -101,7 +101,7 @@ impl Inner {
             + self.ranges.capacity() * size_of::<RangeDelete>()
             + self.events.capacity() * size_of::<Event>();
         // The capacity of a vector is at most twice its length.
-        let times = 2 * self.times.as_bytes().len();
+        let times = 2 * self.times.used_bytes();
         self.arena.bytes() + self.trees.bytes() + self.size.bytes() + self.bound_bytes + lists + times
     }
 }

@@ -81,14 +81,12 @@ fn read(view: &View, start: &[u8], end: &[u8], selection: Selection) -> Result<H
     let mut left_out = None;
     let mut key_bytes = 0;
     let dropped = dropped_before(view)?;
-    // The key whose remaining changes were given up.
-    let mut finished = None;
-    for change in view.changes(Keyspace::USER, start, end) {
-        let change = change?;
-        if finished.as_ref() == Some(&change.key) {
-            continue;
+    let mut all = view.changes(Keyspace::USER, start, end);
+    while let Some(change) = all.next().transpose()? {
+        // The further changes of this key are older still.
+        if change.lsn <= dropped || left_out.as_ref().is_some_and(|(lsn, _)| change.lsn <= *lsn) {
+            all.skip_key();
         }
-        finished = (change.lsn <= dropped).then(|| change.key.clone());
         let value = change.envelope.as_deref().map(Value::decode).transpose()?.map(|v| v.data);
         let place = (change.lsn, (value.is_some() || !groups_deletes).then(|| change.key.clone()));
         if left_out.as_ref().is_some_and(|left_out| place <= *left_out) {

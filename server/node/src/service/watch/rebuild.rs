@@ -24,8 +24,11 @@ pub(super) fn rebuild(store: &Store, range: &KeyRange, first: Lsn, last: Lsn) ->
     }
     let mut changes = BTreeMap::new();
     let mut total = 0;
-    for found in view.changes(Keyspace::USER, &range.start, &range.end) {
-        let found = found?;
+    let mut all = view.changes(Keyspace::USER, &range.start, &range.end);
+    while let Some(found) = all.next().transpose()? {
+        if found.lsn <= first {
+            all.skip_key();
+        }
         if !(first..=last).contains(&found.lsn) {
             continue;
         }
