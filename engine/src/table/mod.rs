@@ -25,6 +25,7 @@ use superseded::Superseded;
 mod admission;
 pub(crate) mod block;
 mod block_builder;
+mod budget;
 pub(crate) mod builder;
 pub(crate) mod cache;
 mod cache_key;
@@ -35,7 +36,6 @@ mod extents;
 pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod held;
-mod in_memory;
 mod index;
 pub(crate) mod inspect;
 mod last_buffer;
@@ -52,10 +52,10 @@ mod tests;
 pub(crate) mod times;
 pub(crate) mod verify;
 
+pub use budget::{NotInMemory, from_memory};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
-pub use in_memory::{NotInMemory, from_memory};
 pub(crate) use tally::GetCounts;
 pub use verify::verify_table;
 

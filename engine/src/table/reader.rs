@@ -28,7 +28,7 @@ use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
 use super::tally::{Event, GetCounts};
 use super::times::Times;
-use super::{Hit, RangeDelete, held, in_memory, successor};
+use super::{Hit, RangeDelete, budget, held, successor};
 
 /// Each call of [`Table::may_have`] justifies loading the filter of this many entries, which has about as many bytes.
 const ENTRIES_PER_QUESTION: u64 = 1024;
@@ -581,7 +581,7 @@ impl RawTable<'_> {
     }
 
     fn read_into(&self, out: &mut [u8], at: BlockHandle) -> Result<()> {
-        let from_file = |out: &mut [u8]| in_memory::read(self.file, out, at.offset);
+        let from_file = |out: &mut [u8]| budget::read(self.file, out, at.offset);
         held::read(self.path, out, at.offset, from_file).map_err(|e| self.report(Error::io("read", self.path, e)))
     }
 
