@@ -1,4 +1,5 @@
-//! Memory used by the decoders must be proportional to their input, whatever lengths the input claims.
+//! Memory used by the decoders must be proportional to their input, whatever lengths the input claims. That of scans and
+//! compactions must not grow with the number of tables that have large values.
 //!
 //! An allocator counts the memory, so this test has its own binary.
 
@@ -7,9 +8,15 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::decoders::{Decoder, all};
+use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_engine::tree::Tree;
+use mainstay_engine::value::Value;
+use mainstay_engine::{Env, Lsn, Options, Position};
 
 /// Counts the current and the maximum memory of each thread.
 struct Counting;
@@ -167,4 +174,63 @@ fn a_decoder_that_trusts_a_length_is_detected() {
         out.capacity() > 0
     };
     assert!(over_bound(&Decoder::new("checks", checks, Vec::new), &input).1.is_empty());
+}
+
+const LARGE: usize = 2 << 20;
+
+/// Returns the most memory that this thread has allocated during `work`, in large values.
+fn peak_in_values(work: impl FnOnce()) -> usize {
+    let before = NOW.get();
+    MOST.set(before);
+    work();
+    (MOST.get() - before) as usize / LARGE
+}
+
+#[test]
+fn scans_and_compactions_hold_few_large_values_and_a_paused_scan_none() {
+    let (dir, rng) = (tempfile::tempdir().unwrap(), SeededRng::new(1));
+    let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 20, merge_threads: 1, ..Options::default() };
+    let tree = Tree::create(Env::real(), dir.path(), &options, Position::default()).unwrap();
+    let noise: Vec<u8> = (0..LARGE / 4).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+    let zeros = vec![0; LARGE];
+    let mut states = vec![BTreeMap::new()];
+    // Key 30 has enough versions for scans to seek. The other keys are in 20 tables that overlap, and in the memtable.
+    for (n, key) in [30; 20].into_iter().chain((0..21).flat_map(|n| [n, 40 + n, 70 + n % 5])).enumerate() {
+        let value = match key {
+            70.. => &noise[n..][..[10, 50_000][n % 2]],
+            40..50 => &zeros,
+            _ => &noise[n..][..LARGE],
+        };
+        let next = Position { lsn: Lsn(n as u64 + 1), ts: mainstay_engine::CommitTs(n as u64 + 1), ..tree.applied() };
+        tree.apply_batch(next, Batch::new().put(&[key], value).unwrap()).unwrap();
+        states.push(states[n].clone().into_iter().chain([(key, value)]).collect());
+        (key >= 70 && n < 80).then(|| tree.flush_all().unwrap());
+    }
+    let scan = |lsn: usize, reverse: bool, pauses: bool| {
+        let mut expected = states[lsn].iter();
+        let mut scan = tree.view_at(Lsn(lsn as u64)).unwrap().scan(Keyspace::USER, b"", b"", reverse);
+        let before = NOW.get();
+        while let Some(found) = scan.next_entry().unwrap() {
+            let (key, value) = if reverse { expected.next_back() } else { expected.next() }.unwrap();
+            assert!(found.key == [*key] && Value::decode(found.envelope).unwrap().data == *value, "{key} at {lsn}");
+            if pauses {
+                scan.pause();
+                assert!(NOW.get() - before < LARGE as isize, "{} bytes in a pause", NOW.get() - before);
+            }
+        }
+        assert_eq!(expected.len(), 0);
+    };
+    let check_scans = || {
+        for lsn in [10, 50, states.len() - 1] {
+            for (reverse, pauses) in [(false, false), (false, true), (true, false), (true, true)] {
+                let values = peak_in_values(|| scan(lsn, reverse, pauses));
+                assert!(values <= 3, "{values} values at LSN {lsn}, reverse: {reverse}");
+            }
+        }
+    };
+    check_scans();
+    tree.flush_all().unwrap();
+    let values = peak_in_values(|| _ = tree.compact_all().unwrap());
+    assert!(values <= 12, "{values} values in a compaction");
+    check_scans();
 }

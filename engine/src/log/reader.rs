@@ -11,6 +11,7 @@ use super::{Shared, frame, lock};
 use crate::error::{Error, Result};
 use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{Record, RecordError};
+use crate::table::large_reads;
 
 /// Bytes read from a file at once.
 const READ_BYTES: usize = 256 << 10;
@@ -105,6 +106,7 @@ impl Reader {
                 Read::Nothing => return Ok(None),
                 Read::Found(pieces) => {
                     self.files = None;
+                    large_reads::reserve(pieces.shared_bytes())?;
                     Some(pieces.into_chunk())
                 }
                 Read::Elsewhere => match self.read_files(upto, max_bytes) {
@@ -240,6 +242,10 @@ impl Frames {
         let peeked = std::mem::take(&mut self.peeked);
         self.passed = self.passed.max(peeked.lsn);
         self.at += peeked.frame_len;
+        if self.at > READ_BYTES {
+            // An idle reader must not keep a large record.
+            (self.buf_at, self.buf, self.at) = (self.offset(), Vec::new(), 0);
+        }
     }
 
     /// Reads at least `need` bytes from the next frame on. Returns false if the segment ends before.
@@ -249,6 +255,7 @@ impl Frames {
         if need > room {
             return Ok(false);
         }
+        large_reads::reserve(need)?;
         // `need` may come from a damaged frame, but `room` limits it.
         let mut buf = vec![0; need.max(READ_BYTES).min(room)];
         let read = crate::fs::read_exact_at(&*self.segment.file, &mut buf, from);

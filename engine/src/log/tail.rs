@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::Chunk;
 use crate::lsn::Lsn;
+use crate::table::large_reads::LARGE_BYTES;
 
 const BLOCK_BYTES: usize = 64 << 10;
 /// Size limit until there is a first reader. This much stays in the processor's cache, which makes appending much
@@ -70,6 +71,11 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
+    /// Returns the number of bytes that are not copied yet.
+    pub(super) fn shared_bytes(&self) -> usize {
+        self.pieces.iter().map(|piece| if let Piece::Shared(_, range) = piece { range.len() } else { 0 }).sum()
+    }
+
     pub(super) fn into_chunk(self) -> Chunk {
         let mut bytes = Vec::new();
         for p in self.pieces {
@@ -115,20 +121,16 @@ impl Tail {
     /// `written`.
     pub(super) fn push(&mut self, lsn: Lsn, record: &[u8], written: Lsn) {
         if !self.open.bytes.is_empty() && self.open.bytes.len() + record.len() > BLOCK_BYTES {
-            let mut sealed = std::mem::take(&mut self.open);
-            // Free unused memory only if there is much of it, because shrinking copies the block.
-            if sealed.memory() > sealed.bytes.len() * 5 / 4 {
-                sealed.bytes.shrink_to_fit();
-                sealed.starts.shrink_to_fit();
-            }
-            self.sealed_bytes += sealed.memory();
-            self.blocks.push_back(Arc::new(sealed));
-            self.open.bytes.reserve(BLOCK_BYTES.min(self.bytes_max / 4));
+            self.seal();
         }
         // A block contains at most `BLOCK_BYTES` or a single record, so the offset fits into a `u32`.
         self.open.starts.push((lsn, self.open.bytes.len() as u32));
         self.open.bytes.extend_from_slice(record);
         self.last = lsn;
+        if record.len() > LARGE_BYTES {
+            // Readers copy the open block while they hold the lock.
+            self.seal();
+        }
         let bytes_max = if self.read { self.bytes_max } else { self.bytes_max.min(UNREAD_BYTES) };
         while self.bytes() > bytes_max {
             match self.blocks.front() {
@@ -140,6 +142,18 @@ impl Tail {
                 _ => return,
             }
         }
+    }
+
+    fn seal(&mut self) {
+        let mut sealed = std::mem::take(&mut self.open);
+        // Free unused memory only if there is much of it, because shrinking copies the block.
+        if sealed.memory() > sealed.bytes.len() * 5 / 4 {
+            sealed.bytes.shrink_to_fit();
+            sealed.starts.shrink_to_fit();
+        }
+        self.sealed_bytes += sealed.memory();
+        self.blocks.push_back(Arc::new(sealed));
+        self.open.bytes.reserve(BLOCK_BYTES.min(self.bytes_max / 4));
     }
 
     /// Whether all records from this LSN on are in memory.

@@ -14,6 +14,7 @@ use crate::batch::{Batch, Condition, Expect, Keyspace};
 use crate::error::{Error, Result};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::record::RecordError;
+use crate::table::budget;
 use crate::table::held::HeldReads;
 use crate::tree::{Found, Scan, View};
 use crate::value::Value;
@@ -181,7 +182,9 @@ impl Store {
         let mut run = |now, wait| {
             let Some(view) = self.newest(now, wait)? else { return Ok(None) };
             let newest = Newest { view, depends_on: Cell::default() };
-            decide(&newest).map(|result| Some((result, newest.depends_on.get())))
+            let result = decide(&newest)?;
+            // The caller repeats a transaction that has exceeded its budget, even if the function has ignored the error.
+            budget::spend(0).map(|()| Some((result, newest.depends_on.get())))
         };
         let mut held = HeldReads::default();
         let mut attempts = 0;
@@ -242,6 +245,7 @@ mod tests {
     use crate::clock::SimClock;
     use crate::fs::sim::{OpClass, SimFs};
     use crate::store::{Durability, Identity};
+    use crate::table::{Overrun, Prefetch, ReadBudget};
     use crate::{ClusterId, Env, Options, TimelineId};
 
     const KEYS: u8 = 200;
@@ -320,5 +324,29 @@ mod tests {
             assert_eq!(counted.unwrap().result, KEYS);
         }
         assert!(reads > 100 && locked > 400, "{reads} reads, {locked} steps with the lock");
+    }
+
+    #[test]
+    fn a_transaction_appends_only_within_its_budget_and_needs_no_disk_after_a_prefetch() {
+        let store = on_disk(&SimFs::new(1));
+        let mut batch = Batch::new();
+        batch.put(b"k", b"v").unwrap();
+        let attempt = |budget: ReadBudget, read: &dyn Fn(&View)| {
+            let ignoring_errors = |newest: &Newest| {
+                read(newest.view());
+                Ok((Some(&batch), ()))
+            };
+            budget.run(|| store.transact(WriteId::default(), Epoch(0), ignoring_errors).is_ok())
+        };
+        let get = |view: &View| drop(view.multi_get(Keyspace::USER, &[[7], [99]]));
+        let scan = |view: &View| _ = view.scan(Keyspace::USER, b"", b"", false).count();
+        let last = store.log().last().lsn;
+        assert!(matches!(attempt(ReadBudget::in_memory(100), &get), Err(Overrun::Disk(_))));
+        assert_eq!(attempt(ReadBudget::with_disk(100), &scan), Err(Overrun::Steps));
+        assert_eq!(store.log().last().lsn, last);
+
+        let mut prefetch = Prefetch::record(1 << 20, || get(&store.view()));
+        assert_eq!(prefetch.serve(|| attempt(ReadBudget::in_memory(100), &get)), Ok(true));
+        assert_eq!(store.log().last().lsn, last.next());
     }
 }

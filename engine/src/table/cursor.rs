@@ -10,11 +10,13 @@ use crate::error::Result;
 use crate::lsn::Lsn;
 
 use super::block::Block;
+use super::budget::{self, BYTES_PER_STEP};
 use super::cache::Caching;
 use super::format::BlockHandle;
 use super::index::Index;
+use super::large_reads::{self, LARGE_BYTES};
 use super::meta_cache::MetaBlockRef;
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{READ_AHEAD_BYTES, ReadAhead};
 use super::reader::Table;
 use super::{Bounds, EntryRef, held};
 
@@ -54,8 +56,11 @@ pub(crate) struct TableCursor {
     /// Blocks that were looked up in an unpinned index. The next one is the last element.
     ahead: Vec<BlockStep>,
     lookup_count: usize,
+    /// `None` also after [`TableCursor::unload`].
     block: Option<Arc<Block>>,
-    offset: u64,
+    place: BlockHandle,
+    /// The size of the current block in memory if it has a single entry, as the block of a large value does. Otherwise 0.
+    entry_bytes: usize,
     /// The remaining entries of `block` are `at..end`.
     at: usize,
     end: usize,
@@ -79,7 +84,8 @@ impl TableCursor {
             ahead: Vec::new(),
             lookup_count: if caching == Caching::Bypass { LOOKUP_BYPASS } else { LOOKUP_FIRST },
             block: None,
-            offset: 0,
+            place: BlockHandle::default(),
+            entry_bytes: 0,
             at: 0,
             end: 0,
             read_ahead: ReadAhead::default(),
@@ -103,8 +109,26 @@ impl TableCursor {
         if !self.valid {
             return None;
         }
-        let block = self.block.as_ref()?;
-        Some(EntryRef { key: &self.key, lsn: self.lsn, value: self.value.as_ref().map(|at| block.value(at)) })
+        let value = self.value.as_ref().zip(self.block.as_ref()).map(|(at, block)| block.value(at));
+        Some(EntryRef { key: &self.key, lsn: self.lsn, value })
+    }
+
+    /// Returns the memory that the current value needs, if it has a block of its own.
+    pub(crate) const fn value_bytes(&self) -> usize {
+        self.entry_bytes
+    }
+
+    /// Frees a value that has a block of its own. Only the key and the LSN of the entry are valid until [`TableCursor::reload`].
+    pub(crate) fn unload(&mut self) {
+        self.block.take_if(|block| block.len() == 1);
+    }
+
+    pub(crate) fn reload(&mut self) -> Result<()> {
+        if self.valid && self.block.is_none() {
+            large_reads::reserve(self.entry_bytes)?;
+            self.block = Some(self.table.block(self.place, self.caching)?);
+        }
+        Ok(())
     }
 
     /// Moves to the next entry. Returns false at the end.
@@ -126,7 +150,7 @@ impl TableCursor {
         };
         self.bounds = bounds;
         if let Some(block) = &self.block {
-            let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.offset, m))?;
+            let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.place.offset, m))?;
             (self.at, self.end) = if self.reverse { (self.at, slot.min(self.end)) } else { (slot, self.end) };
         }
         if self.at >= self.end {
@@ -136,7 +160,7 @@ impl TableCursor {
     }
 
     fn continue_at(&mut self, next: Next) {
-        (self.block, self.next_block) = (None, next);
+        (self.block, self.entry_bytes, self.next_block) = (None, 0, next);
         self.ahead.clear();
         self.read_ahead = ReadAhead::default();
         (self.at, self.end) = (0, 0);
@@ -150,7 +174,7 @@ impl TableCursor {
         }
         let Some(block) = &self.block else { return Ok(false) };
         let index = if self.reverse { self.end - 1 } else { self.at };
-        let entry = block.entry(index).map_err(|m| self.table.damaged(self.offset, m))?;
+        let entry = block.entry(index).map_err(|m| self.table.damaged(self.place.offset, m))?;
         self.key.truncate(block.prefix().len());
         entry.put_tail(&mut self.key);
         (self.lsn, self.value) = (entry.lsn, entry.value);
@@ -165,14 +189,21 @@ impl TableCursor {
     /// Loads the next block of the range. Returns false at the end.
     fn load(&mut self) -> Result<bool> {
         let Some(step) = self.next_step()? else { return Ok(false) };
+        // Drop the old block first, so that its memory can be reused.
+        let passed = self.block.take().map_or(0, |block| block.len());
         let block = self.fetch(step)?;
+        let bytes = block.weight() as usize;
+        self.entry_bytes = if block.len() == 1 { bytes } else { 0 };
+        budget::spend((passed + bytes.min(LARGE_BYTES) / BYTES_PER_STEP) as u64)?;
+        // The block may come from the cache, but the caller copies it.
+        large_reads::reserve(bytes)?;
         let damaged = |m| self.table.damaged(step.place.offset, m);
         let at = block.lower_bound(&self.bounds.low).map_err(damaged)?;
         let end = if step.last { block.lower_bound(&self.bounds.high).map_err(damaged)? } else { block.len() };
         (self.at, self.end) = (at, end);
         self.key.clear();
         self.key.extend_from_slice(block.prefix());
-        (self.block, self.offset) = (Some(block), step.place.offset);
+        (self.block, self.place) = (Some(block), step.place);
         Ok(true)
     }
 
@@ -243,7 +274,7 @@ impl TableCursor {
     fn fetch(&mut self, step: BlockStep) -> Result<Arc<Block>> {
         let place = step.place;
         let table = &self.table;
-        if self.reverse {
+        if self.reverse || place.len > READ_AHEAD_BYTES {
             return table.block(place, self.caching);
         }
         if self.caching == Caching::Keep
@@ -257,8 +288,6 @@ impl TableCursor {
             self.table.offer(place, &block);
             return Ok(block);
         }
-        // Drop the old block first, so that its memory can be reused.
-        self.block = None;
         let block = Arc::new(self.table.block_in(place, self.read_ahead.bytes())?);
         if self.caching == Caching::Keep {
             self.table.offer(place, &block);

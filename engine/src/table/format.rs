@@ -117,6 +117,11 @@ pub(super) fn take_block(c: &mut Cursor<'_>, id: u128, offset: u64, kind: BlockK
     }
 }
 
+/// Returns the length that the block at the start of `bytes` claims to have after decompression. It is not verified yet.
+pub(super) fn claimed_raw_len(bytes: &[u8]) -> usize {
+    bytes.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |len| u32::from_le_bytes(*len) as usize)
+}
+
 /// Splits the content of a section into blocks. An empty section has none.
 pub(super) fn section_parts(payload: &[u8]) -> impl Iterator<Item = &[u8]> {
     payload.chunks(SECTION_PART_BYTES)

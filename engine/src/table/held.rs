@@ -12,12 +12,20 @@ use std::path::{Path, PathBuf};
 /// Maximum number of bytes to keep. A transaction that reads more has to read the disk with the lock.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The bytes that a transaction has read from files.
+/// Bytes that were read from table files ahead of their use, possibly by several threads at once. Unlike a cache, this never loses any.
 #[derive(Debug, Default)]
-pub(crate) struct HeldReads {
+pub struct Prefetch {
     /// By file and offset.
     files: HashMap<PathBuf, HashMap<u64, Vec<u8>>>,
     bytes: usize,
+}
+
+/// The bytes that a transaction has read from files.
+#[derive(Debug, Default)]
+pub(crate) struct HeldReads {
+    kept: Prefetch,
+    /// Replaces [`BYTES_MAX`].
+    bytes_max: Option<usize>,
     may_read: bool,
     /// Whether a read was refused.
     missed: bool,
@@ -26,6 +34,49 @@ pub(crate) struct HeldReads {
 thread_local! {
     /// Set while this thread runs a transaction.
     static CURRENT: RefCell<Option<HeldReads>> = const { RefCell::new(None) };
+    /// Set while this thread is in [`Prefetch::serve`].
+    static SERVED: RefCell<Option<Prefetch>> = const { RefCell::new(None) };
+}
+
+impl Prefetch {
+    /// Runs a function that gets keys, and keeps up to `bytes_max` of what it reads from files.
+    #[must_use]
+    pub fn record(bytes_max: usize, read: impl FnOnce()) -> Self {
+        let mut held = HeldReads { bytes_max: Some(bytes_max), ..HeldReads::default() };
+        held.with_disk(read);
+        held.kept
+    }
+
+    /// Returns the number of bytes that were kept.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds what another thread has read.
+    pub fn extend(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        other.files.into_iter().for_each(|(path, reads)| self.files.entry(path).or_default().extend(reads));
+    }
+
+    /// Runs a function whose reads and transactions get these bytes without the disk.
+    pub fn serve<T>(&mut self, read: impl FnOnce() -> T) -> T {
+        struct Loan<'a>(&'a mut Prefetch);
+        impl Drop for Loan<'_> {
+            fn drop(&mut self) {
+                *self.0 = SERVED.take().unwrap_or_default();
+            }
+        }
+        SERVED.set(Some(std::mem::take(self)));
+        let _loan = Loan(self);
+        read()
+    }
+
+    /// Fills `out`, if exactly these bytes were read.
+    fn fill(&self, path: &Path, out: &mut [u8], offset: u64) -> bool {
+        let kept = self.files.get(path).and_then(|reads| reads.get(&offset)).filter(|bytes| bytes.len() == out.len());
+        kept.inspect(|bytes| out.copy_from_slice(bytes)).is_some()
+    }
 }
 
 /// Takes the reads back from the thread, even after a panic. Otherwise its next reads would be refused.
@@ -59,9 +110,7 @@ impl HeldReads {
 
     /// Fills `out` with bytes that were read before. Returns false if they must be read now.
     fn find(&mut self, path: &Path, out: &mut [u8], offset: u64) -> io::Result<bool> {
-        let held = self.files.get(path).and_then(|reads| reads.get(&offset)).filter(|bytes| bytes.len() == out.len());
-        if let Some(bytes) = held {
-            out.copy_from_slice(bytes);
+        if self.kept.fill(path, out, offset) {
             return Ok(true);
         }
         if self.may_read {
@@ -72,9 +121,9 @@ impl HeldReads {
     }
 
     fn keep(&mut self, path: &Path, bytes: &[u8], offset: u64) {
-        if self.bytes + bytes.len() <= BYTES_MAX {
-            self.bytes += bytes.len();
-            self.files.entry(path.to_owned()).or_default().insert(offset, bytes.to_vec());
+        if self.kept.bytes + bytes.len() <= self.bytes_max.unwrap_or(BYTES_MAX) {
+            self.kept.bytes += bytes.len();
+            self.kept.files.entry(path.to_owned()).or_default().insert(offset, bytes.to_vec());
         }
     }
 }
@@ -91,9 +140,10 @@ pub(super) fn read(
     offset: u64,
     from_file: impl FnOnce(&mut [u8]) -> io::Result<()>,
 ) -> io::Result<()> {
+    let is_served = SERVED.with_borrow(|served| served.as_ref().is_some_and(|served| served.fill(path, out, offset)));
     let find =
         |current: &mut Option<HeldReads>| current.as_mut().map_or(Ok(false), |held| held.find(path, out, offset));
-    if CURRENT.with_borrow_mut(find)? {
+    if is_served || CURRENT.with_borrow_mut(find)? {
         return Ok(());
     }
     from_file(out)?;

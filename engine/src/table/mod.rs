@@ -25,7 +25,7 @@ use superseded::Superseded;
 mod admission;
 pub(crate) mod block;
 mod block_builder;
-mod budget;
+pub(crate) mod budget;
 pub(crate) mod builder;
 pub(crate) mod cache;
 mod cache_key;
@@ -38,6 +38,7 @@ pub(crate) mod format;
 pub(crate) mod held;
 mod index;
 pub(crate) mod inspect;
+pub(crate) mod large_reads;
 mod last_buffer;
 mod meta_cache;
 pub(crate) mod read_ahead;
@@ -52,10 +53,12 @@ mod tests;
 pub(crate) mod times;
 pub(crate) mod verify;
 
-pub use budget::{NotInMemory, from_memory};
+pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
+pub use held::Prefetch;
+pub use large_reads::LargeReads;
 pub(crate) use tally::GetCounts;
 pub use verify::verify_table;
 

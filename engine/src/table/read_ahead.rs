@@ -97,10 +97,6 @@ impl ReadAhead {
 
     /// Returns a buffer for `len` bytes that start at file offset `at`.
     pub(super) fn buffer(&mut self, at: u64, len: usize) -> &mut [u8] {
-        // Release the memory of an unusually large block. A merge would otherwise keep that much for each input.
-        if len as u64 <= READ_AHEAD_BYTES && self.bytes.capacity() as u64 > READ_AHEAD_BYTES {
-            self.bytes = Vec::new();
-        }
         // Allocate exactly this much, because the memory is limited and counted.
         self.bytes.reserve_exact(len.saturating_sub(self.bytes.len()));
         self.bytes.resize(len, 0);
@@ -147,14 +143,6 @@ mod tests {
         run.failed(BlockHandle { offset: 5 << 20, len: 64 << 10 });
         let blocks: Vec<_> = (0..17).map(|n| wanted(&mut run, (5 << 20) + (n << 12), &cache)).collect();
         assert_eq!(blocks.iter().position(Option::is_some), Some(16), "{blocks:?}");
-    }
-
-    #[test]
-    fn the_memory_of_a_large_block_is_released() {
-        let mut run = ReadAhead::default();
-        assert_eq!(run.buffer(0, 16 << 20).len(), 16 << 20);
-        assert_eq!(run.buffer(16 << 20, 5000).len(), 5000);
-        assert!(run.bytes.capacity() as u64 <= READ_AHEAD_BYTES, "{} bytes", run.bytes.capacity());
     }
 
     #[test]

@@ -21,14 +21,14 @@ use super::cache::{BlockCache, Caching};
 use super::filter::{Filter, Probe, key_hash};
 use super::format::{
     BlockHandle, BlockKind, FOOTER_BYTES, FRAME_BYTES, Footer, FooterError, Origin, Properties, RAW_BYTES_MAX, VERSION,
-    decode_ranges, take_block, take_section,
+    claimed_raw_len, decode_ranges, take_block, take_section,
 };
 use super::index::Index;
 use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
 use super::tally::{Event, GetCounts};
 use super::times::Times;
-use super::{Hit, RangeDelete, budget, held, successor};
+use super::{Hit, RangeDelete, budget, held, large_reads, successor};
 
 /// Each call of [`Table::may_have`] justifies loading the filter of this many entries, which has about as many bytes.
 const ENTRIES_PER_QUESTION: u64 = 1024;
@@ -514,7 +514,9 @@ impl Table {
         let early = || damaged(Malformed("the file is too short"));
         let from = usize::try_from(place.offset.saturating_sub(run_at)).unwrap_or(usize::MAX);
         let bytes = run.get(from..).and_then(|b| b.get(..usize::try_from(place.len).unwrap_or(usize::MAX)));
-        let mut c = Cursor::new(bytes.ok_or_else(early)?);
+        let bytes = bytes.ok_or_else(early)?;
+        large_reads::reserve(claimed_raw_len(bytes))?;
+        let mut c = Cursor::new(bytes);
         let raw = take_block(&mut c, self.id, place.offset, BlockKind::Data).map_err(damaged)?;
         c.finish().map_err(damaged)?;
         Block::decode(raw).map_err(damaged)
@@ -601,8 +603,13 @@ impl RawTable<'_> {
             return Err(damaged(Malformed("block too long")));
         }
         let len = self.len_of(at)?;
+        large_reads::reserve(len)?;
         let take = |bytes: &mut [u8]| {
             self.read_into(bytes, at)?;
+            let raw_len = claimed_raw_len(bytes);
+            if raw_len > len {
+                large_reads::reserve(raw_len)?;
+            }
             let mut c = Cursor::new(bytes);
             let raw = take_block(&mut c, id, at.offset, kind).map_err(damaged)?;
             c.finish().map_err(damaged)?;

@@ -1,6 +1,9 @@
 //! Merges sorted sources: by key (ascending) and LSN (descending), or in exactly the opposite order.
 //!
 //! Entries are borrowed from their source. The merge returns all versions that its sources return, and ends after an error.
+//!
+//! Only the source of the current entry has a large value in memory. The others keep the key, and read the value again when it is their
+//! turn. So the memory of a merge does not grow with the number of tables times the size of their values.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -12,6 +15,7 @@ use crate::lsn::Lsn;
 use crate::table::cache::Caching;
 use crate::table::cursor::TableCursor;
 use crate::table::filter::key_hash;
+use crate::table::large_reads::LARGE_BYTES;
 use crate::table::reader::Table;
 use crate::table::superseded::Superseded;
 use crate::table::{
@@ -32,10 +36,40 @@ pub(crate) enum Source {
 impl Source {
     fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         match self {
-            Self::Memtable(m) => Ok(m.advance(skipped)),
+            Self::Memtable(m) => m.advance(skipped),
             Self::Table(t) => t.advance(),
             Self::Level(l) => l.advance(),
             Self::History(h) => h.advance(skipped),
+        }
+    }
+
+    /// Returns the memory of the current value if it can be unloaded, or else 0.
+    fn value_bytes(&self) -> usize {
+        match self {
+            Self::Memtable(m) => m.value_bytes(),
+            Self::History(HistoryCursor { hit: Some(_), hit_bytes, .. }) => *hit_bytes,
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.value_bytes(),
+            Self::Level(l) => l.current.as_ref().map_or(0, TableCursor::value_bytes),
+        }
+    }
+
+    /// Frees the current value if it has more than this many bytes.
+    fn unload_above(&mut self, bytes: usize) {
+        match self {
+            _ if self.value_bytes() <= bytes => {}
+            Self::Memtable(m) => m.unload(),
+            Self::History(HistoryCursor { hit: Some(hit), .. }) => *hit = Hit::copied(hit.lsn, None),
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.unload(),
+            Self::Level(l) => l.current.iter_mut().for_each(TableCursor::unload),
+        }
+    }
+
+    fn load(&mut self) -> Result<()> {
+        match self {
+            Self::Memtable(m) => m.load(),
+            Self::History(h) if h.hit.is_some() => h.reload_hit(),
+            Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.reload(),
+            Self::Level(l) => l.current.as_mut().map_or(Ok(()), TableCursor::reload),
         }
     }
 
@@ -105,11 +139,51 @@ pub(crate) struct Merge {
     primed: bool,
     /// Number of entries that the sources have stepped over without returning them.
     skipped: u64,
+    /// Maximum size of a value that a source keeps while it waits for its turn.
+    kept_bytes: usize,
+    /// Whether a source may lack its value. Merges of small values never set this, and skip the checks.
+    may_unload: bool,
 }
 
 impl Merge {
     pub(crate) const fn new(sources: Vec<Source>, reverse: bool) -> Self {
-        Self { sources, heads: Vec::new(), reverse, primed: false, skipped: 0 }
+        Self {
+            sources,
+            heads: Vec::new(),
+            reverse,
+            primed: false,
+            skipped: 0,
+            kept_bytes: LARGE_BYTES,
+            may_unload: false,
+        }
+    }
+
+    /// Lets the sources keep large values of about this many bytes together, so that fewer are read twice.
+    pub(crate) fn with_memory(self, bytes: usize) -> Self {
+        Self { kept_bytes: LARGE_BYTES.max(bytes / self.sources.len().max(1)), ..self }
+    }
+
+    /// Whether the merge has met a large value, or [`Merge::unload_above`] has freed one.
+    pub(crate) const fn may_unload(&self) -> bool {
+        self.may_unload
+    }
+
+    /// Whether the current value is large.
+    pub(crate) fn is_at_large_value(&self) -> bool {
+        self.first().is_some_and(|source| source.value_bytes() > LARGE_BYTES)
+    }
+
+    /// Frees all values with more than this many bytes. The current entry is invalid until [`Merge::load`] or the next step.
+    pub(crate) fn unload_above(&mut self, bytes: usize) {
+        for source in &mut self.sources {
+            self.may_unload |= source.value_bytes() > bytes;
+            source.unload_above(bytes);
+        }
+    }
+
+    /// Makes sure that the current entry has its value.
+    pub(crate) fn load(&mut self) -> Result<()> {
+        self.change_first(Source::load)
     }
 
     /// Returns the number of entries that the sources have stepped over without returning them.
@@ -171,6 +245,8 @@ impl Merge {
         let moved = if self.primed { self.step() } else { self.prime() };
         if moved.is_err() {
             self.heads.clear();
+        } else if self.may_unload {
+            self.load()?;
         }
         moved
     }
@@ -181,6 +257,8 @@ impl Merge {
         for (n, source) in self.sources.iter_mut().enumerate() {
             if source.advance(&mut self.skipped)? {
                 heads.push(SourceHead { head: head(source, self.reverse), source: n });
+                self.may_unload |= source.value_bytes() > LARGE_BYTES;
+                source.unload_above(self.kept_bytes);
             }
         }
         heads.sort_by(|a, b| self.order(b, a));
@@ -191,7 +269,9 @@ impl Merge {
     fn step(&mut self) -> Result<bool> {
         // With a single remaining source, no order has to be determined.
         if let [SourceHead { source: n, .. }] = self.heads.as_slice() {
-            let moved = self.sources.get_mut(*n).map_or(Ok(false), |source| source.advance(&mut self.skipped))?;
+            let Some(source) = self.sources.get_mut(*n) else { return Ok(false) };
+            let moved = source.advance(&mut self.skipped)?;
+            self.may_unload |= source.value_bytes() > LARGE_BYTES;
             if !moved {
                 self.heads.clear();
             }
@@ -202,6 +282,7 @@ impl Merge {
         if !source.advance(&mut self.skipped)? {
             return Ok(!self.heads.is_empty());
         }
+        self.may_unload |= source.value_bytes() > LARGE_BYTES;
         let moved = SourceHead { head: head(source, self.reverse), source: n };
         // The same source often has the next entry too, which one comparison shows.
         let at = match self.heads.last() {
@@ -210,6 +291,12 @@ impl Merge {
             }
             _ => self.heads.len(),
         };
+        if self.may_unload
+            && at < self.heads.len()
+            && let Some(source) = self.sources.get_mut(n)
+        {
+            source.unload_above(self.kept_bytes);
+        }
         self.heads.insert(at, moved);
         Ok(true)
     }
@@ -303,11 +390,13 @@ pub(crate) struct HistoryCursor {
     versions: u64,
     /// The current version, if a point read has found it. The table's cursor is beyond its key then.
     hit: Option<Hit>,
+    /// The length of its value, also while that is unloaded.
+    hit_bytes: usize,
 }
 
 impl HistoryCursor {
     pub(crate) const fn new(table: TableCursor, lsn: Option<Lsn>) -> Self {
-        Self { table, lsn, by: Lsn::ZERO, present: (false, 0), key: Vec::new(), versions: 0, hit: None }
+        Self { table, lsn, by: Lsn::ZERO, present: (false, 0), key: Vec::new(), versions: 0, hit: None, hit_bytes: 0 }
     }
 
     fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
@@ -337,10 +426,22 @@ impl HistoryCursor {
 
     /// Seeks to the next key, and returns whether a point read finds a version of the current one.
     fn finish_key(&mut self, lsn: Lsn) -> Result<bool> {
-        let (table, key) = (self.table.table(), &self.key);
-        self.hit = table.get_superseded(key, key_hash(key), lsn, &mut GetCounts::default())?;
-        self.table.seek(&if self.table.is_reverse() { key.clone() } else { successor(key) })?;
+        self.table.seek(&if self.table.is_reverse() { self.key.clone() } else { successor(&self.key) })?;
+        self.look_up(lsn)?;
         Ok(self.hit.is_some())
+    }
+
+    fn look_up(&mut self, lsn: Lsn) -> Result<()> {
+        self.hit = self.table.table().get_superseded(&self.key, key_hash(&self.key), lsn, &mut GetCounts::default())?;
+        self.hit_bytes = self.hit.as_ref().and_then(Hit::value).map_or(0, <[u8]>::len);
+        Ok(())
+    }
+
+    fn reload_hit(&mut self) -> Result<()> {
+        match &self.hit {
+            Some(hit) if hit.value().is_none() && self.hit_bytes > 0 => self.look_up(hit.lsn),
+            _ => Ok(()),
+        }
     }
 
     fn entry(&self) -> Option<EntryRef<'_>> {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
+use crate::table::budget::BYTES_PER_STEP;
+use crate::table::large_reads::{self, LARGE_BYTES};
 use crate::table::{EntryRef, RangeDelete};
 use crate::value::Value;
 
@@ -43,8 +45,8 @@ impl ReverseCandidate {
 
 /// A scan reports its wasted steps when it has this many, to the source that it is in at that moment.
 const WASTE_UNIT: u64 = 16;
-/// Reading this many bytes of a deleted value counts as another step.
-const VALUE_BYTES_PER_STEP: usize = 256;
+/// A scan that pauses keeps values up to this size, in bytes.
+const PAUSED_VALUE_BYTES: usize = 32 << 10;
 
 /// Counts the entries that a scan skips.
 #[derive(Debug, Default)]
@@ -58,7 +60,7 @@ struct SkipCounter {
 impl SkipCounter {
     /// Counts the bytes of a value that a delete hides.
     const fn record_deleted_value(&mut self, value: &[u8]) {
-        self.wasted += (value.len() / VALUE_BYTES_PER_STEP) as u64;
+        self.wasted += (value.len() / BYTES_PER_STEP) as u64;
     }
 
     /// Counts the current entry of the merge as a wasted step. It is a delete, or the range delete with this LSN covers it.
@@ -126,6 +128,27 @@ impl Scan {
         self.skipped.all + self.merge.skipped()
     }
 
+    /// Frees the large values that the scan holds. Call this before a long wait. The scan keeps its view and its position, and reads
+    /// again what it still needs.
+    pub fn pause(&mut self) {
+        self.held.envelope = Vec::new();
+        self.merge.unload_above(PAUSED_VALUE_BYTES);
+    }
+
+    /// Frees the value that was returned last if it is large, and lets other threads read theirs.
+    #[cold]
+    fn finish_value(&mut self) -> Result<()> {
+        self.held.envelope.clear();
+        self.held.envelope.shrink_to(PAUSED_VALUE_BYTES);
+        if !self.merge.is_at_large_value() {
+            large_reads::release();
+        } else if !self.ahead {
+            self.merge.unload_above(LARGE_BYTES);
+            large_reads::release();
+        }
+        if self.ahead { self.merge.load() } else { Ok(()) }
+    }
+
     /// Returns the key that [`Scan::next_entry`] has just returned.
     pub(crate) fn last_key(&self) -> &[u8] {
         self.key.get(1..).unwrap_or_default()
@@ -138,6 +161,9 @@ impl Scan {
     pub fn next_entry(&mut self) -> Result<Option<ScanEntry<'_>>> {
         if self.ended {
             return Ok(None);
+        }
+        if self.merge.may_unload() {
+            self.finish_value().inspect_err(|_| self.ended = true)?;
         }
         let moved = if self.reverse { self.backward() } else { self.forward() };
         self.ended = !matches!(moved, Ok(true));

@@ -11,6 +11,7 @@ use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::sim::{OpClass, SimFs};
 use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_engine::table::{Overrun, ReadBudget};
 use mainstay_engine::tree::{Tree, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Env, Lsn, Options, Position};
@@ -386,4 +387,37 @@ fn the_last_changes_of_a_key_cost_the_same_after_many_more() {
         Cost { bytes: 0, steps: tree.stats().cache_hits + tree.stats().cache_misses }
     });
     assert_similar("the last changes", costs);
+}
+
+#[test]
+fn a_budget_counts_the_entries_that_a_scan_cannot_see() {
+    let mut bench = Bench::new(1, FOREVER, 64 << 20);
+    bench.put("other", 8);
+    let check = |what: &str, view: View| {
+        for reverse in [false, true] {
+            let scan = |prefix: &[u8]| view.scan_prefix(Keyspace::USER, prefix, reverse);
+            let (budget, mut jobs) = (ReadBudget::with_disk(1_000), scan(b"job"));
+            assert_eq!(budget.run(|| jobs.next().is_none()), Err(Overrun::Steps), "{what}");
+            assert!(jobs.passed_over() < 2_500, "{what}: {} steps", jobs.passed_over());
+            assert_eq!(budget.run(|| scan(b"other").count()), Ok(1), "{what}");
+            assert_eq!(scan(b"job").count(), 0, "{what}");
+        }
+    };
+    (0..10_000).for_each(|n| bench.put(&format!("job{n}"), 8));
+    check("later keys in a memtable", bench.tree.view_at(Lsn(1)).unwrap());
+    bench.tree.flush_all().unwrap();
+    check("later keys in a table", bench.tree.view_at(Lsn(1)).unwrap());
+    (0..10_000).for_each(|n| bench.delete(&format!("job{n}")));
+    check("deletes in a memtable", bench.tree.view());
+    let deleted = bench.tree.applied().lsn;
+    bench.put("other", 8);
+    bench.put("other", 8);
+    bench.tree.flush_all().unwrap();
+    check("deletes in a table", bench.tree.view_at(deleted).unwrap());
+    bench.tree.compact_all().unwrap();
+    bench.put("other", 8);
+    assert_eq!(
+        ReadBudget::with_disk(1_000).run(|| bench.tree.view().scan(Keyspace::USER, b"", b"", false).count()),
+        Ok(1)
+    );
 }

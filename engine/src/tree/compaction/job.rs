@@ -32,6 +32,8 @@ use super::version_filter::VersionFilter;
 
 /// Maximum size of the commit timestamps in one history table, in bytes.
 const TIMES_BYTES: usize = 8 << 20;
+/// Memory for the next values of all inputs of a part, in bytes. Larger values are read twice.
+const WAITING_VALUES_BYTES: usize = 16 << 20;
 /// Number of keys to sample, in order to divide a merge into parts of similar size.
 const SAMPLES: u64 = 256;
 /// The parts may read ahead this fraction of the memory limit, or `AHEAD_LEAST` bytes if that is more.
@@ -208,5 +210,5 @@ fn merge(version: &Version, ids: &BTreeSet<u128>, bounds: &Arc<Bounds>) -> Merge
     for tables in sorted.iter().map(|l| picked(l)).filter(|t| !t.is_empty()) {
         sources.push(Source::Level(LevelCursor::new(&Arc::new(tables), Arc::clone(bounds), false, Caching::Bypass)));
     }
-    Merge::new(sources, false)
+    Merge::new(sources, false).with_memory(WAITING_VALUES_BYTES)
 }

@@ -1,11 +1,15 @@
 //! Iterates over a memtable while others read and write it.
 //!
-//! The cursor copies a limited number of entries while it holds the lock, and returns them without it.
+//! The cursor copies a limited number of entries while it holds the lock, and returns them without it. It copies a large value only
+//! in [`MemtableCursor::load`].
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::error::Result;
 use crate::lsn::Lsn;
+use crate::table::budget::{self, BYTES_PER_STEP};
+use crate::table::large_reads::{self, LARGE_BYTES};
 use crate::table::{Bounds, EntryRef, VERSIONS_BEFORE_SEEK, below_end};
 
 use super::Memtable;
@@ -24,6 +28,8 @@ const FIRST_ITEMS: usize = 8;
 struct Chunk {
     bytes: Vec<u8>,
     entries: Vec<(Range<usize>, Lsn, Option<Range<usize>>)>,
+    /// The length of the last entry's value if it is large, or else 0. Its range is at the end of `bytes`, or beyond it.
+    large_bytes: usize,
 }
 
 impl Chunk {
@@ -34,8 +40,21 @@ impl Chunk {
             start..self.bytes.len()
         };
         let key = copy(entry.key);
-        let value = entry.value.map(&mut copy);
+        let value = match entry.value {
+            Some(large) if large.len() > LARGE_BYTES => {
+                self.large_bytes = large.len();
+                Some(key.end..key.end + large.len())
+            }
+            small => small.map(copy),
+        };
         self.entries.push((key, entry.lsn, value));
+    }
+
+    fn unload(&mut self) {
+        if let Some((key, ..)) = self.entries.last().filter(|_| self.large_bytes > 0) {
+            self.bytes.truncate(key.end);
+            self.bytes.shrink_to_fit();
+        }
     }
 
     fn get(&self, index: usize) -> Option<EntryRef<'_>> {
@@ -103,19 +122,45 @@ impl MemtableCursor {
         self.chunk.get(self.next.checked_sub(1)?)
     }
 
-    /// Moves to the next entry. Returns false at the end. Adds the number of entries that it steps over to `skipped`.
-    pub(crate) fn advance(&mut self, skipped: &mut u64) -> bool {
+    /// Returns the length of the current value if it is large, or else 0.
+    pub(crate) const fn value_bytes(&self) -> usize {
+        if self.next == self.chunk.entries.len() { self.chunk.large_bytes } else { 0 }
+    }
+
+    /// Copies the current value if it is large. Until then, it is empty.
+    pub(crate) fn load(&mut self) -> Result<()> {
+        let is_missing = |entry: &EntryRef<'_>| entry.value.is_some_and(|value| value.len() < self.value_bytes());
+        let Some(EntryRef { key, lsn, .. }) = self.entry().filter(is_missing) else { return Ok(()) };
+        large_reads::reserve(self.value_bytes())?;
+        let inner = self.memtable.read();
+        let value = inner.find(key, lsn).and_then(|addr| inner.arena.entry(addr).value).unwrap_or_default();
+        debug_assert_eq!(value.len(), self.value_bytes());
+        self.chunk.bytes.extend_from_slice(value);
+        Ok(())
+    }
+
+    /// Frees what [`MemtableCursor::load`] has copied.
+    pub(crate) fn unload(&mut self) {
+        self.chunk.unload();
+    }
+
+    /// Moves to the next entry. Returns false at the end. Adds the number of entries that it steps over to `skipped`. Fails only if
+    /// the thread has exceeded its budget.
+    pub(crate) fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         while self.next >= self.chunk.entries.len() {
-            self.next = 0;
+            self.chunk.unload();
+            (self.next, self.chunk.large_bytes) = (0, 0);
             self.chunk.bytes.clear();
             self.chunk.entries.clear();
             if self.done {
-                return false;
+                return Ok(false);
             }
-            *skipped += self.fill();
+            let passed = self.fill();
+            *skipped += passed;
+            budget::spend(passed + (self.chunk.entries.len() + self.chunk.bytes.len() / BYTES_PER_STEP) as u64)?;
         }
         self.next += 1;
-        true
+        Ok(true)
     }
 
     /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
@@ -171,8 +216,8 @@ impl MemtableCursor {
             if let Some(Entry { key, lsn, value }) = newest {
                 self.chunk.push(EntryRef { key, lsn, value });
             }
-            if self.chunk.entries.len() >= self.items || visits >= CHUNK_VISITS || self.chunk.bytes.len() >= CHUNK_BYTES
-            {
+            let is_full = self.chunk.bytes.len() >= CHUNK_BYTES || self.chunk.large_bytes > 0;
+            if self.chunk.entries.len() >= self.items || visits >= CHUNK_VISITS || is_full {
                 let (key, lsn) = self.last.get_or_insert_default();
                 key.clear();
                 key.extend_from_slice(first.key);

@@ -19,7 +19,8 @@ impl Iterator for MemtableCursor {
     type Item = Item;
 
     fn next(&mut self) -> Option<Item> {
-        if self.advance(&mut 0) { self.entry().map(Item::of) } else { None }
+        self.advance(&mut 0).unwrap().then(|| self.load().unwrap())?;
+        self.entry().map(Item::of)
     }
 }
 
