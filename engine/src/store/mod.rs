@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 pub(crate) use decoders::decoders;
 pub use group::WriteGroup;
 pub use identity::Identity;
-pub use pace::{StallStats, Stalls};
+pub use pace::{SizeClass, StallStats, Stalls};
 pub use repair::ClosedStore;
 pub use scrub::{ScrubPass, ScrubStats};
 pub use session::WriteId;

@@ -1,11 +1,11 @@
 //! Slows writers down gradually when flush and compaction fall behind, long before writes would have to stop.
 //!
-//! All writers share one schedule, in which every byte takes a certain time. At pressure `p` (see `tree::pressure`),
-//! writers may write at `1 / p²` times the rate of the background work: four times its rate at a pressure of one
-//! half, and exactly its rate at one. Delays below a millisecond are accumulated, because sleeps are not that
-//! precise.
+//! Each write adds its bytes to a debt, which is paid off at the rate that `tree::pressure` allows. At pressure `p`, that is `1 / p²`
+//! times the rate of the background work, and less if level 0 keeps growing. No debt is forgiven, so the rate holds for any number of
+//! writers. Delays below a millisecond are accumulated, because sleeps are not that precise.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::Store;
@@ -13,10 +13,73 @@ use crate::tree::Cause;
 
 /// Shorter delays are accumulated.
 const MIN_DELAY: Duration = Duration::from_millis(1);
-/// Maximum delay caused by what other writers have written.
-const MAX_SHARED_DELAY: Duration = Duration::from_millis(100);
-/// Maximum delay of one write, however large its batch is.
+/// A writer that waits for its turn asks again after this time, because the rate may have risen.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum delay of a write that cannot be refused, however large its batch is.
 const MAX_DELAY: Duration = Duration::from_secs(1);
+
+/// Writes of similar size. Each class has its own debt and an equal share of the rate, so small writes do not wait for large ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SizeClass(usize);
+
+impl SizeClass {
+    /// The sizes from which a write belongs to the next class, in bytes.
+    const BOUNDS: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
+    /// Number of classes.
+    pub const COUNT: usize = Self::BOUNDS.len() + 1;
+
+    /// Returns the class of a write with this many bytes.
+    #[must_use]
+    pub fn of(bytes: usize) -> Self {
+        Self(Self::BOUNDS.partition_point(|bound| *bound <= bytes))
+    }
+
+    /// Returns a number below [`Self::COUNT`].
+    #[must_use]
+    pub const fn index(self) -> usize {
+        self.0
+    }
+}
+
+/// The bytes of each class that are not paid off.
+#[derive(Debug, Default)]
+struct Debts {
+    bytes: [f64; SizeClass::COUNT],
+    paid_at: Duration,
+    /// Bytes per second for all classes together.
+    rate: f64,
+}
+
+impl Debts {
+    fn classes(&self) -> f64 {
+        self.bytes.iter().filter(|bytes| **bytes > 0.0).count().max(1) as f64
+    }
+
+    /// Pays for the time since the last call. What is left over is lost: a pause does not allow a burst later.
+    fn pay(&mut self, now: Duration, rate: f64) {
+        let mut left = now.saturating_sub(self.paid_at).as_secs_f64() * rate;
+        (self.paid_at, self.rate) = (self.paid_at.max(now), rate);
+        // Each round divides what the classes with a small debt did not need.
+        for _ in 0..SizeClass::COUNT {
+            let share = left.max(0.0) / self.classes();
+            for bytes in &mut self.bytes {
+                left -= bytes.min(share);
+                *bytes -= bytes.min(share);
+            }
+        }
+    }
+
+    fn add(&mut self, bytes: usize) {
+        self.bytes[SizeClass::of(bytes).0] += bytes as f64;
+    }
+
+    /// Returns the time until the class of a write with this size has no debt, or zero if that is soon.
+    fn delay(&self, bytes: usize) -> Duration {
+        let own = self.bytes[SizeClass::of(bytes).0];
+        let delay = Duration::from_secs_f64(self.bytes.iter().map(|other| other.min(own)).sum::<f64>() / self.rate);
+        if delay < MIN_DELAY { Duration::ZERO } else { delay }
+    }
+}
 
 /// Delays of writers for one reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,8 +130,7 @@ impl Account {
 pub(super) struct Pace {
     /// Off without background threads, since a delay would not help then.
     on: AtomicBool,
-    /// When the bytes written so far are paid off, in nanoseconds of the monotonic clock.
-    paid_until_ns: AtomicU64,
+    debts: Mutex<Debts>,
     accounts: [Account; 4],
 }
 
@@ -92,34 +154,47 @@ impl Pace {
             stopped: stopped.stalls(),
         }
     }
-
-    /// Adds `cost` to the schedule and returns how long the writer has to wait. The schedule never reaches further
-    /// ahead than [`MAX_SHARED_DELAY`], or one large batch would delay the small writes after it.
-    fn schedule(&self, now: Duration, cost: Duration) -> Duration {
-        let ns = |d: Duration| u64::try_from(d.as_nanos()).unwrap_or(u64::MAX);
-        let now = ns(now);
-        let cost = ns(cost);
-        // Unused time is lost: a pause does not allow a burst later.
-        let add = |used: u64| Some(used.max(now).saturating_add(cost).min(now.saturating_add(ns(MAX_SHARED_DELAY))));
-        let before = self.paid_until_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).unwrap_or(now);
-        Duration::from_nanos(before.max(now).saturating_add(cost) - now)
-    }
 }
 
 impl Store {
     /// Returns how long the writer of this many bytes should wait before its next write, because flush and compaction
-    /// have fallen behind. Usually zero. The caller does the waiting.
+    /// have fallen behind. Usually zero, and at most a second. The caller does the waiting.
     pub fn pace(&self, bytes: usize) -> Duration {
+        self.delay(|debts| {
+            debts.add(bytes);
+            debts.delay(bytes).min(MAX_DELAY)
+        })
+    }
+
+    /// As [`Store::pace`], for a write that can be refused. Returns zero if it may be appended now, and only then counts it.
+    /// Otherwise, returns the time after which to ask again. The writers of a [`SizeClass`] should take turns.
+    pub fn try_pace(&self, bytes: usize) -> Duration {
+        self.delay(|debts| {
+            let delay = debts.delay(bytes);
+            if delay.is_zero() {
+                debts.add(bytes);
+            }
+            delay.min(RETRY_DELAY)
+        })
+    }
+
+    /// Whether writers are being slowed down.
+    #[must_use]
+    pub fn is_pacing(&self) -> bool {
+        self.pace.on.load(Ordering::Relaxed) && self.tree.slow().is_some()
+    }
+
+    fn delay(&self, decide: impl FnOnce(&mut Debts) -> Duration) -> Duration {
         if !self.pace.on.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
         let Some(slow) = self.tree.slow() else { return Duration::ZERO };
-        let cost = Duration::from_secs_f64(bytes as f64 * slow.by * slow.by / slow.rate.max(1) as f64);
-        let wait = self.pace.schedule(self.env.clock.monotonic(), cost);
-        if wait < MIN_DELAY {
-            return Duration::ZERO;
+        let mut debts = self.pace.debts.lock().unwrap_or_else(PoisonError::into_inner);
+        debts.pay(self.env.clock.monotonic(), slow.rate);
+        let wait = decide(&mut debts);
+        if wait.is_zero() {
+            return wait;
         }
-        let wait = wait.min(MAX_DELAY);
         let [flush, level0, levels, _] = &self.pace.accounts;
         match slow.cause {
             Cause::Flush => flush.add(wait),
@@ -239,6 +314,46 @@ mod tests {
         }
 
         #[test]
+        fn level_0_stays_bounded_beside_any_number_of_writers_and_a_lasting_backlog_is_reported() {
+            let Sim { store, clock, .. } = Sim::new(&Options { memtable_bytes: 128 << 10, ..Options::default() });
+            store.pace.enable();
+            let (random, mut most, mut written, mut was_reported) = (SeededRng::new(4), 0, 0, false);
+            for tick in 1..=1_200 {
+                for _ in (0..64).take_while(|_| store.try_pace(10_000).is_zero()) {
+                    let mut batch = Batch::new();
+                    batch.put(&random.next_u64().to_be_bytes(), &[7; 10_000]).unwrap();
+                    store.write(&batch, &[], Durability::Written).unwrap();
+                    while store.tree.flush_step().unwrap() == Progress::Worked {}
+                    written += 1;
+                }
+                // Compaction merges 2 MB per second.
+                (tick % 20 == 0).then(|| store.tree.compact_step().unwrap());
+                clock.advance(Duration::from_millis(25));
+                most = most.max(store.stats().tree.levels[0].tables);
+                was_reported |= store.tree.compaction_trouble().is_some_and(|text| text.contains("cannot keep up"));
+            }
+            assert!(most <= 40 && written > 1_000 && was_reported, "{most} tables, {written} writes, {was_reported}");
+            while store.maintain_step().unwrap() == Progress::Worked {}
+            assert_eq!((store.tree.compaction_trouble(), store.is_pacing()), (None, false));
+        }
+
+        #[test]
+        fn a_store_that_cannot_merge_only_warns() {
+            let sim = Sim::new(&Options::tiny());
+            for _ in 0..24 {
+                sim.put(0, &SeededRng::new(5));
+                sim.store.tree().flush_all().unwrap();
+            }
+            sim.store.pace.enable();
+            assert!(sim.store.is_pacing());
+            sim.fs.set_capacity(0);
+            while matches!(sim.store.tree.compact_step(), Ok(Progress::Worked)) {}
+            assert_eq!([(); 2].map(|()| sim.store.try_pace(1 << 20)), [Duration::ZERO; 2]);
+            sim.clock.advance(Duration::from_secs(10));
+            assert!(sim.store.tree.compaction_trouble().is_some_and(|text| text.contains("cannot merge")));
+        }
+
+        #[test]
         fn stopped_writers_are_counted_with_their_delay() {
             let sim = Sim::new(&Options::tiny());
             for round in 1..=2 {
@@ -288,7 +403,7 @@ mod tests {
         // `submit` does not delay the caller: the completion comes later instead.
         let store = std::sync::Arc::new(store);
         let mut completer = store.completer();
-        let submit = || store.submit(Batch::new().put(b"k", b"v").unwrap(), &[], Durability::Buffered).unwrap();
+        let submit = || store.submit(Batch::new().put(b"k", &[7; 100]).unwrap(), &[], Durability::Buffered).unwrap();
         let first = submit();
         assert!(first.outcome().is_none());
         assert_eq!(completer.step(), Progress::Worked);
@@ -301,23 +416,25 @@ mod tests {
         assert_eq!(store.pace(1 << 20), Duration::ZERO);
     }
 
-    #[test]
-    fn writers_share_one_schedule_and_a_pause_allows_no_burst() {
-        let pace = Pace::default();
-        let ms = Duration::from_millis;
-        assert_eq!(pace.schedule(ms(1000), ms(4)), ms(4));
-        assert_eq!(pace.schedule(ms(1001), ms(4)), ms(7));
-        assert_eq!(pace.schedule(ms(1008), ms(4)), ms(4));
-        assert_eq!(pace.schedule(ms(9000), ms(4)), ms(4));
+    /// Adds a write at a rate of 1,000 bytes per millisecond, and returns its delay in milliseconds.
+    fn write_at(debts: &mut Debts, now_ms: u64, bytes: usize) -> u64 {
+        debts.pay(Duration::from_millis(now_ms), 1e6);
+        debts.add(bytes);
+        (debts.delay(bytes).as_secs_f64() * 1e3).round() as u64
     }
 
     #[test]
-    fn a_large_batch_does_not_delay_later_writes_for_long() {
-        let pace = Pace::default();
-        let ms = Duration::from_millis;
-        assert_eq!(pace.schedule(ms(1000), ms(60_000)), ms(60_000));
-        let wait = pace.schedule(ms(1010), ms(1));
-        assert!(wait <= MAX_SHARED_DELAY + ms(1), "{wait:?}");
-        assert_eq!(pace.schedule(ms(1200), ms(1)), ms(1));
+    fn writers_share_one_debt_and_a_pause_allows_no_burst() {
+        let mut debts = Debts::default();
+        assert_eq!([1000, 1001, 1008, 9000].map(|now| write_at(&mut debts, now, 4000)), [4, 7, 4, 4]);
+        assert_eq!([9000; 99].map(|now| write_at(&mut debts, now, 4000)).last(), Some(&400));
+    }
+
+    #[test]
+    fn a_large_batch_does_not_delay_small_writes_for_long() {
+        let mut debts = Debts::default();
+        assert_eq!(write_at(&mut debts, 1000, 16_000_000), 16_000);
+        assert_eq!([1010, 1200].map(|now| write_at(&mut debts, now, 1000)), [2, 2]);
+        assert_eq!(write_at(&mut debts, 2000, 2_000_000), 17_002);
     }
 }

@@ -561,7 +561,7 @@ impl Tree {
         // only readers still use count too.
         let memtables = version.memtables().count().max(2);
         self.cache.set_share(self.options.table_memory_bytes(memtables, self.held_memtable_bytes()));
-        self.pressure.measure(&version, &self.options);
+        self.pressure.measure(&version, &self.options, self.env.clock.monotonic());
     }
 
     fn random_id(env: &Env) -> u128 {

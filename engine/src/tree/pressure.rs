@@ -3,13 +3,14 @@
 //! The measures depend on sizes that change little when a job starts or ends, so that the speed of writers changes
 //! gradually.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::Tree;
 use super::compaction::layout::{Candidate, Targets, flushes};
 use super::manifest::LEVELS;
 use super::version::Version;
+use super::{Tree, lock};
 use crate::limits::Options;
 
 /// Writers are slowed down when level 0 has this many times the number of flushes that triggers a compaction.
@@ -23,6 +24,10 @@ const DEBT_FULL: f64 = 20.0;
 const MAX: f64 = 2.0;
 /// Assumed speed of flush and compaction in bytes per second, until it is measured.
 const RATE: u64 = 32 << 20;
+/// Writers never get fewer bytes per second. So small writes continue after a failover to a replica with a large backlog.
+const WRITE_RATE_MIN: f64 = 65_536.0;
+/// Compaction needs attention if it has not caught up this long after a measure has reached 1.
+const BEHIND_MAX: Duration = Duration::from_secs(10);
 
 /// Why writers are slowed down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +46,8 @@ pub(crate) struct Slow {
     pub(crate) cause: Cause,
     /// Greater than 0 and at most 2. At 1, writers should be as fast as the background work.
     pub(crate) by: f64,
-    /// Speed of the background work in bytes per second.
-    pub(crate) rate: u64,
+    /// Bytes per second that all writers together may write.
+    pub(crate) rate: f64,
 }
 
 /// The measures, updated with every new version. `level0` and `levels` are in thousandths.
@@ -53,6 +58,10 @@ pub(super) struct Pressure {
     levels: AtomicU64,
     flush_rate: AtomicU64,
     merge_rate: AtomicU64,
+    /// Whether compaction has found nothing that it can do about its backlog.
+    is_blocked: AtomicBool,
+    /// When a measure of compaction has reached 1, until both are 0 again.
+    behind_since: Mutex<Option<Duration>>,
 }
 
 fn part(now: f64, from: f64, full: f64) -> u64 {
@@ -67,7 +76,7 @@ fn observe(rate: &AtomicU64, bytes: u64, took: Duration) {
 }
 
 impl Pressure {
-    pub(super) fn measure(&self, version: &Version, options: &Options) {
+    pub(super) fn measure(&self, version: &Version, options: &Options, now: Duration) {
         self.frozen.store(version.frozen.len() as u64, Ordering::Relaxed);
         let trigger = options.level0_tables.max(1) as f64;
         let [level0, ..] = &version.levels;
@@ -80,6 +89,21 @@ impl Pressure {
         let debt: u64 = (1..LEVELS - 1).map(over).sum();
         let full = trigger * options.memtable_bytes as f64;
         self.levels.store(part(debt as f64 / full, DEBT_FROM, DEBT_FULL), Ordering::Relaxed);
+        let mut since = lock(&self.behind_since);
+        match self.backlog() {
+            0 => *since = None,
+            1000.. => *since = since.or(Some(now)),
+            _ => {}
+        }
+    }
+
+    fn backlog(&self) -> u64 {
+        self.level0.load(Ordering::Relaxed).max(self.levels.load(Ordering::Relaxed))
+    }
+
+    /// Notes whether the last step of compaction has done or left any work.
+    pub(super) fn set_compacting(&self, is_compacting: bool) {
+        self.is_blocked.store(!is_compacting && self.backlog() > 0, Ordering::Relaxed);
     }
 
     pub(super) fn flushed(&self, bytes: u64, took: Duration) {
@@ -101,13 +125,37 @@ impl Tree {
         // While only one memtable is being flushed, there is no reason to slow down.
         let frozen = load(&p.frozen);
         let flush = if frozen >= 2 { self.unflushed_part(frozen) } else { 0 };
-        let level0 = load(&p.level0);
-        let levels = load(&p.levels);
+        let (mut level0, mut levels) = (load(&p.level0), load(&p.levels));
+        if level0.max(levels) > 0 && self.cannot_merge() {
+            // Waiting would not help.
+            (level0, levels) = (0, 0);
+        }
         let (by, cause) = [(flush, Cause::Flush), (level0, Cause::Level0), (levels, Cause::Levels)]
             .into_iter()
-            .max_by_key(|(by, _)| *by)?;
+            .max_by_key(|(by, _)| *by)
+            .filter(|(by, _)| *by > 0)?;
         let rate = if cause == Cause::Flush { rate(&p.flush_rate) } else { rate(&p.merge_rate) };
-        (by > 0).then(|| Slow { cause, by: by as f64 / 1e3, rate })
+        let by = by as f64 / 1e3;
+        // The measured speed can be far too high, because it leaves out the merges of deeper levels. This bounds level 0 anyway.
+        let brake = (MAX - level0 as f64 / 1e3).min(1.0);
+        Some(Slow { cause, by, rate: (rate as f64 * brake / (by * by)).max(WRITE_RATE_MIN) })
+    }
+
+    fn cannot_merge(&self) -> bool {
+        self.pressure.is_blocked.load(Ordering::Relaxed) || self.merge_file.waits()
+    }
+
+    /// Describes a backlog of compaction that has lasted, for an operator.
+    #[must_use]
+    pub fn compaction_trouble(&self) -> Option<String> {
+        let since = (*lock(&self.pressure.behind_since))?;
+        let tables = self.published.with(|version| version.levels[0].len());
+        let effect = match self.cannot_merge() {
+            true => "cannot merge its backlog, so reads get slower",
+            false => "cannot keep up with the writes, so reads get slower and a primary holds back writes",
+        };
+        (self.env.clock.monotonic().saturating_sub(since) >= BEHIND_MAX)
+            .then(|| format!("compaction {effect} (tables in level 0: {tables})"))
     }
 
     /// Returns 0 if half of the possible memtables are full, and 1000 if all are.

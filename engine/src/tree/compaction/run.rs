@@ -92,7 +92,9 @@ impl Tree {
 
     /// Does a step of about this many bytes.
     pub(in crate::tree) fn compact(&self, idle: bool, bytes: usize) -> Result<Progress> {
-        self.start_or_continue(idle, bytes).inspect_err(|e| self.merge_file.refused(e))
+        let progress = self.start_or_continue(idle, bytes).inspect_err(|e| self.merge_file.refused(e));
+        self.pressure.set_compacting(matches!(progress, Ok(Progress::Worked)) || self.merging().0);
+        progress
     }
 
     fn start_or_continue(&self, idle: bool, bytes: usize) -> Result<Progress> {

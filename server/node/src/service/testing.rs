@@ -94,7 +94,7 @@ pub(crate) struct TestService {
     pub(crate) host: Host,
     pub(crate) fs: Arc<SimFs>,
     _stop: DropGuard,
-    _workers: Workers,
+    pub(crate) workers: Option<Workers>,
 }
 
 impl TestService {
@@ -133,10 +133,10 @@ impl TestService {
         let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());
         tokio::spawn(Arc::clone(&driver).run(stop.clone()));
         drop(soon("a primary", driver.role().wait_for(|view| view.role == RoleName::Primary)).await.unwrap());
-        let _workers = driver.store().unwrap().start_workers().unwrap();
+        let workers = Some(driver.store().unwrap().start_workers().unwrap());
         let host = lone_host(env);
         let service = Service::new(&config, Arc::clone(&driver), Watermark::default(), host.events.clone());
-        let this = Self { service, driver, config, host, fs, _stop: stop.drop_guard(), _workers };
+        let this = Self { service, driver, config, host, fs, _stop: stop.drop_guard(), workers };
         this.put(Vec::from_iter((0..COLD_KEYS).map(cold))).await;
         this.driver.store().unwrap().tree().flush_all().unwrap();
         this.put(vec![HOT.to_owned()]).await;

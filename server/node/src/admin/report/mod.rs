@@ -255,7 +255,11 @@ fn trouble(store: &Store, damaged: &[String]) -> Option<String> {
         let first = store.scrub_unread().into_iter().next()?;
         Some(format!("the scrub could not read all files, and the next pass tries again: {first}"))
     };
-    damage(damaged).or_else(|| store.space().trouble()).or_else(|| store.open_files().trouble()).or_else(unread)
+    damage(damaged)
+        .or_else(|| store.space().trouble())
+        .or_else(|| store.open_files().trouble())
+        .or_else(unread)
+        .or_else(|| store.tree().compaction_trouble())
 }
 
 /// Describes the damage that reads, compaction and the scrub have found.

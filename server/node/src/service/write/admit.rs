@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
-use mainstay_engine::store::{Store, WriteId};
+use mainstay_engine::store::{SizeClass, Store, WriteId};
 use mainstay_replication::driver::RoleName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -29,8 +29,8 @@ const WRITE_KIB_MIN: usize = 16;
 const ARCHIVE_WAITS_MAX: usize = 4096;
 /// Maximum time that a write waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time that the replicas or the archive hold back a write. Clients wait longer by default, so they learn that nothing
-/// was written.
+/// Maximum time that compaction, the replicas or the archive hold back a write. Clients wait longer by default, so they learn that
+/// nothing was written.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
 /// What the archive can do for writes.
@@ -68,14 +68,18 @@ pub enum Source {
     Client,
     /// A link pulls keys from another cluster. That is how a joining cluster gets its data, and a link limits its own memory.
     Link,
-    /// An operator changes users. This does not wait for the archive: it must always be possible to revoke a token.
+    /// An operator changes users. This waits neither for compaction nor for the archive: it must always be possible to revoke a token.
     Users,
-    /// A change of a lease, a link or a revision. It waits for its commit anyway, so neither `max_lag` nor the archive holds it
-    /// back: a client must be able to release its lock.
+    /// A change of a lease, a link or a revision. It waits for its commit anyway, so nothing holds it back:
+    /// a client must be able to release its lock.
     Control,
 }
 
 impl Source {
+    const fn waits_for_compaction(self) -> bool {
+        matches!(self, Self::Client | Self::Link)
+    }
+
     const fn waits_for_replicas(self) -> bool {
         !matches!(self, Self::Control)
     }
@@ -94,6 +98,8 @@ pub struct Demand {
     /// Whether the client wants to wait until the write is archived.
     pub(super) needs_archive: bool,
     pub(super) is_empty: bool,
+    /// Compaction may delay such a write, but never refuses it.
+    pub(crate) only_deletes: bool,
     pub(super) id: WriteId,
 }
 
@@ -107,7 +113,15 @@ impl Demand {
     /// Describes a write of about this many bytes. It is not executed after the deadline.
     #[must_use]
     pub fn new(source: Source, bytes: usize, deadline: Instant) -> Self {
-        Self { source, bytes, deadline, needs_archive: false, is_empty: false, id: WriteId::default() }
+        Self {
+            source,
+            bytes,
+            deadline,
+            needs_archive: false,
+            is_empty: false,
+            only_deletes: false,
+            id: WriteId::default(),
+        }
     }
 }
 
@@ -134,6 +148,8 @@ pub(in crate::service) struct Limits {
     /// One permit for each KiB of unacknowledged writes.
     memory: Arc<Semaphore>,
     archive_waits: Arc<Semaphore>,
+    /// The writes that wait for compaction, in the order of their arrival.
+    queues: [tokio::sync::Mutex<()>; SizeClass::COUNT],
     archiving: Mutex<Archiving>,
     /// Whether the repository has a base backup from which a restore reaches what this node archives.
     pub(super) has_base: watch::Sender<bool>,
@@ -150,6 +166,7 @@ impl Limits {
         Self {
             memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
             archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
+            queues: Default::default(),
             archiving: Mutex::new(Archiving::Off),
             has_base: watch::Sender::new(false),
             backlog: Mutex::default(),
@@ -207,23 +224,28 @@ impl Service {
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
     pub(crate) async fn admit(&self, demands: &[Demand]) -> Vec<Result<Admitted<'_>, Failure>> {
-        let reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand)).collect();
+        let mut reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        let bytes = |applies: fn(Source) -> bool| -> usize {
-            demands.iter().zip(&reserved).filter(|(d, r)| r.is_ok() && applies(d.source)).map(|(d, _)| d.bytes).sum()
-        };
         let ready = async {
-            let (store, epoch) = self.until_writable().await?;
+            let (store, mut epoch) = self.until_writable().await?;
             if demands.iter().any(|demand| demand.source == Source::Client) {
                 self.stamps.until_started(store).await?;
             }
-            // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
-            let delay = store.pace(bytes(|_| true));
-            if !delay.is_zero() {
-                sleep(delay).await;
+            if store.is_pacing() {
+                Box::pin(self.until_compaction_allows(store, demands, &mut reserved)).await;
+                // A switchover may have begun meanwhile.
+                epoch = self.until_writable().await?.1;
             }
+            let bytes = |applies: fn(Source) -> bool| -> usize {
+                demands
+                    .iter()
+                    .zip(&reserved)
+                    .filter(|(d, r)| r.is_ok() && applies(d.source))
+                    .map(|(d, _)| d.bytes)
+                    .sum()
+            };
             self.until_replicas_allow(epoch, bytes(Source::waits_for_replicas)).await?;
             self.until_archive_allows(store, epoch, bytes(Source::waits_for_archive)).await?;
             Ok((store, epoch))
@@ -267,6 +289,39 @@ impl Service {
         Ok((store, epoch))
     }
 
+    /// Waits until flush and compaction have room for these writes. Refuses those that add data if that takes too long.
+    async fn until_compaction_allows(
+        &self,
+        store: &Store,
+        demands: &[Demand],
+        reserved: &mut [Result<Permits, Failure>],
+    ) {
+        let paced = demands.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
+        let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(demand, _)| demand.only_deletes);
+        let [deleted, bytes] = [&deletes, &puts].map(|writes| writes.iter().map(|(demand, _)| demand.bytes).sum());
+        let end = puts.iter().map(|(demand, _)| demand.deadline).max().map(|last| last.min(Instant::now() + HOLD_MAX));
+        let pause = async |delay: Duration| {
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            delay
+        };
+        if deleted > 0 {
+            pause(store.pace(deleted)).await;
+        }
+        let turn = async {
+            let _first = self.limits.queues[SizeClass::of(bytes).index()].lock().await;
+            while !pause(store.try_pace(bytes)).await.is_zero() {}
+        };
+        if let Some(end) = end
+            && timeout_at(end, turn).await.is_err()
+        {
+            let text =
+                "clients write faster than this node can compact its tables; try again later, or write more slowly";
+            puts.into_iter().for_each(|(_, permits)| *permits = Err(overloaded(text)));
+        }
+    }
+
     /// Waits while the replicas are `max_lag` behind.
     async fn until_replicas_allow(&self, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
         if bytes == 0 || !self.driver.holds_writes() {
@@ -308,5 +363,37 @@ impl Service {
                 return Err(overloaded(text));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_engine::Durability;
+    use mainstay_engine::batch::Batch;
+    use mainstay_engine::exec::Progress;
+
+    use super::*;
+    use crate::service::deadline;
+    use crate::service::testing::TestService;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backlog_of_compaction_refuses_large_puts_but_no_delete_and_no_lease() {
+        let mut node = TestService::start().await;
+        node.workers.take();
+        let store = node.driver.store().unwrap();
+        for _ in 0..40 {
+            store.write(Batch::new().put(b"k", b"v").unwrap(), &[], Durability::Synced).unwrap();
+            store.tree().flush_all().unwrap();
+        }
+        let refusals = async |demands: &[Demand]| {
+            Vec::from_iter(node.service.admit(demands).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))))
+        };
+        let [small, large] = [100, 16 << 20].map(|bytes| Demand::new(Source::Client, bytes, deadline(None)));
+        assert_eq!(refusals(&[large]).await, [None]);
+        let together = [large, Demand { only_deletes: true, ..large }, Demand::control()];
+        assert_eq!(refusals(&together).await, [Some((Code::Overloaded, Class::NotExecuted)), None, None]);
+        assert_eq!(refusals(&[small]).await, [None]);
+        while store.maintain_step().unwrap() == Progress::Worked {}
+        assert_eq!(refusals(&[large]).await, [None]);
     }
 }

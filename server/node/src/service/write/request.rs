@@ -104,6 +104,7 @@ pub(super) struct Results {
 #[derive(Debug)]
 pub struct Write {
     source: Source,
+    only_deletes: bool,
     pub(in crate::service) batch: Batch,
     pub(in crate::service) conditions: Vec<Condition>,
     /// The numbers to increment, and by how much.
@@ -131,6 +132,7 @@ impl Write {
     pub fn new(conditions: Vec<Condition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
         let mut write = Self {
             source: Source::Client,
+            only_deletes: true,
             batch: Batch::new(),
             conditions: Vec::new(),
             increments: Vec::new(),
@@ -216,6 +218,7 @@ impl Write {
         let mut demand = Demand::new(self.source, bytes, self.deadline);
         demand.needs_archive = self.ack == Ack::Archived;
         demand.is_empty = self.batch.is_empty() && !self.has_results();
+        demand.only_deletes = self.only_deletes;
         demand.id = self.id;
         demand
     }
@@ -234,6 +237,7 @@ impl Write {
             Operation::Delete(key) => self.note(b'd', key, b""),
             Operation::DeleteRange(start, end) => self.note(b'r', start, end),
         }
+        self.only_deletes &= matches!(op, Operation::Delete(_) | Operation::DeleteRange(..));
         let after = |ttl: Duration| CommitTs(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
         let added = match op {
             Operation::Put(key, data, ttl) => {

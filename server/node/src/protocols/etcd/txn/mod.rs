@@ -75,7 +75,8 @@ impl Etcd {
                 .chain(uses.leases.iter().copied().map(Keys::Lease)),
         )?;
         let answers = self.service().answers();
-        let demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
+        let mut demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
+        demand.only_deletes = uses.writes.iter().all(|write| matches!(write, check::Write::Delete(_)));
         let mut may_be_behind = true;
         let decided = loop {
             let mut lacks_memory = false;
