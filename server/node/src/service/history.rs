@@ -68,7 +68,7 @@ impl Service {
     pub async fn history(&self, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Failure> {
         let (view, _) = self.view(ReadAt::default()).await?;
         self.answers.until_few().await;
-        block_in_place(|| read(&view, start, end, selection)).map_err(|e| self.read_failed(e))
+        block_in_place(|| self.large_reads.run(|| read(&view, start, end, selection))).map_err(|e| self.read_failed(e))
     }
 }
 

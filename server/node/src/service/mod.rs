@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::log::Slot;
+use mainstay_engine::table::LargeReads;
 use mainstay_engine::watermark::{Closed, Watermark};
 use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
@@ -57,6 +58,10 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
 const SCANS_MAX: usize = 256;
+/// Maximum number of requests that read on a thread because they need too many steps for an async worker.
+const LONG_READS_MAX: usize = 8;
+/// One read at a time may load a large value for each this many bytes of the memory limit. It needs up to three copies.
+const MEMORY_PER_LARGE_READ: u64 = 128 << 20;
 
 /// Serves client operations on one node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -83,7 +88,10 @@ pub struct Parts {
     range_deletes: Mutex<write::RangeDeletes>,
     leases: Arc<lease::Timers>,
     scans: Arc<Semaphore>,
-    disk_reads: Arc<Semaphore>,
+    readers: read::Readers,
+    /// Every long read runs within these permits.
+    pub(crate) large_reads: LargeReads,
+    fetchers: write::Fetchers,
     arrivals: Arrivals,
     answers: ReplyBudget,
     streams: ReplyBudget,
@@ -112,7 +120,9 @@ impl Service {
             range_deletes: Mutex::default(),
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            readers: read::Readers::new(LONG_READS_MAX),
+            large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),
+            fetchers: write::Fetchers::default(),
             arrivals: Arrivals::new(memory_limit),
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.

@@ -14,9 +14,10 @@ use mainstay_replication::driver::{
 };
 use mainstay_replication::rule::NodeId;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Demand, Failure, ReadAt, Service, Source, deadline};
+use super::{Demand, Failure, Operation, Outcome, ReadAt, Service, Source, Write, deadline};
 use crate::config::{Config, Layers};
 use crate::host::{BackupProgress, Host, Identified, Peers, RealBuckets, Unidentified};
 
@@ -143,6 +144,14 @@ impl TestService {
         // This loads the index and the filter of the table.
         this.service.get(&[cold(0)], ReadAt::default()).await.unwrap();
         this
+    }
+
+    /// Executes a write of a client in a task of its own.
+    pub(crate) fn write<'a>(&self, operations: impl IntoIterator<Item = Operation<'a>>) -> JoinHandle<Outcome> {
+        let mut write = Write::new(Vec::new(), super::Ack::Committed, deadline(Some(TIMEOUT)), Default::default());
+        operations.into_iter().for_each(|operation| write.add(operation, self.service.now()).unwrap());
+        let service = self.service.clone();
+        tokio::spawn(async move { service.write(write).await })
     }
 
     async fn put(&self, keys: Vec<String>) {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_engine::Lsn;
-use mainstay_engine::table::from_memory;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::{RangeRequest, RangeResponse};
 use mainstay_tasks::blocking;
@@ -141,7 +140,7 @@ impl Etcd {
             return Err(Error::FutureRevision);
         }
         if request.revision > 0 {
-            view = self.view_at(request.revision)?;
+            view = self.read_small(&request.revision, |etcd, revision| etcd.view_at(*revision)).await?;
         } else if let Span::Between(start, end) = span {
             self.service().check_whole_range(&view, at, start, end)?;
         }
@@ -209,18 +208,14 @@ impl Etcd {
         Ok((RangeResponse { header: self.header(newest), ..response }, None))
     }
 
-    /// Runs a short read: on this thread, unless it has to wait for the disk.
+    /// Runs a short read: on this thread, unless it has to wait for the disk or passes many invisible keys.
     pub(super) async fn read_small<I: Clone + Send + 'static, T: Send + 'static>(
         &self,
         input: &I,
         read: impl Fn(&Self, &I) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let missed = match from_memory(|| read(self, input)) {
-            Ok(result) => return result,
-            Err(missed) => missed,
-        };
-        let (etcd, input) = (self.clone(), input.clone());
-        Box::pin(self.service().read_from_disk(missed, move || read(&etcd, &input))).await?
+        let etcd = self.clone();
+        self.service().run_read(input, move |_, input| read(&etcd, input)).await?
     }
 
     /// Runs a long read on a thread of its own, as soon as there are a place and memory for its answer.
@@ -235,7 +230,7 @@ impl Etcd {
         blocking(move || {
             // The read continues if the client cancels the call.
             let _place = place;
-            Ok::<_, Failure>(read(&etcd))
+            Ok::<_, Failure>(etcd.service().large_reads.run(|| read(&etcd)))
         })
         .await?
     }

@@ -1,43 +1,101 @@
-//! Runs the short reads that have to wait for the disk.
+//! Moves reads off the async workers if they wait for the disk or take long.
 //!
-//! An async worker serves many connections, so it reads only what is in memory: see [`mainstay_engine::table::from_memory`].
-//! Other reads come here, and many of them wait for the disk at the same time.
+//! A worker serves many connections, so a read there has a small [`ReadBudget`]. If it exceeds that, it starts again on a thread. Long
+//! reads have their own threads, so that short ones do not queue behind them.
 
 use std::sync::Arc;
 
-use mainstay_engine::table::NotInMemory;
+use mainstay_engine::table::{Overrun, ReadBudget};
 use mainstay_tasks::blocking;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::service::{Failure, Service};
 
-/// Maximum number of reads that wait for the disk at the same time. Each needs a thread.
+/// Maximum number of short reads that wait for the disk at the same time. Each needs a thread.
 pub(crate) const DISK_READS_MAX: usize = 64;
-/// A read counts once for each this many bytes that it has missed. That limits the memory for large values.
+/// A read counts once for each this many bytes that it has missed. That limits the memory for indexes and values.
 const BYTES_PER_READ: usize = 512 << 10;
+/// Maximum number of steps of a short read. They take about a millisecond, and allow a get of 1 MiB.
+const STEPS_MAX: u64 = 8192;
+/// What a request may read on an async worker.
+pub(in crate::service) const ON_WORKER: ReadBudget = ReadBudget::in_memory(STEPS_MAX);
+/// What a short read may do on a thread.
+pub(in crate::service) const SHORT: ReadBudget = ReadBudget::with_disk(STEPS_MAX);
+
+/// Permits for the threads that take over from the workers.
+#[derive(Debug)]
+pub(in crate::service) struct Readers {
+    short: Arc<Semaphore>,
+    long: Arc<Semaphore>,
+}
+
+impl Readers {
+    pub(in crate::service) fn new(long_reads: usize) -> Self {
+        Self { short: Arc::new(Semaphore::new(DISK_READS_MAX)), long: Arc::new(Semaphore::new(long_reads)) }
+    }
+
+    /// Waits for a thread for a short read of about this many bytes.
+    pub(in crate::service) async fn short(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let weight = bytes.div_ceil(BYTES_PER_READ).clamp(1, DISK_READS_MAX / 2);
+        Arc::clone(&self.short).acquire_many_owned(weight as u32).await.ok()
+    }
+
+    /// Waits for a thread for the next attempt of a read, and returns its budget. A read needs at most two such attempts.
+    pub(in crate::service) async fn after(&self, overrun: Overrun) -> (Option<OwnedSemaphorePermit>, ReadBudget) {
+        match overrun {
+            Overrun::Disk(missed) => (self.short(missed.bytes).await, SHORT),
+            _ => (Arc::clone(&self.long).acquire_owned().await.ok(), ReadBudget::UNLIMITED),
+        }
+    }
+}
 
 impl Service {
-    /// Repeats a read on a thread that may wait for the disk, as soon as one is free.
-    pub(crate) async fn read_from_disk<T: Send + 'static>(
+    /// Runs a read on this worker, or else on a thread. Only then is `input` cloned.
+    pub(crate) async fn run_read<I: Clone + Send + 'static, T: Send + 'static>(
         &self,
-        missed: NotInMemory,
-        read: impl FnOnce() -> T + Send + 'static,
+        input: &I,
+        read: impl Fn(&Self, &I) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let weight = missed.bytes.div_ceil(BYTES_PER_READ).clamp(1, DISK_READS_MAX / 2);
-        let permit = Arc::clone(&self.disk_reads).acquire_many_owned(weight as u32).await;
-        blocking(move || {
-            // The read continues if the client cancels the call.
-            let _permit = permit;
-            Ok(read())
-        })
-        .await
+        let overrun = match ON_WORKER.run(|| read(self, input)) {
+            Ok(result) => return Ok(result),
+            Err(overrun) => overrun,
+        };
+        let input = input.clone();
+        Box::pin(self.read_on_thread(overrun, move |service| read(service, &input))).await
+    }
+
+    /// Repeats a read that has exceeded its budget, as soon as a thread is free.
+    pub(super) async fn read_on_thread<T: Send + 'static>(
+        &self,
+        mut overrun: Overrun,
+        mut read: impl Fn(&Self) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        loop {
+            let ((permit, budget), service) = (self.readers.after(overrun).await, self.clone());
+            let attempt = blocking(move || {
+                // The read continues if the client cancels the call.
+                let _permit = permit;
+                let result = match budget {
+                    ReadBudget::UNLIMITED => Ok(service.large_reads.run(|| read(&service))),
+                    budget => budget.run(|| read(&service)),
+                };
+                Ok::<_, Failure>(result.map_err(|overrun| (overrun, read)))
+            });
+            match attempt.await? {
+                Ok(result) => return Ok(result),
+                Err(next) => (overrun, read) = next,
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mainstay_engine::batch::Keyspace;
+
     use super::*;
-    use crate::service::ReadAt;
     use crate::service::testing::{COLD_KEYS, HOT, TestService, cold, soon, until_held};
+    use crate::service::{Operation, ReadAt};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_limited_number_of_gets_wait_for_the_disk_together_and_hold_up_no_other() {
@@ -54,6 +112,22 @@ mod tests {
         drop(stall);
         for get in gets {
             assert_eq!(get.await.unwrap(), 1);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_walk_over_deleted_keys_leaves_the_worker_and_returns_everything() {
+        let node = TestService::start().await;
+        let keys = Vec::from_iter((0..STEPS_MAX + 1_000).map(|n| format!("gone/{n}")));
+        node.write(keys.iter().map(|key| Operation::Delete(key.as_bytes()))).await.unwrap().unwrap();
+        let (view, _) = node.service.view(ReadAt::default()).await.unwrap();
+        for (start, stays) in [(HOT, true), ("gone/", false)] {
+            let read = node.service.run_read(&view, move |_, view| {
+                let keys = view.scan(Keyspace::USER, start.as_bytes(), b"", false).flatten().map(|entry| entry.key);
+                (Vec::from_iter(keys), std::thread::current().id())
+            });
+            let (keys, thread) = read.await.unwrap();
+            assert_eq!((keys, thread == std::thread::current().id()), (vec![HOT.into()], stays));
         }
     }
 }

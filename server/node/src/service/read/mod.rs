@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
-use mainstay_engine::table::{NotInMemory, from_memory, parse_table_name};
+use mainstay_engine::table::{Overrun, parse_table_name};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
@@ -29,6 +29,7 @@ use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice}
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
+pub(super) use disk::{ON_WORKER, Readers, SHORT};
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -214,11 +215,16 @@ impl Service {
                 if lsn > store.applied().get() {
                     return Err(Failure::bad(format!("this node has not applied LSN {lsn} yet")));
                 }
-                let view = store.view_at(lsn)?;
-                self.check_not_undone(store, &view)?;
-                view
+                let view_at = move |service: &Self, (): &()| {
+                    let store = service.driver.require_store()?;
+                    let view = store.view_at(lsn)?;
+                    service.check_not_undone(store, &view).map(|()| view)
+                };
+                self.run_read(&(), view_at).await??
             }
-            (None, Some(time)) => store.view_at_time(time)?,
+            (None, Some(time)) => {
+                self.run_read(self.driver.require_store()?, move |_, store| store.view_at_time(time)).await??
+            }
             (None, None) => store.view(),
         };
         Ok((view, epoch))
@@ -289,20 +295,26 @@ impl Service {
         at: ReadAt,
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Entry>, Failure> {
+        let mut is_large = false;
         loop {
             let found = match self.try_get_in(view, at, keys, &mut SharedMemory::default()) {
                 Ok(found) => found?,
-                Err(missed) => {
-                    let (service, view) = (self.clone(), view.clone());
+                Err(overrun) => {
+                    let view = view.clone();
                     let keys: Vec<_> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
-                    let read = move || service.read(&view, at, &keys, &mut SharedMemory::default());
-                    Box::pin(self.read_from_disk(missed, read)).await??
+                    // Others may take the memory while this read waits for its thread.
+                    let read = move |service: &Self| match is_large && service.answers.are_too_many() {
+                        true => Ok(None),
+                        false => service.read(&view, at, &keys, &mut SharedMemory::default()),
+                    };
+                    Box::pin(self.read_on_thread(overrun, read)).await??
                 }
             };
-            match found {
-                Some(found) => return Ok(found),
-                None => self.answers.until_few().await,
+            if let Some(found) = found {
+                return Ok(found);
             }
+            is_large = true;
+            self.answers.until_few().await;
         }
     }
 
@@ -314,8 +326,8 @@ impl Service {
         at: ReadAt,
         keys: &[impl AsRef<[u8]>],
         memory: &mut SharedMemory,
-    ) -> Result<Result<Option<Vec<Entry>>, Failure>, NotInMemory> {
-        from_memory(|| self.read(view, at, keys, memory))
+    ) -> Result<Result<Option<Vec<Entry>>, Failure>, Overrun> {
+        ON_WORKER.run(|| self.read(view, at, keys, memory))
     }
 
     fn read(
