@@ -94,7 +94,7 @@ impl Source {
 pub struct Demand {
     source: Source,
     bytes: usize,
-    deadline: Instant,
+    pub(super) deadline: Instant,
     /// Whether the client wants to wait until the write is archived.
     pub(super) needs_archive: bool,
     pub(super) is_empty: bool,
@@ -125,13 +125,13 @@ impl Demand {
     }
 }
 
-/// The permission to append a write now. The holder must not wait before it does.
+/// The permission to append a write now. If the holder waits first, it must call [`Service::confirm`].
 #[derive(Debug)]
 pub(crate) struct Admitted<'a> {
     pub(super) store: &'a Store,
     /// The epoch in which this node is the primary.
     pub(super) epoch: Epoch,
-    pub(super) deadline: Instant,
+    pub(super) demand: Demand,
     pub(super) permits: Permits,
 }
 
@@ -206,6 +206,11 @@ fn overloaded(text: &str) -> Failure {
     Failure::new(Code::Overloaded, Class::NotExecuted, text)
 }
 
+pub(super) fn timed_out() -> Failure {
+    let text = "the client's timeout expired before this node could execute the write";
+    Failure::new(Code::NotReady, Class::NotExecuted, text)
+}
+
 impl Service {
     /// Says whether this node archives, and how far writes may be ahead of the archive.
     pub(crate) fn set_archive(&self, archiving: Archiving, enforced_rpo: Option<Duration>) {
@@ -255,21 +260,32 @@ impl Service {
         let decide = |(demand, permits): (&Demand, Result<Permits, Failure>)| {
             let permits = permits?;
             let (store, epoch) = ready.clone()?;
-            if demand.deadline <= now {
-                let text = "the client's timeout expired before this node could execute the write";
-                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
-            }
-            // Even a write that changes nothing answers from the data, for example when a condition fails.
-            // A repeated write only gets its first answer again.
-            if demand.source == Source::Client
-                && let Err(joining) = self.stamps.check_joined(|| store.view())
-                && !session::is_in_log(store, epoch, demand.id)
-            {
-                return Err(joining);
-            }
-            Ok(Admitted { store, epoch, deadline: demand.deadline, permits })
+            let admitted = Admitted { store, epoch, demand: *demand, permits };
+            self.check_after_waits(&admitted, now).map(|()| admitted)
         };
         demands.iter().zip(reserved).map(decide).collect()
+    }
+
+    /// Checks that a write may still be appended after it has waited for the disk. The append itself checks the epoch.
+    pub(super) async fn confirm(&self, admitted: &Admitted<'_>) -> Result<(), Failure> {
+        timeout_at(admitted.demand.deadline, self.until_writable()).await.map_err(|_| timed_out())??;
+        self.check_after_waits(admitted, Instant::now())
+    }
+
+    fn check_after_waits(&self, admitted: &Admitted<'_>, now: Instant) -> Result<(), Failure> {
+        let Admitted { store, epoch, demand, .. } = admitted;
+        if demand.deadline <= now {
+            return Err(timed_out());
+        }
+        // Even a write that changes nothing answers from the data, for example when a condition fails.
+        // A repeated write only gets its first answer again.
+        if demand.source == Source::Client
+            && let Err(joining) = self.stamps.check_joined(|| store.view())
+            && !session::is_in_log(store, *epoch, demand.id)
+        {
+            return Err(joining);
+        }
+        Ok(())
     }
 
     /// Returns the store and the epoch if this node is the primary. Waits while it hands over to another node. The failure then

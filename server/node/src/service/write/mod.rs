@@ -1,24 +1,27 @@
 //! The one way of a write: admission, the log, the acknowledgement.
 //!
 //! This file has these steps from top to bottom. `admit` has all checks and waits that come before the log, `execute` the writes
-//! that read first, and `acknowledge` the wait for the commit. If the outcome is unknown, the client gets an `Indeterminate`
-//! failure, never another one \[I1\].
+//! that read first, `fetch` their waits for the disk, and `acknowledge` the wait for the commit. If the outcome is unknown, the client
+//! gets an `Indeterminate` failure, never another one \[I1\].
 
 mod ack_history;
 mod acknowledge;
 mod admit;
 mod backlog;
 mod execute;
+mod fetch;
 mod range_deletes;
 mod renew;
 mod request;
 mod session;
 mod transaction;
 
-use mainstay_engine::store::{Store, WriteGroup};
+use mainstay_engine::store::WriteGroup;
+use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::time::Instant;
 
+use super::read::ON_WORKER;
 use super::{Class, Failure, Service};
 pub(crate) use ack_history::AckHistory;
 pub use acknowledge::{Outcome, Unacknowledged, Written};
@@ -26,6 +29,8 @@ pub(crate) use admit::Archiving;
 pub(super) use admit::Limits;
 use admit::{Admitted, Permits};
 pub use admit::{Demand, Source};
+pub(super) use fetch::Fetchers;
+use fetch::attempt_within;
 pub(super) use range_deletes::RangeDeletes;
 use request::Results;
 pub use request::{Ack, Operation, Write, deadline, deadline_after};
@@ -90,42 +95,88 @@ impl Service {
     /// Admits writes and appends them to the log, in their order. Returns a result for each.
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<Appended, Rejected>> {
         let demands: Vec<_> = writes.iter().map(Write::demand).collect();
-        let admitted = self.admit(&demands).await;
+        let mut left = writes.iter().zip(self.admit(&demands).await);
+        let mut results = Vec::with_capacity(writes.len());
         let mut group = None;
-        let append = |(write, admitted): (&Write, Result<_, Failure>)| {
-            let Admitted { store, epoch, deadline, permits } = admitted?;
-            // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
-            let group = group.get_or_insert_with(|| store.group());
-            let append = |attempt| self.append_attempt(store, group, epoch, write, attempt);
-            let (position, results) = self.sessions.append(epoch, write.id, append)?;
-            if let Some(caller) = &write.range_deleter {
-                self.report_range_delete_once_committed(caller, epoch, position.lsn);
+        while let Some((write, admitted)) = left.next() {
+            let admitted = match admitted {
+                Ok(admitted) => admitted,
+                Err(failure) => {
+                    results.push(Err(failure.into()));
+                    continue;
+                }
+            };
+            // This blocks only if the log's buffers are full.
+            let group = group.get_or_insert_with(|| admitted.store.group());
+            match attempt_within(ON_WORKER, || self.append_once(&admitted, group, write)) {
+                Ok(done) => results.push(done.map(|done| self.appended(write, admitted, done))),
+                Err(_) => {
+                    group.release();
+                    let view = admitted.store.view();
+                    let rest = std::iter::once((write, Ok(admitted))).chain(&mut left).collect();
+                    results.extend(Box::pin(self.fetch_and_append(view, rest)).await);
+                }
             }
-            let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
-            Ok(Appended { position, epoch, deadline, results, ack, may_be_lost, waits_for_replicas, permits })
-        };
-        writes.iter().zip(admitted).map(append).collect()
+        }
+        results
+    }
+
+    /// Fetches the keys that some writes read, all together, and then appends the writes in their order.
+    async fn fetch_and_append(
+        &self,
+        view: View,
+        writes: Vec<(&Write, Result<Admitted<'_>, Failure>)>,
+    ) -> Vec<Result<Appended, Rejected>> {
+        let (mut keys, mut deadline) = (Vec::new(), Instant::now());
+        for (write, admitted) in &writes {
+            if let Ok(admitted) = admitted {
+                keys.extend(write.read_keys());
+                deadline = deadline.max(admitted.demand.deadline);
+            }
+        }
+        let mut blocks = self.fetchers.fetch(view, keys, deadline).await;
+        let mut results = Vec::with_capacity(writes.len());
+        for (write, admitted) in writes {
+            let append = async {
+                let admitted = admitted?;
+                let attempt = || self.append_once(&admitted, &mut admitted.store.group(), write);
+                let done = self.attempt_with(&admitted, &mut blocks, attempt).await?;
+                Ok(self.appended(write, admitted, done))
+            };
+            results.push(append.await);
+        }
+        results
     }
 
     /// Appends a write if its conditions are met, unless an earlier attempt has appended it.
-    fn append_attempt(
+    fn append_once(
         &self,
-        store: &Store,
+        &Admitted { store, epoch, .. }: &Admitted<'_>,
         group: &mut WriteGroup<'_>,
-        epoch: Epoch,
         write: &Write,
-        attempt: Attempt,
     ) -> Result<(Position, Results), Rejected> {
-        // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
-        if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
-            let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
-            if let Some(position) = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))? {
-                return Ok((position, Results::default()));
+        self.sessions.append(epoch, write.id, |attempt| {
+            // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
+            if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
+                let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
+                let appended = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))?;
+                if let Some(position) = appended {
+                    return Ok((position, Results::default()));
+                }
             }
+            // A transaction may take a while.
+            group.release();
+            self.append_as_transaction(store, epoch, write, attempt)
+        })
+    }
+
+    fn appended(&self, write: &Write, admitted: Admitted<'_>, (position, results): (Position, Results)) -> Appended {
+        let Admitted { epoch, demand, permits, .. } = admitted;
+        if let Some(caller) = &write.range_deleter {
+            self.report_range_delete_once_committed(caller, epoch, position.lsn);
         }
-        // A transaction may read the disk.
-        group.release();
-        self.append_as_transaction(store, epoch, write, attempt)
+        let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
+        Appended { position, epoch, deadline: demand.deadline, results, ack, may_be_lost, waits_for_replicas, permits }
     }
 
     /// Waits until the outcome of a write is known and final.

@@ -211,6 +211,13 @@ impl Write {
         &self.rewritten[part.clone()]
     }
 
+    /// Returns the keys of users that the write reads first.
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = &[u8]> {
+        let conditions = self.conditions.iter().filter(|c| c.keyspace == Keyspace::USER).map(|c| &*c.key);
+        let rewrites = self.rewrites.iter().map(|rewrite| self.rewritten(&rewrite.key));
+        conditions.chain(rewrites).chain(self.increments.iter().map(|(key, _)| &**key))
+    }
+
     pub(super) fn demand(&self) -> Demand {
         let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
         let increments = self.increments.iter().map(|(key, _)| key.len());

@@ -10,9 +10,10 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn, expiry};
 
 use super::admit::{Admitted, Demand};
+use super::fetch::attempt_within;
 use super::request::Results;
 use crate::service::metadata::EtcdField;
-use crate::service::read::CONFIRM_TIMEOUT;
+use crate::service::read::{CONFIRM_TIMEOUT, ON_WORKER};
 use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
@@ -91,13 +92,36 @@ impl Service {
     pub async fn transact<T, E: From<Failure>>(
         &self,
         demand: Demand,
+        decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
+    ) -> Result<Decided<T>, E> {
+        self.transact_on(demand, Vec::new, decide).await
+    }
+
+    /// [`Service::transact`] for a function that may get these keys of users. If it needs the disk, they are fetched side by side.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn transact_on<'a, T, E: From<Failure>>(
+        &self,
+        demand: Demand,
+        keys: impl FnOnce() -> Vec<&'a [u8]>,
         mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<Decided<T>, E> {
-        let Admitted { store, epoch, deadline, permits } = self.admit(&[demand]).await.remove(0)?;
+        let admitted = self.admit(&[demand]).await.remove(0)?;
+        let (Admitted { store, epoch, .. }, deadline) = (&admitted, demand.deadline);
         // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
-        let done = self.decide_and_append(store, epoch, WriteId::default(), |newest, batch| {
-            Ok((decide(newest, batch)?, newest.view().lsn()))
-        })?;
+        let mut attempt = || {
+            self.decide_and_append(store, *epoch, WriteId::default(), |newest, batch| {
+                Ok((decide(newest, batch)?, newest.view().lsn()))
+            })
+        };
+        let done = if let Ok(done) = attempt_within(ON_WORKER, &mut attempt) {
+            done?
+        } else {
+            let mut blocks = Box::pin(self.fetchers.fetch(store.view(), keys(), deadline)).await;
+            Box::pin(self.attempt_with(&admitted, &mut blocks, attempt)).await?
+        };
+        let Admitted { epoch, permits, .. } = admitted;
         match done.position {
             Some(position) => {
                 let appended = Appended {

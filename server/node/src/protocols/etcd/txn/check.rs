@@ -25,6 +25,14 @@ pub(super) struct Uses<'a> {
     pub(super) leases: BTreeSet<u64>,
 }
 
+impl<'a> Uses<'a> {
+    /// Returns the keys that are not in a range. A write reads its key, too.
+    pub(super) fn single_keys(&self) -> Vec<&'a [u8]> {
+        let spans = self.reads.iter().copied().chain(self.writes.iter().map(|write| write.span()));
+        spans.filter_map(|span| if let Span::One(key) = span { Some(key) } else { None }).collect()
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Write<'a> {
     Put(&'a [u8]),

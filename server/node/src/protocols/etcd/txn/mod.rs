@@ -80,19 +80,23 @@ impl Etcd {
         let mut may_be_behind = true;
         let decided = loop {
             let mut lacks_memory = false;
-            let attempt = self.service().transact(demand, |newest, batch| {
-                lacks_memory = answers.are_too_many();
-                let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
-                let view = newest.view();
-                let done = evaluate(self, view, &txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
-                // The response needs its memory while the write commits.
-                Ok((
-                    done.response,
-                    answers.count(done.bytes),
-                    done.is_incomplete.then(|| view.clone()),
-                    done.deletes_range,
-                ))
-            });
+            let attempt = self.service().transact_on(
+                demand,
+                || uses.single_keys(),
+                |newest, batch| {
+                    lacks_memory = answers.are_too_many();
+                    let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
+                    let view = newest.view();
+                    let done = evaluate(self, view, &txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
+                    // The response needs its memory while the write commits.
+                    Ok((
+                        done.response,
+                        answers.count(done.bytes),
+                        done.is_incomplete.then(|| view.clone()),
+                        done.deletes_range,
+                    ))
+                },
+            );
             match attempt.await {
                 Err(Error::ResponseTooLarge) if lacks_memory => answers.until_few().await,
                 // A new primary may not have applied an acknowledged revision yet. The refusal has waited for that.

@@ -1,0 +1,184 @@
+//! Continues a write that needs more than an async worker may read.
+//!
+//! Threads first fetch the blocks of its keys side by side, and the write then runs again with them. If that is not enough, as for
+//! a range, it runs on a thread. An attempt that has exceeded its budget has appended nothing, so repeating it is safe.
+
+use std::sync::Arc;
+
+use futures::{StreamExt, stream};
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::table::{Overrun, Prefetch, ReadBudget};
+use mainstay_engine::tree::View;
+use mainstay_tasks::{block_in_place, spawn_blocking};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::admit::{Admitted, timed_out};
+use crate::service::read::{DISK_READS_MAX, ON_WORKER, Readers, SHORT};
+use crate::service::{Failure, Service};
+
+/// Maximum number of threads that fetch for one write. Another write gets the others.
+const THREADS_MAX: usize = DISK_READS_MAX / 2;
+/// Maximum number of keys that a thread fetches before it serves another write.
+const KEYS_PER_TURN: usize = 16;
+/// Maximum size of the blocks that all writes keep, and of those for one key, in bytes. Further blocks are only in the caches.
+const BYTES_MAX: usize = 32 << 20;
+const BYTES_PER_KEY: usize = 32 << 10;
+/// Maximum number of long transactions at a time. More would only wait for the lock that orders all writes.
+const LONG_WRITES_MAX: usize = 2;
+
+/// The threads and the memory for what writes read. Reads have their own, so neither can hold up the other.
+#[derive(Debug)]
+pub(in crate::service) struct Fetchers {
+    threads: Readers,
+    /// One permit for each byte.
+    memory: Arc<Semaphore>,
+}
+
+impl Default for Fetchers {
+    fn default() -> Self {
+        Self { threads: Readers::new(LONG_WRITES_MAX), memory: Arc::new(Semaphore::new(BYTES_MAX)) }
+    }
+}
+
+/// The blocks that were fetched for some writes.
+#[derive(Debug, Default)]
+pub(super) struct Blocks {
+    prefetch: Prefetch,
+    memory: Vec<OwnedSemaphorePermit>,
+}
+
+impl Fetchers {
+    /// Reads the blocks of these keys of users, until the deadline at most. It ignores errors, because the write meets them again.
+    pub(super) async fn fetch(&self, view: View, mut keys: Vec<&[u8]>, deadline: Instant) -> Blocks {
+        // Neighbors often share a block.
+        keys.sort_unstable();
+        keys.dedup();
+        let turns = keys.chunks(keys.len().div_ceil(THREADS_MAX).clamp(1, KEYS_PER_TURN));
+        let turns: Vec<_> = turns.map(|keys| self.fetch_on_thread(view.clone(), keys)).collect();
+        let mut turns = stream::iter(turns).buffer_unordered(THREADS_MAX);
+        let mut all = Blocks::default();
+        while let Ok(Some(blocks)) = timeout_at(deadline, turns.next()).await {
+            all.prefetch.extend(blocks.prefetch);
+            all.memory.extend(blocks.memory);
+        }
+        all
+    }
+
+    async fn fetch_on_thread(&self, view: View, keys: &[&[u8]]) -> Blocks {
+        let thread = self.threads.short(0).await;
+        let keys: Vec<_> = keys.iter().map(|key| key.to_vec()).collect();
+        let memory = Arc::clone(&self.memory).try_acquire_many_owned((keys.len() * BYTES_PER_KEY) as u32).ok();
+        let fetched = spawn_blocking(move || {
+            let _thread = thread;
+            let get = |key: &Vec<u8>| drop(SHORT.run(|| view.get_with(Keyspace::USER, key, |_, _| ())));
+            let bytes_max = memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+            let prefetch = Prefetch::record(bytes_max, || keys.iter().for_each(get));
+            Blocks { memory: Vec::from_iter(memory.and_then(|mut all| all.split(prefetch.bytes()))), prefetch }
+        });
+        fetched.await.unwrap_or_default()
+    }
+}
+
+/// Runs an attempt to append. Only one that has failed is ever discarded, so no write is appended twice.
+pub(super) fn attempt_within<T, E>(
+    budget: ReadBudget,
+    attempt: impl FnOnce() -> Result<T, E>,
+) -> Result<Result<T, E>, Overrun> {
+    let mut has_succeeded = false;
+    let result = budget.run(|| attempt().inspect(|_| has_succeeded = true));
+    assert!(result.is_ok() || !has_succeeded, "a write has succeeded although it has exceeded its budget");
+    result
+}
+
+impl Service {
+    /// Repeats an attempt to append with a growing budget, until that is enough.
+    pub(super) async fn attempt_with<T, E: From<Failure>>(
+        &self,
+        admitted: &Admitted<'_>,
+        blocks: &mut Blocks,
+        mut attempt: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut run = |budget| blocks.prefetch.serve(|| attempt_within(budget, &mut attempt));
+        self.confirm(admitted).await?;
+        let mut overrun = match run(ON_WORKER) {
+            Ok(result) => return result,
+            Err(overrun) => overrun,
+        };
+        loop {
+            let thread = timeout_at(admitted.demand.deadline, self.fetchers.threads.after(overrun));
+            let (_thread, budget) = thread.await.map_err(|_| timed_out())?;
+            self.confirm(admitted).await?;
+            match block_in_place(|| run(budget)) {
+                Ok(result) => return result,
+                Err(next) => overrun = next,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mainstay_engine::batch::{Condition, Expect};
+    use mainstay_engine::fs::sim::OpClass;
+    use mainstay_engine::store::WriteId;
+
+    use super::*;
+    use crate::service::testing::{HOT, TestService, cold, soon, until_held};
+    use crate::service::{Ack, Class, Operation, ReadAt, Write, deadline};
+
+    fn rewrite(key: &String) -> Operation<'_> {
+        Operation::Rewrite { key: key.as_bytes(), value: b"new", ttl: None, lease: 0, fields: b"" }
+    }
+
+    /// Returns a write that counts if a cold key exists.
+    fn conditional(number: u64, timeout: Option<Duration>) -> Write {
+        let exists = Condition { keyspace: Keyspace::USER, key: cold(number).into(), expect: Expect::Exists };
+        let mut write = Write::new(vec![exists], Ack::Committed, deadline(timeout), WriteId::default());
+        write.add(Operation::Increment(b"sum", 1), Default::default()).unwrap();
+        write
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn writes_fetch_cold_keys_side_by_side_and_once_and_hold_up_no_other() {
+        let node = TestService::start().await;
+        let keys = Vec::from_iter((1..=74).map(cold));
+        let (reads, stall) = (node.fs.class_count(OpClass::Read), node.fs.stall_reads());
+        let mut writes = vec![node.write(keys[..64].iter().map(rewrite))];
+        writes.extend(keys[64..].iter().map(|key| node.write([rewrite(key)])));
+        until_held(&stall, THREADS_MAX + 10).await;
+        soon("a write from memory", node.write([rewrite(&HOT.to_owned())])).await.unwrap().unwrap();
+        drop(stall);
+        assert!(futures::future::try_join_all(writes).await.unwrap().iter().all(Result::is_ok));
+        assert_eq!(node.fs.class_count(OpClass::Read) - reads, 74);
+        let (found, ..) = node.service.get(&keys, ReadAt::default()).await.unwrap();
+        assert_eq!(found.iter().filter(|entry| entry.value == "new").count(), 74);
+        assert_eq!(node.service.fetchers.memory.available_permits(), BYTES_MAX);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn writes_that_arrive_together_keep_their_order_and_see_what_happens_during_the_fetch() {
+        let node = TestService::start().await;
+        let (service, stall) = (node.service.clone(), node.fs.stall_reads());
+        let appended =
+            tokio::spawn(async move { service.append((0..5).map(|n| conditional(n, None)).collect()).await });
+        until_held(&stall, 4).await;
+        node.write([Operation::Delete(cold(2).as_bytes())]).await.unwrap().unwrap();
+        drop(stall);
+        let mut sums = Vec::new();
+        for appended in appended.await.unwrap() {
+            sums.push(node.service.outcome(appended).await.ok().map(|written| written.incremented[0]));
+        }
+        assert_eq!(sums, [Some(1), Some(2), None, Some(3), Some(4)]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_write_whose_keys_do_not_arrive_in_time_is_not_executed() {
+        let node = TestService::start().await;
+        let _stall = node.fs.stall_reads();
+        let write = node.service.write(conditional(1, Some(Duration::from_millis(50))));
+        assert_eq!(soon("a refusal", write).await.unwrap_err().class, Class::NotExecuted);
+    }
+}
