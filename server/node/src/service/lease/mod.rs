@@ -4,6 +4,8 @@
 //! alive writes nothing, and every lease has its full time to live again after a failover.
 
 mod stored;
+#[cfg(test)]
+mod tests;
 mod timers;
 
 use std::num::NonZeroU64;
@@ -323,29 +325,36 @@ impl Service {
         Ok(())
     }
 
-    /// Writes one record for each lease that is due. A lease with more keys, or with a key that cannot be read, stays due.
+    /// Ends the leases that are due. They take turns, so one with many keys does not delay others.
     async fn end_due(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
+        while self.end_due_once(store, epoch).await? {}
+        Ok(())
+    }
+
+    /// Writes one record for each lease that is due, and returns whether one of them needs another. A lease with a key that cannot
+    /// be read stays due, and its error is returned when the others are done.
+    async fn end_due_once(&self, store: &Store, epoch: Epoch) -> Result<bool, Failure> {
         let due = self.timers(epoch)?.due(self.driver.now());
         let end = |&(id, granted): &(u64, Lsn)| {
             let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
             self.decide_and_append(store, epoch, WriteId::default(), end)
         };
-        let mut outcome = Ok(());
+        let (mut outcome, mut has_more) = (Ok(false), false);
         for leases in due.chunks(ENDS_AT_ONCE) {
             let ended: Vec<_> = block_in_place(|| leases.iter().map(end).collect());
             let last = ended.iter().flatten().map(|done| done.depends_on).max().unwrap_or_default();
             if store.applied().reached(last).await.is_err() {
                 // The store is closing.
-                break;
+                return outcome;
             }
             for ((id, granted), ended) in leases.iter().zip(ended) {
                 match ended.and_then(|done| done.result) {
                     Ok(true) => self.timers(epoch)?.remove(*id, *granted),
-                    Ok(false) => {}
+                    Ok(false) => has_more = true,
                     Err(failure) => outcome = Err(failure),
                 }
             }
         }
-        outcome
+        if has_more { Ok(true) } else { outcome }
     }
 }
