@@ -5,6 +5,10 @@
 //! and the archive see the deletes. The index is part of the data, so a new primary or a restored node continues with it.
 //! A key that was written again must not be deleted, so the deletes are transactions.
 
+mod sweep;
+
+pub use sweep::IndexSweep;
+
 use crate::batch::{Batch, Keyspace, LimitError};
 use crate::limits::KEY_BYTES_MAX;
 use crate::store::{Newest, Store, WriteId};
@@ -320,5 +324,26 @@ mod tests {
         let deleted = world.deleted_at(5_000);
         assert_eq!((deleted.len(), deleted.last()), (count + 1, Some(&long)));
         assert_eq!(world.index_entries(), 0);
+    }
+
+    #[test]
+    fn the_index_grows_with_the_keys_and_the_sweep_with_the_writes() {
+        for keys in [500, 100_000] {
+            let (world, mut sweep, mut steps) = (World::new(), IndexSweep::new(INDEX), 0);
+            for round in 0..50u64 {
+                world.write(|batch| {
+                    for n in round * 2_000..(round + 1) * 2_000 {
+                        put(batch, &(n % keys).to_be_bytes(), b"", CommitTs(9_000 + n)).unwrap();
+                    }
+                });
+                while sweep.is_due(&world.store) {
+                    sweep.step(&world.store, Epoch(0)).unwrap();
+                    world.commit();
+                    steps += 1;
+                }
+            }
+            assert_eq!(world.index_entries() as u64, keys);
+            assert!(steps <= 150, "{steps} steps for {keys} keys");
+        }
     }
 }

@@ -12,7 +12,7 @@ use super::{REPOSITORY_KEY, WriteGate};
 use crate::batch::Keyspace;
 use crate::directory::{CREATING, NODE_LOCK, NOT_DATA, PROMISE, REMOTE, RESTORING, SCRATCH_DIR, STANDBY};
 use crate::exec::{Progress, Wake, Worker, WorkerThread};
-use crate::expiry::{self, Expiry};
+use crate::expiry::{self, Expiry, IndexSweep};
 use crate::fs::{LockGuard, create_dir_synced};
 use crate::log::Slot;
 use crate::record::TimelineStart;
@@ -75,7 +75,12 @@ impl Open {
         let slot = has_keys(REPOSITORY_KEY).then(|| store.log().slot("archiver", Lsn::ZERO));
         let has_ttl = AtomicBool::new(has_keys(expiry::INDEX));
         let workers = store.start_background()?;
-        let expirer = Expirer { store: Arc::clone(&store), failure: Arc::clone(&failure), expiry: Expiry::default() };
+        let expirer = Expirer {
+            store: Arc::clone(&store),
+            failure: Arc::clone(&failure),
+            expiry: Expiry::default(),
+            sweep: IndexSweep::new(expiry::INDEX),
+        };
         let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
         let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
         let archiver = Mutex::new(Archiver::Absent { _slot: slot });
@@ -189,11 +194,12 @@ fn begin(store: &Store) -> Result<()> {
     store.sync().map(drop)
 }
 
-/// Deletes expired keys.
+/// Deletes expired keys, and the stale entries of their index.
 struct Expirer {
     store: Arc<Store>,
     failure: Failure,
     expiry: Expiry,
+    sweep: IndexSweep,
 }
 
 impl Worker for Expirer {
@@ -201,10 +207,14 @@ impl Worker for Expirer {
         if self.failure.get().is_some() {
             return Progress::Done;
         }
-        match self.expiry.delete_due(&self.store, self.store.log().last().epoch, &|_, _, _| Ok(())) {
-            Ok(Some(_)) if self.store.sync().is_ok() => Progress::Worked,
-            // Writers get the same errors from their own calls.
-            _ => Progress::Sleep(EXPIRY_INTERVAL),
+        let (store, epoch) = (&self.store, self.store.log().last().epoch);
+        // Writers get the same errors from their own calls.
+        let has_deleted = matches!(self.expiry.delete_due(store, epoch, &|_, _, _| Ok(())), Ok(Some(_)));
+        let has_swept = self.sweep.is_due(store) && self.sweep.step(store, epoch).is_ok();
+        if (has_deleted || has_swept) && store.sync().is_ok() {
+            Progress::Worked
+        } else {
+            Progress::Sleep(EXPIRY_INTERVAL)
         }
     }
 }

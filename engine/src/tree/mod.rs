@@ -405,11 +405,16 @@ impl Tree {
         if self.version().active.end().is_none() {
             return;
         }
-        let next = Arc::new(Memtable::new(self.options.memtable_bytes, &self.pool));
+        let next = Arc::new(Memtable::new(self.options.memtable_bytes, &self.pool).after(&self.version().active));
         self.change_version(|version| {
             let frozen = std::mem::replace(&mut version.active, next);
             version.frozen.insert(0, frozen);
         });
+    }
+
+    /// Returns the number of system keys with this first byte that were put since the tree was opened.
+    pub(crate) fn system_puts(&self, kind: u8) -> u64 {
+        self.published.with(|v| v.active.system_puts(kind))
     }
 
     /// Returns the position of the last added record.

@@ -5,6 +5,7 @@
 //!
 //! Most records of a node also store the result of their session. Only the newest one is ever read, so it overwrites the one before.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -13,7 +14,7 @@ use crate::codec::Malformed;
 use crate::lsn::{CommitTs, Lsn, Position};
 use crate::table::filter::key_hash;
 use crate::table::times::Times;
-use crate::table::{EntryRef, Hit, InternalKey, RangeDelete};
+use crate::table::{EntryRef, Hit, InternalKey, RangeDelete, is_system_key};
 
 use super::manifest::Event;
 use super::range_index::RangeIndex;
@@ -57,6 +58,8 @@ struct Inner {
     times: Times,
     events: Vec<Event>,
     end: Option<Position>,
+    /// Number of puts of system keys by their first byte, here and in the earlier memtables of the tree.
+    system_puts: BTreeMap<u8, u64>,
 }
 
 /// A memtable. Views share it, because entries are only added and never changed, except for the results of sessions.
@@ -81,6 +84,12 @@ impl Inner {
         }
         let addr = self.arena.push(lsn, key, value);
         let key = self.arena.entry(addr).key;
+        if let [_, kind, ..] = key
+            && is_system_key(key)
+            && value.is_some()
+        {
+            *self.system_puts.entry(*kind).or_default() += 1;
+        }
         filter.add(key_hash(key), &mut self.size);
         self.trees.insert(&self.arena, key, addr);
     }
@@ -121,6 +130,16 @@ impl Memtable {
             wasted_steps: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
         }
+    }
+
+    /// Continues the counts of the memtable before this one.
+    pub(crate) fn after(self, previous: &Self) -> Self {
+        self.write().system_puts.clone_from(&previous.read().system_puts);
+        self
+    }
+
+    pub(crate) fn system_puts(&self, kind: u8) -> u64 {
+        self.read().system_puts.get(&kind).copied().unwrap_or(0)
     }
 
     // Code under this lock only panics because of a bug, and then a release build aborts.

@@ -238,7 +238,7 @@ impl<'a> Running<'a> {
     }
 
     /// Starts the work that does not wait for requests.
-    fn start_tasks(&self) -> [JoinHandle<()>; 8] {
+    fn start_tasks(&self) -> [JoinHandle<()>; 9] {
         let Self { node, driver, end, .. } = self;
         let (service, events) = (&node.service, &node.host.events);
         [
@@ -249,6 +249,7 @@ impl<'a> Running<'a> {
             spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
             spawn(events.clone().store(end.clone())),
             spawn(service.clone().delete_expired_keys(end.clone())),
+            spawn(service.clone().sweep_indexes(end.clone())),
             spawn(service.clone().drop_history_on_request(end.clone())),
         ]
     }

@@ -1,15 +1,17 @@
-//! The primary deletes the keys that [`mainstay_engine::expiry`] finds due, several times a second.
+//! The primary deletes the keys that [`mainstay_engine::expiry`] finds due, several times a second. It also sweeps the indexes of
+//! expiry and leases.
 
 use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
-use mainstay_engine::expiry::{Expiry, INDEX, index_key, indexed_key};
+use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, index_key, indexed_key};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Result};
 use mainstay_tasks::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 use super::stamps::mark_expired;
+use super::system_keys::SystemKey;
 use super::{RoleChecks, Service};
 
 /// Time between two scans of the index.
@@ -22,6 +24,40 @@ impl Service {
             () = end.cancelled() => {}
             () = self.scan_index() => {}
             () = self.end_due_leases() => {}
+        }
+    }
+
+    /// Removes stale entries from the indexes whenever this node is the primary, until `end` is canceled. It may wait long for the
+    /// disk, so it must not share a task with [`Self::delete_expired_keys`].
+    pub async fn sweep_indexes(self, end: CancellationToken) {
+        let mut sweeps = [SystemKey::Expiry, SystemKey::LeaseKey].map(|kind| IndexSweep::new(kind as u8));
+        let run = async {
+            loop {
+                let mut has_worked = false;
+                for sweep in &mut sweeps {
+                    has_worked |= self.sweep_step(sweep).await;
+                }
+                match has_worked {
+                    true => tokio::task::yield_now().await,
+                    false => mainstay_tasks::periodic::wait(SCAN_INTERVAL).await,
+                }
+            }
+        };
+        end.run_until_cancelled(run).await;
+    }
+
+    /// Does a step if one is due, and waits for its commit. Returns whether it has.
+    async fn sweep_step(&self, sweep: &mut IndexSweep) -> bool {
+        let Ok((store, epoch, _)) = self.driver.require_primary() else { return false };
+        // The next primary must be able to catch up.
+        if self.driver.role().borrow().is_handing_over || !sweep.is_due(store) {
+            return false;
+        }
+        // The store has noted any damage, and later writes cause another pass.
+        let Ok(written) = block_in_place(|| sweep.step(store, epoch)) else { return false };
+        tokio::select! {
+            applied = store.applied().reached(written.unwrap_or_default()) => applied.is_ok(),
+            () = self.driver.until_role_ends(epoch) => false,
         }
     }
 

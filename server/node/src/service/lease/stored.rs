@@ -104,7 +104,7 @@ pub(in crate::service) fn attach(batch: &mut Batch, key: &[u8], id: u64) -> Resu
 }
 
 /// Removes a key that this batch changes from the index of a lease, unless `id` is 0. The entry would have no effect, but it
-/// would stay as long as the lease.
+/// would stay until the next sweep.
 ///
 /// # Errors
 /// The batch is full.

@@ -1,0 +1,113 @@
+//! Removes stale entries from an index of expiry or leases, so that it grows with its keys and not with their writes.
+//!
+//! One record writes a key and its entry, so both have the same LSN. A plain put reads nothing, and therefore leaves the previous
+//! entry behind. An entry is stale if its key is absent or has another LSN. No other entry may be removed, or its key would stay forever.
+
+use super::{INDEX, index_key, indexed_key};
+use crate::batch::{Batch, Keyspace};
+use crate::store::{Newest, Store, WriteId};
+use crate::table::successor;
+use crate::tree::{Entry, View};
+use crate::{Epoch, Lsn, Result};
+
+/// A pass begins after this many writes to the index for each entry that the last pass has kept.
+const WRITES_PER_ENTRY: u64 = 2;
+/// Maximum number of entries that a step examines.
+const STEP_ENTRIES: u64 = 1024;
+/// Maximum number of entries that one record removes. Other writers wait while they are read.
+const RECORD_ENTRIES: usize = 128;
+
+/// Sweeps an index in passes, whose work is in proportion to the writes between them. It stores nothing, so a new process first
+/// takes the index for empty.
+#[derive(Debug)]
+pub struct IndexSweep {
+    kind: u8,
+    writes_min: u64,
+    /// The number of writes to the index when the last pass began, and the number of entries that this pass has kept.
+    writes: u64,
+    kept: u64,
+    pass: Option<Pass>,
+}
+
+/// What is left of a pass. It leaves out later entries, or it might never catch up with the writers.
+#[derive(Debug)]
+struct Pass {
+    start: Vec<u8>,
+    end: Vec<u8>,
+    lsn: Lsn,
+}
+
+impl IndexSweep {
+    /// Creates the sweep of the index whose keys start with `kind`; see [`add_index_entry`](super::add_index_entry).
+    #[must_use]
+    pub const fn new(kind: u8) -> Self {
+        Self { kind, writes_min: 10_000, writes: 0, kept: 0, pass: None }
+    }
+
+    /// Lets a pass begin after this few writes, and makes the steps as small.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn with_writes_min(self, writes_min: u64) -> Self {
+        Self { writes_min, ..self }
+    }
+
+    /// Whether [`Self::step`] has work. It has none on a full disk, whose reserve is for deletes that free more space.
+    #[must_use]
+    pub fn is_due(&self, store: &Store) -> bool {
+        let writes = store.tree().system_puts(self.kind).saturating_sub(self.writes);
+        (self.pass.is_some() || writes >= self.writes_min.max(self.kept * WRITES_PER_ENTRY))
+            && store.check_disk_space().is_ok()
+    }
+
+    /// Examines some entries, and deletes the stale ones through the log. Returns the last record written, if there is one.
+    ///
+    /// # Errors
+    /// Those of reading the index, and of [`Store::transact`]. They end the pass.
+    pub fn step(&mut self, store: &Store, epoch: Epoch) -> Result<Option<Lsn>> {
+        let (writes, view) = (store.tree().system_puts(self.kind), store.view());
+        // A value that has expired looks absent, but its entry must stay: watches and links need the delete that it causes.
+        let first = index_key(self.kind, if self.kind == INDEX { view.ts().0.saturating_add(1) } else { 0 }, b"");
+        let mut pass = if let Some(pass) = self.pass.take() {
+            Pass { start: pass.start.max(first), ..pass }
+        } else {
+            (self.writes, self.kept) = (writes, 0);
+            let Some(last) = view.scan_prefix(Keyspace::SYSTEM, &[self.kind], true).next() else { return Ok(None) };
+            Pass { start: first, end: successor(&last?.key), lsn: view.lsn() }
+        };
+        let mut entries = view.scan(Keyspace::SYSTEM, pass.start.as_slice().min(&pass.end), &pass.end, false);
+        let mut stale = Vec::new();
+        for entry in entries.by_ref().take(STEP_ENTRIES.min(self.writes_min) as usize) {
+            let entry = entry?;
+            if entry.lsn <= pass.lsn {
+                if is_stale(&view, &entry)? { stale.push(entry) } else { self.kept += 1 }
+            }
+        }
+        let mut written = None;
+        for entries in stale.chunks(RECORD_ENTRIES) {
+            let done = store.transact(WriteId::default(), epoch, |newest| Ok((delete(newest, entries)?, ())))?;
+            written = done.position.map(|position| position.lsn).or(written);
+        }
+        if let Some(next) = entries.next() {
+            pass.start = next?.key;
+            self.pass = Some(pass);
+        }
+        Ok(written)
+    }
+}
+
+/// The entry of a key that cannot be read stays. `View::changed_after` would not do, because compaction drops deletes.
+fn is_stale(view: &View, entry: &Entry) -> Result<bool> {
+    Ok(view.get_with(Keyspace::USER, &indexed_key(entry)?, |lsn, _| lsn).is_ok_and(|lsn| lsn != Some(entry.lsn)))
+}
+
+/// Returns a batch that deletes entries which were stale in a committed view. A key never gets an old LSN back, so they still are,
+/// unless the entry itself was written again. That happens whenever a key returns to its lease.
+fn delete(newest: &Newest, entries: &[Entry]) -> Result<Option<Batch>> {
+    let mut batch = Batch::new();
+    for entry in entries {
+        if newest.get_with(Keyspace::SYSTEM, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
+            batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
+        }
+    }
+    Ok((!batch.is_empty()).then_some(batch))
+}
