@@ -142,7 +142,7 @@ impl Reader {
         let frames = self.files.insert(frames);
         let mut chunk = Chunk { first: Lsn::ZERO, last: Lsn::ZERO, bytes: Vec::new() };
         // There is another record in the files as long as the last one is below `upto`.
-        while chunk.last < upto {
+        while chunk.last < upto && chunk.bytes.len() < max_bytes.max(1) {
             let (lsn, record) = frames.peek()?;
             let full = !chunk.bytes.is_empty() && chunk.bytes.len() + record.len() > max_bytes;
             if lsn > upto || full {

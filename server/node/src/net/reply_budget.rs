@@ -7,7 +7,7 @@
 //! Scans and watches have a limit of their own. A healthy program may leave them for a while to read something else, and that
 //! read must not wait for them.
 //!
-//! Known limit: about 20 stalled scans of 1 MiB values can delay other large scans by up to a minute.
+//! Known limit: about 20 stalled scans of 1 MiB values, or two of 16 MiB values, can delay other large scans by up to a minute.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,9 +116,13 @@ impl ReplyBudget {
     /// Waits until there is memory for another answer. The caller must not hold another large one meanwhile, and must read the
     /// data at once.
     pub async fn until_few(&self) {
-        if !self.are_too_many() {
-            return;
+        if self.are_too_many() {
+            drop(self.reserve(0).await);
         }
+    }
+
+    /// The same for an answer whose size is known. It counts before it is read, so others do not read theirs in vain.
+    pub async fn reserve(&self, bytes: usize) -> Counted {
         let _first = self.0.queue.lock().await;
         while self.are_too_many() {
             let before = self.written();
@@ -131,6 +135,7 @@ impl ReplyBudget {
                 self.close_late(&before);
             }
         }
+        self.count(bytes)
     }
 
     /// Returns how much was written to the connection of each chunk.

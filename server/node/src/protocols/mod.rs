@@ -12,3 +12,4 @@ pub mod http;
 pub mod links;
 pub mod metered;
 pub mod native;
+mod streaming;

@@ -23,6 +23,7 @@ use crate::links::Links;
 use crate::metrics::Request as Call;
 use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
+use crate::protocols::streaming;
 use crate::service::watch::Seen;
 use crate::service::{
     Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Selection, Service, Write, Written, deadline,
@@ -191,7 +192,7 @@ pub(super) fn event(c: Change) -> v1::WatchEvent {
 
 #[tonic::async_trait]
 impl Kv for KvApi {
-    type PipelineStream = ReceiverStream<Result<v1::Replies, Status>>;
+    type PipelineStream = BoxStream<v1::Replies>;
     type ScanStream = BoxStream<v1::ScanPage>;
     type WatchStream = BoxStream<v1::WatchEvent>;
 
@@ -208,7 +209,7 @@ impl Kv for KvApi {
     async fn pipeline(&self, request: Request<Streaming<v1::Requests>>) -> Answer<Self::PipelineStream> {
         let caller = caller(&request)?;
         let offer = request.extensions().get::<Connection>().and_then(Connection::offer_of_frames);
-        let mut response = Response::new(pipeline::serve(self.service.clone(), caller, request, self.end.clone()));
+        let mut response = streaming::respond(pipeline::serve(self.service.clone(), caller, request, self.end.clone()));
         if let Some(offer) = offer {
             response.metadata_mut().insert(frames::OFFER, MetadataValue::from_static(offer));
         }
@@ -276,7 +277,7 @@ impl Kv for KvApi {
             let entries = page.map_err(status)?.into_iter().map(key_value).collect();
             Ok(v1::ScanPage { entries, lsn: lsn.0 })
         });
-        Ok(Response::new(Box::pin(pages)))
+        Ok(streaming::respond(pages))
     }
 
     async fn history(&self, request: Request<v1::HistoryRequest>) -> Answer<v1::HistoryResponse> {
@@ -314,6 +315,6 @@ impl Kv for KvApi {
             check()?;
             c.map(event).map_err(status)
         });
-        Ok(Response::new(Box::pin(events)))
+        Ok(streaming::respond(events))
     }
 }

@@ -26,7 +26,7 @@ use super::status;
 use crate::access::Caller;
 use crate::limits::Limit;
 use crate::net::{Arrival, Arrivals, Call, Connection, ReplyBudget};
-use crate::protocols::{body, links};
+use crate::protocols::{body, links, streaming};
 use crate::service::{Class, Code, Failure};
 
 /// Maximum size of a message from a caller that the node does not know, in bytes. So strangers cannot crowd out the large
@@ -201,8 +201,9 @@ where
         };
         let arrival = self.limits.arrivals.register();
         let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
-        let response =
-            response.map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));
+        let response = response
+            .map_ok(streaming::with_encoded_body)
+            .map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));
         if is_known {
             return response.boxed();
         }

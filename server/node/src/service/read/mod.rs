@@ -5,6 +5,7 @@
 
 mod acknowledged;
 mod disk;
+mod pages;
 mod whole;
 
 use std::collections::BTreeMap;
@@ -20,9 +21,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
 use mainstay_tasks::spawn_blocking;
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::sync::mpsc::error::SendTimeoutError;
 
 use super::metadata::Portable;
 use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice};
@@ -83,10 +82,6 @@ pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_BYTES_MAX: usize = MESSAGE_BYTES_MAX - ENTRY_OVERHEAD;
 /// Upper limit of what a message adds to the key and the value of an entry, and of what it contains beside the entries.
 const ENTRY_OVERHEAD: usize = 64;
-/// Maximum time that a scan waits until the client takes a page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Size from which a page is sent, in bytes of keys and values. Larger entries wait while slow clients need much memory.
-const PAGE_BYTES: usize = 64 << 10;
 
 /// Memory that short keys and values share, so that not each of them needs an allocation.
 #[derive(Debug, Default)]
@@ -386,7 +381,7 @@ impl Service {
         let service = self.clone();
         spawn_blocking(move || {
             let _place = place;
-            if let (Err(f), Some(last)) = (scan_into(&service, &view, &range, &tx), last) {
+            if let (Err(f), Some(last)) = (pages::scan_into(&service, &view, &range, &tx), last) {
                 last.send(Err(f));
             }
         });
@@ -439,85 +434,12 @@ fn table_failure(e: &Error) -> Failure {
     }
 }
 
-type Pages = mpsc::Sender<Result<Vec<Entry>, Failure>>;
-
-/// Sends a page of a scan, or fails if the client takes none for `timeout`. Returns whether the client wants more.
-fn send(pages: &Pages, page: Vec<Entry>, timeout: Duration) -> Result<bool, Failure> {
-    match Handle::current().block_on(pages.send_timeout(Ok(page), timeout)) {
-        Ok(()) => Ok(true),
-        Err(SendTimeoutError::Closed(_)) => Ok(false),
-        Err(SendTimeoutError::Timeout(_)) => {
-            let text = format!("the client has not read from this scan for {} seconds", timeout.as_secs());
-            Err(Failure::new(Code::Limit, Class::NeverRetry, text))
-        }
-    }
-}
-
-fn scan_into(service: &Service, view: &View, range: &Range, pages: &Pages) -> Result<(), Failure> {
-    let limit = if range.limit == 0 { u64::MAX } else { range.limit };
-    let mut page = Vec::new();
-    let mut memory = SharedMemory::default();
-    let mut bytes = 0;
-    let mut count = 0;
-    let mut entries = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
-    while let Some(found) = entries.next_entry().map_err(|e| service.read_failed(e))? {
-        let size = found.key.len() + found.envelope.len() + 32;
-        // Check this before copying the value.
-        if size > PAGE_BYTES && !range.keys_only && !wait_for_memory(&service.streams, pages) {
-            return Ok(());
-        }
-        bytes += size;
-        page.push(entry(&service.streams, &mut memory, found.key, found.lsn, found.envelope, range.keys_only)?);
-        count += 1;
-        if bytes >= PAGE_BYTES || count >= limit {
-            bytes = 0;
-            if !send(pages, std::mem::take(&mut page), PAGE_TIMEOUT)? || count >= limit {
-                return Ok(());
-            }
-        }
-    }
-    // The client needs the position of the scan, also if it finds nothing.
-    if !page.is_empty() || count == 0 {
-        send(pages, page, PAGE_TIMEOUT)?;
-    }
-    Ok(())
-}
-
-/// Waits until there is memory for a large entry. Returns false if the client has ended the scan.
-fn wait_for_memory(streams: &ReplyBudget, pages: &Pages) -> bool {
-    Handle::current().block_on(async {
-        tokio::select! {
-            () = streams.until_few() => true,
-            () = pages.closed() => false,
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::io;
     use std::path::Path;
 
     use super::*;
-
-    #[tokio::test]
-    async fn a_scan_ends_if_its_client_takes_no_pages() {
-        let (pages, mut client) = mpsc::channel(1);
-        let longest = Duration::from_secs(3600);
-        let limit = Duration::from_millis(1);
-        let sending = spawn_blocking(move || {
-            let first = send(&pages, Vec::new(), longest);
-            // The channel is full.
-            (first, send(&pages, Vec::new(), limit), pages)
-        });
-        let (first, second, pages) = sending.await.unwrap();
-        assert_eq!(first, Ok(true));
-        assert_eq!(second.unwrap_err().code, Code::Limit);
-        client.recv().await.unwrap().unwrap();
-        drop(client);
-        let third = spawn_blocking(move || send(&pages, Vec::new(), longest));
-        assert_eq!(third.await.unwrap(), Ok(false));
-    }
 
     #[test]
     fn an_error_while_reading_a_table_names_the_table_and_is_never_indeterminate() {

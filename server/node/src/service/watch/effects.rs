@@ -72,7 +72,10 @@ impl Effects<'_> {
                 && let Some(found) = deleted.next_entry().map_err(|e| service.read_failed(e))?
             {
                 let key = Bytes::copy_from_slice(found.key);
-                return Ok(Some(Effect { lsn, key, value: None, previous: previous(found.lsn, found.envelope)? }));
+                let previous = previous(found.lsn, found.envelope)?;
+                // The caller may wait for its client before it continues.
+                deleted.pause();
+                return Ok(Some(Effect { lsn, key, value: None, previous }));
             }
             let (key, value) = match self.operations.next() {
                 Some(Changed::Put(key, value)) if wanted.puts => (key, Some(value)),

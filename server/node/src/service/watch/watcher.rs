@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mainstay_engine::log::Reader;
 use mainstay_engine::store::Store;
+use mainstay_engine::table::ReadBudget;
 use mainstay_engine::{Error, Lsn};
 use mainstay_tasks::block_in_place;
 use tokio::sync::Notify;
@@ -18,24 +19,26 @@ use super::change::{Change, KeyRange, follows_gap, user_ops};
 use super::feed::{CHUNK_BYTES, Feed, read_log};
 use super::index::WatchKey;
 use super::rebuild::rebuild;
-use crate::net::{Counted, ReplyBudget};
+use crate::net::Counted;
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Time between two progress messages of a watch without changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Allows any page without a large record.
+const SMALL_READ: ReadBudget = ReadBudget::with_disk(1000);
 
 /// A set of watches, each with an ID that the caller chooses. Dropping it ends them.
 #[derive(Debug)]
 pub struct Watcher {
     feed: Arc<Feed>,
     store: Arc<Store>,
-    budget: ReplyBudget,
+    service: Service,
     number: u64,
     wake: Arc<Notify>,
     /// For the watches that are behind. They share it, because it has a large buffer.
     reader: Option<Reader>,
     /// Set by [`Service::effects_watcher`], which may read tables.
-    rebuilds_with: Option<Service>,
+    may_rebuild: bool,
 }
 
 /// The next changes of a watch.
@@ -66,11 +69,11 @@ impl Service {
         Ok(Watcher {
             feed: Arc::clone(&self.feed),
             store,
-            budget: self.streams.clone(),
+            service: self.clone(),
             number: state.last_watcher,
             wake: Arc::default(),
             reader: None,
-            rebuilds_with: None,
+            may_rebuild: false,
         })
     }
 
@@ -80,7 +83,7 @@ impl Service {
     /// This node has no data.
     pub fn effects_watcher(&self) -> Result<Watcher, Failure> {
         let mut watcher = self.watcher()?;
-        watcher.rebuilds_with = Some(self.clone());
+        watcher.may_rebuild = true;
         Ok(watcher)
     }
 }
@@ -159,17 +162,39 @@ impl Watcher {
     pub async fn read(&mut self, id: i64, upto: Lsn) -> Result<Page, Failure> {
         // A watch may pass over much log without sending anything.
         tokio::task::consume_budget().await;
+        let mut reserved = None;
         loop {
-            let must_wait = self.budget.are_too_many();
-            let (changes, last) = self.read_now(id, upto, if must_wait { Page::SMALL } else { CHUNK_BYTES })?;
-            if !must_wait || changes.iter().all(|change| change.bytes <= Page::SMALL) {
-                let counted = self.budget.count(changes.iter().map(|change| change.bytes).sum());
-                return Ok(Page { changes, last, counted });
+            let has_memory = reserved.is_some();
+            let page = match SMALL_READ.run(|| self.try_read(id, upto, has_memory)) {
+                Ok(page) => page,
+                Err(overrun) => {
+                    self.reader = None;
+                    let (_thread, large_reads) =
+                        (self.service.readers.after(overrun).await, self.service.large_reads.clone());
+                    let page = block_in_place(|| large_reads.run(|| self.try_read(id, upto, has_memory)));
+                    // Its buffer may have the next large record.
+                    self.reader = None;
+                    page
+                }
+            };
+            match page? {
+                Ok(page) => return Ok(page),
+                // Read the record again later, because it must not use memory meanwhile.
+                Err(bytes) => reserved = Some(self.service.streams.reserve(bytes).await),
             }
-            // Read the record again later, because it must not use memory meanwhile.
-            drop(changes);
-            self.budget.until_few().await;
         }
+    }
+
+    /// Returns the next page, or its size if it must wait for memory.
+    fn try_read(&mut self, id: i64, upto: Lsn, has_memory: bool) -> Result<Result<Page, usize>, Failure> {
+        let must_wait = |service: &Service| !has_memory && service.streams.are_too_many();
+        let (changes, last) =
+            self.read_now(id, upto, if must_wait(&self.service) { Page::SMALL } else { CHUNK_BYTES })?;
+        let bytes = changes.iter().map(|change| change.bytes).sum();
+        if must_wait(&self.service) && changes.iter().any(|change| change.bytes > Page::SMALL) {
+            return Ok(Err(bytes));
+        }
+        Ok(Ok(Page { changes, last, counted: self.service.streams.count(bytes) }))
     }
 
     fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<(Vec<Change>, Lsn), Failure> {
@@ -186,11 +211,10 @@ impl Watcher {
             return Ok((records.iter().filter_map(|change| change.within(&range)).collect(), last));
         }
         let chunk = match read_log(&self.store, &mut self.reader, unread.first, upto, bytes_max) {
-            Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest => {
-                let Some(service) = &self.rebuilds_with else { return Err(gone.into()) };
+            Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest && self.may_rebuild => {
                 let last = upto.min(oldest.prev());
                 let rebuilt = block_in_place(|| rebuild(&self.store, &range, unread.first, last));
-                return Ok((rebuilt.map_err(|e| service.read_failed(e))?.ok_or(gone)?, last));
+                return Ok((rebuilt.map_err(|e| self.service.read_failed(e))?.ok_or(gone)?, last));
             }
             chunk => chunk?,
         };

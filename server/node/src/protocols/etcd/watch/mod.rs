@@ -7,8 +7,8 @@ mod stream;
 
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
 use mainstay_proto::etcd::watch_server::Watch;
 use mainstay_proto::etcd::{WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
@@ -19,6 +19,7 @@ use super::Etcd;
 use super::error::Error;
 use super::guard::{caller, needs_primary};
 use crate::net::{Counted, ReplyBudget};
+use crate::protocols::streaming;
 use crate::service::Service;
 use crate::service::watch::Page;
 use stream::WatchStream;
@@ -51,7 +52,7 @@ impl Watch for Etcd {
             };
             let _ = queue.send(Err(error)).await;
         });
-        Ok(Response::new(ReceiverStream::new(responses).map_ok(|(response, _counted)| response).boxed()))
+        Ok(streaming::respond(ReceiverStream::new(responses).map_ok(|(response, _counted)| response)))
     }
 }
 

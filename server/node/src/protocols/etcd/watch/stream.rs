@@ -228,7 +228,9 @@ impl WatchStream {
         let service = self.etcd.service();
         let effects = changes.into_iter().flat_map(move |change| service.effects(change, wanted));
         let mut parts = parts(effects, watch.revision_bytes_max);
-        while let Some(part) = if is_slow { block_in_place(|| parts.next()) } else { parts.next() } {
+        while let Some(part) =
+            if is_slow { block_in_place(|| service.large_reads.run(|| parts.next())) } else { parts.next() }
+        {
             let part = part?;
             // Previous values and range deletes make large events out of small records.
             if std::mem::take(&mut lacks_memory) && part.bytes > 4 * Page::SMALL {

@@ -1,0 +1,175 @@
+//! Reads a scan in pages, on a thread of its own.
+//!
+//! Between two pages, the scan waits for its client or for memory. It then keeps its view and its position, but no large value and no
+//! permit to read one. So all that a slow client holds is counted in [`Service::streams`].
+
+use std::time::Duration;
+
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::tree::{Scan, View};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::{Entry, Range, SharedMemory, entry};
+use crate::service::{Class, Code, Failure, Service};
+
+/// Maximum time that a scan waits until the client takes a page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Size from which a page is sent, in bytes of keys and values. Larger entries wait while slow clients need much memory.
+const PAGE_BYTES: usize = 64 << 10;
+
+type Page = Result<Vec<Entry>, Failure>;
+
+/// Why a page takes no further entry.
+#[derive(Debug, PartialEq, Eq)]
+enum PageEnd {
+    EndOfScan,
+    Size,
+    /// Its last entry is large.
+    LargeEntry,
+    /// There is no memory for the next entry, which has this key and size. The scan is beyond it.
+    Memory(Vec<u8>, usize),
+}
+
+struct PageReader<'a> {
+    service: &'a Service,
+    scan: Scan,
+    keys_only: bool,
+    /// Number of entries that the limit still allows.
+    left: u64,
+    memory: SharedMemory,
+}
+
+impl PageReader<'_> {
+    fn fill(&mut self, page: &mut Vec<Entry>) -> Result<PageEnd, Failure> {
+        let (streams, mut bytes) = (&self.service.streams, 0);
+        while self.left > 0
+            && let Some(found) = self.scan.next_entry().map_err(|e| self.service.read_failed(e))?
+        {
+            self.left -= 1;
+            let size = found.key.len() + found.envelope.len() + 32;
+            let is_large = size > PAGE_BYTES && !self.keys_only;
+            if is_large && streams.are_too_many() {
+                return Ok(PageEnd::Memory(found.key.to_vec(), size));
+            }
+            page.push(entry(streams, &mut self.memory, found.key, found.lsn, found.envelope, self.keys_only)?);
+            bytes += size;
+            if bytes >= PAGE_BYTES && self.left > 0 {
+                return Ok(if is_large { PageEnd::LargeEntry } else { PageEnd::Size });
+            }
+        }
+        Ok(PageEnd::EndOfScan)
+    }
+}
+
+/// Sends the entries of a range until the client ends the scan.
+pub(super) fn scan_into(
+    service: &Service,
+    view: &View,
+    range: &Range,
+    pages: &mpsc::Sender<Page>,
+) -> Result<(), Failure> {
+    let limit = if range.limit == 0 { u64::MAX } else { range.limit };
+    let scan = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
+    let mut reader =
+        PageReader { service, scan, keys_only: range.keys_only, left: limit, memory: SharedMemory::default() };
+    let send = |page| wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))));
+    let mut end = PageEnd::Size;
+    while end != PageEnd::EndOfScan && !pages.is_closed() {
+        // A small page is read while the client takes the one before it, but a large one only afterward.
+        if end != PageEnd::Size && wait_for_room(pages, PAGE_TIMEOUT)?.is_none() {
+            break;
+        }
+        let mut page = Vec::new();
+        end = if let PageEnd::Memory(key, bytes) = end {
+            page.extend(get_with_memory(service, view, &key, bytes, pages)?);
+            PageEnd::LargeEntry
+        } else {
+            service.large_reads.run(|| reader.fill(&mut page).inspect(|_| reader.scan.pause()))?
+        };
+        // The client needs the position of the scan, also if it finds nothing.
+        if !page.is_empty() || reader.left == limit {
+            send(page)?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a page can be sent, or fails after `timeout`. Returns `None` if the client has ended the scan.
+fn wait_for_room(pages: &mpsc::Sender<Page>, timeout: Duration) -> Result<Option<mpsc::Permit<'_, Page>>, Failure> {
+    Handle::current().block_on(tokio::time::timeout(timeout, pages.reserve())).map(Result::ok).map_err(|_| {
+        let text = format!("the client has not read from this scan for {} seconds", timeout.as_secs());
+        Failure::new(Code::Limit, Class::NeverRetry, text)
+    })
+}
+
+/// Reserves the memory for a large entry, and then reads it. Returns `None` if the client has ended the scan.
+fn get_with_memory(
+    service: &Service,
+    view: &View,
+    key: &[u8],
+    bytes: usize,
+    pages: &mpsc::Sender<Page>,
+) -> Result<Option<Entry>, Failure> {
+    let reserved = Handle::current().block_on(async {
+        tokio::select! {
+            reserved = service.streams.reserve(bytes) => Some(reserved),
+            () = pages.closed() => None,
+        }
+    });
+    let Some(_reserved) = reserved else { return Ok(None) };
+    let copy = |lsn, envelope: &[u8]| entry(&service.streams, &mut SharedMemory::default(), key, lsn, envelope, false);
+    let found =
+        service.large_reads.run(|| view.get_with(Keyspace::USER, key, copy)).map_err(|e| service.read_failed(e))?;
+    debug_assert!(found.is_some(), "a view never changes");
+    found.transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_tasks::spawn_blocking;
+
+    use super::*;
+    use crate::service::testing::{TestService, soon};
+    use crate::service::{Operation, ReadAt};
+
+    #[tokio::test]
+    async fn a_scan_ends_if_its_client_takes_no_pages() {
+        let (pages, client) = mpsc::channel(1);
+        let longest = Duration::from_secs(3600);
+        let sending = spawn_blocking(move || {
+            wait_for_room(&pages, longest).unwrap().unwrap().send(Ok(Vec::new()));
+            assert_eq!(wait_for_room(&pages, Duration::from_millis(1)).unwrap_err().code, Code::Limit);
+            drop(client);
+            assert!(wait_for_room(&pages, longest).unwrap().is_none());
+        });
+        sending.await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn scans_that_wait_for_memory_hold_up_no_other_and_keep_their_view() {
+        let node = TestService::start().await;
+        let large = vec![7; 300 << 10];
+        let all = [(b"x1", &[1][..]), (b"x2", &large), (b"x3", &large), (b"x4", &[4])];
+        node.write(all.map(|(key, value)| Operation::Put(key, value, None))).await.unwrap().unwrap();
+        let others = node.service.streams.count(1 << 30);
+        let mut scans = Vec::new();
+        for (reverse, limit) in [(false, 9), (true, 9), (false, 2), (true, 3)] {
+            let range = Range { start: b"x".to_vec(), reverse, limit, ..Range::default() };
+            let (mut pages, _) = node.service.scan(range, ReadAt::default()).await.unwrap();
+            let first = soon("the small entry", pages.recv()).await.unwrap().unwrap();
+            assert_eq!(first.len(), 1);
+            scans.push((first, pages, reverse, limit));
+        }
+        node.write([Operation::DeleteRange(b"x", b"y")]).await.unwrap().unwrap();
+        drop(others);
+        for (mut found, mut pages, reverse, limit) in scans {
+            while let Some(page) = pages.recv().await {
+                found.extend(page.unwrap());
+            }
+            let mut expected = all.map(|(key, value)| (&key[..], value));
+            reverse.then(|| expected.reverse());
+            assert!(found.iter().map(|e| (&*e.key, &*e.value)).eq(expected.into_iter().take(limit as usize)));
+        }
+    }
+}
