@@ -36,7 +36,7 @@ limits! {
     Strangers "unauthenticated_calls"
         "calls without a valid certificate or token are too many or too slow; no setting changes this limit",
     PartialRequests "partial_requests"
-        "the node drops requests that arrive slowly, because it needs their memory; raise storage.memory_limit",
+        "the node has no memory for more large requests, or drops those that arrive slowly; raise storage.memory_limit",
     UnreadResponses "unread_responses"
         "the node disconnects clients that do not read their responses, because it needs the memory; raise storage.memory_limit",
     ResponseSize "response_size" "a response is too large; raise storage.memory_limit, or read in pages",

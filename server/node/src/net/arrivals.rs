@@ -1,24 +1,33 @@
 //! Limits the memory of requests that have not arrived completely.
 //!
-//! The parts of a request stay in memory until the last one has arrived. If all of them together exceed the limit, the
-//! sender that has been silent for the longest time loses its request. So slow or hostile senders cannot use up the memory,
-//! and active ones are not affected.
+//! The parts of a request stay in memory until the last one has arrived. A large request is read only when it has reserved its whole
+//! length (`reservations`). Small ones never wait. If they and the buffers of the waiting ones exceed their limit, the sender that
+//! has been silent for the longest time loses its request. So slow or hostile senders cannot use up the memory.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Interval, interval};
 
-use super::MESSAGE_BYTES_MAX;
+use super::reservations::{Reservation, Reservations, Turn};
+use super::{Connection, MESSAGE_BYTES_MAX};
 use crate::limits::Limit;
 
 /// Minimum size of all requests together that is always allowed. The largest message must fit.
 const BYTES_MIN: usize = 32 << 20;
 const _: () = assert!(BYTES_MIN > MESSAGE_BYTES_MAX);
+/// Longer requests need a reservation, in bytes.
+const SMALL_BYTES_MAX: usize = 256 << 10;
+/// Longer requests also count while they are executed, in bytes.
+const HUGE_BYTES: usize = 4 << 20;
+/// A waiting request looks for silent senders this often.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The requests on all ports of a node that have not arrived completely. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -28,6 +37,7 @@ pub struct Arrivals(Arc<Inner>);
 struct Inner {
     bytes_max: usize,
     requests: Mutex<Requests>,
+    large: Reservations,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +52,22 @@ struct Requests {
 #[derive(Debug, Default)]
 struct Sender {
     is_dropped: AtomicBool,
-    reader: AtomicWaker,
+    reader: Arc<AtomicWaker>,
+}
+
+/// The part of an HTTP/2 connection's window that waiting requests may fill. If they filled all of it, no other request could arrive
+/// there, not even those that they wait for.
+#[derive(Debug)]
+pub(super) struct SpareWindow {
+    stream_bytes: usize,
+    /// One permit for each byte.
+    free: Arc<Semaphore>,
+}
+
+impl SpareWindow {
+    pub(super) fn new((stream, connection): (u32, u32)) -> Self {
+        Self { stream_bytes: stream as usize, free: Arc::new(Semaphore::new(connection as usize / 4 * 3)) }
+    }
 }
 
 /// A request that is arriving. It counts until this is dropped.
@@ -52,29 +77,110 @@ pub struct Arrival {
     /// The key in `Requests::by_arrival`.
     last_part: Option<u64>,
     sender: Arc<Sender>,
+    window: Option<Arc<SpareWindow>>,
+    received: usize,
+    length: usize,
+    reservation: Option<Reservation>,
+    /// Set while the request waits for its turn: its timer, and its part of the window.
+    wait: Option<(Interval, Option<OwnedSemaphorePermit>)>,
 }
 
 impl Arrivals {
     /// Creates the limit of a node with this memory limit.
     #[must_use]
     pub fn new(memory_limit: u64) -> Self {
-        Self::with(usize::try_from(memory_limit / 8).unwrap_or(usize::MAX).max(BYTES_MIN))
+        let part = |divisor| usize::try_from(memory_limit / divisor).unwrap_or(usize::MAX).max(BYTES_MIN);
+        Self::with(part(8), part(4))
     }
 
-    fn with(bytes_max: usize) -> Self {
-        Self(Arc::new(Inner { bytes_max, requests: Mutex::default() }))
+    fn with(bytes_max: usize, large_bytes_max: usize) -> Self {
+        Self(Arc::new(Inner { bytes_max, requests: Mutex::default(), large: Reservations::new(large_bytes_max) }))
     }
 
     /// Starts to count a request.
     #[must_use]
-    pub fn register(&self) -> Arrival {
-        Arrival { all: self.clone(), last_part: None, sender: Arc::default() }
+    pub fn register(&self, from: Option<&Connection>) -> Arrival {
+        let (all, window) = (self.clone(), from.and_then(|connection| connection.window.clone()));
+        Arrival {
+            all,
+            last_part: None,
+            sender: Arc::default(),
+            window,
+            received: 0,
+            length: 0,
+            reservation: None,
+            wait: None,
+        }
+    }
+
+    /// Counts a request of several MiB that has arrived, until the result is dropped. Further ones then wait before they are read,
+    /// instead of being rejected by a later limit.
+    #[must_use]
+    pub fn count_if_huge(&self, bytes: usize) -> Option<Reservation> {
+        (bytes > HUGE_BYTES).then(|| self.0.large.count(bytes))
     }
 }
 
 impl Arrival {
-    /// Records how much of the request is in memory now. 0 means that it is complete.
-    pub fn update(&mut self, bytes: usize) {
+    /// Records how much of the request is in memory now, and its whole length as far as that is known.
+    pub fn update(&mut self, received: usize, length: usize) {
+        (self.received, self.length) = (received, length);
+        self.count(if self.reservation.is_some() { 0 } else { received });
+    }
+
+    /// Records that the request is complete or refused. The next message of a stream may follow.
+    pub fn finish(&mut self) {
+        (self.reservation, self.wait) = (None, None);
+        self.update(0, 0);
+    }
+
+    /// Call this before reading each part. It is pending while the request waits for memory, and returns false if the request must be
+    /// refused. The task is also woken if that happens later.
+    pub fn poll_may_read(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        if self.received == 0 {
+            return Poll::Ready(true);
+        }
+        // Register first, so that no wake-up is lost.
+        self.sender.reader.register(cx.waker());
+        let turn = match self.length {
+            _ if self.sender.is_dropped.load(Relaxed) => Turn::Refuse,
+            ..=SMALL_BYTES_MAX => return Poll::Ready(true),
+            length => {
+                let request = || self.all.0.large.request(length, Arc::clone(&self.sender.reader));
+                self.reservation.get_or_insert_with(request).turn(self.received)
+            }
+        };
+        if turn == Turn::Read {
+            self.wait = None;
+            self.count(0);
+            return Poll::Ready(true);
+        }
+        if turn == Turn::Wait
+            && let Some(checks) = self.begin_wait()
+        {
+            while checks.poll_tick(cx).is_ready() {}
+            return Poll::Pending;
+        }
+        Limit::PartialRequests.reached();
+        self.finish();
+        Poll::Ready(false)
+    }
+
+    /// Counts what arrives while the request is not read. Returns its timer, or `None` if its connection has no room for that.
+    fn begin_wait(&mut self) -> Option<&mut Interval> {
+        if self.wait.is_none() {
+            let left = self.length.saturating_sub(self.received);
+            let unread = self.window.as_ref().map_or(0, |window| window.stream_bytes.min(left));
+            let room =
+                self.window.as_ref().map(|window| Arc::clone(&window.free).try_acquire_many_owned(unread as u32));
+            self.wait = Some((interval(CHECK_INTERVAL), room.transpose().ok()?));
+            self.count(self.received + unread);
+        }
+        self.wait.as_mut().map(|(checks, _)| checks)
+    }
+
+    /// Records how much memory the request has without a reservation.
+    fn count(&mut self, bytes: usize) {
         // Most requests arrive in one part.
         if self.last_part.is_none() && bytes == 0 {
             return;
@@ -97,29 +203,13 @@ impl Arrival {
             all.bytes -= bytes;
             silent.is_dropped.store(true, Relaxed);
             silent.reader.wake();
-            Limit::PartialRequests.reached();
         }
-    }
-
-    /// Is ready when the node needs the memory for others. The request must then be dropped.
-    pub fn poll_dropped(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.last_part.is_none() {
-            return Poll::Pending;
-        }
-        // Register first, so that no wake-up is lost.
-        self.sender.reader.register(cx.waker());
-        if self.sender.is_dropped.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
-    }
-
-    /// Waits until the node needs the memory for others.
-    pub async fn dropped(&self) {
-        poll_fn(|cx| self.poll_dropped(cx)).await;
     }
 }
 
 impl Drop for Arrival {
     fn drop(&mut self) {
-        self.update(0);
+        self.count(0);
     }
 }
 
@@ -129,14 +219,33 @@ mod tests {
 
     #[test]
     fn the_most_silent_sender_is_dropped_when_the_memory_is_full() {
-        let arrivals = Arrivals::with(100);
-        let mut requests = [(); 3].map(|()| arrivals.register());
+        let arrivals = Arrivals::with(100, 0);
+        let mut requests = [(); 3].map(|()| arrivals.register(None));
         // The first sender is active again after the second one.
         for (n, bytes) in [(0, 30), (1, 40), (0, 40), (2, 30)] {
-            requests[n].update(bytes);
+            requests[n].update(bytes, 50);
         }
         assert_eq!(requests.each_ref().map(|r| r.sender.is_dropped.load(Relaxed)), [false, true, false]);
         drop(requests);
         assert_eq!(arrivals.0.requests.lock().bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_requests_wait_but_never_fill_the_window_of_their_connection() {
+        let arrivals = Arrivals::new(0);
+        let shared = Connection { window: Some(Arc::new(SpareWindow::new((1 << 20, 4 << 20)))), ..Connection::fake() };
+        let begin = |from, length| {
+            let mut request = arrivals.register(from);
+            request.update(100, length);
+            request
+        };
+        let poll = |request: &mut Arrival| request.poll_may_read(&mut Context::from_waker(std::task::Waker::noop()));
+        let (reads, waits, is_refused) = (Poll::Ready(true), Poll::Pending, Poll::Ready(false));
+        let mut large = [16 << 20; 6].map(|length| begin(Some(&shared), length));
+        assert_eq!(large.each_mut().map(poll), [reads, reads, waits, waits, waits, is_refused]);
+        assert_eq!([begin(Some(&shared), 1000), begin(None, 1 << 20)].each_mut().map(poll), [reads, waits]);
+        large[0].finish();
+        assert_eq!([2, 3].map(|n| poll(&mut large[n])), [reads, waits]);
+        assert_eq!(poll(&mut begin(Some(&shared), 16 << 20)), waits);
     }
 }

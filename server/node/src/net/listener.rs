@@ -145,8 +145,12 @@ impl PortState {
                     if self.port.is_for_nodes {
                         tls.add_peer(remote.ip(), certificate);
                     }
-                    let connection =
-                        Connection { remote, certificate: Some(certificate.clone()), activity: Arc::clone(&activity) };
+                    let connection = Connection {
+                        remote,
+                        certificate: Some(certificate.clone()),
+                        activity: Arc::clone(&activity),
+                        window: None,
+                    };
                     watching.spawn(Arc::clone(self).close_when_invalid(connection, chain.to_vec(), UnixTime::now()));
                 }
                 (Either::Right(Box::new(stream)), certificate)
@@ -164,7 +168,7 @@ impl PortState {
                 return Err(rejected("the caller uses TLS, but this node does not"));
             }
         };
-        let connection = Connection { remote, certificate, activity };
+        let connection = Connection { remote, certificate, activity, window: None };
         let first = first_bytes(&mut bytes).await?;
         let (protocol, unread) = match first {
             _ if first == PREFACE => (Protocol::Http2, first),

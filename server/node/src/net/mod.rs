@@ -15,6 +15,7 @@ mod listener;
 #[cfg(feature = "otel")]
 pub mod otel;
 mod reply_budget;
+mod reservations;
 mod serve;
 mod stream;
 mod tls;
@@ -33,6 +34,7 @@ pub use frames::spawn_for_call;
 pub use limit::{Call, Places, calls_max, connections_max};
 pub use listener::Listener;
 pub use reply_budget::{Counted, ReplyBudget};
+pub use reservations::Reservation;
 pub use serve::{Http2, grpc_timeout, serve};
 pub use tls::read;
 pub use tls::{Pem, Tls, TlsFiles};
@@ -49,13 +51,15 @@ pub struct Connection {
     /// The verified certificate of the caller, if it has one.
     pub certificate: Option<Certificate>,
     activity: Arc<limit::Activity>,
+    /// Set for HTTP/2.
+    window: Option<Arc<arrivals::SpareWindow>>,
 }
 
 #[cfg(any(test, feature = "sim"))]
 impl Connection {
     /// Returns a connection without a socket and without a certificate.
     pub(crate) fn fake() -> Self {
-        Self { remote: ([127, 0, 0, 1], 1).into(), certificate: None, activity: Arc::default() }
+        Self { remote: ([127, 0, 0, 1], 1).into(), certificate: None, activity: Arc::default(), window: None }
     }
 }
 

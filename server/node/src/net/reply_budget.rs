@@ -233,7 +233,7 @@ mod tests {
     async fn connection(places: &Arc<Places>) -> (Place, Connection) {
         let place = places.take().await;
         let activity = place.activity();
-        (place, Connection { remote: ([127, 0, 0, 1], 1).into(), certificate: None, activity })
+        (place, Connection { activity, ..Connection::fake() })
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use tonic::codegen::Service as _;
 use tracing::Instrument;
 
+use super::arrivals::SpareWindow;
 use super::executor::{Executor, without_own_wake_ups};
 use super::stream::{AcceptedStream, Protocol};
 use super::{Connection, Listener, frames, trace};
@@ -85,7 +86,7 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2, end: Ca
 }
 
 async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2, end: CancellationToken) {
-    let from = stream.connection.clone();
+    let from = Connection { window: Some(SpareWindow::new(settings.windows).into()), ..stream.connection.clone() };
     let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
     let mut serving = pin!(settings.builder().serve_connection(TokioIo::new(stream), service));
     match end.run_until_cancelled(&mut serving).await {

@@ -1,34 +1,45 @@
 //! Receives the whole body of a request, within the node's limit for unfinished requests.
 
+use std::future::poll_fn;
+use std::task::{Poll, ready};
+
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use futures::StreamExt;
 
-use crate::net::Arrivals;
+use crate::net::{Arrivals, Connection};
 use crate::service::{Class, Code, Failure};
 
+/// A body without a length reserves the maximum once this many bytes have arrived.
+const UNANNOUNCED_BYTES_MAX: usize = 2 << 20;
+
 /// Returns the failure of a request that [`Arrivals`] has dropped.
-pub(super) fn too_slow() -> Failure {
-    let text = "the request arrived too slowly, and the node needs its memory for others; send it again";
+pub(super) fn no_memory() -> Failure {
+    let text = "the node has no memory for this request, because too many are arriving or it arrives too slowly; send it again";
     Failure::new(Code::Overloaded, Class::NotExecuted, text)
 }
 
 /// Receives a body. Fails with `Limit` only if it is longer than `bytes_max`.
-pub(super) async fn receive(arrivals: &Arrivals, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
+pub(super) async fn receive(
+    arrivals: &Arrivals,
+    from: Option<&Connection>,
+    body: Body,
+    bytes_max: usize,
+) -> Result<Bytes, Failure> {
     let too_long = || {
         let text = format!("the body of the request is too long; the limit is {bytes_max} bytes");
         Failure::new(Code::Limit, Class::NeverRetry, text)
     };
     let announced = usize::try_from(body.size_hint().lower()).ok().filter(|n| *n <= bytes_max).ok_or_else(too_long)?;
-    let mut arrival = arrivals.register();
+    let mut arrival = arrivals.register(from);
     let mut parts = body.into_data_stream();
     let mut whole = Vec::new();
     loop {
-        let part = tokio::select! {
-            part = parts.next() => part,
-            () = arrival.dropped() => return Err(too_slow()),
-        };
-        let Some(part) = part else { return Ok(whole.into()) };
+        let part = poll_fn(|cx| match ready!(arrival.poll_may_read(cx)) {
+            true => parts.poll_next_unpin(cx).map(Ok),
+            false => Poll::Ready(Err(no_memory())),
+        });
+        let Some(part) = part.await? else { return Ok(whole.into()) };
         let part = part.map_err(|e| Failure::bad(format!("the body of the request did not arrive: {e}")))?;
         if whole.len() + part.len() > bytes_max {
             return Err(too_long());
@@ -37,6 +48,7 @@ pub(super) async fn receive(arrivals: &Arrivals, body: Body, bytes_max: usize) -
             return Ok(part);
         }
         whole.extend_from_slice(&part);
-        arrival.update(whole.len());
+        let length = if announced == 0 && whole.len() > UNANNOUNCED_BYTES_MAX { bytes_max } else { announced };
+        arrival.update(whole.len(), length);
     }
 }

@@ -52,8 +52,9 @@ const FOR_PEERS: Http2 =
 pub(super) const FOR_CLIENTS: Http2 = Http2 {
     // In addition to the calls for keys. So a client gets an error at their limit, and can still ask for the status.
     streams: 1024,
-    // A node has many clients, and each could fill its windows with requests that have to wait.
-    windows: (1 << 20, 4 << 20),
+    // A node has many clients, and each could fill its windows with requests that have to wait. Twelve large ones may wait for
+    // memory on one connection.
+    windows: (1 << 20, 16 << 20),
     // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
     pings: (Duration::from_secs(2), Duration::from_secs(10)),
 };

@@ -89,7 +89,8 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
 
 async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Result<Response, Failure> {
     let (mut head, body) = request.into_parts();
-    let body = receive(etcd.service().arrivals(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?;
+    let body =
+        receive(etcd.service().arrivals(), head.extensions.get(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?;
     head.headers.remove(READ_AT);
     if matches!(head.uri.path(), RANGE | RANGE_STREAM) && etcd.service().identity().is_some() {
         let is_serializable = |message| RangeRequest::decode(message).is_ok_and(|range| range.serializable);

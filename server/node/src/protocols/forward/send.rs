@@ -26,7 +26,7 @@ use super::envelope::{Envelope, cluster};
 use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
 use crate::admin::Node;
 use crate::limits::Limit;
-use crate::net::{Channels, Connection, ReplyBudget};
+use crate::net::{Channels, Connection, MESSAGE_BYTES_MAX, ReplyBudget};
 use crate::service::{Class, Code, Failure, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
@@ -69,6 +69,8 @@ pub(crate) struct Forwarder {
     node: Node,
     channels: Channels,
     places: Semaphore,
+    /// Requests of several MiB take turns, so that they neither exceed `places` nor use them up.
+    huge: Semaphore,
     /// Requests that wait get only half of the places, because others must end their wait.
     waiting: Semaphore,
     /// The highest commit LSN that came with an answer.
@@ -86,6 +88,7 @@ impl Forwarder {
         Self {
             node,
             channels,
+            huge: Semaphore::new(PLACES as usize * PLACE_BYTES / MESSAGE_BYTES_MAX),
             places: Semaphore::new(PLACES as usize),
             waiting: Semaphore::new(PLACES as usize / 2),
             answered: AtomicU64::new(0),
@@ -130,6 +133,11 @@ impl Forwarder {
     ) -> Result<Response, Failure> {
         let service = &self.node.service;
         let from = head.extensions.get::<Connection>().ok_or_else(|| Failure::bad("the request has no connection"))?;
+        let huge = service.arrivals().count_if_huge(body.len()).filter(|_| effect != Effect::WriteAndWait);
+        let _turn = match huge {
+            Some(_) => Some(timeout_at(deadline(None), self.huge.acquire()).await.map_err(|_| overloaded())?),
+            None => None,
+        };
         let envelope = Envelope::new(cluster(service), protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
         let waiting = if effect == Effect::WriteAndWait { places } else { 0 };

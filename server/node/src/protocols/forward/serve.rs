@@ -53,7 +53,7 @@ async fn execute(
         return Err((StatusCode::FORBIDDEN, "only nodes may send a request in the name of another caller"));
     }
     let service = &receiver.node.service;
-    let bytes = receive(service.arrivals(), body, ENVELOPE_BYTES_MAX).await.map_err(|_| DAMAGED)?;
+    let bytes = receive(service.arrivals(), Some(&connection), body, ENVELOPE_BYTES_MAX).await.map_err(|_| DAMAGED)?;
     let envelope = Envelope::open(&bytes).ok_or(DAMAGED)?;
     let is_primary = || service.role().borrow().role == RoleName::Primary;
     if !is_primary() {

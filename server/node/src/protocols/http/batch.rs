@@ -20,6 +20,7 @@ use super::query::Query;
 use super::write::{execute, position, receive};
 use crate::access::{Caller, Keys};
 use crate::admin::Node;
+use crate::net::Connection;
 use crate::service::{Failure, Operation, prefix_end};
 
 /// Maximum number of conditions, and of operations.
@@ -77,6 +78,7 @@ pub(crate) enum Change {
 pub(super) async fn batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -85,7 +87,7 @@ pub(super) async fn batch(
     if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
         return Err(Failure::bad("a batch has its conditions in the body, not in If-Match or If-None-Match").into());
     }
-    let (conditions, changes) = parse(&receive(&node, body).await?)?;
+    let (conditions, changes) = parse(&receive(&node, Some(&connection), body).await?)?;
     let operations: Vec<_> = changes.iter().map(|(key, change)| (Keys::Prefix(key), operation(key, change))).collect();
     let written = execute(&node, &caller, &headers, conditions, &operations).await?;
     let answer = serde_json::json!({ "lsn": written.position.lsn.0, "incremented": written.incremented });

@@ -30,7 +30,7 @@ pub(super) async fn to_primary(
         next.run(request).await
     } else {
         let (head, body) = request.into_parts();
-        let body = receive(node, body).await?;
+        let body = receive(node, head.extensions.get(), body).await?;
         let effect = if head.method.is_safe() { Effect::Read } else { Effect::Write };
         forwarder.send(&PROTOCOL, effect, &head, body, &next).await.into_response()
     };

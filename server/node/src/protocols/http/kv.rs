@@ -68,12 +68,13 @@ pub(super) async fn read(
 pub(super) async fn put(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Refused> {
     let ttl = Query::new(&uri, &["ttl"])?.duration("ttl")?;
-    let value = receive(&node, body).await?;
+    let value = receive(&node, Some(&connection), body).await?;
     let key = key(&uri)?;
     write(&node, &caller, &headers, &key, Operation::Put(&key, &value, ttl)).await
 }

@@ -11,6 +11,7 @@ use super::failure::Refused;
 use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
 use crate::metrics::Request;
+use crate::net::Connection;
 use crate::protocols::body;
 use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
 
@@ -24,8 +25,8 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
 /// Receives the body of a request.
-pub(super) async fn receive(node: &Node, body: Body) -> Result<bytes::Bytes, Refused> {
-    body::receive(node.service.arrivals(), body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
+pub(super) async fn receive(node: &Node, from: Option<&Connection>, body: Body) -> Result<bytes::Bytes, Refused> {
+    body::receive(node.service.arrivals(), from, body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
         Code::Limit => Refused(StatusCode::PAYLOAD_TOO_LARGE, failure),
         _ => failure.into(),
     })

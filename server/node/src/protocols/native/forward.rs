@@ -47,7 +47,7 @@ pub(crate) async fn to_primary(State(forwarder): State<Arc<Forwarder>>, request:
     };
     let (head, body) = request.into_parts();
     let forwarded = Box::pin(async {
-        let body = receive(forwarder.node().service.arrivals(), body, MESSAGE_BYTES_MAX).await?;
+        let body = receive(forwarder.node().service.arrivals(), head.extensions.get(), body, MESSAGE_BYTES_MAX).await?;
         forwarder.send(&PROTOCOL, effect, &head, body, &next).await
     });
     forwarded.await.unwrap_or_else(|failure| status(failure).into_http())

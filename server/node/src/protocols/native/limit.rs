@@ -199,7 +199,7 @@ where
             uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
             ..Framing::default()
         };
-        let arrival = self.limits.arrivals.register();
+        let arrival = self.limits.arrivals.register(connection);
         let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
         let response = response
             .map_ok(streaming::with_encoded_body)
@@ -262,16 +262,22 @@ impl hyper::body::Body for Incoming {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        if this.arrival.poll_dropped(cx).is_ready() {
-            return Poll::Ready(Some(Err((this.status)(body::too_slow()))));
+        if !ready!(this.arrival.poll_may_read(cx)) {
+            return Poll::Ready(Some(Err((this.status)(body::no_memory()))));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         if let Some(data) = frame.as_ref().and_then(|f| f.as_ref().ok()).and_then(Frame::data_ref) {
             match this.framing.receive(data) {
-                Ok(bytes) => this.arrival.update(bytes),
+                Ok(bytes) => {
+                    // Otherwise, this part only continues a message.
+                    if bytes < data.len() {
+                        this.arrival.finish();
+                    }
+                    this.arrival.update(bytes, this.framing.length());
+                }
                 Err(failure) => {
                     // Nothing of the message stays in memory.
-                    this.arrival.update(0);
+                    this.arrival.finish();
                     return Poll::Ready(Some(Err((this.status)(failure))));
                 }
             }
@@ -305,6 +311,12 @@ struct Framing {
 }
 
 impl Framing {
+    /// Returns the length of the current message, or 0 before its prefix is complete.
+    fn length(&self) -> usize {
+        let [_, length @ ..] = self.prefix;
+        if self.received < self.prefix.len() { 0 } else { u32::from_be_bytes(length) as usize }
+    }
+
     /// Takes the next part of the body. Returns the number of bytes that belong to an unfinished message.
     fn receive(&mut self, mut data: &[u8]) -> Result<usize, Failure> {
         let refused = |text: &str| Err(Failure::new(Code::Limit, Class::NeverRetry, text));
@@ -313,8 +325,7 @@ impl Framing {
                 (*next, data) = (data[0], &data[1..]);
                 self.received += 1;
             }
-            let [_, length @ ..] = self.prefix;
-            let length = u32::from_be_bytes(length) as usize;
+            let length = self.length();
             let end = self.prefix.len() + length;
             if self.received < self.prefix.len() {
                 continue;

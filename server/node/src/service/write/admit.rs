@@ -18,6 +18,7 @@ use super::backlog::Backlog;
 use super::session;
 use crate::config::Config;
 use crate::limits::Limit;
+use crate::net::{Arrivals, Reservation};
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
@@ -139,6 +140,7 @@ pub(crate) struct Admitted<'a> {
 #[derive(Debug)]
 pub(super) struct Permits {
     _memory: Option<OwnedSemaphorePermit>,
+    _arrival: Option<Reservation>,
     pub(super) archive_wait: Option<OwnedSemaphorePermit>,
 }
 
@@ -179,7 +181,7 @@ impl Limits {
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
-    fn reserve(&self, demand: &Demand) -> Result<Permits, Failure> {
+    fn reserve(&self, demand: &Demand, arrivals: &Arrivals) -> Result<Permits, Failure> {
         if demand.is_empty {
             return Err(Failure::bad("the write contains no operation"));
         }
@@ -189,7 +191,8 @@ impl Limits {
         let memory = memory
             .transpose()
             .map_err(|_| Failure::at_limit(Limit::Writes, "too many writes are waiting; try again shortly"))?;
-        Ok(Permits { _memory: memory, archive_wait })
+        let arrival = memory.as_ref().and_then(|_| arrivals.count_if_huge(demand.bytes));
+        Ok(Permits { _memory: memory, _arrival: arrival, archive_wait })
     }
 
     fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
@@ -229,7 +232,7 @@ impl Service {
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
     pub(crate) async fn admit(&self, demands: &[Demand]) -> Vec<Result<Admitted<'_>, Failure>> {
-        let mut reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand)).collect();
+        let mut reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand, &self.arrivals)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }

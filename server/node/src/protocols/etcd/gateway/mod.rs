@@ -143,7 +143,7 @@ impl Call {
             // The services refuse this caller, so do not spend memory on its body.
             return Ok(call);
         };
-        let arriving = receive(self.etcd.service().arrivals(), body, bytes_max);
+        let arriving = receive(self.etcd.service().arrivals(), Some(from), body, bytes_max);
         let json = if self.path == AUTHENTICATE {
             let arrived = tokio::time::timeout(LOGIN_TIMEOUT, arriving).await;
             arrived.map_err(|_| Status::resource_exhausted("mainstay: the login arrived too slowly"))?

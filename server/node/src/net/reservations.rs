@@ -1,0 +1,175 @@
+//! Lets large requests take turns at the memory in which they arrive.
+//!
+//! A request reserves its whole length at once, so each one that has begun can finish. The others wait in order. Only while one
+//! waits, a sender that has gone silent loses its reservation. Nothing here relies on the task of a request being polled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A sender counts as silent if less than this fraction of its request arrives in [`SILENCE_MAX`].
+const PROGRESS_PART: usize = 64;
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Maximum time that a request waits for its turn.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The memory for large requests. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Reservations(Arc<Mutex<Queue>>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    bytes_max: usize,
+    /// The size of all `holders`.
+    bytes: usize,
+    last_number: u64,
+    holders: BTreeMap<u64, Request>,
+    waiters: BTreeMap<u64, Request>,
+}
+
+#[derive(Debug)]
+struct Request {
+    length: usize,
+    /// The time by which it must make progress, and how much had arrived when that was set. `None` if it is complete.
+    due: Option<(Instant, usize)>,
+    reader: Arc<AtomicWaker>,
+}
+
+/// The memory of a request, or its place in the queue.
+#[derive(Debug)]
+pub struct Reservation {
+    all: Reservations,
+    number: u64,
+}
+
+/// What the reader of a request must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Turn {
+    Read,
+    /// Ask again after a wake-up, and from time to time.
+    Wait,
+    Refuse,
+}
+
+impl Queue {
+    /// Gives memory to the first waiters.
+    fn grant(&mut self, now: Instant) {
+        while let Some(first) = self.waiters.first_entry() {
+            if self.bytes + first.get().length <= self.bytes_max {
+                let (number, request) = first.remove_entry();
+                request.reader.wake();
+                self.hold(number, Request { due: Some((now + SILENCE_MAX, 0)), ..request });
+                continue;
+            }
+            let most_silent = self.holders.iter().filter_map(|(number, holder)| Some((holder.due?.0, *number))).min();
+            let Some((_, number)) = most_silent.filter(|(due, _)| *due <= now) else { return };
+            self.remove(number).inspect(|silent| silent.reader.wake());
+        }
+    }
+
+    fn hold(&mut self, number: u64, request: Request) {
+        self.bytes += request.length;
+        self.holders.insert(number, request);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Request> {
+        self.holders.remove(&number).inspect(|holder| self.bytes -= holder.length).or(self.waiters.remove(&number))
+    }
+}
+
+impl Reservations {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(Queue { bytes_max, ..Queue::default() })))
+    }
+
+    /// Queues a request. `reader` is woken when it gets its memory, and when it loses it.
+    pub(super) fn request(&self, length: usize, reader: Arc<AtomicWaker>) -> Reservation {
+        self.add(|queue, number| {
+            let (length, due) = (length.min(queue.bytes_max), Some((Instant::now() + WAIT_MAX, 0)));
+            queue.waiters.insert(number, Request { length, due, reader });
+        })
+    }
+
+    /// Counts a request that is in memory already, even beyond the limit.
+    pub(super) fn count(&self, length: usize) -> Reservation {
+        self.add(|queue, number| queue.hold(number, Request { length, due: None, reader: Arc::default() }))
+    }
+
+    fn add(&self, insert: impl FnOnce(&mut Queue, u64)) -> Reservation {
+        let mut queue = self.0.lock();
+        queue.last_number += 1;
+        let number = queue.last_number;
+        insert(&mut queue, number);
+        Reservation { all: self.clone(), number }
+    }
+}
+
+impl Reservation {
+    /// Notes how many bytes have arrived, and says how to continue.
+    pub(super) fn turn(&self, received: usize) -> Turn {
+        let (mut queue, now) = (self.all.0.lock(), Instant::now());
+        if queue.waiters.contains_key(&self.number) {
+            queue.grant(now);
+        }
+        if let Some(holder) = queue.holders.get_mut(&self.number) {
+            if holder.due.is_some_and(|(_, before)| received >= before + holder.length / PROGRESS_PART) {
+                holder.due = Some((now + SILENCE_MAX, received));
+            }
+            return Turn::Read;
+        }
+        match queue.waiters.get(&self.number).and_then(|waiter| waiter.due) {
+            Some((due, _)) if now < due => Turn::Wait,
+            _ => Turn::Refuse,
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut queue = self.all.0.lock();
+        queue.remove(self.number);
+        queue.grant(Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::Turn::{Read, Refuse, Wait};
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_take_turns_and_a_silent_one_loses_its_memory_only_to_a_waiter() {
+        let all = Reservations::new(13_000);
+        let request = |length| all.request(length, Arc::default());
+        let [steady, trickling] = [6_400; 2].map(request);
+        assert_eq!([steady.turn(0), trickling.turn(0)], [Read, Read]);
+        advance(WAIT_MAX).await;
+        assert_eq!([steady.turn(100), trickling.turn(100)], [Read, Read]);
+
+        let [third, fourth, small] = [6_400, 6_400, 100].map(request);
+        advance(SILENCE_MAX / 2).await;
+        assert_eq!([third.turn(0), small.turn(0), steady.turn(200), trickling.turn(199)], [Wait, Wait, Read, Read]);
+        advance(SILENCE_MAX / 2).await;
+        assert_eq!([third.turn(0), fourth.turn(0), steady.turn(200), trickling.turn(199)], [Read, Wait, Read, Refuse]);
+        drop(steady);
+        assert_eq!([fourth.turn(0), small.turn(0)], [Read, Read]);
+        drop((trickling, third, fourth, small));
+        assert_eq!(all.0.lock().bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_for_uncommitted_writes_but_not_forever() {
+        let all = Reservations::new(100);
+        let (_write, request) = (all.count(200), all.request(1, Arc::default()));
+        advance(WAIT_MAX / 2).await;
+        assert_eq!(request.turn(0), Wait);
+        advance(WAIT_MAX / 2).await;
+        assert_eq!(request.turn(0), Refuse);
+    }
+}
