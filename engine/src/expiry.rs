@@ -187,11 +187,15 @@ mod tests {
 
     impl World {
         fn new() -> Self {
+            Self::with_memtables_of(Options::tiny().memtable_bytes)
+        }
+
+        fn with_memtables_of(memtable_bytes: usize) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let clock = Arc::new(TestClock(AtomicU64::new(1_000)));
             let env = Env { clock: Arc::clone(&clock) as _, ..Env::real() };
             let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
-            let options = Options { segment_bytes: 4 << 20, ..Options::tiny() };
+            let options = Options { segment_bytes: 4 << 20, memtable_bytes, ..Options::tiny() };
             let store = Store::create(env, &dir.path().join("data"), &options, identity).unwrap();
             Self { store, clock, expiry: Expiry::default(), _dir: dir }
         }
@@ -327,23 +331,24 @@ mod tests {
     }
 
     #[test]
-    fn the_index_grows_with_the_keys_and_the_sweep_with_the_writes() {
-        for keys in [500, 100_000] {
-            let (world, mut sweep, mut steps) = (World::new(), IndexSweep::new(INDEX), 0);
+    fn the_index_grows_with_the_keys_even_if_the_sweep_gets_one_step_for_each_large_batch() {
+        for keys in [4_000, 200_000] {
+            let (world, mut sweep, mut steps) = (World::with_memtables_of(4 << 20), IndexSweep::new(INDEX), 0);
             for round in 0..50u64 {
                 world.write(|batch| {
-                    for n in round * 2_000..(round + 1) * 2_000 {
+                    for n in round * 4_000..(round + 1) * 4_000 {
                         put(batch, &(n % keys).to_be_bytes(), b"", CommitTs(9_000 + n)).unwrap();
                     }
                 });
-                while sweep.is_due(&world.store) {
+                if sweep.is_due(&world.store) {
                     sweep.step(&world.store, Epoch(0)).unwrap();
                     world.commit();
                     steps += 1;
                 }
             }
-            assert_eq!(world.index_entries() as u64, keys);
-            assert!(steps <= 150, "{steps} steps for {keys} keys");
+            let entries = world.index_entries() as u64;
+            assert!((keys..=keys + 20_000).contains(&entries), "{entries} entries for {keys} keys");
+            assert!(keys == 4_000 || steps < 20, "{steps} steps for an index without stale entries");
         }
     }
 }

@@ -3,8 +3,11 @@
 //! One record writes a key and its entry, so both have the same LSN. A plain put reads nothing, and therefore leaves the previous
 //! entry behind. An entry is stale if its key is absent or has another LSN. No other entry may be removed, or its key would stay forever.
 
+use std::time::Duration;
+
 use super::{INDEX, index_key, indexed_key};
 use crate::batch::{Batch, Keyspace};
+use crate::limits::BATCH_BYTES_MAX;
 use crate::store::{Newest, Store, WriteId};
 use crate::table::successor;
 use crate::tree::{Entry, View};
@@ -12,10 +15,13 @@ use crate::{Epoch, Lsn, Result};
 
 /// A pass begins after this many writes to the index for each entry that the last pass has kept.
 const WRITES_PER_ENTRY: u64 = 2;
-/// Maximum number of entries that a step examines.
-const STEP_ENTRIES: u64 = 1024;
-/// Maximum number of entries that one record removes. Other writers wait while they are read.
-const RECORD_ENTRIES: usize = 128;
+/// A step examines this many entries for each write since the step before it, within these limits. Small steps hardly delay other
+/// writes, but could not keep up with batches.
+const ENTRIES_PER_WRITE: u64 = 4;
+const STEP_ENTRIES: (u64, u64) = (1024, 65_536);
+/// A step also ends when its record has this fraction of a memtable, or after this time on a slow disk.
+const RECORD_PART: u64 = 8;
+const STEP_TIME: Duration = Duration::from_millis(200);
 
 /// Sweeps an index in passes, whose work is in proportion to the writes between them. It stores nothing, so a new process first
 /// takes the index for empty.
@@ -35,6 +41,8 @@ struct Pass {
     start: Vec<u8>,
     end: Vec<u8>,
     lsn: Lsn,
+    /// The number of writes to the index when the last step began.
+    writes: u64,
 }
 
 impl IndexSweep {
@@ -59,7 +67,7 @@ impl IndexSweep {
             && store.check_disk_space().is_ok()
     }
 
-    /// Examines some entries, and deletes the stale ones through the log. Returns the last record written, if there is one.
+    /// Examines some entries, and deletes the stale ones through the log. Returns the record, if there is one.
     ///
     /// # Errors
     /// Those of reading the index, and of [`Store::transact`]. They end the pass.
@@ -67,31 +75,39 @@ impl IndexSweep {
         let (writes, view) = (store.tree().system_puts(self.kind), store.view());
         // A value that has expired looks absent, but its entry must stay: watches and links need the delete that it causes.
         let first = index_key(self.kind, if self.kind == INDEX { view.ts().0.saturating_add(1) } else { 0 }, b"");
-        let mut pass = if let Some(pass) = self.pass.take() {
+        let pass = if let Some(pass) = self.pass.take() {
             Pass { start: pass.start.max(first), ..pass }
         } else {
             (self.writes, self.kept) = (writes, 0);
             let Some(last) = view.scan_prefix(Keyspace::SYSTEM, &[self.kind], true).next() else { return Ok(None) };
-            Pass { start: first, end: successor(&last?.key), lsn: view.lsn() }
+            Pass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
         };
         let mut entries = view.scan(Keyspace::SYSTEM, pass.start.as_slice().min(&pass.end), &pass.end, false);
-        let mut stale = Vec::new();
-        for entry in entries.by_ref().take(STEP_ENTRIES.min(self.writes_min) as usize) {
-            let entry = entry?;
-            if entry.lsn <= pass.lsn {
-                if is_stale(&view, &entry)? { stale.push(entry) } else { self.kept += 1 }
+        let (mut stale, mut bytes) = (Vec::new(), 0);
+        let count =
+            ((writes - pass.writes) * ENTRIES_PER_WRITE).clamp(STEP_ENTRIES.0.min(self.writes_min), STEP_ENTRIES.1);
+        let (clock, bytes_max) =
+            (&store.env().clock, (store.tree().flush_bytes() / RECORD_PART).min(BATCH_BYTES_MAX as u64 / 2));
+        let end = clock.monotonic() + STEP_TIME;
+        for entry in entries.by_ref().take(count as usize) {
+            match entry? {
+                entry if entry.lsn > pass.lsn => {}
+                entry if is_stale(&view, &entry)? => {
+                    bytes += entry.key.len() as u64;
+                    stale.push(entry);
+                }
+                _ => self.kept += 1,
+            }
+            if bytes >= bytes_max || clock.monotonic() >= end {
+                break;
             }
         }
-        let mut written = None;
-        for entries in stale.chunks(RECORD_ENTRIES) {
-            let done = store.transact(WriteId::default(), epoch, |newest| Ok((delete(newest, entries)?, ())))?;
-            written = done.position.map(|position| position.lsn).or(written);
-        }
+        let delete = |newest: &Newest| Ok((delete(newest, &stale, view.lsn())?, ()));
+        let written = if stale.is_empty() { None } else { store.transact(WriteId::default(), epoch, delete)?.position };
         if let Some(next) = entries.next() {
-            pass.start = next?.key;
-            self.pass = Some(pass);
+            self.pass = Some(Pass { start: next?.key, writes, ..pass });
         }
-        Ok(written)
+        Ok(written.map(|position| position.lsn))
     }
 }
 
@@ -100,12 +116,14 @@ fn is_stale(view: &View, entry: &Entry) -> Result<bool> {
     Ok(view.get_with(Keyspace::USER, &indexed_key(entry)?, |lsn, _| lsn).is_ok_and(|lsn| lsn != Some(entry.lsn)))
 }
 
-/// Returns a batch that deletes entries which were stale in a committed view. A key never gets an old LSN back, so they still are,
+/// Returns a batch that deletes entries which were stale at a committed LSN. A key never gets an old LSN back, so they still are,
 /// unless the entry itself was written again. That happens whenever a key returns to its lease.
-fn delete(newest: &Newest, entries: &[Entry]) -> Result<Option<Batch>> {
+fn delete(newest: &Newest, entries: &[Entry], found_at: Lsn) -> Result<Option<Batch>> {
     let mut batch = Batch::new();
     for entry in entries {
-        if newest.get_with(Keyspace::SYSTEM, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
+        // The memtables usually show that, and the sweep must be faster than the writers.
+        let is_unchanged = !newest.view().may_have_put_after(found_at, Keyspace::SYSTEM, &entry.key);
+        if is_unchanged || newest.get_with(Keyspace::SYSTEM, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
             batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, index_key, indexed_key};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Result};
+use mainstay_engine::{Epoch, Lsn, Result};
 use mainstay_tasks::block_in_place;
 use tokio_util::sync::CancellationToken;
 
@@ -31,33 +31,34 @@ impl Service {
     /// disk, so it must not share a task with [`Self::delete_expired_keys`].
     pub async fn sweep_indexes(self, end: CancellationToken) {
         let mut sweeps = [SystemKey::Expiry, SystemKey::LeaseKey].map(|kind| IndexSweep::new(kind as u8));
-        let run = async {
-            loop {
-                let mut has_worked = false;
-                for sweep in &mut sweeps {
-                    has_worked |= self.sweep_step(sweep).await;
-                }
-                match has_worked {
-                    true => tokio::task::yield_now().await,
-                    false => mainstay_tasks::periodic::wait(SCAN_INTERVAL).await,
-                }
+        while end.run_until_cancelled(mainstay_tasks::periodic::wait(SCAN_INTERVAL)).await.is_some() {
+            let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
+            tokio::select! {
+                biased;
+                () = end.cancelled() => {}
+                () = self.driver.until_role_ends(epoch) => {}
+                () = self.sweep_while_due(store, epoch, &mut sweeps) => {}
             }
-        };
-        end.run_until_cancelled(run).await;
+        }
     }
 
-    /// Does a step if one is due, and waits for its commit. Returns whether it has.
-    async fn sweep_step(&self, sweep: &mut IndexSweep) -> bool {
-        let Ok((store, epoch, _)) = self.driver.require_primary() else { return false };
+    async fn sweep_while_due(&self, store: &Store, epoch: Epoch, sweeps: &mut [IndexSweep]) {
+        // The next step runs while the record of this one commits.
+        let mut previous = Lsn::ZERO;
         // The next primary must be able to catch up.
-        if self.driver.role().borrow().is_handing_over || !sweep.is_due(store) {
-            return false;
-        }
-        // The store has noted any damage, and later writes cause another pass.
-        let Ok(written) = block_in_place(|| sweep.step(store, epoch)) else { return false };
-        tokio::select! {
-            applied = store.applied().reached(written.unwrap_or_default()) => applied.is_ok(),
-            () = self.driver.until_role_ends(epoch) => false,
+        while !self.driver.role().borrow().is_handing_over
+            && let Some(sweep) = sweeps.iter_mut().find(|sweep| sweep.is_due(store))
+        {
+            // After an error, the store has noted any damage, and later writes cause another pass.
+            if let Ok(Some(last)) = block_in_place(|| sweep.step(store, epoch))
+                && store.applied().reached(std::mem::replace(&mut previous, last)).await.is_err()
+            {
+                // The store is closing.
+                return;
+            }
+            // The indexes take turns.
+            sweeps.rotate_left(1);
+            tokio::task::yield_now().await;
         }
     }
 
