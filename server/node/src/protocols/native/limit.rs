@@ -200,7 +200,8 @@ where
             ..Framing::default()
         };
         let arrival = self.limits.arrivals.register(connection);
-        let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
+        let request = request.map(|body| Body::new(Incoming { body, framing, arrival, status }));
+        let response = self.service.call(streaming::without_encoded_body(request));
         let response = response
             .map_ok(streaming::with_encoded_body)
             .map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));

@@ -31,6 +31,7 @@ use super::{detail, kv};
 use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
 use crate::net::spawn_for_call;
+use crate::protocols::streaming;
 use crate::service::{Ack, Appended, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline_after};
 use reads::{Read, Reads};
 
@@ -51,7 +52,8 @@ pub(super) fn serve(
     end: CancellationToken,
 ) -> ReceiverStream<Result<v1::Replies, Status>> {
     let (replies, stream) = mpsc::channel(MESSAGES_MAX);
-    let (_, call, requests) = call.into_parts();
+    let (_, mut call, _) = call.into_parts();
+    let requests = streaming::requests(&mut call);
     spawn_for_call(&call, async move {
         let requests = pin!(requests.take_until(end.cancelled_owned()));
         Pipeline::new(service, caller, replies).run(requests).await;
