@@ -30,7 +30,8 @@ readers() {
   done; sleep 10
 }
 watches() { for _ in $(seq 16); do timeout 10 mainstay watch | sleep 10 & done; sleep 1; puts "$1" "$2"; sleep 3; }
+all_at_once() { for _ in 1 2 3 4; do readers "$1" & done; watches "$1" "$2"; sleep 5; }
 
 measure true; measure small
 measure puts 1M 256; measure readers 1M; measure watches 1M 256
-measure puts 16M 64; measure readers 16M; measure watches 16M 64
+measure puts 16M 64; measure readers 16M; measure watches 16M 64; measure all_at_once 16M 64
