@@ -24,8 +24,12 @@ const BYTES_MIN: usize = 32 << 20;
 const _: () = assert!(BYTES_MIN > MESSAGE_BYTES_MAX);
 /// Longer requests need a reservation, in bytes.
 const SMALL_BYTES_MAX: usize = 256 << 10;
-/// Longer requests also count while they are executed, in bytes.
+/// Longer requests have memory and a queue of their own, because a few slow ones fill that. They also count while they are executed.
 const HUGE_BYTES: usize = 4 << 20;
+/// A request reserves nothing before this many bytes have arrived. So a sender that stops after its header delays nobody.
+const FIRST_BYTES: usize = 16 << 10;
+/// In HTTP/2, a request without a length counts as small up to this size. All forwarded ones lack it, and few can wait on a connection.
+const UNANNOUNCED_BYTES_MAX: usize = 2 << 20;
 /// A waiting request looks for silent senders this often.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -38,6 +42,7 @@ struct Inner {
     bytes_max: usize,
     requests: Mutex<Requests>,
     large: Reservations,
+    huge: Reservations,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +99,8 @@ impl Arrivals {
     }
 
     fn with(bytes_max: usize, large_bytes_max: usize) -> Self {
-        Self(Arc::new(Inner { bytes_max, requests: Mutex::default(), large: Reservations::new(large_bytes_max) }))
+        let [large, huge] = [large_bytes_max; 2].map(Reservations::new);
+        Self(Arc::new(Inner { bytes_max, requests: Mutex::default(), large, huge }))
     }
 
     /// Starts to count a request.
@@ -117,7 +123,7 @@ impl Arrivals {
     /// instead of being rejected by a later limit.
     #[must_use]
     pub fn count_if_huge(&self, bytes: usize) -> Option<Reservation> {
-        (bytes > HUGE_BYTES).then(|| self.0.large.count(bytes))
+        (bytes > HUGE_BYTES).then(|| self.0.huge.count(bytes))
     }
 }
 
@@ -126,6 +132,12 @@ impl Arrival {
     pub fn update(&mut self, received: usize, length: usize) {
         (self.received, self.length) = (received, length);
         self.count(if self.reservation.is_some() { 0 } else { received });
+    }
+
+    /// The same for a request without a length. It reserves the maximum once it has turned out to be large.
+    pub fn update_unannounced(&mut self, received: usize, length_max: usize) {
+        let small = if self.window.is_some() { UNANNOUNCED_BYTES_MAX } else { SMALL_BYTES_MAX };
+        self.update(received, if received > small { length_max } else { 0 });
     }
 
     /// Records that the request is complete or refused. The next message of a stream may follow.
@@ -144,9 +156,10 @@ impl Arrival {
         self.sender.reader.register(cx.waker());
         let turn = match self.length {
             _ if self.sender.is_dropped.load(Relaxed) => Turn::Refuse,
-            ..=SMALL_BYTES_MAX => return Poll::Ready(true),
+            length if length <= SMALL_BYTES_MAX || self.received < FIRST_BYTES => return Poll::Ready(true),
             length => {
-                let request = || self.all.0.large.request(length, Arc::clone(&self.sender.reader));
+                let memory = if length > HUGE_BYTES { &self.all.0.huge } else { &self.all.0.large };
+                let request = || memory.request(length, Arc::clone(&self.sender.reader));
                 self.reservation.get_or_insert_with(request).turn(self.received)
             }
         };
@@ -236,14 +249,18 @@ mod tests {
         let shared = Connection { window: Some(Arc::new(SpareWindow::new((1 << 20, 4 << 20)))), ..Connection::fake() };
         let begin = |from, length| {
             let mut request = arrivals.register(from);
-            request.update(100, length);
+            request.update(FIRST_BYTES, length);
             request
         };
         let poll = |request: &mut Arrival| request.poll_may_read(&mut Context::from_waker(std::task::Waker::noop()));
         let (reads, waits, is_refused) = (Poll::Ready(true), Poll::Pending, Poll::Ready(false));
         let mut large = [16 << 20; 6].map(|length| begin(Some(&shared), length));
         assert_eq!(large.each_mut().map(poll), [reads, reads, waits, waits, waits, is_refused]);
-        assert_eq!([begin(Some(&shared), 1000), begin(None, 1 << 20)].each_mut().map(poll), [reads, waits]);
+        assert_eq!([begin(Some(&shared), HUGE_BYTES), begin(None, 16 << 20)].each_mut().map(poll), [reads, waits]);
+        let [mut silent, mut chunked] = [None; 2].map(|from| arrivals.register(from));
+        silent.update(1, 16 << 20);
+        chunked.update_unannounced(SMALL_BYTES_MAX + 1, 16 << 20);
+        assert_eq!([&mut silent, &mut chunked].map(poll), [reads, waits]);
         large[0].finish();
         assert_eq!([2, 3].map(|n| poll(&mut large[n])), [reads, waits]);
         assert_eq!(poll(&mut begin(Some(&shared), 16 << 20)), waits);

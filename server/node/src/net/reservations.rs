@@ -11,8 +11,8 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A sender counts as silent if less than this fraction of its request arrives in [`SILENCE_MAX`].
-const PROGRESS_PART: usize = 64;
+/// A sender counts as silent if less than this many bytes arrive in [`SILENCE_MAX`].
+const PROGRESS_BYTES: usize = 32 << 10;
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Maximum time that a request waits for its turn.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -116,7 +116,7 @@ impl Reservation {
             queue.grant(now);
         }
         if let Some(holder) = queue.holders.get_mut(&self.number) {
-            if holder.due.is_some_and(|(_, before)| received >= before + holder.length / PROGRESS_PART) {
+            if holder.due.is_some_and(|(_, before)| received >= before + PROGRESS_BYTES) {
                 holder.due = Some((now + SILENCE_MAX, received));
             }
             return Turn::Read;
@@ -145,18 +145,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_take_turns_and_a_silent_one_loses_its_memory_only_to_a_waiter() {
-        let all = Reservations::new(13_000);
+        let all = Reservations::new(2_100_000);
         let request = |length| all.request(length, Arc::default());
-        let [steady, trickling] = [6_400; 2].map(request);
+        let [steady, trickling] = [1_000_000; 2].map(request);
         assert_eq!([steady.turn(0), trickling.turn(0)], [Read, Read]);
         advance(WAIT_MAX).await;
-        assert_eq!([steady.turn(100), trickling.turn(100)], [Read, Read]);
+        assert_eq!([steady.turn(40_000), trickling.turn(40_000)], [Read, Read]);
 
-        let [third, fourth, small] = [6_400, 6_400, 100].map(request);
+        let [third, fourth, small] = [1_000_000, 1_000_000, 100].map(request);
         advance(SILENCE_MAX / 2).await;
-        assert_eq!([third.turn(0), small.turn(0), steady.turn(200), trickling.turn(199)], [Wait, Wait, Read, Read]);
+        assert_eq!(
+            [third.turn(0), small.turn(0), steady.turn(80_000), trickling.turn(70_000)],
+            [Wait, Wait, Read, Read]
+        );
         advance(SILENCE_MAX / 2).await;
-        assert_eq!([third.turn(0), fourth.turn(0), steady.turn(200), trickling.turn(199)], [Read, Wait, Read, Refuse]);
+        assert_eq!(
+            [third.turn(0), fourth.turn(0), steady.turn(80_000), trickling.turn(70_000)],
+            [Read, Wait, Read, Refuse]
+        );
         drop(steady);
         assert_eq!([fourth.turn(0), small.turn(0)], [Read, Read]);
         drop((trickling, third, fourth, small));

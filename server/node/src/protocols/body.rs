@@ -10,9 +10,6 @@ use futures::StreamExt;
 use crate::net::{Arrivals, Connection};
 use crate::service::{Class, Code, Failure};
 
-/// A body without a length reserves the maximum once this many bytes have arrived.
-const UNANNOUNCED_BYTES_MAX: usize = 2 << 20;
-
 /// Returns the failure of a request that [`Arrivals`] has dropped.
 pub(super) fn no_memory() -> Failure {
     let text = "the node has no memory for this request, because too many are arriving or it arrives too slowly; send it again";
@@ -48,7 +45,9 @@ pub(super) async fn receive(
             return Ok(part);
         }
         whole.extend_from_slice(&part);
-        let length = if announced == 0 && whole.len() > UNANNOUNCED_BYTES_MAX { bytes_max } else { announced };
-        arrival.update(whole.len(), length);
+        match announced {
+            0 => arrival.update_unannounced(whole.len(), bytes_max),
+            length => arrival.update(whole.len(), length),
+        }
     }
 }
