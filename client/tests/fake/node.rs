@@ -529,7 +529,11 @@ impl Wire {
 
 /// Returns an address where no node is listening.
 pub(crate) fn unused_addr() -> String {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
+    // An open connection keeps the system from giving the port to the node of another test.
+    std::mem::forget((std::net::TcpStream::connect(addr).unwrap(), listener.accept().unwrap()));
+    addr.to_string()
 }
 
 pub(crate) fn client(endpoints: &[&str], timeout_ms: u64) -> Client {
