@@ -180,7 +180,8 @@ impl Store {
     /// Calls `decide` with the newest state, and keeps the lock that orders all writes.
     fn decide<T>(&self, epoch: Option<Epoch>, mut decide: impl FnMut(&Newest) -> Result<T>) -> Result<Decided<'_, T>> {
         let mut run = |now, wait| {
-            let Some(view) = self.newest(now, wait)? else { return Ok(None) };
+            // All transactions share the index of pending records, and an overrun would discard it.
+            let Some(view) = budget::exempt(|| self.newest(now, wait))? else { return Ok(None) };
             let newest = Newest { view, depends_on: Cell::default() };
             let result = decide(&newest)?;
             // The caller repeats a transaction that has exceeded its budget, even if the function has ignored the error.
@@ -348,5 +349,17 @@ mod tests {
         let mut prefetch = Prefetch::record(1 << 20, || get(&store.view()));
         assert_eq!(prefetch.serve(|| attempt(ReadBudget::in_memory(100), &get)), Ok(true));
         assert_eq!(store.log().last().lsn, last.next());
+    }
+
+    #[test]
+    fn the_uncommitted_records_of_others_do_not_count_for_the_budget_of_a_transaction() {
+        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let store = Store::create(env.clone(), dir.path(), &Options::default(), Identity::random(&env)).unwrap();
+        store.append(Epoch(0), Batch::new().put(b"large", &vec![7; 1 << 20]).unwrap(), &[]).unwrap();
+        let look = |newest: &Newest| Ok((None::<Batch>, newest.get(Keyspace::USER, b"other")?));
+        assert_eq!(
+            ReadBudget::in_memory(100).run(|| store.transact(WriteId::default(), Epoch(0), look).is_ok()),
+            Ok(true)
+        );
     }
 }

@@ -91,6 +91,12 @@ pub fn from_memory<T>(read: impl FnOnce() -> T) -> Result<T, NotInMemory> {
     })
 }
 
+/// Runs work that does not count for the budget of this thread.
+pub(crate) fn exempt<T>(work: impl FnOnce() -> T) -> T {
+    let _restore = Restore(LEFT.replace(Ok(ReadBudget::UNLIMITED)));
+    work()
+}
+
 /// Counts steps. Fails if this thread has exceeded its budget, now or earlier.
 pub(crate) fn spend(steps: u64) -> Result<(), Error> {
     let take =
