@@ -121,7 +121,7 @@ fn is_stale(view: &View, entry: &Entry) -> Result<bool> {
 fn delete(newest: &Newest, entries: &[Entry], found_at: Lsn) -> Result<Option<Batch>> {
     let mut batch = Batch::new();
     for entry in entries {
-        // The memtables usually show that, and the sweep must be faster than the writers.
+        // Ask the memtables first. Reading the tables for each entry would make the sweep slower than the writers.
         let is_unchanged = !newest.view().may_have_put_after(found_at, Keyspace::SYSTEM, &entry.key);
         if is_unchanged || newest.get_with(Keyspace::SYSTEM, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
             batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
