@@ -7,13 +7,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 
 mod engines;
 mod keys;
 mod report;
+mod shapes;
 mod smallest;
+mod system;
 mod workloads;
 
 use report::Line;
@@ -21,14 +23,17 @@ use report::Line;
 /// Compares storage engines. Prints the result of each workload, and a table with all results at the end.
 #[derive(Parser, Clone, Debug)]
 struct Options {
-    /// Engines to run, separated by commas: mainstay, mainstay-buffered, fjall, redb, rocksdb, lmdb
+    /// Engines to run, separated by commas: mainstay, mainstay-buffered, mainstay-no-history, fjall, redb, rocksdb, lmdb
     #[arg(long, value_delimiter = ',', default_value = engines::DEFAULT)]
     engines: Vec<String>,
+    /// This program, built with another version of Mainstay. It runs as the engine "baseline"
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
     /// Workloads to run, separated by commas. Not in the default: ycsb-a to ycsb-f, sustained, larger
     #[arg(long, value_delimiter = ',', default_value = workloads::DEFAULT)]
     workloads: Vec<String>,
     /// Number of keys in the store
-    #[arg(long, default_value_t = 3_000_000)]
+    #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
     keys: u64,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 100)]
@@ -36,7 +41,8 @@ struct Options {
     /// Block cache of each engine in MiB. Mainstay's memory limit is 128 MiB higher, because it includes the memtables
     #[arg(long, default_value_t = 256)]
     cache_mib: u64,
-    /// Duration of the workloads durable-* and sustained in seconds
+    /// Duration of the workloads durable-* and sustained in seconds. The workloads queue, counter, series and tenants end early after
+    /// five times as long
     #[arg(long, default_value_t = 5)]
     seconds: u64,
     /// Number of rounds. The table shows medians
@@ -65,6 +71,8 @@ struct Options {
     round: u32,
 }
 
+const BASELINE: &str = "baseline";
+
 fn main() -> Result<()> {
     let options = Options::parse();
     if let Some(engine) = options.child.clone() {
@@ -76,10 +84,21 @@ fn main() -> Result<()> {
     for engine in &options.engines {
         engines::check(engine)?;
     }
+    for workload in &options.workloads {
+        workloads::check(workload)?;
+    }
+    if let Some(program) = &options.baseline {
+        ensure!(program.is_file(), "cannot find the baseline {}", program.display());
+    }
+    std::fs::create_dir_all(&options.dir).with_context(|| format!("cannot create {}", options.dir.display()))?;
+    let mut engines: Vec<&str> = options.engines.iter().map(String::as_str).collect();
+    engines.extend(options.baseline.as_ref().map(|_| BASELINE));
     let mut lines: Vec<Line> = Vec::new();
     let mut json = options.json.as_deref().map(append).transpose()?;
     for round in 1..=options.rounds {
-        for engine in &options.engines {
+        let (median, p99) = system::sync_times(&options.dir)?;
+        println!("round {round}: a sync takes {median:.0?}, and {p99:.0?} at the 99th percentile");
+        for engine in &engines {
             for line in run_child(&options, engine, round)? {
                 if let Some(file) = &mut json {
                     writeln!(file, "{}", serde_json::to_string(&line)?)?;
@@ -87,8 +106,10 @@ fn main() -> Result<()> {
                 lines.push(line);
             }
         }
+        // No engine always has the same predecessor.
+        engines.reverse();
     }
-    print!("{}", report::table(&lines));
+    print!("{}", report::tables(&lines));
     Ok(())
 }
 
@@ -98,8 +119,11 @@ fn append(path: &Path) -> Result<File> {
 
 /// Runs all workloads on one engine in a new process.
 fn run_child(options: &Options, engine: &str, round: u32) -> Result<Vec<Line>> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--child", engine, "--round", &round.to_string()]);
+    let (mut command, name) = match &options.baseline {
+        Some(program) if engine == BASELINE => (Command::new(std::path::absolute(program)?), "mainstay"),
+        _ => (Command::new(std::env::current_exe()?), engine),
+    };
+    command.args(["--child", name, "--round", &round.to_string()]);
     command.args(["--keys", &options.keys.to_string(), "--value-bytes", &options.value_bytes.to_string()]);
     command.args(["--cache-mib", &options.cache_mib.to_string(), "--seconds", &options.seconds.to_string()]);
     command.args(["--seed", &(options.seed + u64::from(round)).to_string()]);
@@ -108,14 +132,16 @@ fn run_child(options: &Options, engine: &str, round: u32) -> Result<Vec<Line>> {
         command.arg("--keep").arg(keep);
     }
     // Make glibc return freed memory to the system. Otherwise, the memory figures include memory that the engine has
-    // freed.
-    command.env("MALLOC_ARENA_MAX", "1");
-    command.env("MALLOC_MMAP_THRESHOLD_", "131072");
+    // freed. That slows down engines that allocate a lot, so only the workloads that are about memory do it.
+    if options.workloads.iter().any(|w| w == "larger" || w == "sustained") {
+        command.env("MALLOC_ARENA_MAX", "1");
+        command.env("MALLOC_MMAP_THRESHOLD_", "131072");
+    }
     let mut child = command.stdout(Stdio::piped()).spawn()?;
     let mut lines = Vec::new();
     if let Some(out) = child.stdout.take() {
         for text in BufReader::new(out).lines() {
-            let line: Line = serde_json::from_str(&text?)?;
+            let line = Line { engine: engine.to_owned(), ..serde_json::from_str(&text?)? };
             println!("{}", line.shown());
             lines.push(line);
         }

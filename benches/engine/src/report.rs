@@ -1,6 +1,5 @@
-//! The format of results, and the table at the end.
+//! The format of results, and the tables at the end.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
@@ -41,13 +40,18 @@ pub struct Line {
     /// In workload `one-key`: the disk space of the store with its log, and what opening it reads.
     pub allocated_bytes: u64,
     pub open_read_bytes: u64,
+    /// Whether a shape has reached its time limit. Its bytes are then unknown.
+    pub ended_early: bool,
+    /// In a shape: the bytes written to all files, and those of flushes and compactions alone.
+    pub written_bytes: Option<u64>,
+    pub table_bytes: Option<u64>,
 }
 
 impl Line {
     /// Formats the result for the terminal.
     pub fn shown(&self) -> String {
         let mut out = format!(
-            "{:<18} {:<17} {:>11.0} op/s  p50 {:>8.1}  p99 {:>8.1}  p99.9 {:>8.1} us  {:>5}/{} MiB",
+            "{:<19} {:<17} {:>11.0} op/s  p50 {:>8.1}  p99 {:>8.1}  p99.9 {:>8.1} us  {:>5}/{} MiB",
             self.engine,
             self.workload,
             self.ops_per_second,
@@ -76,6 +80,12 @@ impl Line {
             let _ =
                 write!(out, "  {} KiB on disk, {} KiB read", self.allocated_bytes >> 10, self.open_read_bytes >> 10);
         }
+        if let Some(bytes) = self.written_bytes {
+            let _ = write!(out, "  {} MB written", bytes / 1_000_000);
+        }
+        if self.ended_early {
+            let _ = write!(out, "  out of time after {} operations", self.ops);
+        }
         if !self.notes.is_empty() {
             let _ = write!(out, "\n    {}", self.notes);
         }
@@ -83,78 +93,85 @@ impl Line {
     }
 }
 
-/// Mainstay's ratio is relative to the fastest of these engines.
-const PEERS: [&str; 2] = ["rocksdb", "fjall"];
+/// A table at the end: its title, its number of decimal places, and the figure of a line.
+type Figure = (&'static str, usize, fn(&Line) -> Option<f64>);
 
-/// Returns the ratio that Mainstay should reach in a workload, if there is such a target.
-fn target(workload: &str) -> Option<f64> {
-    match workload {
-        "fillseq" | "fillrandom" | "overwrite" => Some(2.0),
-        "readrandom" | "readrandom-2" | "readmissing" => Some(1.8),
-        "scan" => Some(1.5),
-        "durable-1" => Some(1.0),
-        "durable-16" => Some(2.8),
-        "larger-read" | "larger-read-2" => Some(1.2),
-        _ => None,
+const FIGURES: [Figure; 7] = [
+    ("operations/s", 0, |l| Some(l.ops_per_second)),
+    ("writes/s beside", 0, |l| Some(l.concurrent_writes_per_second).filter(|rate| *rate > 0.0)),
+    ("p99, us", 1, |l| Some(l.p99_us).filter(|us| *us > 0.0)),
+    ("MB written", 0, |l| l.written_bytes.map(|bytes| bytes as f64 / 1e6)),
+    ("MB of tables", 1, |l| l.table_bytes.map(|bytes| bytes as f64 / 1e6)),
+    ("KiB on disk", 0, |l| (l.allocated_bytes > 0).then_some((l.allocated_bytes >> 10) as f64)),
+    ("KiB read to open", 0, |l| (l.allocated_bytes > 0).then_some((l.open_read_bytes >> 10) as f64)),
+];
+
+/// The values of a figure in all rounds.
+struct Spread {
+    min: f64,
+    median: f64,
+    max: f64,
+}
+
+impl Spread {
+    fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
+        let mut values: Vec<f64> = values.collect();
+        values.sort_by(f64::total_cmp);
+        let (min, max) = (*values.first()?, *values.last()?);
+        Some(Self { min, median: values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]), max })
+    }
+
+    fn text(&self, decimals: usize) -> String {
+        format!("{:.decimals$} ({:.decimals$}-{:.decimals$})", self.median, self.min, self.max)
     }
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
-}
-
-/// Returns a table with the median of each engine in each workload, and Mainstay's ratio to the fastest other engine.
-pub fn table(lines: &[Line]) -> String {
-    let mut rates: BTreeMap<(usize, &str), BTreeMap<&str, Vec<f64>>> = BTreeMap::new();
-    let mut engines: Vec<&str> = Vec::new();
-    let mut order: Vec<&str> = Vec::new();
-    for line in lines {
-        if !engines.contains(&line.engine.as_str()) {
-            engines.push(&line.engine);
-        }
-        if !order.contains(&line.workload.as_str()) {
-            order.push(&line.workload);
-        }
-        let at = order.iter().position(|w| *w == line.workload).unwrap_or_default();
-        let of = rates.entry((at, &line.workload)).or_default();
-        of.entry(&line.engine).or_default().push(line.ops_per_second);
-    }
-    let mut out = format!("\n{:<17}", "op/s, medians");
-    for engine in &engines {
-        let _ = write!(out, " {engine:>17}");
-    }
-    out.push_str("   ratio  target\n");
-    for ((_, workload), of) in &rates {
-        let rate = |engine: &str| of.get(engine).map(|r| median(r.clone()));
-        let _ = write!(out, "{workload:<17}");
-        for engine in &engines {
-            let cell = rate(engine).map_or_else(|| "-".to_owned(), |r| format!("{r:.0}"));
-            let _ = write!(out, " {cell:>17}");
-        }
-        let best = PEERS.iter().filter_map(|p| rate(p)).fold(0.0, f64::max);
-        if let Some(own) = rate("mainstay").filter(|_| best > 0.0) {
-            let _ = write!(out, "  {:>6.2}", own / best);
-            let _ = target(workload).map_or(Ok(()), |t| write!(out, "  {t:>6.1}"));
-        }
-        out.push('\n');
-    }
-    out + &sizes(lines, &engines)
-}
-
-/// Returns the rows with the sizes that workload `one-key` has measured, if it has run.
-fn sizes(lines: &[Line], engines: &[&str]) -> String {
-    let lines: Vec<&Line> = lines.iter().filter(|line| line.allocated_bytes > 0).collect();
-    let row = |title: &str, bytes: fn(&Line) -> u64| {
-        let kib =
-            |engine| median(lines.iter().filter(|l| l.engine == engine).map(|l| (bytes(l) >> 10) as f64).collect());
-        engines.iter().fold(format!("{title:<17}"), |row, engine| format!("{row} {:>17}", kib(*engine)))
+/// Returns the tables with all results. A ratio compares the first engine with another one in the same round.
+pub fn tables(lines: &[Line]) -> String {
+    let engines = distinct(lines.iter().map(|l| l.engine.as_str()));
+    let workloads = distinct(lines.iter().map(|l| l.workload.as_str()));
+    let rounds = |workload: &str, engine: &str| {
+        lines.iter().filter(|l| l.workload == workload && l.engine == engine).collect::<Vec<_>>().into_iter()
     };
-    if lines.is_empty() {
+    let mut out = "\nEach figure is the median of the rounds, with the lowest and the highest.\n".to_owned();
+    for (title, decimals, figure) in FIGURES {
+        out += &table(title, &workloads, &engines, |w, e| {
+            Some(Spread::of(rounds(w, e).filter_map(figure))?.text(decimals))
+        });
+    }
+    let Some((first, others)) = engines.split_first() else { return out };
+    let ratio = |workload: &str, other: &str| {
+        Spread::of(
+            rounds(workload, first).zip(rounds(workload, other)).map(|(a, b)| a.ops_per_second / b.ops_per_second),
+        )
+    };
+    let mean = |other| {
+        let logarithms: Option<f64> = workloads.iter().map(|w| Some(ratio(w, other)?.median.ln())).sum();
+        Some(format!("{:.2}", (logarithms? / workloads.len() as f64).exp()))
+    };
+    out += &table(&format!("{first} to"), &workloads, others, |w, e| Some(ratio(w, e)?.text(2)));
+    out + &row("geometric mean", others.iter().copied().map(mean).collect())
+}
+
+/// Returns each name once, in the order of their first appearance.
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = std::collections::BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
+}
+
+/// Returns nothing for a table without a figure.
+fn table(title: &str, rows: &[&str], columns: &[&str], cell: impl Fn(&str, &str) -> Option<String>) -> String {
+    let body: String = rows.iter().map(|name| row(name, columns.iter().map(|c| cell(name, c)).collect())).collect();
+    let header = row(title, columns.iter().map(|name| Some((*name).to_owned())).collect());
+    if body.is_empty() { body } else { format!("\n{header}{body}") }
+}
+
+/// Returns nothing for a row without a figure.
+fn row(name: &str, cells: Vec<Option<String>>) -> String {
+    if cells.iter().all(Option::is_none) {
         return String::new();
     }
-    let (disk, read) = (row("on disk", |l| l.allocated_bytes), row("read to open", |l| l.open_read_bytes));
-    format!("\nKiB for one key\n{disk}\n{read}\n")
+    cells.iter().fold(format!("{name:<18}"), |row, cell| format!("{row} {:>29}", cell.as_deref().unwrap_or("-"))) + "\n"
 }
 
 #[cfg(test)]
@@ -162,19 +179,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ratio_compares_medians_with_the_fastest_peer() {
-        let line = |engine: &str, rate| Line {
-            engine: engine.to_owned(),
-            workload: "scan".to_owned(),
-            ops_per_second: rate,
-            ..Line::default()
-        };
-        let lines: Vec<Line> =
-            [("mainstay", 10.0), ("mainstay", 300.0), ("mainstay", 200.0), ("fjall", 50.0), ("rocksdb", 100.0)]
-                .map(|(e, r)| line(e, r))
-                .into();
-        let table = table(&lines);
-        let row: Vec<&str> = table.lines().find(|l| l.starts_with("scan")).unwrap().split_whitespace().collect();
-        assert_eq!(row, ["scan", "200", "50", "100", "2.00", "1.5"]);
+    fn ratios_compare_the_engines_within_each_round() {
+        let mut lines = Vec::new();
+        for (engine, workload, rates) in [
+            ("mainstay", "scan", [10.0, 300.0, 200.0]),
+            ("rocksdb", "scan", [5.0, 100.0, 400.0]),
+            ("mainstay", "queue", [8.0, 80.0, 40.0]),
+            ("rocksdb", "queue", [1.0, 8.0, 10.0]),
+        ] {
+            let line = Line { engine: engine.to_owned(), workload: workload.to_owned(), ..Line::default() };
+            lines.extend(rates.map(|ops_per_second| Line { ops_per_second, ..line.clone() }));
+        }
+        let text = tables(&lines).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("operations/s mainstay rocksdb scan 200 (10-300) 100 (5-400)"), "{text}");
+        assert!(
+            text.ends_with("to rocksdb scan 2.00 (0.50-3.00) queue 8.00 (4.00-10.00) geometric mean 4.00"),
+            "{text}"
+        );
+        assert!(!text.contains("MB written"), "unknown is not zero: {text}");
     }
 }

@@ -4,10 +4,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::report::Line;
-use crate::{Options, engines};
+use crate::{Options, engines, system};
 
 /// Time for the background threads of an engine to allocate what they want to have ready.
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
@@ -20,10 +20,11 @@ pub fn run(options: &Options, name: &str, dir: &Path) -> Result<Line> {
     let while_open = allocated_bytes(dir)?;
     drop(engine);
     let allocated_bytes = allocated_bytes(dir)?.max(while_open);
-    let (before, start) = (read_bytes()?, Instant::now());
+    let read_bytes = || system::read_bytes().unwrap_or_default();
+    let (before, start) = (read_bytes(), Instant::now());
     let engine = engines::open(name, dir, options.cache_mib)?;
     ensure!(engine.get(b"key", &mut |_| ())?, "the key is missing");
-    let (seconds, open_read_bytes) = (start.elapsed().as_secs_f64(), read_bytes()? - before);
+    let (seconds, open_read_bytes) = (start.elapsed().as_secs_f64(), read_bytes() - before);
     Ok(Line {
         engine: name.to_owned(),
         workload: "one-key".to_owned(),
@@ -46,10 +47,4 @@ fn allocated_bytes(dir: &Path) -> Result<u64> {
         all += if of.is_dir() { allocated_bytes(&entry.path())? } else { of.blocks() * 512 };
     }
     Ok(all)
-}
-
-/// Returns what this process has read with system calls, or 0 where the system does not say.
-fn read_bytes() -> Result<u64> {
-    let Ok(counters) = std::fs::read_to_string("/proc/self/io") else { return Ok(0) };
-    Ok(counters.lines().find_map(|line| line.strip_prefix("rchar: ")).context("rchar is missing")?.parse()?)
 }

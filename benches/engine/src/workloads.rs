@@ -1,4 +1,4 @@
-//! The workloads. Their names are those of RocksDB's db_bench and of YCSB.
+//! The workloads. Their names are those of RocksDB's db_bench and of YCSB, except for those in `shapes`.
 //!
 //! Most workloads also check the values that they read.
 
@@ -11,17 +11,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 
-use crate::Options;
 use crate::engines::{self, Engine};
 use crate::keys::{Random, Zipf, is_value, key, value};
 use crate::report::Line;
+use crate::shapes::{self, Shapes};
+use crate::{Options, system};
 
 pub const DEFAULT: &str = "fillseq,fillrandom,readrandom,readrandom-2,readmissing,seekrandom,scan,readwhilewriting,\
-overwrite,deleterandom,durable-1,durable-4,durable-16,durable-64,one-key";
+overwrite,deleterandom,durable-1,durable-4,durable-16,durable-64,one-key,queue,counter,series,tenants";
+const OTHERS: &str = "ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f,sustained,larger";
 /// Workloads that only read. After them, the engine has no background work.
 const ONLY_READ: [&str; 6] = ["readrandom", "readrandom-2", "readmissing", "seekrandom", "scan", "ycsb-c"];
-/// The latency of one in this many operations is measured. Measuring all would slow down fast operations.
-const SAMPLE_INTERVAL: u64 = 16;
+/// The latency of one in this many operations is measured. Measuring all would slow down fast operations. It is a prime, so
+/// that it does not follow the cycles of a workload.
+const SAMPLE_INTERVAL: u64 = 17;
+/// A shape ends early after this many times `--seconds`. Its cost can grow with each operation.
+const SHAPE_PERIODS: u64 = 5;
 /// Number of checkpoints in workload `larger`.
 const CHECKPOINTS: u64 = 5;
 /// Maximum number of reads in workload `larger`, for each number of threads.
@@ -51,6 +56,22 @@ struct Timed {
     latency: Histogram<u64>,
     /// Number of writes by the thread that writes during a read workload.
     concurrent_writes: u64,
+    /// What the measured threads have written to files themselves.
+    own_bytes: u64,
+}
+
+impl Timed {
+    fn new(ops: u64, time: Duration, latency: Histogram<u64>) -> Self {
+        Self { ops, time, latency, concurrent_writes: 0, own_bytes: 0 }
+    }
+}
+
+/// Fails unless a workload has this name.
+pub fn check(name: &str) -> Result<()> {
+    let is_durable = name.strip_prefix("durable-").is_some_and(|threads| matches!(threads.parse(), Ok(1..=1024)));
+    let is_known = is_durable || DEFAULT.split(',').chain(OTHERS.split(',')).any(|known| known == name);
+    ensure!(is_known, "unknown workload {name}; choose from {DEFAULT},{OTHERS}");
+    Ok(())
 }
 
 /// Writes to a store until the process is killed. Prints a line after [`UNFLUSHED_WRITES`] writes.
@@ -73,7 +94,8 @@ pub fn write_until_killed(options: &Options, name: &str) -> Result<()> {
 
 /// Whether a workload uses the store that `fillrandom` has filled.
 fn on_random_keys(workload: &str) -> bool {
-    let has_own_store = ["fillseq", "larger", "one-key"].contains(&workload);
+    let has_own_store =
+        ["fillseq", "larger", "one-key"].contains(&workload) || shapes::ALL.iter().any(|(name, ..)| *name == workload);
     !(has_own_store || workload.starts_with("durable-") || workload.starts_with("ycsb-"))
 }
 
@@ -97,6 +119,9 @@ pub fn run(options: &Options, name: &str) -> Result<()> {
     }
     for workload in options.workloads.iter().filter(|w| w.starts_with("durable-")) {
         run.durable(workload)?;
+    }
+    if shapes::ALL.iter().any(|(name, ..)| wants(name)) {
+        run.beside_cold_keys()?;
     }
     if wants("one-key") {
         Run::print(&crate::smallest::run(options, name, &run.dir.join("one-key"))?)?;
@@ -126,8 +151,8 @@ impl Run<'_> {
             durability: engine.durability().to_owned(),
             keys: self.options.keys,
             value_bytes: self.options.value_bytes,
-            rss_mib: rss_mib("VmHWM:"),
-            rss_now_mib: rss_mib("VmRSS:"),
+            rss_mib: system::memory_mib("VmHWM:").unwrap_or_default(),
+            rss_now_mib: system::memory_mib("VmRSS:").unwrap_or_default(),
             notes: engine.notes(),
             ..Line::default()
         }
@@ -138,12 +163,49 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn fill_in_order(&mut self) -> Result<()> {
-        let engine = self.open("seq")?;
-        let timed = self.threads(1, self.options.keys, |_, n, random, v| {
+    fn put_in_order(&self, engine: &dyn Engine) -> Result<Timed> {
+        self.threads(1, self.options.keys, |_, n, random, v| {
             value(v, n, self.options.value_bytes, random);
             engine.put(&key(n), v)
-        })?;
+        })
+    }
+
+    /// Runs each shape on its own copy of a compacted store.
+    fn beside_cold_keys(&self) -> Result<()> {
+        let Options { keys, value_bytes, seconds, workloads, .. } = self.options;
+        let engine = self.open("cold")?;
+        self.put_in_order(&*engine)?;
+        engine.settle()?;
+        drop(engine);
+        for (name, keys_per_op, operation) in
+            shapes::ALL.into_iter().filter(|(name, ..)| workloads.iter().any(|w| w == name))
+        {
+            copy_dir(&self.dir.join("cold"), &self.dir.join(name))?;
+            let engine = self.open(name)?;
+            let shapes = Shapes { engine: &*engine, cold_keys: *keys, value_bytes: *value_bytes };
+            let before = system::written_bytes();
+            let end = Instant::now() + Duration::from_secs(seconds * SHAPE_PERIODS);
+            let timed = self.threads(1, keys / keys_per_op, |_, n, random, v| {
+                ensure!(n % 64 != 63 || Instant::now() < end, Over);
+                operation(&shapes, n, random, v)
+            })?;
+            system::wait_until_quiet();
+            let mut line = self.line(&*engine, name, &timed);
+            line.ended_early = timed.ops < keys / keys_per_op;
+            // A file system in memory counts nothing.
+            let written = system::written_bytes().zip(before).map(|(now, before)| now - before);
+            line.written_bytes = written.filter(|bytes| *bytes > 0 && !line.ended_early);
+            line.table_bytes = line.written_bytes.and_then(|all| engine.table_bytes(all - timed.own_bytes));
+            Self::print(&line)?;
+            drop(engine);
+            std::fs::remove_dir_all(self.dir.join(name))?;
+        }
+        Ok(())
+    }
+
+    fn fill_in_order(&mut self) -> Result<()> {
+        let engine = self.open("seq")?;
+        let timed = self.put_in_order(&*engine)?;
         let mut line = self.line(&*engine, "fillseq", &timed);
         engine.settle()?;
         drop(engine);
@@ -167,7 +229,7 @@ impl Run<'_> {
         ensure!(engine.get(&key(keys / 2), &mut |_| ())?, "a key is missing");
         let time = start.elapsed();
         latency.record(time.as_nanos() as u64)?;
-        Self::print(&self.line(&*engine, "larger-open", &Timed { ops: 1, time, latency, concurrent_writes: 0 }))?;
+        Self::print(&self.line(&*engine, "larger-open", &Timed::new(1, time, latency)))?;
         for threads in [1, 2] {
             let timed = self.threads(threads, keys.min(LARGER_READS), |_, _, random, _| {
                 let n = random.below(keys);
@@ -205,7 +267,7 @@ impl Run<'_> {
             latency.record(took.as_nanos() as u64)?;
             std::fs::remove_dir_all(&to).with_context(|| format!("checkpoint {n}"))?;
         }
-        let timed = Timed { ops: CHECKPOINTS, time, latency, concurrent_writes: 0 };
+        let timed = Timed::new(CHECKPOINTS, time, latency);
         Self::print(&self.line(engine, "larger-checkpoint", &timed))
     }
 
@@ -232,7 +294,7 @@ impl Run<'_> {
         ensure!(engine.get(&key(0), &mut |_| ())?, "a key is missing");
         let time = start.elapsed();
         latency.record(time.as_nanos() as u64)?;
-        Self::print(&self.line(&*engine, "larger-open-killed", &Timed { ops: 1, time, latency, concurrent_writes: 0 }))
+        Self::print(&self.line(&*engine, "larger-open-killed", &Timed::new(1, time, latency)))
     }
 
     fn fill_larger(&self, dir: &Path) -> Result<()> {
@@ -375,12 +437,10 @@ impl Run<'_> {
     fn scan(&self, engine: &dyn Engine, present: u64) -> Result<Timed> {
         let start = Instant::now();
         let mut bytes = 0u64;
-        let mut latency = Histogram::new(3)?;
         let count = engine.scan(b"", usize::MAX, &mut |k, v| bytes += (k.len() + v.len()) as u64)? as u64;
         let time = start.elapsed();
         ensure!(count == present && bytes >= count * self.options.value_bytes as u64, "the scan missed entries");
-        latency.record(time.as_nanos() as u64 / count.max(1))?;
-        Ok(Timed { ops: count, time, latency, concurrent_writes: 0 })
+        Ok(Timed::new(count, time, Histogram::new(3)?))
     }
 
     /// Measures one reading thread while another thread writes as fast as it can.
@@ -473,7 +533,7 @@ impl Run<'_> {
                 seconds.push(std::mem::take(&mut second));
             }
         }
-        let timed = Timed { ops: count, time: start.elapsed(), latency, concurrent_writes: 0 };
+        let timed = Timed::new(count, start.elapsed(), latency);
         let mut line = self.line(engine, "sustained", &timed);
         seconds.sort_unstable();
         let median = seconds.get(seconds.len() / 2).copied().unwrap_or_default();
@@ -511,7 +571,7 @@ impl Run<'_> {
     ) -> Result<Timed> {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         let start = Instant::now();
-        let one = |thread: u64| -> Result<(u64, Histogram<u64>)> {
+        let one = |thread: u64| -> Result<Timed> {
             let mut random = Random::new(self.options.seed, call << 32 | thread);
             let mut v = Vec::new();
             let mut latency = Histogram::new(3)?;
@@ -527,23 +587,39 @@ impl Run<'_> {
                 }
                 done += 1;
             }
-            Ok((done, latency))
+            let own_bytes = system::thread_written_bytes().unwrap_or_default();
+            Ok(Timed { own_bytes, ..Timed::new(done, start.elapsed(), latency) })
         };
         let results: Vec<Result<_>> = std::thread::scope(|s| {
             let running: Vec<_> = (0..threads).map(|t| s.spawn(move || one(t))).collect();
             let panicked = || Err(anyhow::anyhow!("a thread panicked"));
             running.into_iter().map(|t| t.join().unwrap_or_else(|_| panicked())).collect()
         });
-        let time = start.elapsed();
-        let mut ops = 0;
-        let mut latency = Histogram::new(3)?;
+        let mut sum = Timed::new(0, start.elapsed(), Histogram::new(3)?);
         for result in results {
-            let (done, of_thread) = result?;
-            ops += done;
-            latency.add(of_thread)?;
+            let timed = result?;
+            sum.ops += timed.ops;
+            sum.own_bytes += timed.own_bytes;
+            sum.latency.add(timed.latency)?;
         }
-        Ok(Timed { ops, time, latency, concurrent_writes: 0 })
+        Ok(sum)
     }
+}
+
+/// Copies and syncs a directory, so that the disk is idle afterward.
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &copy)?;
+        } else {
+            std::fs::copy(entry.path(), &copy)?;
+            std::fs::File::open(copy)?.sync_all()?;
+        }
+    }
+    Ok(())
 }
 
 fn gcd(a: u64, b: u64) -> u64 {
@@ -579,12 +655,4 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
         };
     }
     Ok(all)
-}
-
-/// Returns the memory of this process in MiB, from the line of `/proc/self/status` that starts with `which`. Returns 0
-/// if there is no such line.
-fn rss_mib(which: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix(which));
-    line.and_then(|l| l.trim().trim_end_matches(" kB").trim().parse::<u64>().ok()).unwrap_or_default() >> 10
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 
-use super::Engine;
+use super::{Engine, bounds};
 
 pub struct Fjall {
     database: Database,
@@ -38,6 +38,15 @@ impl Engine for Fjall {
         Ok(self.keys.remove(key)?)
     }
 
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        // fjall has no range delete.
+        let mut batch = self.database.batch();
+        for entry in self.keys.range(from..to) {
+            batch.remove(&self.keys, entry.key()?);
+        }
+        Ok(batch.commit()?)
+    }
+
     fn get(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool> {
         let found = self.keys.get(key)?;
         if let Some(value) = &found {
@@ -46,14 +55,25 @@ impl Engine for Fjall {
         Ok(found.is_some())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, see: &mut dyn FnMut(&[u8], &[u8])) -> Result<usize> {
+    fn scan_range(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        limit: usize,
+        see: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<usize> {
         let mut count = 0;
-        for entry in self.keys.range(from..).take(limit) {
+        for entry in self.keys.range::<&[u8], _>(bounds(from, to)).take(limit) {
             let (key, value) = entry.into_inner()?;
             see(&key, &value);
             count += 1;
         }
         Ok(count)
+    }
+
+    fn table_bytes(&self, background_bytes: u64) -> Option<u64> {
+        // The caller's thread writes the log.
+        Some(background_bytes)
     }
 
     fn settle(&self) -> Result<()> {

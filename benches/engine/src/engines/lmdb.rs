@@ -1,13 +1,12 @@
 //! LMDB: a memory-mapped copy-on-write B-tree. It has no cache, but relies on that of the operating system.
 
-use std::ops::Bound;
 use std::path::Path;
 
 use anyhow::Result;
 use heed::types::Bytes;
 use heed::{CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions};
 
-use super::Engine;
+use super::{Engine, bounds};
 
 /// Size of the memory map: the maximum size of the store.
 const MAP_BYTES: usize = 64 << 30;
@@ -55,6 +54,12 @@ impl Engine for Lmdb {
         Ok(write.commit()?)
     }
 
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        let mut write = self.env.write_txn()?;
+        self.keys.delete_range(&mut write, &bounds(from, Some(to)))?;
+        Ok(write.commit()?)
+    }
+
     fn get(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool> {
         let read = self.env.read_txn()?;
         let found = self.keys.get(&read, key)?;
@@ -64,12 +69,16 @@ impl Engine for Lmdb {
         Ok(found.is_some())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, see: &mut dyn FnMut(&[u8], &[u8])) -> Result<usize> {
+    fn scan_range(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        limit: usize,
+        see: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<usize> {
         let read = self.env.read_txn()?;
-        // LMDB does not accept an empty key, not even as the start of a range.
-        let low = if from.is_empty() { Bound::Unbounded } else { Bound::Included(from) };
         let mut count = 0;
-        for entry in self.keys.range(&read, &(low, Bound::Unbounded))?.take(limit) {
+        for entry in self.keys.range(&read, &bounds(from, to))?.take(limit) {
             let (key, value) = entry?;
             see(key, value);
             count += 1;

@@ -6,9 +6,10 @@
 use std::path::Path;
 
 use anyhow::Result;
+use mainstay_engine::batch::Batch;
 use mainstay_engine::{Db, Durability, Options};
 
-use super::Engine;
+use super::{Engine, bounds};
 
 const WRITE_BUFFERS: u64 = 128 << 20;
 
@@ -19,9 +20,13 @@ pub struct Mainstay {
 }
 
 impl Mainstay {
-    pub fn open(dir: &Path, cache: u64, buffered: bool) -> Result<Self> {
-        let synced = Db::open_with(dir, &Options::with_memory_limit(cache + WRITE_BUFFERS))?;
-        let durability = if buffered { Durability::Buffered } else { Durability::Written };
+    pub fn open(name: &str, dir: &Path, cache: u64) -> Result<Self> {
+        let mut options = Options::with_memory_limit(cache + WRITE_BUFFERS);
+        if name == "mainstay-no-history" {
+            options.history_window_us = 0;
+        }
+        let synced = Db::open_with(dir, &options)?;
+        let durability = if name == "mainstay-buffered" { Durability::Buffered } else { Durability::Written };
         Ok(Self { db: synced.with_durability(durability), synced, durability })
     }
 }
@@ -46,12 +51,22 @@ impl Engine for Mainstay {
         Ok(self.db.delete(key).map(drop)?)
     }
 
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        Ok(self.db.store().write(Batch::new().delete_range(from, to)?, &[], self.durability).map(drop)?)
+    }
+
     fn get(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool> {
         Ok(self.db.get_with(key, see)?.is_some())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, see: &mut dyn FnMut(&[u8], &[u8])) -> Result<usize> {
-        let mut entries = self.db.range(from..);
+    fn scan_range(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        limit: usize,
+        see: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<usize> {
+        let mut entries = self.db.range::<&[u8]>(bounds(from, to));
         let mut count = 0;
         while count < limit
             && let Some(entry) = entries.next_ref().transpose()?
@@ -75,6 +90,12 @@ impl Engine for Mainstay {
 
     fn history_bytes(&self) -> u64 {
         self.db.store().stats().tree.history.bytes
+    }
+
+    fn table_bytes(&self, _: u64) -> Option<u64> {
+        // Its own threads also prepare the segments of the log.
+        let tree = self.db.store().stats().tree;
+        Some(tree.flushed_bytes + tree.compacted_bytes)
     }
 
     fn notes(&self) -> String {

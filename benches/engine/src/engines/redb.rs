@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use redb::{Builder, Database, Durability, ReadableDatabase, TableDefinition};
 
-use super::Engine;
+use super::{Engine, bounds};
 
 const KEYS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("keys");
 
@@ -54,6 +54,13 @@ impl Engine for Redb {
         self.write(Durability::None, key, None)
     }
 
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        let mut write = self.0.begin_write()?;
+        write.set_durability(Durability::None)?;
+        write.open_table(KEYS)?.retain_in(from..to, |_, _| false)?;
+        Ok(write.commit()?)
+    }
+
     fn get(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool> {
         let table = self.0.begin_read()?.open_table(KEYS)?;
         let found = table.get(key)?;
@@ -63,10 +70,16 @@ impl Engine for Redb {
         Ok(found.is_some())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, see: &mut dyn FnMut(&[u8], &[u8])) -> Result<usize> {
+    fn scan_range(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        limit: usize,
+        see: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<usize> {
         let table = self.0.begin_read()?.open_table(KEYS)?;
         let mut count = 0;
-        for entry in table.range(from..)?.take(limit) {
+        for entry in table.range::<&[u8]>(bounds(from, to))?.take(limit) {
             let (key, value) = entry?;
             see(key.value(), value.value());
             count += 1;

@@ -1,10 +1,15 @@
 //! RocksDB: a log-structured merge tree in C++, with 10-bit Bloom filters and LZ4.
+//!
+//! As its documentation advises, it uses the HyperClockCache, gives scans an upper bound, and deletes with `DeleteRange` and
+//! `SingleDelete` where they apply.
 
 use std::path::Path;
 
 use anyhow::Result;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions, Options, WriteOptions};
+use rocksdb::{
+    BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions, Options, ReadOptions, WriteBatch, WriteOptions,
+};
 
 use super::Engine;
 
@@ -13,7 +18,7 @@ pub struct Rocks(DB);
 impl Rocks {
     pub fn open(dir: &Path, cache: u64) -> Result<Self> {
         let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&Cache::new_lru_cache(usize::try_from(cache)?));
+        table.set_block_cache(&Cache::new_hyper_clock_cache(usize::try_from(cache)?, 0));
         table.set_bloom_filter(10.0, false);
         let mut options = Options::default();
         options.create_if_missing(true);
@@ -43,6 +48,18 @@ impl Engine for Rocks {
         Ok(self.0.delete(key)?)
     }
 
+    fn delete_range(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.delete_range(from, to);
+        Ok(self.0.write(batch)?)
+    }
+
+    fn delete_written_once(&self, key: &[u8]) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.single_delete(key);
+        Ok(self.0.write(batch)?)
+    }
+
     fn get(&self, key: &[u8], see: &mut dyn FnMut(&[u8])) -> Result<bool> {
         let found = self.0.get_pinned(key)?;
         if let Some(value) = &found {
@@ -51,8 +68,18 @@ impl Engine for Rocks {
         Ok(found.is_some())
     }
 
-    fn scan(&self, from: &[u8], limit: usize, see: &mut dyn FnMut(&[u8], &[u8])) -> Result<usize> {
-        let mut entries = self.0.raw_iterator();
+    fn scan_range(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        limit: usize,
+        see: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<usize> {
+        let mut options = ReadOptions::default();
+        if let Some(to) = to {
+            options.set_iterate_upper_bound(to);
+        }
+        let mut entries = self.0.raw_iterator_opt(options);
         entries.seek(from);
         let mut count = 0;
         while count < limit
@@ -60,7 +87,9 @@ impl Engine for Rocks {
         {
             see(key, value);
             count += 1;
-            entries.next();
+            if count < limit {
+                entries.next();
+            }
         }
         entries.status()?;
         Ok(count)
@@ -69,6 +98,11 @@ impl Engine for Rocks {
     fn checkpoint(&self, to: &Path) -> Result<bool> {
         Checkpoint::new(&self.0)?.create_checkpoint(to)?;
         Ok(true)
+    }
+
+    fn table_bytes(&self, background_bytes: u64) -> Option<u64> {
+        // The caller's thread writes the log.
+        Some(background_bytes)
     }
 
     fn settle(&self) -> Result<()> {
