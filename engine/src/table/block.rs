@@ -35,13 +35,13 @@ pub(super) const INTERNAL_KEY_MAX: usize = KEY_BYTES_MAX + 1;
 const ENVELOPE_MAX: usize = VALUE_BYTES_MAX + 8192;
 
 /// Returns the first eight bytes as a big-endian number, padded with zeros.
-pub(super) fn head_of(tail: &[u8]) -> u64 {
+#[inline]
+pub(crate) fn head_of(tail: &[u8]) -> u64 {
     if let Some(head) = tail.first_chunk::<HEAD>() {
         return u64::from_be_bytes(*head);
     }
-    let mut head = [0; HEAD];
-    head.iter_mut().zip(tail).for_each(|(to, from)| *to = *from);
-    u64::from_be_bytes(head)
+    // A copy into an array would stall the processor, which reads back at once what it has written in pieces.
+    tail.iter().enumerate().fold(0, |head, (n, byte)| head | u64::from(*byte) << (56 - 8 * n))
 }
 
 /// A data block.
@@ -73,10 +73,12 @@ pub(super) struct BlockEntry<'a> {
 
 impl BlockEntry<'_> {
     /// Appends the key without the block's prefix.
+    #[inline]
     pub(super) fn put_tail(&self, out: &mut Vec<u8>) {
-        let head = self.head.to_be_bytes();
-        out.extend_from_slice(head.get(..self.tail_len).unwrap_or(&head));
-        out.extend_from_slice(self.rest);
+        // A copy of a fixed length needs no call of `memcpy`.
+        let len = out.len() + self.tail_len;
+        out.extend_from_slice(&self.head.to_be_bytes());
+        if self.rest.is_empty() { out.truncate(len) } else { out.extend_from_slice(self.rest) }
     }
 
     /// Compares the key with another one. `tail` is the other key without the block's prefix, and `head` is its head.
@@ -138,6 +140,7 @@ impl Block {
     }
 
     /// Returns where an entry starts in the block. For `index == count`, returns the end of the last entry.
+    #[inline]
     fn offset(&self, index: usize) -> Result<usize, Malformed> {
         if index == self.count {
             return Ok(self.raw.len());
@@ -151,6 +154,7 @@ impl Block {
         at.map(|at| self.entries + at).ok_or(Malformed("entry index out of range"))
     }
 
+    #[inline(always)]
     pub(super) fn entry(&self, index: usize) -> Result<BlockEntry<'_>, Malformed> {
         let head = self.heads().get(index).ok_or(Malformed("entry index out of range"))?;
         let from = self.offset(index)?;

@@ -11,13 +11,7 @@ use super::block::{HEAD, KIND_DELETE, KIND_PUT, WIDE, head_of};
 /// Maximum size of an entry in bytes without key and value, approximately.
 const ENTRY_OVERHEAD: usize = 24;
 /// Maximum size of a buffer that is kept for the next block, in bytes.
-const KEPT_BYTES_MAX: usize = 4 << 20;
-
-/// Empties a buffer. It does not keep the memory of a very large value.
-pub(super) fn reuse(buffer: &mut Vec<u8>) {
-    buffer.clear();
-    buffer.shrink_to(KEPT_BYTES_MAX);
-}
+pub(super) const KEPT_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 struct Pushed {
@@ -80,7 +74,9 @@ impl BlockBuilder {
             let key = varint_len(tail as u64) + tail.saturating_sub(HEAD);
             key + varint_len(lsn.0 - base) + 1 + value.as_ref().map_or(0, Range::len)
         };
-        let wide = self.entries.iter().map(len).sum::<usize>() > usize::from(u16::MAX);
+        // No entry is longer than its share of `size`.
+        let wide =
+            self.size() > usize::from(u16::MAX) && self.entries.iter().map(len).sum::<usize>() > usize::from(u16::MAX);
         out.push(if wide { WIDE } else { 0 });
         put_slice(out, first.get(..prefix).unwrap_or_default());
         put_varint(out, base);
@@ -88,16 +84,16 @@ impl BlockBuilder {
         for entry in &self.entries {
             out.extend_from_slice(&head_of(tail(entry)).to_le_bytes());
         }
-        let mut start = 0;
-        for entry in &self.entries {
+        let offsets = out.len();
+        out.resize(offsets + self.entries.len() * if wide { 4 } else { 2 }, 0);
+        let first_entry = out.len();
+        for (n, entry) in self.entries.iter().enumerate() {
+            let start = out.len() - first_entry;
             if wide {
-                out.extend_from_slice(&(start as u32).to_le_bytes());
+                out[offsets + 4 * n..][..4].copy_from_slice(&(start as u32).to_le_bytes());
             } else {
-                out.extend_from_slice(&(start as u16).to_le_bytes());
+                out[offsets + 2 * n..][..2].copy_from_slice(&(start as u16).to_le_bytes());
             }
-            start += len(entry);
-        }
-        for entry in &self.entries {
             put_varint(out, tail(entry).len() as u64);
             out.extend_from_slice(tail(entry).get(HEAD..).unwrap_or_default());
             put_varint(out, entry.lsn.0 - base);
@@ -112,7 +108,8 @@ impl BlockBuilder {
     }
 
     pub(super) fn clear(&mut self) {
-        reuse(&mut self.bytes);
+        self.bytes.clear();
+        self.bytes.shrink_to(KEPT_BYTES_MAX);
         self.entries.clear();
     }
 }

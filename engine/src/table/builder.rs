@@ -13,15 +13,18 @@ use crate::fs::{File, Fs, OpenMode, SYNC_BYTES};
 use crate::lsn::{CommitTs, Lsn};
 use crate::value::Value;
 
-use super::block_builder::{BlockBuilder, reuse};
+use super::block_builder::{BlockBuilder, KEPT_BYTES_MAX};
+use super::compressor::Compressor;
 use super::filter::{Filter, key_hash};
-use super::format::{BlockHandle, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, section_parts};
+use super::format::{
+    BlockHandle, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, put_block_with, section_parts,
+};
 use super::index::IndexBuilder;
 use super::superseded::Superseded;
 use super::times::Times;
 use super::{EntryRef, RangeDelete, TableFile, table_name};
 
-/// Size of writes to the file in bytes.
+/// All writes except the last one are multiples of this size, in bytes. Both BLAKE3 and the page cache are faster with aligned pieces.
 const WRITE_BYTES: usize = 256 * 1024;
 /// Maximum size of a block in bytes, before its last entry.
 const BLOCK_BYTES_CAP: usize = 1 << 20;
@@ -50,7 +53,7 @@ pub(crate) struct TableBuilder {
     id: u128,
     block_bytes: usize,
     block: BlockBuilder,
-    raw: Vec<u8>,
+    compressor: Compressor,
     scratch: Vec<u8>,
     index: IndexBuilder,
     hashes: Vec<u64>,
@@ -77,7 +80,7 @@ impl TableBuilder {
             id,
             block_bytes: block_bytes.clamp(64, BLOCK_BYTES_CAP),
             block: BlockBuilder::default(),
-            raw: Vec::new(),
+            compressor: Compressor::default(),
             scratch: Vec::new(),
             index: IndexBuilder::default(),
             hashes: Vec::new(),
@@ -169,16 +172,16 @@ impl TableBuilder {
         if self.block.is_empty() {
             return Ok(());
         }
-        let mut raw = std::mem::take(&mut self.raw);
-        self.block.write(&mut raw);
-        self.block.clear();
-        self.properties.raw_bytes += raw.len() as u64;
+        let before = self.buffer.len();
+        let identity = (self.id, self.written + before as u64, BlockKind::Data);
+        let raw_len = put_block_with(&mut self.buffer, identity, &mut self.compressor, |out| {
+            self.block.write(out);
+            self.block.clear();
+        });
+        self.properties.raw_bytes += raw_len as u64;
         self.properties.data_blocks += 1;
-        let place = self.put(BlockKind::Data, &raw)?;
-        reuse(&mut raw);
-        self.raw = raw;
-        self.index.finished(&self.last_key, place.len);
-        Ok(())
+        self.index.finished(&self.last_key, (self.buffer.len() - before) as u64);
+        self.write_full_pieces()
     }
 
     fn put(&mut self, kind: BlockKind, raw: &[u8]) -> Result<BlockHandle> {
@@ -186,9 +189,7 @@ impl TableBuilder {
         let before = self.buffer.len();
         put_block(&mut self.buffer, (self.id, offset, kind), raw);
         let len = (self.buffer.len() - before) as u64;
-        if self.buffer.len() >= WRITE_BYTES {
-            self.write_out()?;
-        }
+        self.write_full_pieces()?;
         Ok(BlockHandle { offset, len })
     }
 
@@ -201,11 +202,21 @@ impl TableBuilder {
         Ok(BlockHandle { offset, len })
     }
 
-    fn write_out(&mut self) -> Result<()> {
-        self.file.write_all_at(&self.buffer, self.written).map_err(|e| Error::io("write", &self.path, e))?;
-        self.hasher.update(&self.buffer);
-        self.written += self.buffer.len() as u64;
-        reuse(&mut self.buffer);
+    fn write_full_pieces(&mut self) -> Result<()> {
+        match self.buffer.len() / WRITE_BYTES {
+            0 => Ok(()),
+            pieces => self.write_out(pieces * WRITE_BYTES),
+        }
+    }
+
+    /// Writes the first `len` bytes of the buffer.
+    fn write_out(&mut self, len: usize) -> Result<()> {
+        let bytes = &self.buffer[..len];
+        self.hasher.update(bytes);
+        self.file.write_all_at(bytes, self.written).map_err(|e| Error::io("write", &self.path, e))?;
+        self.written += len as u64;
+        self.buffer.drain(..len);
+        self.buffer.shrink_to(KEPT_BYTES_MAX);
         if self.synced.as_ref().is_ok_and(|synced| self.written - synced >= SYNC_BYTES) {
             self.synced = self.file.sync_data().map(|()| self.written);
         }
@@ -235,7 +246,7 @@ impl TableBuilder {
         self.properties.index = self.put_section(BlockKind::Index, &index)?;
         let properties = self.put(BlockKind::Properties, &self.properties.encode())?;
         self.buffer.extend_from_slice(&Footer { id: self.id, properties }.encode());
-        self.write_out()?;
+        self.write_out(self.buffer.len())?;
         let earlier = std::mem::replace(&mut self.synced, Ok(self.written));
         earlier.and_then(|_| self.file.sync_data()).map_err(|e| BuildError::Sync(self.path.clone(), e))?;
         self.finished = true;

@@ -18,6 +18,7 @@ use crate::lsn::{CommitTs, Lsn};
 
 use super::RangeDelete;
 use super::block::INTERNAL_KEY_MAX;
+use super::compressor::Compressor;
 use super::last_buffer;
 
 /// The format version that this program reads and writes.
@@ -46,34 +47,42 @@ pub(super) enum BlockKind {
     Properties = 6,
 }
 
-fn seed(id: u128, offset: u64, frame: &[u8]) -> u64 {
+fn seed(id: u128, offset: u64, frame: &[u8; 12]) -> u64 {
     let mut input = [0u8; 36];
-    for (to, from) in input.iter_mut().zip(id.to_le_bytes().iter().chain(&offset.to_le_bytes()).chain(frame)) {
-        *to = *from;
-    }
+    input[..16].copy_from_slice(&id.to_le_bytes());
+    input[16..24].copy_from_slice(&offset.to_le_bytes());
+    input[24..].copy_from_slice(frame);
     xxh3_64(&input)
 }
 
 /// Appends `raw` as a block of table `id` at file offset `offset`.
-pub(super) fn put_block(out: &mut Vec<u8>, (id, offset, kind): (u128, u64, BlockKind), raw: &[u8]) {
+pub(super) fn put_block(out: &mut Vec<u8>, identity: (u128, u64, BlockKind), raw: &[u8]) {
+    put_block_with(out, identity, &mut Compressor::default(), |out| out.extend_from_slice(raw));
+}
+
+/// As [`put_block`], for the bytes that `fill` appends. Returns their number.
+pub(super) fn put_block_with(
+    out: &mut Vec<u8>,
+    (id, offset, kind): (u128, u64, BlockKind),
+    compressor: &mut Compressor,
+    fill: impl FnOnce(&mut Vec<u8>),
+) -> usize {
     let start = out.len();
     let body = start + FRAME_BYTES;
-    // This is the size that LZ4 requires, so compression cannot fail. If it did, the block would be stored uncompressed.
-    out.resize(body + lz4::block::compress_bound(raw.len()).unwrap_or_default(), 0);
-    let packed = lz4::block::compress_to_buffer(raw, None, false, &mut out[body..]).ok().filter(|n| *n < raw.len());
-    out.truncate(body + packed.unwrap_or(0));
-    if packed.is_none() {
-        out.extend_from_slice(raw);
-    }
-    let (codec, stored) = (if packed.is_some() { CODEC_LZ4 } else { CODEC_RAW }, &out[body..]);
+    out.extend_from_slice(&[0; FRAME_BYTES]);
+    fill(out);
+    let raw_len = out.len() - body;
+    let codec = if compressor.compress(out, body) { CODEC_LZ4 } else { CODEC_RAW };
+    let stored = &out[body..];
     let mut frame = [0u8; 12];
     frame[0] = kind as u8;
     frame[1] = codec;
     frame[4..8].copy_from_slice(&(stored.len() as u32).to_le_bytes());
-    frame[8..12].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+    frame[8..12].copy_from_slice(&(raw_len as u32).to_le_bytes());
     let sum = xxh3_64_with_seed(stored, seed(id, offset, &frame));
     out[start..start + 12].copy_from_slice(&frame);
     out[start + 12..body].copy_from_slice(&sum.to_le_bytes());
+    raw_len
 }
 
 /// Decodes the block of table `id` at file offset `offset`, and returns its content.

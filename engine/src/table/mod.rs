@@ -29,6 +29,7 @@ pub(crate) mod budget;
 pub(crate) mod builder;
 pub(crate) mod cache;
 mod cache_key;
+mod compressor;
 pub(crate) mod cursor;
 #[cfg(feature = "sim")]
 mod decoders;
@@ -53,6 +54,7 @@ mod tests;
 pub(crate) mod times;
 pub(crate) mod verify;
 
+pub(crate) use block::head_of;
 pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;

@@ -6,6 +6,7 @@
 use std::cmp::Ordering;
 
 use crate::lsn::Lsn;
+use crate::table::head_of;
 
 use super::arena::{Addr, Arena, Entry};
 
@@ -40,16 +41,8 @@ impl<'a> Probe<'a> {
 }
 
 fn head(key: &[u8], prefix: usize) -> u64 {
-    let rest = key.get(prefix..).unwrap_or_default();
-    rest.first_chunk().map_or_else(
-        || {
-            // Padding can make different keys have equal heads. Then the whole keys are compared.
-            let mut padded = [0; 8];
-            padded.iter_mut().zip(rest).for_each(|(p, b)| *p = *b);
-            u64::from_be_bytes(padded)
-        },
-        |first| u64::from_be_bytes(*first),
-    )
+    // Padding can make different keys have equal heads. Then the whole keys are compared.
+    head_of(key.get(prefix..).unwrap_or_default())
 }
 
 /// Returns the length of the longest common prefix.
