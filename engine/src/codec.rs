@@ -37,6 +37,7 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// `Malformed` if fewer bytes remain.
+    #[inline]
     pub fn bytes(&mut self, n: usize) -> Result<&'a [u8], Malformed> {
         let (head, tail) = self.rest.split_at_checked(n).ok_or(Malformed("input ends early"))?;
         self.rest = tail;
@@ -62,6 +63,7 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// `Malformed` at the end of the input.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, Malformed> {
         self.array::<1>().map(|[b]| b)
     }
@@ -103,19 +105,25 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// `Malformed` if it ends early, exceeds 64 bits or is not the shortest encoding.
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
-        match self.rest.split_first() {
-            // Fast path for one byte.
-            Some((byte, rest)) if *byte < 0x80 => {
-                self.rest = rest;
-                Ok(u64::from(*byte))
+        let low = |byte: u8| u64::from(byte & 0x7f);
+        // Lengths and the distances between LSNs mostly have up to four bytes.
+        let (value, rest) = match *self.rest {
+            [a @ 0..0x80, ref rest @ ..] => (low(a), rest),
+            [a, b @ 1..0x80, ref rest @ ..] => (low(a) | low(b) << 7, rest),
+            [a, b @ 0x80..=0xff, c @ 1..0x80, ref rest @ ..] => (low(a) | low(b) << 7 | low(c) << 14, rest),
+            [a, b @ 0x80..=0xff, c @ 0x80..=0xff, d @ 1..0x80, ref rest @ ..] => {
+                (low(a) | low(b) << 7 | low(c) << 14 | low(d) << 21, rest)
             }
-            _ => self.long_varint(),
-        }
+            _ => self.long_varint()?,
+        };
+        self.rest = rest;
+        Ok(value)
     }
 
-    fn long_varint(&mut self) -> Result<u64, Malformed> {
+    /// Returns a varint and the bytes after it. It works on a copy, so that the caller's cursor can stay in registers.
+    fn long_varint(mut self) -> Result<(u64, &'a [u8]), Malformed> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -128,7 +136,7 @@ impl<'a> Cursor<'a> {
                 if byte == 0 && shift > 0 {
                     return Err(Malformed("varint not minimal"));
                 }
-                return Ok(value);
+                return Ok((value, self.rest));
             }
         }
         Err(Malformed("varint over 64 bits"))
@@ -138,6 +146,7 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// `Malformed` if the length exceeds `max` or the remaining input.
+    #[inline]
     pub fn slice(&mut self, max: usize) -> Result<&'a [u8], Malformed> {
         let len = usize::try_from(self.varint()?).map_err(|_| Malformed("length over bound"))?;
         if len > max {
@@ -156,6 +165,7 @@ impl<'a> Cursor<'a> {
 }
 
 /// Appends a LEB128 varint.
+#[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push((value as u8 & 0x7f) | 0x80);
@@ -197,6 +207,18 @@ mod tests {
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
             let mut c = Cursor::new(&bytes);
             while c.slice(16).is_ok() && !c.is_empty() {}
+        }
+    }
+
+    #[test]
+    fn the_fast_paths_of_a_varint_agree_with_the_general_one() {
+        const BYTES: [u8; 6] = [0, 1, 0x7f, 0x80, 0x81, 0xff];
+        for len in 0..=5 {
+            for n in 0..BYTES.len().pow(len) {
+                let bytes: Vec<u8> = (0..len).map(|at| BYTES[n / BYTES.len().pow(at) % BYTES.len()]).collect();
+                let mut c = Cursor::new(&bytes);
+                assert_eq!(c.varint().map(|value| (value, c.rest)), Cursor::new(&bytes).long_varint(), "{bytes:x?}");
+            }
         }
     }
 

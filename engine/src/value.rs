@@ -61,6 +61,7 @@ impl<'a> Value<'a> {
     ///
     /// # Errors
     /// `Malformed` for unknown flags, incomplete input or a part above its limit.
+    #[inline(always)]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut c = Cursor::new(bytes);
         let flags = c.u8()?;

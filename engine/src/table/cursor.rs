@@ -6,10 +6,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::codec::Malformed;
 use crate::error::Result;
 use crate::lsn::Lsn;
 
-use super::block::Block;
+use super::block::{Block, HEAD};
 use super::budget::{self, BYTES_PER_STEP};
 use super::cache::Caching;
 use super::format::BlockHandle;
@@ -105,6 +106,7 @@ impl TableCursor {
     }
 
     /// Returns the current entry, or `None` before the first one and at the end.
+    #[inline(always)]
     pub(crate) fn entry(&self) -> Option<EntryRef<'_>> {
         if !self.valid {
             return None;
@@ -133,12 +135,18 @@ impl TableCursor {
 
     /// Moves to the next entry. Returns false at the end.
     pub(crate) fn advance(&mut self) -> Result<bool> {
-        let moved = self.step();
-        self.valid = matches!(moved, Ok(true));
-        if !self.valid {
+        self.valid = false;
+        if !self.step().inspect_err(|_| self.continue_at(Next::None))? {
             self.continue_at(Next::None);
+            return Ok(false);
         }
-        moved
+        self.valid = true;
+        Ok(true)
+    }
+
+    /// As [`TableCursor::advance`], but much cheaper. Does nothing and returns false unless the current block has another intact entry.
+    pub(crate) fn advance_in_block(&mut self) -> bool {
+        self.valid && self.at < self.end && self.read_entry() == Ok(true)
     }
 
     /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`TableCursor::advance`] next.
@@ -172,9 +180,15 @@ impl TableCursor {
                 return Ok(false);
             }
         }
+        self.read_entry().map_err(|m| self.table.damaged(self.place.offset, m))
+    }
+
+    /// Makes the next remaining entry of the block the current one. An error changes nothing.
+    #[inline(always)]
+    fn read_entry(&mut self) -> std::result::Result<bool, Malformed> {
         let Some(block) = &self.block else { return Ok(false) };
         let index = if self.reverse { self.end - 1 } else { self.at };
-        let entry = block.entry(index).map_err(|m| self.table.damaged(self.place.offset, m))?;
+        let entry = block.entry(index)?;
         self.key.truncate(block.prefix().len());
         entry.put_tail(&mut self.key);
         (self.lsn, self.value) = (entry.lsn, entry.value);
@@ -187,6 +201,7 @@ impl TableCursor {
     }
 
     /// Loads the next block of the range. Returns false at the end.
+    #[inline(never)]
     fn load(&mut self) -> Result<bool> {
         let Some(step) = self.next_step()? else { return Ok(false) };
         // Drop the old block first, so that its memory can be reused.
@@ -202,6 +217,7 @@ impl TableCursor {
         let end = if step.last { block.lower_bound(&self.bounds.high).map_err(damaged)? } else { block.len() };
         (self.at, self.end) = (at, end);
         self.key.clear();
+        self.key.reserve(block.prefix().len() + 2 * HEAD);
         self.key.extend_from_slice(block.prefix());
         (self.block, self.place) = (Some(block), step.place);
         Ok(true)

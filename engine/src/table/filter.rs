@@ -26,7 +26,9 @@ pub(crate) struct Probe {
 impl Probe {
     /// Creates the probe of a key with this [`key_hash`].
     pub(crate) fn of(hash: u64) -> Self {
-        Self { hash, masks: probe_masks(hash) }
+        let mut masks = [0; WORDS];
+        probes(hash).for_each(|(word, bit)| masks[word] |= bit);
+        Self { hash, masks }
     }
 }
 
@@ -41,17 +43,15 @@ pub(crate) struct Filter {
     blocks: Vec<Line>,
 }
 
-fn probe_masks(hash: u64) -> [u64; WORDS] {
-    let mut masks = [0u64; WORDS];
+/// Returns the bits that a hash sets in its block, each as an index and a mask.
+#[inline]
+pub(crate) fn probes(hash: u64) -> impl Iterator<Item = (usize, u64)> {
     let mut h = hash as u32;
-    for _ in 0..PROBES {
-        let bit = (h >> 23) as usize;
-        if let Some(m) = masks.get_mut(bit / 64) {
-            *m |= 1 << (bit % 64);
-        }
+    (0..PROBES).map(move |_| {
+        let bit = h >> 23;
         h = h.wrapping_mul(0x9e37_79b9);
-    }
-    masks
+        ((bit / 64) as usize, 1 << (bit % 64))
+    })
 }
 
 impl Filter {
@@ -61,7 +61,7 @@ impl Filter {
         for h in hashes {
             let at = out.slot(*h);
             if let Some(block) = out.blocks.get_mut(at) {
-                block.0.iter_mut().zip(probe_masks(*h)).for_each(|(w, m)| *w |= m);
+                probes(*h).for_each(|(word, bit)| block.0[word] |= bit);
             }
         }
         out
@@ -76,11 +76,10 @@ impl Filter {
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         self.blocks
             .get(self.slot(hash))
-            .is_some_and(|block| block.0.iter().zip(probe_masks(hash)).all(|(w, m)| w & m == m))
+            .is_some_and(|block| probes(hash).fold(0, |missing, (word, bit)| missing | (bit & !block.0[word])) == 0)
     }
 
-    /// As [`Filter::may_contain`], but without a branch for each word, so that the processor can load several filters
-    /// in parallel. For a single filter, `may_contain` is faster.
+    /// As [`Filter::may_contain`], for a key that is looked up in several filters.
     pub(crate) fn passes(&self, probe: &Probe) -> bool {
         self.blocks.get(self.slot(probe.hash)).is_some_and(|line| {
             let missing = line.0.iter().zip(probe.masks).fold(0, |missing, (w, m)| missing | (m & !w));

@@ -34,6 +34,13 @@ pub(crate) enum Source {
 }
 
 impl Source {
+    /// See [`TableCursor::advance_in_block`]. Returns the new key. Its value is not large, because that would have a block of its own.
+    #[inline(always)]
+    fn advance_in_block(&mut self) -> Option<&[u8]> {
+        let (Self::Table(t) | Self::Level(LevelCursor { current: Some(t), .. })) = self else { return None };
+        if t.advance_in_block() { Some(t.entry()?.key) } else { None }
+    }
+
     fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         match self {
             Self::Memtable(m) => m.advance(skipped),
@@ -73,6 +80,10 @@ impl Source {
         }
     }
 
+    fn key(&self) -> &[u8] {
+        self.entry().map_or(&[], |entry| entry.key)
+    }
+
     /// Returns the table of the current entry.
     fn table(&self) -> Option<&Table> {
         match self {
@@ -105,11 +116,12 @@ impl Source {
         Ok(())
     }
 
+    #[inline(always)]
     fn entry(&self) -> Option<EntryRef<'_>> {
         match self {
+            Self::Table(t) | Self::Level(LevelCursor { current: Some(t), .. }) => t.entry(),
+            Self::Level(_) => None,
             Self::Memtable(m) => m.entry(),
-            Self::Table(t) => t.entry(),
-            Self::Level(l) => l.current.as_ref().and_then(TableCursor::entry),
             Self::History(h) => h.entry(),
         }
     }
@@ -196,6 +208,7 @@ impl Merge {
     }
 
     /// Returns the current entry, or `None` before the first one and at the end.
+    #[inline(always)]
     pub(crate) fn entry(&self) -> Option<EntryRef<'_>> {
         self.first()?.entry()
     }
@@ -241,7 +254,24 @@ impl Merge {
     }
 
     /// Moves to the next entry. Returns false at the end.
+    #[inline(always)]
     pub(crate) fn advance(&mut self) -> Result<bool> {
+        // Most steps cannot fail. Passing a `Result` through each layer would take much of their time.
+        Ok((!self.may_unload && self.step_in_block()) || self.advance_any()?)
+    }
+
+    /// Does nothing and returns false unless the source of the current entry has another one in the same block.
+    fn step_in_block(&mut self) -> bool {
+        let Some(&SourceHead { source, .. }) = self.heads.last() else { return false };
+        let Some(key) = self.sources[source].advance_in_block() else { return false };
+        if self.heads.len() > 1 {
+            let head = head(key, self.reverse);
+            self.reorder(SourceHead { head, source });
+        }
+        true
+    }
+
+    fn advance_any(&mut self) -> Result<bool> {
         let moved = if self.primed { self.step() } else { self.prime() };
         if moved.is_err() {
             self.heads.clear();
@@ -256,7 +286,7 @@ impl Merge {
         let mut heads = Vec::with_capacity(self.sources.len());
         for (n, source) in self.sources.iter_mut().enumerate() {
             if source.advance(&mut self.skipped)? {
-                heads.push(SourceHead { head: head(source, self.reverse), source: n });
+                heads.push(SourceHead { head: head(source.key(), self.reverse), source: n });
                 self.may_unload |= source.value_bytes() > LARGE_BYTES;
                 source.unload_above(self.kept_bytes);
             }
@@ -267,54 +297,53 @@ impl Merge {
     }
 
     fn step(&mut self) -> Result<bool> {
-        // With a single remaining source, no order has to be determined.
-        if let [SourceHead { source: n, .. }] = self.heads.as_slice() {
-            let Some(source) = self.sources.get_mut(*n) else { return Ok(false) };
-            let moved = source.advance(&mut self.skipped)?;
-            self.may_unload |= source.value_bytes() > LARGE_BYTES;
-            if !moved {
-                self.heads.clear();
-            }
-            return Ok(moved);
-        }
-        let Some(SourceHead { source: n, .. }) = self.heads.pop() else { return Ok(false) };
-        let Some(source) = self.sources.get_mut(n) else { return Ok(false) };
+        let Some(&SourceHead { source: n, .. }) = self.heads.last() else { return Ok(false) };
+        let source = &mut self.sources[n];
         if !source.advance(&mut self.skipped)? {
+            self.heads.pop();
             return Ok(!self.heads.is_empty());
         }
         self.may_unload |= source.value_bytes() > LARGE_BYTES;
-        let moved = SourceHead { head: head(source, self.reverse), source: n };
-        // The same source often has the next entry too, which one comparison shows.
-        let at = match self.heads.last() {
-            Some(next) if self.order(next, &moved).is_lt() => {
-                self.heads.partition_point(|other| self.order(other, &moved).is_gt())
-            }
-            _ => self.heads.len(),
-        };
-        if self.may_unload
-            && at < self.heads.len()
-            && let Some(source) = self.sources.get_mut(n)
-        {
-            source.unload_above(self.kept_bytes);
+        let head = head(source.key(), self.reverse);
+        if self.reorder(SourceHead { head, source: n }) && self.may_unload {
+            self.sources[n].unload_above(self.kept_bytes);
         }
-        self.heads.insert(at, moved);
         Ok(true)
     }
 
-    fn order(&self, a: &SourceHead, b: &SourceHead) -> Ordering {
-        let by_key = || {
-            let entry = |s: &SourceHead| self.sources.get(s.source).and_then(Source::entry);
-            let Some((a, b)) = entry(a).zip(entry(b)) else { return Ordering::Equal };
-            let forward = a.key.cmp(b.key).then_with(|| b.lsn.cmp(&a.lsn));
-            if self.reverse { forward.reverse() } else { forward }
+    /// Replaces the last head after its source has moved. Returns whether it is another source's turn.
+    #[inline(always)]
+    fn reorder(&mut self, moved: SourceHead) -> bool {
+        let last = self.heads.len() - 1;
+        // The same source often has the next entry too, which one comparison shows.
+        let at = match self.heads[..last].split_last() {
+            Some((next, later)) if self.order(next, &moved).is_lt() => {
+                later.partition_point(|other| self.order(other, &moved).is_gt())
+            }
+            _ => last,
         };
-        a.head.cmp(&b.head).then_with(by_key)
+        if at < last {
+            self.heads.copy_within(at..last, at + 1);
+        }
+        self.heads[at] = moved;
+        at < last
+    }
+
+    #[inline(always)]
+    fn order(&self, a: &SourceHead, b: &SourceHead) -> Ordering {
+        if a.head == b.head { self.order_by_key(a.source, b.source) } else { a.head.cmp(&b.head) }
+    }
+
+    fn order_by_key(&self, a: usize, b: usize) -> Ordering {
+        let (Some(a), Some(b)) = (self.sources[a].entry(), self.sources[b].entry()) else { return Ordering::Equal };
+        let forward = a.key.cmp(b.key).then_with(|| b.lsn.cmp(&a.lsn));
+        if self.reverse { forward.reverse() } else { forward }
     }
 }
 
-/// Returns the first bytes of the source's current key, as a number in the order of the merge.
-fn head(source: &Source, reverse: bool) -> u128 {
-    let head = key_head(source.entry().map_or(&[], |e| e.key));
+/// Returns the first bytes of a key, as a number in the order of the merge.
+fn head(key: &[u8], reverse: bool) -> u128 {
+    let head = key_head(key);
     if reverse { !head } else { head }
 }
 
@@ -444,6 +473,7 @@ impl HistoryCursor {
         }
     }
 
+    #[inline(always)]
     fn entry(&self) -> Option<EntryRef<'_>> {
         if let Some(hit) = &self.hit {
             return Some(EntryRef { key: &self.key, lsn: hit.lsn, value: hit.value() });

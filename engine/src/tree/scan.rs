@@ -165,9 +165,9 @@ impl Scan {
         if self.merge.may_unload() {
             self.finish_value().inspect_err(|_| self.ended = true)?;
         }
-        let moved = if self.reverse { self.backward() } else { self.forward() };
-        self.ended = !matches!(moved, Ok(true));
-        if !moved? {
+        self.ended = true;
+        self.ended = !if self.reverse { self.backward()? } else { self.forward()? };
+        if self.ended {
             return Ok(None);
         }
         let key = self.key.get(1..).unwrap_or_default();
@@ -179,7 +179,7 @@ impl Scan {
     }
 
     /// Moves `merge` to the next entry that no range delete covers.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self) -> Result<bool> {
         Ok(self.merge.advance()? && (!self.ranged || self.leave_deleted_ranges()?))
     }
@@ -224,6 +224,7 @@ impl Scan {
     }
 
     /// Stores the next visible version in `held`. The versions of a key come from old to new.
+    #[inline(never)]
     fn backward(&mut self) -> Result<bool> {
         while std::mem::take(&mut self.ahead) || self.advance()? {
             let Some(entry) = self.merge.entry() else { break };

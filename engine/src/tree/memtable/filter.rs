@@ -7,8 +7,9 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use crate::table::filter::probes;
+
 const WORDS: usize = 8;
-const PROBES: usize = 6;
 const BITS_PER_KEY: usize = 10;
 /// Maximum number of filters. Each has twice the size of the previous one, so this is never reached.
 const PARTS: usize = 24;
@@ -18,7 +19,9 @@ const FIRST_KEYS_MIN: usize = WORDS * 64 / BITS_PER_KEY;
 const FIRST_KEYS_MAX: usize = 1 << 20;
 
 /// A cache line.
-type Block = [AtomicU64; WORDS];
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Block([AtomicU64; WORDS]);
 
 #[derive(Debug)]
 pub(super) struct Filter {
@@ -42,22 +45,16 @@ impl FilterSize {
     }
 }
 
-/// Returns the words and bits of a hash. Its upper half selects the block.
-fn probes(hash: u64) -> impl Iterator<Item = (usize, u64)> {
-    let mut h = hash as u32;
-    (0..PROBES).map(move |_| {
-        let bit = h >> 23;
-        h = h.wrapping_mul(0x9e37_79b9);
-        ((bit / 64) as usize, 1 << (bit % 64))
-    })
-}
-
-fn block(part: &[Block], hash: u64) -> Option<&Block> {
-    part.get((((hash >> 32) * part.len() as u64) >> 32) as usize)
+/// The upper half of a hash selects the block.
+fn block(part: &[Block], hash: u64) -> Option<&[AtomicU64; WORDS]> {
+    part.get((((hash >> 32) * part.len() as u64) >> 32) as usize).map(|block| &block.0)
 }
 
 fn holds(part: &[Block], hash: u64) -> bool {
-    block(part, hash).is_some_and(|b| probes(hash).all(|(word, bit)| b[word].load(Ordering::Relaxed) & bit != 0))
+    // A branch for each bit would often be mispredicted.
+    block(part, hash).is_some_and(|b| {
+        probes(hash).fold(0, |missing, (word, bit)| missing | (bit & !b[word].load(Ordering::Relaxed))) == 0
+    })
 }
 
 impl Filter {

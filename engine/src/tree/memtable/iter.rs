@@ -20,8 +20,10 @@ use super::slots::Probe;
 const CHUNK_ITEMS: usize = 64;
 const CHUNK_VISITS: u64 = 1024;
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Number of entries to copy first. Many scans are short and need no more.
-const FIRST_ITEMS: usize = 8;
+/// Number of entries to copy first. Many scans are short, or take most of their entries from tables.
+const FIRST_ITEMS: usize = 2;
+/// Initial memory for the copies, in bytes.
+const FIRST_BYTES: usize = 512;
 
 /// Copied entries.
 #[derive(Debug, Default)]
@@ -34,6 +36,9 @@ struct Chunk {
 
 impl Chunk {
     fn push(&mut self, entry: EntryRef<'_>) {
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve(FIRST_BYTES);
+        }
         let mut copy = |bytes: &[u8]| {
             let start = self.bytes.len();
             self.bytes.extend_from_slice(bytes);
@@ -57,6 +62,7 @@ impl Chunk {
         }
     }
 
+    #[inline(always)]
     fn get(&self, index: usize) -> Option<EntryRef<'_>> {
         let (key, lsn, value) = self.entries.get(index)?;
         let slice = |at: &Range<usize>| self.bytes.get(at.clone()).unwrap_or_default();
@@ -118,6 +124,7 @@ impl MemtableCursor {
     }
 
     /// Returns the current entry, or `None` before the first one and at the end.
+    #[inline(always)]
     pub(crate) fn entry(&self) -> Option<EntryRef<'_>> {
         self.chunk.get(self.next.checked_sub(1)?)
     }
@@ -206,7 +213,9 @@ impl MemtableCursor {
             {
                 versions += 1;
                 if versions == VERSIONS_BEFORE_SEEK {
-                    newest = inner.find(first.key, lsn).map(|addr| inner.arena.entry(addr));
+                    if reverse || newest.is_none() {
+                        newest = inner.find(first.key, lsn).map(|addr| inner.arena.entry(addr));
+                    }
                     walk = walk_from(Some(Probe { key: first.key, lsn: beyond }));
                 } else if entry.lsn <= lsn && (reverse || newest.is_none()) {
                     newest = Some(entry);
@@ -226,7 +235,7 @@ impl MemtableCursor {
                 break;
             }
         }
-        self.items = (self.items * 2).min(CHUNK_ITEMS);
+        self.items = (self.items * 4).min(CHUNK_ITEMS);
         visits - self.chunk.entries.len() as u64
     }
 }
