@@ -162,6 +162,11 @@ impl Batch {
         self.ops.len() + 5
     }
 
+    /// Allocates memory for further operations of about this many bytes, so that adding them copies nothing twice.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.ops.reserve(bytes.min(BATCH_BYTES_MAX));
+    }
+
     fn check_key(key: &[u8]) -> Result<(), LimitError> {
         if key.len() > KEY_BYTES_MAX { Err(LimitError::Key(key.len())) } else { Ok(()) }
     }

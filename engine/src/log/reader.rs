@@ -53,6 +53,10 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// A good size for the chunks of a long read. They stay in the processor's cache. From 128 KiB on, glibc may also map each one
+    /// separately, which costs a page fault for every 4 KiB.
+    pub const CHUNK_BYTES: usize = 120 << 10;
+
     pub(super) fn new(shared: &Arc<Shared>, from: Lsn) -> Result<Self> {
         let next = from.max(Lsn(1));
         let oldest = shared.oldest();
@@ -202,9 +206,18 @@ impl Frames {
 
     /// Returns the LSN and the bytes of the next record, which must have been written before this call.
     pub(super) fn peek(&mut self) -> Result<(Lsn, &[u8])> {
+        if self.peeked.frame_len == 0 {
+            self.peeked = self.verify_next()?;
+        }
+        let start = self.at + frame::HEADER_BYTES;
+        Ok((self.peeked.lsn, self.buf.get(start..start + self.peeked.record_len).unwrap_or_default()))
+    }
+
+    /// Moves to the next record, and verifies it.
+    fn verify_next(&mut self) -> Result<Peeked> {
         // The buffer may be older than the frame. Read invalid data once more before reporting it.
         let mut read_again = false;
-        let found = loop {
+        loop {
             let bytes = self.buf.get(self.at..).unwrap_or_default();
             let what = match frame::decode(bytes, Some(self.segment.salt)) {
                 Ok(f) if f.record.is_empty() => {
@@ -212,7 +225,7 @@ impl Frames {
                     continue;
                 }
                 Ok(f) => match Record::decode(f.record) {
-                    Ok(r) => break Peeked { lsn: r.header.lsn, record_len: r.bytes.len(), frame_len: f.len },
+                    Ok(r) => return Ok(Peeked { lsn: r.header.lsn, record_len: r.bytes.len(), frame_len: f.len }),
                     Err(e) => e.to_string(),
                 },
                 Err(frame::NoFrame::Short(need)) => {
@@ -231,10 +244,7 @@ impl Frames {
                 return Err(self.report(Error::corruption(&self.segment.path, at, Some(self.passed.next()), what)));
             }
             read_again = true;
-        };
-        self.peeked = found;
-        let start = self.at + frame::HEADER_BYTES;
-        Ok((found.lsn, self.buf.get(start..start + found.record_len).unwrap_or_default()))
+        }
     }
 
     /// Skips the record returned by the last `peek`.
@@ -257,10 +267,13 @@ impl Frames {
         }
         large_reads::reserve(need)?;
         // `need` may come from a damaged frame, but `room` limits it.
-        let mut buf = vec![0; need.max(READ_BYTES).min(room)];
+        let len = need.max(READ_BYTES).min(room);
+        let mut buf =
+            Some(std::mem::take(&mut self.buf)).filter(|buf| buf.len() == len).unwrap_or_else(|| vec![0; len]);
+        (self.buf_at, self.at) = (from, 0);
         let read = crate::fs::read_exact_at(&*self.segment.file, &mut buf, from);
         read.map_err(|e| self.report(Error::io("read", &self.segment.path, e)))?;
-        (self.buf, self.buf_at, self.at) = (buf, from, 0);
+        self.buf = buf;
         Ok(true)
     }
 

@@ -77,7 +77,11 @@ impl Pieces {
     }
 
     pub(super) fn into_chunk(self) -> Chunk {
-        let mut bytes = Vec::new();
+        let len = self.pieces.iter().map(|piece| match piece {
+            Piece::Shared(_, range) => range.len(),
+            Piece::Copied(bytes) => bytes.len(),
+        });
+        let mut bytes = Vec::with_capacity(if self.pieces.len() > 1 { len.sum() } else { 0 });
         for p in self.pieces {
             match p {
                 Piece::Shared(block, range) => bytes.extend_from_slice(&block.bytes[range]),

@@ -24,7 +24,7 @@ use crate::record::{self, Header, Kind, Record, RecordError, TimelineStart};
 
 /// When this many bytes are waiting in memory, the next appender first writes them.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// Larger buffers are freed after use instead of kept, in bytes.
+/// Maximum size of the buffers that are kept for reuse, in bytes.
 const SPARE_BYTES_MAX: usize = 4 << 20;
 /// Kept free at the end of each segment, so that a mark always fits.
 const MARK_BYTES: u64 = frame::HEADER_BYTES as u64;
@@ -68,18 +68,20 @@ pub(super) struct Head {
     /// Where the next frame starts.
     pub(super) offset: u64,
     pub(super) pending: VecDeque<SegmentWrite>,
-    spare: Vec<u8>,
+    /// Empty buffers. Appends fill one while the other is written.
+    spares: [Vec<u8>; 2],
 }
 
 impl Head {
     pub(super) fn new(last: Position, evidence: Lsn, segment: Arc<Segment>, offset: u64) -> Self {
-        Self { last, bytes: 0, evidence, segment, offset, pending: VecDeque::new(), spare: Vec::new() }
+        Self { last, bytes: 0, evidence, segment, offset, pending: VecDeque::new(), spares: Default::default() }
     }
 
     /// The pending write to which the next frame is appended.
     fn write(&mut self) -> &mut SegmentWrite {
         if self.pending.back().is_none_or(|p| p.segment.seq != self.segment.seq) {
-            let bytes = std::mem::take(&mut self.spare);
+            let bytes = std::mem::take(&mut self.spares[0]);
+            self.spares.swap(0, 1);
             self.push_write(bytes, false);
         }
         let last = self.pending.len() - 1;
@@ -93,14 +95,21 @@ impl Head {
 
     /// Memory of everything not being written at the moment, in bytes.
     fn memory(&self) -> usize {
-        memory(&self.pending) + self.spare.capacity()
+        memory(&self.pending) + self.spares.iter().map(Vec::capacity).sum::<usize>()
+    }
+
+    fn keep_spare(&mut self, mut bytes: Vec<u8>) {
+        if bytes.capacity() + self.spares[0].capacity() <= SPARE_BYTES_MAX {
+            bytes.clear();
+            self.spares[1] = std::mem::replace(&mut self.spares[0], bytes);
+        }
     }
 
     fn drop_empty_write(&mut self) {
         if self.pending.back().is_some_and(|p| p.bytes.is_empty() && !p.opens)
             && let Some(write) = self.pending.pop_back()
         {
-            self.spare = write.bytes;
+            self.keep_spare(write.bytes);
         }
     }
 }
@@ -428,10 +437,8 @@ impl Shared {
         if let Some(write) = writes.pop_back()
             && write.bytes.capacity() <= SPARE_BYTES_MAX
         {
-            let mut bytes = write.bytes;
-            bytes.clear();
             let mut head = lock(&self.head);
-            head.spare = bytes;
+            head.keep_spare(write.bytes);
             buffers.head.store(head.memory(), Ordering::Relaxed);
         }
         Ok(())

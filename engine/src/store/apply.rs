@@ -13,7 +13,7 @@ use crate::log::Reader;
 use crate::lsn::Lsn;
 
 /// Maximum bytes applied in one step, so that a stop or a flush never waits long.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES: usize = Reader::CHUNK_BYTES;
 /// Maximum bytes applied by a thread that others wait for.
 const SMALL_STEP_BYTES: usize = 64 << 10;
 
@@ -165,7 +165,7 @@ impl Store {
         self.tree.needs_flush() && !self.flush_is_refused()
     }
 
-    /// Applies up to 1 MiB. `Idle` if nothing may be applied or a flush must come first.
+    /// Applies the next few records. `Idle` if nothing may be applied or a flush must come first.
     ///
     /// # Errors
     /// Those of the log and the tree.

@@ -11,8 +11,6 @@ use crate::log::Reader;
 use crate::lsn::CommitTs;
 use crate::tree::{Pending, View};
 
-/// Maximum number of log bytes to read at once.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Minimum for [`bytes_max`].
 const BYTES_MIN: usize = 4 << 20;
 
@@ -73,7 +71,7 @@ impl Store {
             let read = match current {
                 Some(current) => Ok(current),
                 None => self.log.reader(applied.next()).map(|reader| {
-                    let pending = Pending::after(applied);
+                    let pending = self.tree.pending_after(applied);
                     Followed { pending, reader, cuts }
                 }),
             };
@@ -108,7 +106,7 @@ impl Store {
             if to.pending.bytes() > self.pending_bytes_max {
                 return Ok((to, Reached::Limit));
             }
-            let Some(chunk) = to.reader.next(end, CHUNK_BYTES)? else { break };
+            let Some(chunk) = to.reader.next(end, Reader::CHUNK_BYTES)? else { break };
             for record in chunk.records() {
                 to.pending.add(&record?)?;
             }

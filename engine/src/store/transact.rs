@@ -362,4 +362,15 @@ mod tests {
             Ok(true)
         );
     }
+
+    #[test]
+    fn the_index_of_uncommitted_records_needs_little_more_memory_than_they_have() {
+        let (dir, env, options) = (tempfile::tempdir().unwrap(), Env::real(), Options::with_memory_limit(32 << 20));
+        let store = Store::create(env.clone(), dir.path(), &options, Identity::random(&env)).unwrap();
+        let mut batch = Batch::new();
+        batch.put(b"k", &vec![7; 20_000]).unwrap();
+        let is_accepted = |_: &usize| store.transact(WriteId::default(), Epoch(0), |_| Ok((Some(&batch), ()))).is_ok();
+        let bytes = (0..1_000).take_while(is_accepted).count() * 20_000;
+        assert!((7 << 20..9 << 20).contains(&bytes), "{bytes} bytes, for a limit of 8 MiB");
+    }
 }

@@ -121,6 +121,7 @@ pub struct Tree {
     flush_file: FileWait,
     merge_file: FileWait,
     pool: ChunkPool,
+    pending_pool: ChunkPool,
     removal: Arc<FileRemoval>,
     pub(crate) retired: retired::Retired,
 }
@@ -269,6 +270,7 @@ impl Tree {
             flush_file: FileWait::default(),
             merge_file: FileWait::default(),
             pool,
+            pending_pool: Pending::pool(options),
             removal,
         };
         tree.after_version_change();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::codec::Malformed;
+use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn};
 use crate::record::Record;
 
@@ -10,22 +11,23 @@ use super::Tree;
 use super::memtable::{Change, ChunkPool, Memtable};
 use super::view::View;
 
-/// Size in bytes at which a new memtable is started. Only whole memtables are removed.
-const MEMTABLE_BYTES: usize = 1 << 20;
+/// The memory that is kept for the next records, as a fraction of the memory limit, and at most in bytes.
+const POOL_PART: u64 = 64;
+const POOL_BYTES_MAX: u64 = 4 << 20;
 
 /// Consecutive records that are not applied yet, in memtables of their own.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    /// Newest first.
+    /// Newest first. They are small, because only whole memtables are removed.
     memtables: Vec<Arc<Memtable>>,
     pool: ChunkPool,
     last: Lsn,
 }
 
 impl Pending {
-    /// Creates an index for the records after `applied`.
-    pub(crate) fn after(applied: Lsn) -> Self {
-        Self { memtables: Vec::new(), pool: Memtable::pool(MEMTABLE_BYTES), last: applied }
+    /// Creates the memory that the indexes of a tree reuse.
+    pub(super) fn pool(options: &Options) -> ChunkPool {
+        Memtable::pool((options.memory_limit / POOL_PART).min(POOL_BYTES_MAX) as usize)
     }
 
     /// The last record of the index, or of the tree when it was created.
@@ -39,14 +41,10 @@ impl Pending {
     /// The record is malformed.
     pub(crate) fn add(&mut self, record: &Record<'_>) -> Result<(), Malformed> {
         let change = Change::of(record)?;
-        let memtable = match self.memtables.first().filter(|m| m.bytes() < MEMTABLE_BYTES) {
-            Some(memtable) => memtable,
-            None => {
-                self.memtables.insert(0, Arc::new(Memtable::new(MEMTABLE_BYTES, &self.pool)));
-                &self.memtables[0]
-            }
-        };
-        memtable.apply(record.position(), change)?;
+        if !self.memtables.first().is_some_and(|memtable| memtable.fits_into_one_chunk(&change)) {
+            self.memtables.insert(0, Arc::new(Memtable::of_one_chunk(&self.pool)));
+        }
+        self.memtables[0].apply(record.position(), change)?;
         self.last = record.header.lsn;
         Ok(())
     }
@@ -65,6 +63,11 @@ impl Pending {
 }
 
 impl Tree {
+    /// Creates an index for the records after `applied`.
+    pub(crate) fn pending_after(&self, applied: Lsn) -> Pending {
+        Pending { memtables: Vec::new(), pool: self.pending_pool.clone(), last: applied }
+    }
+
     /// Returns a view of the applied records and the `pending` ones, for a read at the time `now`. Both can contain the
     /// same records, but none may be missing between them.
     pub(crate) fn view_with(&self, pending: Option<&Pending>, now: CommitTs) -> View {

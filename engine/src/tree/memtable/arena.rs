@@ -14,7 +14,7 @@ use crate::lsn::Lsn;
 use super::chunk_pool::ChunkPool;
 
 /// Size of a normal chunk in bytes. An offset in units of [`UNIT`] fits into 16 bits.
-const CHUNK: usize = UNIT << 16;
+pub(super) const CHUNK: usize = UNIT << 16;
 /// Initial size of the first chunk in bytes, so that a tiny memtable needs little memory.
 const FIRST: usize = 256;
 /// Larger entries get a chunk of their own. This limits the unused space at the end of a chunk.
@@ -75,6 +75,20 @@ impl Arena {
     /// Creates reusable chunks for an arena of `bytes`.
     pub(super) fn pool(bytes: usize) -> ChunkPool {
         ChunkPool::of(bytes, CHUNK)
+    }
+
+    /// Lets an empty arena begin with a chunk of the pool, instead of one that grows.
+    pub(super) fn reuse_first_chunk(&mut self) {
+        debug_assert!(self.chunks.is_empty());
+        if let Some(chunk) = self.pool.take() {
+            (self.bytes, self.open) = (chunk.capacity(), Some(0));
+            self.chunks.push(chunk);
+        }
+    }
+
+    /// Returns the size of all entries in bytes.
+    pub(super) fn used_bytes(&self) -> usize {
+        self.chunks.iter().map(Vec::len).sum()
     }
 
     /// Returns whether entries with this total size fit, including [`OVERHEAD`] for each.
@@ -162,6 +176,7 @@ impl Arena {
     }
 
     /// Returns the entry at an address from [`Arena::push`].
+    #[inline]
     pub(super) fn entry(&self, addr: Addr) -> Entry<'_> {
         let (lsn, rest) = word(&self.chunks[addr.chunk()][addr.offset()..]);
         let (lens, rest) = word(rest);

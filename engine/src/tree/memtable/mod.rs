@@ -132,6 +132,19 @@ impl Memtable {
         }
     }
 
+    /// Creates a memtable for the entries that fill one chunk of memory. It reuses a chunk from the start, if the pool has one.
+    pub(crate) fn of_one_chunk(pool: &ChunkPool) -> Self {
+        let memtable = Self::new(arena::CHUNK, pool);
+        memtable.write().arena.reuse_first_chunk();
+        memtable
+    }
+
+    /// Returns whether a memtable from [`Memtable::of_one_chunk`] has room for a change.
+    pub(crate) fn fits_into_one_chunk(&self, change: &Change<'_>) -> bool {
+        // Range deletes and timestamps are outside of the chunk.
+        self.bytes() < 2 * arena::CHUNK && self.read().arena.used_bytes() + change.bytes <= arena::CHUNK
+    }
+
     /// Continues the counts of the memtable before this one.
     pub(crate) fn after(self, previous: &Self) -> Self {
         self.write().system_puts.clone_from(&previous.read().system_puts);

@@ -116,6 +116,10 @@ pub(super) fn write(r: v1::WriteRequest, caller: &Caller, deadline: Instant, now
     if r.replicated {
         write.wait_for_replicas();
     }
+    write.reserve_rewrites(r.operations.iter().filter_map(|operation| match &operation.op {
+        Some(Op::Put(p)) if p.rewrite => Some(p.key.len() + p.value.len()),
+        _ => None,
+    }));
     let ttl = |p: &v1::Put| (p.ttl_ms != 0).then(|| Duration::from_millis(p.ttl_ms));
     for operation in &r.operations {
         let op = match operation.op.as_ref().ok_or_else(|| Failure::bad("the write contains an empty operation"))? {

@@ -20,6 +20,8 @@ use crate::service::{Abort, Class, Code, Current, Failure, Service, Write, lease
 
 /// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
 const CURRENT_VALUE_MAX: usize = 4096;
+/// Approximate size of a rewrite in a batch without its key and value, in bytes.
+const REWRITE_OVERHEAD: usize = 24;
 /// First byte of the key in the system keyspace that has the [`Results`] of a session's last write.
 const RESULTS: u8 = SystemKey::Increments as u8;
 
@@ -84,6 +86,7 @@ fn execute(
         }
     }
     batch.clone_from(&write.batch);
+    batch.reserve(write.rewrites.iter().map(|r| r.key.len() + r.value.len() + REWRITE_OVERHEAD).sum());
     let skipped = rewrite(newest, write, absent_at, batch)?;
     let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
     let results = Results { incremented: sums.collect::<Result<_, _>>()?, skipped };

@@ -230,6 +230,12 @@ impl Write {
         demand
     }
 
+    /// Allocates memory for rewrites whose keys and values have these sizes, so that adding them copies nothing twice.
+    pub(crate) fn reserve_rewrites(&mut self, sizes: impl Iterator<Item = usize> + Clone) {
+        self.rewrites.reserve(sizes.clone().count());
+        self.rewritten.reserve(sizes.sum());
+    }
+
     /// Adds an operation. Times to live start at `now`, which must not be later than the commit timestamp.
     ///
     /// # Errors
