@@ -19,6 +19,8 @@
 //!
 //! The decoder checks every length against its limit before it allocates memory \[I12\].
 
+use std::io::{self, Write};
+
 use bytes::Bytes;
 use mainstay_engine::codec::{Cursor, Malformed};
 use mainstay_engine::record::{Kind, RECORD_BYTES_MAX, Record};
@@ -195,7 +197,16 @@ impl WalHeader {
     }
 }
 
-/// Builds a log object from consecutive records of one epoch.
+/// Room for the header, followed by the compressed records. After an error, it ignores further records.
+struct Body(io::Result<zstd::Encoder<'static, Vec<u8>>>);
+
+impl std::fmt::Debug for Body {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Body")
+    }
+}
+
+/// Builds a log object from consecutive records of one epoch. It compresses them as they come, so do not use it on an async worker.
 #[derive(Debug)]
 pub struct WalObjectBuilder {
     prev: Position,
@@ -203,7 +214,8 @@ pub struct WalObjectBuilder {
     first: Lsn,
     min_ts: CommitTs,
     records: u64,
-    raw: Vec<u8>,
+    raw_bytes: usize,
+    body: Body,
     target_bytes: usize,
 }
 
@@ -213,13 +225,19 @@ impl WalObjectBuilder {
     #[must_use]
     pub fn new(prev: Position, target_bytes: usize) -> Self {
         let target_bytes = target_bytes.clamp(1, RAW_BYTES_MAX);
-        Self { prev, end: prev, first: Lsn::ZERO, min_ts: CommitTs(0), records: 0, raw: Vec::new(), target_bytes }
+        let body = Body(zstd::Encoder::new(vec![0; HEADER_BYTES], LEVEL));
+        Self { prev, end: prev, first: Lsn::ZERO, min_ts: CommitTs(0), records: 0, raw_bytes: 0, body, target_bytes }
     }
 
     /// Whether the object has no records.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.records == 0
+    }
+
+    /// Returns how many bytes of records still fit.
+    pub(crate) const fn room(&self) -> usize {
+        self.target_bytes.saturating_sub(self.raw_bytes)
     }
 
     /// Returns the position of the last record, or `prev` if the object is empty.
@@ -236,14 +254,19 @@ impl WalObjectBuilder {
     pub fn push(&mut self, record: &Record<'_>) -> Result<bool, mainstay_engine::record::RecordError> {
         record.follows(&self.end)?;
         let starts_object = record.header.epoch != self.end.epoch || record.header.kind == Kind::TimelineStart;
-        if !self.is_empty() && (starts_object || self.raw.len() + record.bytes.len() > self.target_bytes) {
+        if !self.is_empty() && (starts_object || self.raw_bytes + record.bytes.len() > self.target_bytes) {
             return Ok(false);
         }
         if self.is_empty() {
             self.first = record.header.lsn;
             self.min_ts = record.header.ts;
         }
-        self.raw.extend_from_slice(record.bytes);
+        if let Ok(encoder) = &mut self.body.0
+            && let Err(e) = encoder.write_all(record.bytes)
+        {
+            self.body.0 = Err(e);
+        }
+        self.raw_bytes += record.bytes.len();
         self.records += 1;
         self.end = record.position();
         Ok(true)
@@ -257,8 +280,11 @@ impl WalObjectBuilder {
         if self.is_empty() {
             return Err(Malformed("the log object is empty"));
         }
-        let body =
-            zstd::bulk::compress(&self.raw, LEVEL).map_err(|_| Malformed("the log object cannot be compressed"))?;
+        let mut out = self
+            .body
+            .0
+            .and_then(zstd::Encoder::finish)
+            .map_err(|_| Malformed("the log object cannot be compressed"))?;
         let header = WalHeader {
             cluster: writer.cluster,
             name: WalName::new(writer.timeline, self.end.epoch, self.first, self.end.lsn),
@@ -270,16 +296,13 @@ impl WalObjectBuilder {
             min_ts: self.min_ts,
             max_ts: self.end.ts,
             records: self.records,
-            raw_bytes: self.raw.len() as u64,
-            stored_bytes: body.len() as u64,
+            raw_bytes: self.raw_bytes as u64,
+            stored_bytes: (out.len() - HEADER_BYTES) as u64,
         };
-        // Without this, three copies of a large object would exist at once.
-        drop(self.raw);
-        let mut out = Vec::with_capacity(HEADER_BYTES + body.len() + SUM_BYTES);
-        out.extend_from_slice(&header.encode());
-        out.extend_from_slice(&body);
+        out[..HEADER_BYTES].copy_from_slice(&header.encode());
         let sum = blake3::hash(&out);
         out.extend_from_slice(sum.as_bytes());
+        out.shrink_to_fit();
         Ok((header, out.into()))
     }
 }

@@ -47,6 +47,19 @@ async fn objects_are_split_by_size_and_by_epoch() {
 }
 
 #[tokio::test]
+async fn an_object_is_filled_from_many_reads_of_the_log() {
+    for (value_bytes, per_object) in [(50_000, 20), (300_000, 3)] {
+        let store = FaultStore::new(1);
+        let put =
+            |history: History, n| history.write(1, |batch| _ = batch.put(b"k", &vec![n as u8; value_bytes]).unwrap());
+        let history = (0..2 * per_object + 1).fold(History::new().epoch(1, 2), put);
+        archive_all(&store, &history, WRITER, 1 << 20).await;
+        let last = 2 * per_object + 3;
+        assert_eq!(contiguous(&store, last).await, [(1, per_object + 2), (per_object + 3, last - 1), (last, last)]);
+    }
+}
+
+#[tokio::test]
 async fn objects_grow_while_the_archive_is_behind() {
     let store = FaultStore::new(1);
     let log = MemoryLog::new(&History::new().epoch(1, 400));

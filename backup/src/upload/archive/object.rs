@@ -1,6 +1,7 @@
 //! Packs committed records of a log into a log object.
 
 use bytes::Bytes;
+use mainstay_engine::log::Reader;
 use mainstay_engine::record::{Kind, Record, TimelineStart};
 use mainstay_engine::{Lsn, Position};
 
@@ -28,22 +29,30 @@ pub(crate) fn read_object(
     object_bytes: usize,
     is_client_write: Option<fn(&Record<'_>) -> bool>,
 ) -> Result<Option<PendingObject>> {
-    let chunk = match source.read(prev.lsn.next(), committed, object_bytes) {
-        Ok(Some(chunk)) => chunk,
-        Ok(None) => return Ok(None),
-        Err(mainstay_engine::Error::LogGone { oldest, .. }) => {
-            return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest });
-        }
-        Err(e) if e.damaged_file().is_some() && source.is_beyond_repair() => {
-            return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest: committed.next() });
-        }
-        Err(e) => return Err(e.into()),
-    };
     let mut object = WalObjectBuilder::new(prev, object_bytes);
-    add_records(&mut object, &chunk.bytes, writer, committed)?;
-    let added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
-    let first_write = is_client_write.and_then(|is_write| Some({ added }.find(is_write)?.position()));
-    drop(chunk);
+    let mut first_write = None;
+    while object.room() > 0 && object.end().lsn < committed {
+        let chunk = match source.read(object.end().lsn.next(), committed, object.room().min(Reader::CHUNK_BYTES)) {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => break,
+            // Save what could be read. The next object meets the error again.
+            Err(_) if !object.is_empty() => break,
+            Err(mainstay_engine::Error::LogGone { oldest, .. }) => {
+                return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest });
+            }
+            Err(e) if e.damaged_file().is_some() && source.is_beyond_repair() => {
+                return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest: committed.next() });
+            }
+            Err(e) => return Err(e.into()),
+        };
+        add_records(&mut object, &chunk.bytes, writer, committed)?;
+        let mut added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
+        first_write = first_write.or_else(|| Some(added.find(is_client_write?)?.position()));
+        // Another large record would be read for nothing.
+        if object.end().lsn < chunk.last || chunk.bytes.len() > object.room().max(Reader::CHUNK_BYTES) {
+            break;
+        }
+    }
     if object.is_empty() {
         return Ok(None);
     }
