@@ -1,4 +1,4 @@
-//! Computes how far the history floor may rise. Compaction and sweeps both ask here.
+//! Computes how far the history floor may rise. Flushes, compaction and sweeps all ask here.
 //!
 //! The *horizon* is the newest record that is older than the history window, or at which the history was given up. No wall clock is
 //! involved, so a wrong one cannot shorten the window. The floor follows the horizon as far as the tables reach.
@@ -6,6 +6,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use super::memtable::Memtable;
 use super::{Tree, lock};
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
@@ -78,6 +79,11 @@ impl Tree {
         let mut state = lock(&self.horizon.0);
         (state.found, state.found_for) = (state.found.max(found), Some(start));
         Ok(state.found)
+    }
+
+    /// Returns the floor for the flush of a memtable. The versions that it has kept for longer than the window need no history table.
+    pub(super) fn floor_of_flush(&self, memtable: &Memtable) -> (Lsn, CommitTs) {
+        memtable.lsn_at(self.window_start()).unwrap_or_default().max(self.version().floor)
     }
 
     /// Returns the floor for the next compaction. It may use a horizon that was computed a short time ago.

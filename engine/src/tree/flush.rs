@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use crate::error::{Error, Result};
 use crate::exec::Progress;
+use crate::lsn::{CommitTs, Lsn};
 use crate::table::format::Origin;
 use crate::table::times::Times;
 
@@ -42,7 +43,9 @@ impl Tree {
             barrier(end.lsn)?;
         }
         let started = self.env.clock.monotonic();
-        let written = self.write_tables(memtable).and_then(|out| self.install_flush(memtable, &out).map(|()| out));
+        let written = self
+            .write_tables(memtable)
+            .and_then(|(out, floor)| self.install_flush(memtable, floor, &out).map(|()| out));
         self.flush_file.note(&written);
         let mut out = written.inspect_err(|e| {
             if let (Error::DiskFull { .. }, Some(space)) = (e, space) {
@@ -56,13 +59,15 @@ impl Tree {
         Ok(Progress::Worked)
     }
 
-    /// Writes the newest version of each key to the main tables, and older versions to a history table.
-    fn write_tables(&self, memtable: &Memtable) -> Result<Outputs> {
+    /// Writes the newest version of each key to the main tables, and older versions within the window to a history table. Also returns
+    /// the floor from which the tables can be read.
+    fn write_tables(&self, memtable: &Memtable) -> Result<(Outputs, (Lsn, CommitTs))> {
         let times = memtable.times();
         let ranges = memtable.ranges();
         let version = self.version();
         let ranged = Arc::new(FlushedRanges::of(&ranges));
-        let mut filter = VersionFilter::new(ranged, version.floor, OtherTables::of_flush(&version));
+        let floor = self.floor_of_flush(memtable);
+        let mut filter = VersionFilter::new(ranged, floor, OtherTables::of_flush(&version));
         let mut read = 0;
         let mut dropped = Dropped::default();
         let mut out = Outputs::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
@@ -79,6 +84,10 @@ impl Tree {
             }
             Ok::<_, Error>(())
         })?;
+        let dropped_count = dropped.iter().sum::<u64>();
+        // Older states stay readable as long as that is free.
+        let floor = if dropped_count > 0 { floor } else { version.floor };
+        let times = if times.last().is_some_and(|last| last > floor) { times } else { Times::default() };
         // Without entries, put the commit timestamps into a history table. A table of level 0 would contain nothing
         // that current reads need, but would get in the way of compactions.
         let no_entries = !out.has_open_main() && ranges.is_empty();
@@ -87,26 +96,32 @@ impl Tree {
         out.finish_history(&history)?;
         out.sync()?;
         let written = out.entries();
-        let dropped_count = dropped.iter().sum::<u64>();
         if written + dropped_count != read {
             let what = format!("the flush lost entries: {read} read, {written} written, {dropped_count} dropped");
             return Err(Error::corruption(&self.tables_dir, 0, None, what));
         }
         self.counters.dropped(&dropped);
-        Ok(out)
+        Ok((out, floor))
     }
 
-    fn install_flush(&self, memtable: &Arc<Memtable>, out: &Outputs) -> Result<()> {
+    fn install_flush(&self, memtable: &Arc<Memtable>, floor: (Lsn, CommitTs), out: &Outputs) -> Result<()> {
         let open = |p: &LeveledTable| self.open_table(p, &self.table_path(p.file.id), false).map(|t| (p.level, t));
         let tables = out.done().iter().map(open).collect::<Result<Vec<_>>>()?;
         let mut manifest = lock(&self.manifest);
-        let edit =
-            Edit { added: out.done().to_vec(), flushed: memtable.end(), events: memtable.events(), ..Edit::default() };
+        let floor = Some(floor).filter(|floor| *floor > manifest.state().floor);
+        let edit = Edit {
+            added: out.done().to_vec(),
+            flushed: memtable.end(),
+            floor,
+            events: memtable.events(),
+            ..Edit::default()
+        };
         manifest.append(&edit, &self.stop)?;
         self.change_version(|version| {
             version.frozen.retain(|f| !Arc::ptr_eq(f, memtable));
             version.change_tables(&[], &tables);
             version.flushed = manifest.state().flushed;
+            version.floor = manifest.state().floor;
         });
         Ok(())
     }

@@ -304,6 +304,28 @@ fn the_model_detects_a_wrong_jump_and_a_wrongly_skipped_table() {
 }
 
 #[test]
+fn a_merge_keeps_the_floor_that_a_flush_has_raised_meanwhile() {
+    let (dir, options) = (tempfile::tempdir().unwrap(), Options { history_window_us: 0, ..Options::tiny() });
+    let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
+    let mut head = Head::default();
+    let mut flush = || {
+        ["a", "b", "a"].into_iter().for_each(|key| _ = put(&mut head, &tree, key, "value"));
+        tree.flush_all().unwrap();
+    };
+    (0..4).for_each(|_| flush());
+    while !tree.merging().0 {
+        assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
+    }
+    flush();
+    while tree.merging().0 {
+        tree.compact_step().unwrap();
+    }
+    assert_eq!((tree.history_floor(), tree.stats().compactions), (Lsn(15), 1));
+    drop(tree);
+    assert_eq!(Tree::open(env(2), dir.path(), &options).unwrap().history_floor(), Lsn(15));
+}
+
+#[test]
 fn within_one_record_the_last_operation_wins() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();

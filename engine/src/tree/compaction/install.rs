@@ -20,7 +20,7 @@ impl Tree {
     /// Removes tables in which no read at or above `floor` can see anything, and raises the history floor to it.
     pub(super) fn delete_tables(&self, version: &Version, ids: Vec<u128>, floor: (Lsn, CommitTs)) -> Result<()> {
         let edit = Edit { removed: ids.clone(), floor: Some(floor), ..Edit::default() };
-        self.install(&edit, &[])?;
+        self.install(edit, &[])?;
         let mut dropped = Dropped::default();
         let ids: BTreeSet<u128> = ids.into_iter().collect();
         for table in version.all_tables().filter(|t| ids.contains(&t.id())) {
@@ -43,7 +43,7 @@ impl Tree {
         let added = vec![LeveledTable { level, ..placed }];
         let edit = Edit { removed: vec![id], added, ..Edit::default() };
         let moved = Arc::clone(&table);
-        self.install(&edit, &[(level, table)])?;
+        self.install(edit, &[(level, table)])?;
         if level == LAST_LEVEL {
             moved.mark_bottom();
         }
@@ -60,7 +60,7 @@ impl Tree {
         let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
         job.pass_on_wasted_steps(&tables);
         let removed = job.inputs.iter().map(|t| t.id()).collect();
-        self.install(&Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
+        self.install(Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
         job.inputs.iter().for_each(|t| self.retired.add(t));
         let c = &self.counters;
         c.compactions.fetch_add(1, Ordering::Relaxed);
@@ -75,13 +75,15 @@ impl Tree {
         Ok(())
     }
 
-    fn install(&self, edit: &Edit, tables: &[(u8, Arc<Table>)]) -> Result<()> {
+    fn install(&self, mut edit: Edit, tables: &[(u8, Arc<Table>)]) -> Result<()> {
         let mut manifest = lock(&self.manifest);
         self.version().assert_no_overlap(&edit.removed, tables);
-        manifest.append(edit, &self.stop)?;
+        // A flush may have raised the floor since this compaction was planned.
+        edit.floor = edit.floor.max(Some(manifest.state().floor));
+        manifest.append(&edit, &self.stop)?;
         self.change_version(|version| {
             version.change_tables(&edit.removed, tables);
-            version.floor = edit.floor.map_or(version.floor, |f| f.max(version.floor));
+            version.floor = manifest.state().floor;
         });
         self.merge_file.clear();
         self.forget_gone_damage();

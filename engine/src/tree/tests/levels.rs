@@ -383,6 +383,10 @@ fn every_dropped_entry_is_counted_with_its_reason() {
     b.put_expiring(b"expired", b"v", CommitTs(300)).unwrap().put(b"twice", b"1").unwrap();
     apply(&tree, &head.batch(1, &b));
     put(&mut head, &tree, "twice", "2");
+    // This flush is within the window of the first value, and the next one is beyond that of the third.
+    flush(&tree);
+    put(&mut head, &tree, "late", "3");
+    put(&mut head, &tree, "late", "4");
     for _ in 0..6 {
         apply(&tree, &head.batch(1_000, &Batch::new()));
         flush(&tree);
@@ -392,8 +396,8 @@ fn every_dropped_entry_is_counted_with_its_reason() {
     let stats = tree.stats();
     assert_eq!(stats.damaged_tables, 0, "{stats:?}");
     let d = stats.dropped;
-    assert_eq!((d.range_deleted, d.history, d.expired, d.superseded, d.deletes), (200, 1, 1, 0, 0), "{stats:?}");
-    assert_eq!(stats.levels.iter().map(|l| l.entries).sum::<u64>(), 2, "{stats:?}");
+    assert_eq!((d.range_deleted, d.history, d.expired, d.superseded, d.deletes), (200, 1, 1, 1, 0), "{stats:?}");
+    assert_eq!(stats.levels.iter().map(|l| l.entries).sum::<u64>(), 3, "{stats:?}");
 }
 
 #[test]
