@@ -63,6 +63,7 @@ pub struct Options {
     /// Maximum size of a table written by compaction, in bytes.
     pub table_bytes: u64,
     /// Number of flushes in level 0 that triggers a compaction. A flush writes one table there, and a second one for system keys.
+    /// While writes continue and scans are few, an expensive merge waits for up to twice as many.
     pub level0_tables: usize,
     /// Maximum size of the last level for which level 0 is merged directly into it, in bytes. Above this size,
     /// intermediate levels are added, each a tenth of the next.

@@ -99,6 +99,7 @@ pub(crate) struct Table {
     ranges: Arc<[RangeDelete]>,
     /// Number of steps that scans have wasted on deleted keys in this table.
     wasted_steps: AtomicU64,
+    seeks: AtomicU64,
     /// Number of calls of [`Table::may_have`] without a pinned filter.
     questions: AtomicU64,
     /// Where reads report damage. `None` if the table does not belong to a tree.
@@ -139,6 +140,7 @@ impl Table {
             unfiltered: OnceLock::new(),
             ranges: ranges.into(),
             wasted_steps: AtomicU64::new(0),
+            seeks: AtomicU64::new(0),
             questions: AtomicU64::new(0),
             suspects: None,
             file,
@@ -271,6 +273,15 @@ impl Table {
     /// Returns the number of steps that scans have wasted on deleted keys in this table.
     pub(crate) fn wasted_steps(&self) -> u64 {
         self.wasted_steps.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_seek(&self) {
+        self.seeks.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of scans that have had to seek in this table while it was in level 0.
+    pub(crate) fn seeks(&self) -> u64 {
+        self.seeks.load(Ordering::Relaxed)
     }
 
     pub(super) fn damaged(&self, offset: u64, m: Malformed) -> Error {

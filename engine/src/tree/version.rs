@@ -285,14 +285,18 @@ impl Version {
 
     /// Returns the memtables and tables, without history tables.
     fn sources(&self, bounds: &Arc<Bounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<Source> {
-        let mut sources: Vec<Source> = Vec::with_capacity(8);
+        let [level0, sorted @ ..] = &self.levels;
+        let count = self.memtables().count() + level0.len() + sorted.iter().filter(|l| !l.is_empty()).count();
+        let mut sources: Vec<Source> = Vec::with_capacity(count);
         for m in self.memtables().filter(|m| m.end().is_some()) {
             let cursor = MemtableCursor::new(Arc::clone(m), Arc::clone(bounds), reverse, lsn);
             sources.push(Source::Memtable(if newest_only { cursor.newest_only() } else { cursor }));
         }
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, Caching::Keep);
-        let [level0, sorted @ ..] = &self.levels;
-        sources.extend(level0.iter().filter(|t| overlaps(t, bounds)).map(|t| Source::Table(cursor(t))));
+        for table in level0.iter().filter(|t| overlaps(t, bounds)) {
+            table.count_seek();
+            sources.push(Source::Table(cursor(table)));
+        }
         for level in sorted.iter().filter(|l| !l.is_empty()) {
             let level = LevelCursor::new(level, Arc::clone(bounds), reverse, Caching::Keep);
             sources.push(Source::Level(level));

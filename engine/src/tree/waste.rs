@@ -10,6 +10,8 @@ use super::memtable::Memtable;
 
 /// Bytes of tables that a compaction writes in the time that a scan needs for a deleted key.
 const BYTES_PER_STEP: u64 = 16;
+/// A seek in a table takes about as long as this many steps.
+pub(super) const STEPS_PER_SEEK: u64 = 64;
 /// What the syncs and the edit of the manifest cost in each flush and compaction, as bytes of tables.
 const JOB_BYTES: u64 = 256 << 10;
 /// An early flush costs this fraction of a full memtable. Its bytes would be written anyway, but it adds tables that must be merged.

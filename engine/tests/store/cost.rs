@@ -262,6 +262,34 @@ fn the_tables_of_a_trimmed_series_are_deleted_without_a_rewrite() {
 }
 
 #[test]
+fn a_flush_writes_no_version_that_is_older_than_the_window() {
+    let mut bench = Bench::new(1, 10, MEMTABLE_BYTES);
+    let cost = bench.cost_of(|bench| (0..5_000).for_each(|_| bench.put("counter", 1_000)));
+    assert!(cost.bytes < 1_000_000, "5 MB of values: {cost:?}");
+    bench.tree.flush_all().unwrap();
+    let oldest = bench.tree.view_at(Lsn(4_990)).unwrap().get(Keyspace::USER, b"counter").unwrap();
+    assert_eq!(oldest.map(|found| found.lsn), Some(Lsn(4_990)), "the window is complete");
+}
+
+#[test]
+fn scattered_writes_share_their_merges_unless_scans_would_pay_for_that() {
+    let [(quiet, _), (scanned, tables)] = [0, 2].map(|scans| {
+        let (mut bench, mut tables) = (Bench::with_cold_data(1, 100, 4), 0);
+        let cost = bench.cost_of(|bench| {
+            for _ in 0..5_000 {
+                let key = format!("{:06}", bench.rng.below(4_000) * COLD_END / 4_000);
+                bench.put(&key, COLD_VALUE_BYTES);
+                (0..scans).for_each(|_| assert_eq!(bench.first(&key).as_ref(), Some(&key)));
+                tables = tables.max(bench.tree.stats().levels[0].tables);
+            }
+        });
+        (cost.bytes, tables)
+    });
+    assert!(quiet * 3 < scanned * 2, "{quiet} bytes without scans, and {scanned} with them");
+    assert!(tables <= 4, "scans had to seek in {tables} tables of level 0");
+}
+
+#[test]
 fn small_flushes_leave_few_tables() {
     let mut bench = Bench { has_session: true, ..Bench::with_cold_data(1, 100, 4) };
     for n in 0..1_000 {

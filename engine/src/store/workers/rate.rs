@@ -49,7 +49,7 @@ fn merges_respect_their_rate_and_flushes_are_not_limited() {
     let mut merged = Vec::new();
     let mut waited = 0;
     let mut helped = 0;
-    for round in 1..=40 {
+    for round in 1..=80 {
         flush_some(&store, &rng);
         assert_eq!(store.tree.flushes(), round, "a flush waits for nobody");
         assert_eq!(store.tree.slow(), None, "round {round}: writers wait, so that the rate does not count");
@@ -113,8 +113,8 @@ fn the_rate_is_ignored_while_writers_are_delayed() {
         steps += 1;
     }
     assert!(steps > 1, "one step was enough: this tests nothing");
-    flush_some(&store, &rng);
-    flush_some(&store, &rng);
+    (0..4).for_each(|_| flush_some(&store, &rng));
+    assert_eq!(store.tree.slow(), None);
     // The first step runs at once, and its bytes take hours at this rate.
     assert_eq!(worker.step(), Progress::Worked);
     assert!(matches!(worker.step(), Progress::Sleep(p) if p > Duration::from_secs(1000)));

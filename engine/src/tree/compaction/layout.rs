@@ -64,6 +64,8 @@ pub(in crate::tree) struct Candidate {
     pub(super) superseded: Lsn,
     /// Number of steps that scans have wasted on its deleted keys.
     pub(super) wasted_steps: u64,
+    /// Number of scans that have had to seek in it while it was in level 0.
+    pub(super) seeks: u64,
 }
 
 impl Candidate {
@@ -86,6 +88,7 @@ impl Candidate {
             last_time: p.last_time.0,
             superseded: p.superseded,
             wasted_steps: table.wasted_steps(),
+            seeks: table.seeks(),
         }
     }
 

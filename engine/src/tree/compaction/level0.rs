@@ -13,7 +13,7 @@ use super::picker::{PickerOptions, Plan, move_down};
 const FLUSHES_MAX: usize = 16;
 /// A merge within level 0 stops before a flush that is more than this many times as large as the newer ones together.
 const TIER_RATIO: u64 = 2;
-/// Small flushes stay in level 0 until there are this many times the number that makes it due. Beyond that, writers are slowed down.
+/// Flushes may stay in level 0 until there are this many times the number that makes it due. Beyond that, writers are slowed down.
 const BACKLOG_FACTOR: usize = 2;
 
 /// Picks the work for a level 0 that is due. It moves a table down if it can, and otherwise merges the oldest flushes into the base level.
@@ -26,6 +26,7 @@ pub(super) fn pick_due(layout: &LevelLayout, options: &PickerOptions, base: usiz
     let has_space = options.bytes_max == u64::MAX;
     match oldest_flushes(layout, options, base) {
         Some(inputs) if has_space && is_premature(layout, options, &inputs) => pick_within(layout, options, 2),
+        Some(inputs) if has_space && can_wait(layout, options, &inputs) => None,
         Some(inputs) => Some(inputs.plan()),
         None => pick_within(layout, options, options.level0_tables).filter(|_| has_space),
     }
@@ -55,6 +56,18 @@ fn is_premature(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInp
     flushes(level0).count() < options.level0_tables.saturating_mul(BACKLOG_FACTOR)
         && raw_bytes < options.large_bytes.saturating_mul(options.level0_tables as u64)
         && inputs.bytes() > bytes * FANOUT
+}
+
+/// Returns whether a merge should wait for further flushes, which then share the cost of rewriting the base level. That halves the bytes
+/// of scattered writes. Filters keep gets cheap meanwhile, but scans seek in each table, so they end the wait.
+fn can_wait(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<'_>) -> bool {
+    let level0 = layout.level(0);
+    let (bytes, seeks) = level0.iter().fold((0, 0), |(bytes, seeks), t| (bytes + t.bytes, seeks + t.seeks));
+    let rewritten = inputs.bytes().saturating_sub(bytes);
+    !options.idle
+        && flushes(level0).count() < options.level0_tables.saturating_mul(BACKLOG_FACTOR)
+        && rewritten > bytes.max(options.base_bytes / FANOUT)
+        && seeks.saturating_mul(waste::STEPS_PER_SEEK) < waste::price(rewritten / 2)
 }
 
 /// Picks the newest adjacent flushes of similar size, if there are at least this many, to merge them within level 0.

@@ -32,6 +32,8 @@ fn table(id: u128, first: u8, last: u8, bytes: u64) -> Candidate {
         raw_bytes: bytes,
         keys: Some((vec![first], vec![last])),
         entries: 10,
+        // So a merge that is due does not wait.
+        seeks: 1 << 20,
         min_lsn: Lsn(id as u64),
         max_lsn: Lsn(id as u64),
         max_ts: CommitTs(id as u64),
@@ -128,6 +130,21 @@ fn small_flushes_are_merged_with_each_other_until_they_justify_a_large_merge() {
     assert_eq!(at(&[1, 10, 100]), None);
     assert_eq!(at(&[1, 3, 10, 100]), merge(&[1, 2, 3, 4, 11], LAST_LEVEL), "more would slow down writers");
     assert_eq!(at(&[100, 100]), merge(&[1, 2, 11], LAST_LEVEL));
+}
+
+#[test]
+fn an_expensive_merge_waits_for_more_flushes_until_that_has_a_cost() {
+    let options = PickerOptions { base_bytes: 100_000, ..options() };
+    let merges = |flushes: u128, bytes, seeks, options: &PickerOptions| {
+        let level0 = (1..=flushes).rev().map(|id| Candidate { seeks, ..table(id, 1, 9, bytes) }).collect();
+        pick(&layout(level0, vec![table(11, 1, 9, 50_000)]), options).is_some()
+    };
+    assert!(!merges(3, 1_000, 10, &options));
+    assert!(merges(4, 1_000, 0, &options), "more would slow down writers");
+    assert!(merges(2, 25_000, 0, &options), "the merge is cheap");
+    assert!(merges(2, 1_000, 1_000, &options), "scans pay for the wait");
+    assert!(merges(2, 1_000, 0, &PickerOptions { idle: true, ..options.clone() }), "no flush will follow");
+    assert!(merges(2, 1_000, 0, &PickerOptions { bytes_max: 60_000, ..options.clone() }), "a larger merge may not fit");
 }
 
 #[test]
