@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prints the processor time that a node with a repository needs for an import with random keys, until it is idle again.
-# The programs take turns. Needs Linux, and the ports 7410 to 7412.
+# Prints the processor time that a node with a repository needs for an import with random keys, until it is archived, and until
+# the node has also finished the compactions that wait for 10 idle seconds. The programs take turns. Needs Linux, and the ports 7410 to 7412.
 # Usage: benches/import.sh KEYS VALUE_BYTES ROUNDS PROGRAM…
 set -euo pipefail
 : "${4:?give the number of keys, the size of a value, the number of rounds, and the path of mainstay}"
@@ -13,9 +13,10 @@ trap 'stop || true; rm -rf "$dir"' EXIT
 
 # The clock ticks of the node, including those of threads that have ended. A second has 100.
 ticks() { awk '{ print $14 + $15 }' "/proc/$node/stat"; }
+seconds() { ticks | awk '{ print $1 / 100 }'; }
 
 measure() {
-  local before=0 summary
+  local quiet=0 before summary archived
   rm -rf "$dir/data" "$dir/bucket" && sync
   "$1" server --data "$dir/data" --repository "file://$dir/bucket" \
     --listen 127.0.0.1:7410 --peer-listen 127.0.0.1:7411 --http-listen 127.0.0.1:7412 >"$dir/log" 2>&1 &
@@ -26,8 +27,13 @@ measure() {
   "$1" put ready 1 --ack archived --timeout 1m >/dev/null
   summary=$("$1" import "$dir/input")
   "$1" put ready 2 --ack archived --timeout 1h >/dev/null
-  while (($(ticks) > before + 10)); do before=$(ticks); sleep 2; done
-  echo "$1: $(ticks | awk '{ print $1 / 100 }') s of processor time; $summary"
+  archived=$(seconds)
+  while ((quiet < 12)); do
+    before=$(ticks)
+    sleep 1
+    quiet=$(($(ticks) > before + 5 ? 0 : quiet + 1))
+  done
+  echo "$1: $archived s of processor time until archived, $(seconds) s until idle; $summary"
   stop
 }
 
