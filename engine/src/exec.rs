@@ -6,7 +6,7 @@
 pub mod sim;
 
 use std::fmt;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The number of threads that can run at once. A simulation has the same number on every machine.
@@ -41,6 +41,13 @@ pub trait Worker: Send {
 #[expect(clippy::disallowed_methods, reason = "this is the execution seam")]
 pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);
+}
+
+/// Tries to take a lock for some microseconds, without sleeping. Waking a thread takes longer than several short writes. And once
+/// one thread sleeps on a [`Mutex`], the others stop spinning and sleep, too.
+pub(crate) fn lock_by_yielding<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+    const ATTEMPTS: usize = 20;
+    (0..ATTEMPTS).find_map(|_| mutex.try_lock().inspect_err(|_| std::thread::yield_now()).ok())
 }
 
 #[derive(Debug, Default)]

@@ -12,6 +12,7 @@ use super::pending::Wait;
 use super::{Store, WriteId, session as sessions};
 use crate::batch::{Batch, Condition, Expect, Keyspace};
 use crate::error::{Error, Result};
+use crate::exec;
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::record::RecordError;
 use crate::table::budget;
@@ -171,7 +172,9 @@ impl Store {
         if !conditions.is_empty() {
             return self.decide(epoch, |newest| newest.check(conditions));
         }
-        let order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        // Only an embedded store writes without an epoch. Its writers also apply their records under this lock.
+        let order = if epoch.is_none() { exec::lock_by_yielding(&self.order) } else { None };
+        let order = order.unwrap_or_else(|| self.order.lock().unwrap_or_else(PoisonError::into_inner));
         let last = self.check_epoch(epoch)?;
         let now = self.next_ts(&last);
         Ok(Decided { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
