@@ -16,13 +16,14 @@
 //! ```
 
 use std::cmp::Ordering;
+use std::hint::black_box;
 use std::ops::Range;
 
 use crate::codec::{Cursor, Malformed};
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::lsn::Lsn;
 
-use super::last_buffer;
+use super::{CACHE_LINE, last_buffer};
 
 pub(super) const KIND_PUT: u8 = 1;
 pub(super) const KIND_DELETE: u8 = 2;
@@ -33,6 +34,8 @@ pub(super) const HEAD: usize = 8;
 /// Maximum length of a key with its keyspace byte.
 pub(super) const INTERNAL_KEY_MAX: usize = KEY_BYTES_MAX + 1;
 const ENVELOPE_MAX: usize = VALUE_BYTES_MAX + 8192;
+/// A processor loads only about this much at once, in bytes.
+const PREFETCH_BYTES: usize = 10 * CACHE_LINE;
 
 /// Returns the first eight bytes as a big-endian number, padded with zeros.
 #[inline]
@@ -179,6 +182,13 @@ impl Block {
         Ok(BlockEntry { head: u64::from_le_bytes(*head), tail_len, rest, lsn, value })
     }
 
+    /// Brings the prefix, the heads and the offsets into the processor's cache. These cache misses overlap, while a search would wait
+    /// for one after the other.
+    fn prefetch_arrays(&self) {
+        let arrays = self.raw.get(..self.entries.min(PREFETCH_BYTES)).unwrap_or_default();
+        black_box(arrays.iter().step_by(CACHE_LINE).chain(arrays.last()).fold(0, |sum, byte| sum ^ byte));
+    }
+
     /// Returns the index of the first entry whose key is not below `key`.
     pub(super) fn lower_bound(&self, key: &[u8]) -> Result<usize, Malformed> {
         self.search(key, Lsn::MAX).map(|(at, _)| at)
@@ -187,6 +197,7 @@ impl Block {
     /// Returns the index of the first entry at or after `(key, lsn)`, in the order of the block, and whether it has
     /// this key. If it does, it is the newest version of `key` at or below `lsn`.
     pub(super) fn search(&self, key: &[u8], lsn: Lsn) -> Result<(usize, bool), Malformed> {
+        self.prefetch_arrays();
         let prefix = self.prefix();
         let (start, tail) = key.split_at_checked(prefix.len()).unwrap_or((key, &[]));
         match start.cmp(prefix) {

@@ -125,6 +125,9 @@ impl Bounds {
     }
 }
 
+/// Size of a line in the processor's cache, in bytes.
+pub(crate) const CACHE_LINE: usize = 64;
+
 /// Number of versions of a key that a cursor steps over before it seeks to the next key.
 pub(crate) const VERSIONS_BEFORE_SEEK: u64 = 8;
 

@@ -10,6 +10,7 @@
 use std::hint::black_box;
 
 use crate::lsn::Lsn;
+use crate::table::CACHE_LINE;
 
 use super::chunk_pool::ChunkPool;
 
@@ -28,7 +29,6 @@ pub(super) const HEADER: usize = 16;
 /// Maximum number of bytes that an entry needs besides key and value.
 pub(super) const OVERHEAD: usize = HEADER + UNIT;
 const PUT: u32 = 1 << 31;
-const CACHE_LINE: usize = 64;
 
 /// Address of an entry. The upper half is the number of the chunk, and the lower half the offset in units of 8 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
