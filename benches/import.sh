@@ -5,6 +5,9 @@
 set -euo pipefail
 : "${4:?give the number of keys, the size of a value, the number of rounds, and the path of mainstay}"
 keys=$1 bytes=$2 rounds=$3
+for number in "$keys" "$bytes" "$rounds"; do
+  [[ $number =~ ^[1-9][0-9]*$ ]] || { echo "$number is not a positive number" >&2; exit 2; }
+done
 unset "${!MAINSTAY_@}"
 export MAINSTAY_ENDPOINTS=127.0.0.1:7410
 dir=$(mktemp -d)
@@ -37,8 +40,8 @@ measure() {
   stop
 }
 
-head -c $((keys * (16 + bytes) * 3 / 4)) /dev/urandom | base64 -w $((16 + bytes)) |
-  awk '{ printf "{\"key\":\"%s\",\"value\":\"%s\"}\n", substr($0, 1, 16), substr($0, 17) }' >"$dir/input"
+head -c $((keys * (16 + bytes) * 3 / 4 + 3)) /dev/urandom | base64 -w $((16 + bytes)) |
+  awk -v keys="$keys" 'NR <= keys { printf "{\"key\":\"%s\",\"value\":\"%s\"}\n", substr($0, 1, 16), substr($0, 17) }' >"$dir/input"
 for _ in $(seq "$rounds"); do
   for program in "${@:4}"; do measure "$program"; done
 done

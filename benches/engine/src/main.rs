@@ -43,10 +43,10 @@ struct Options {
     cache_mib: u64,
     /// Duration of the workloads durable-* and sustained in seconds. The workloads queue, counter, series and tenants end early after
     /// five times as long
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Number of rounds. The table shows medians
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Directory for the stores
     #[arg(long, default_value = "target")]
@@ -81,14 +81,15 @@ fn main() -> Result<()> {
     if let Some(engine) = &options.write_until_killed {
         return workloads::write_until_killed(&options, engine);
     }
-    for engine in &options.engines {
+    for (n, engine) in options.engines.iter().enumerate() {
         engines::check(engine)?;
+        ensure!(!options.engines[..n].contains(engine), "--engines names {engine} twice");
     }
     for workload in &options.workloads {
         workloads::check(workload)?;
     }
     if let Some(program) = &options.baseline {
-        ensure!(program.is_file(), "cannot find the baseline {}", program.display());
+        check_baseline(program)?;
     }
     std::fs::create_dir_all(&options.dir).with_context(|| format!("cannot create {}", options.dir.display()))?;
     let mut engines: Vec<&str> = options.engines.iter().map(String::as_str).collect();
@@ -110,6 +111,15 @@ fn main() -> Result<()> {
         engines.reverse();
     }
     print!("{}", report::tables(&lines));
+    Ok(())
+}
+
+/// Fails unless `program` is a build of this benchmark.
+fn check_baseline(program: &Path) -> Result<()> {
+    let help = Command::new(std::path::absolute(program)?).arg("--help").output();
+    let help = help.with_context(|| format!("cannot run the baseline {}", program.display()))?.stdout;
+    let is_benchmark = String::from_utf8_lossy(&help).contains("--workloads");
+    ensure!(is_benchmark, "the baseline {} is not a build of this benchmark", program.display());
     Ok(())
 }
 

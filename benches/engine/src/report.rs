@@ -81,7 +81,7 @@ impl Line {
                 write!(out, "  {} KiB on disk, {} KiB read", self.allocated_bytes >> 10, self.open_read_bytes >> 10);
         }
         if let Some(bytes) = self.written_bytes {
-            let _ = write!(out, "  {} MB written", bytes / 1_000_000);
+            let _ = write!(out, "  {:.0} MB written", bytes as f64 / 1e6);
         }
         if self.ended_early {
             let _ = write!(out, "  out of time after {} operations", self.ops);
@@ -134,6 +134,10 @@ pub fn tables(lines: &[Line]) -> String {
         lines.iter().filter(|l| l.workload == workload && l.engine == engine).collect::<Vec<_>>().into_iter()
     };
     let mut out = "\nEach figure is the median of the rounds, with the lowest and the highest.\n".to_owned();
+    for line in lines.iter().filter(|line| line.ended_early) {
+        let Line { engine, workload, round, ops, .. } = line;
+        let _ = writeln!(out, "In round {round}, {engine} ran out of time in {workload}, after {ops} operations.");
+    }
     for (title, decimals, figure) in FIGURES {
         out += &table(title, &workloads, &engines, |w, e| {
             Some(Spread::of(rounds(w, e).filter_map(figure))?.text(decimals))
@@ -190,7 +194,9 @@ mod tests {
             let line = Line { engine: engine.to_owned(), workload: workload.to_owned(), ..Line::default() };
             lines.extend(rates.map(|ops_per_second| Line { ops_per_second, ..line.clone() }));
         }
+        lines[11].ended_early = true;
         let text = tables(&lines).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("rocksdb ran out of time in queue"), "{text}");
         assert!(text.contains("operations/s mainstay rocksdb scan 200 (10-300) 100 (5-400)"), "{text}");
         assert!(
             text.ends_with("to rocksdb scan 2.00 (0.50-3.00) queue 8.00 (4.00-10.00) geometric mean 4.00"),
