@@ -50,7 +50,7 @@ impl Store {
     /// Those of the log and the tree. The data is intact after a shortage.
     pub(crate) fn tidy_up(&self) -> Result<()> {
         self.sync()?;
-        self.shorten_log()?;
+        self.shorten_log(UNFLUSHED_SEGMENTS_MAX)?;
         self.tree.compact_small()?;
         // The next start deletes this file, and so has room for a flush even if another program has filled the disk.
         self.log.restart_sizes(self.log.segment_bytes_min());
@@ -60,10 +60,10 @@ impl Store {
         self.log.prepare_for(0)
     }
 
-    /// Releases all log that no slot needs, unless there is little of it. Continues with a small segment.
-    fn shorten_log(&self) -> Result<()> {
+    /// Releases all log that no slot needs, unless it takes at most this many of the smallest segments. Continues with a small one.
+    fn shorten_log(&self, segments: u64) -> Result<()> {
         let smallest = self.log.segment_bytes_min();
-        if self.log.bytes_from(self.tree.flushed().lsn) > UNFLUSHED_SEGMENTS_MAX * smallest {
+        if self.log.bytes_from(self.tree.flushed().lsn) > segments * smallest {
             // Each step frees space that the next one may need.
             self.log.restart_sizes(smallest);
             self.log.discard_prepared()?;
@@ -109,7 +109,8 @@ impl Store {
         };
         for _ in 0..ATTEMPTS {
             self.wait_for_removals(memory);
-            unless_short(self.shorten_log())?;
+            // No write is refused while a flush would free a segment.
+            unless_short(self.shorten_log(1))?;
             let Some(bytes) = missing()? else { return Ok(()) };
             let history = self.history_bytes(&mut memory.estimate, bytes)?;
             let gives_up = history > 0 && history + self.retained_bytes() >= bytes;
