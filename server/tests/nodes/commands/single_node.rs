@@ -106,6 +106,16 @@ fn a_key_can_be_written_read_listed_and_deleted() {
     assert_eq!(one.ok(&["scan"]), "");
 }
 
+/// A restore to an LSN from this error would return a later state than the one that was asked for.
+#[test]
+fn a_read_at_a_time_before_the_history_is_not_blamed_on_an_lsn() {
+    let one = SingleNode::start(&[]);
+    one.ok(&["put", "a", "1"]);
+    one.ok(&["put", "a", "2"]);
+    one.ok(&["cluster", "drop-history", "--yes"]);
+    one.fails(&["get", "a", "--at", "-1h"], 1, &["that time is older than the history", "--to-time"]);
+}
+
 #[test]
 fn binary_values_are_returned_unchanged() {
     let one = SingleNode::start(&[]);

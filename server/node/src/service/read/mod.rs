@@ -218,7 +218,8 @@ impl Service {
                 self.run_read(&(), view_at).await??
             }
             (None, Some(time)) => {
-                self.run_read(self.driver.require_store()?, move |_, store| store.view_at_time(time)).await??
+                let view = self.run_read(self.driver.require_store()?, move |_, store| store.view_at_time(time));
+                view.await?.map_err(failure_at_time)?
             }
             (None, None) => store.view(),
         };
@@ -411,6 +412,13 @@ pub(crate) fn not_arrived(lsn: Lsn) -> Failure {
 pub(super) fn undone(code: Code, lsn: Lsn) -> Failure {
     let text = format!("the write at LSN {lsn} was undone by a restore or a forced failover; read the data again");
     Failure::new(code, Class::NeverRetry, text)
+}
+
+/// Returns the failure of a read at a time. The engine's error names the LSN just below the history, which may be long after that time.
+fn failure_at_time(e: Error) -> Failure {
+    let Error::HistoryGone { floor, .. } = e else { return e.into() };
+    let text = format!("that time is older than the history, which starts at LSN {floor}; restore a backup instead");
+    Failure::new(Code::HistoryGone, Class::NeverRetry, text)
 }
 
 /// See [`Service::oldest_readable`].
