@@ -1,13 +1,12 @@
 //! The calls of S3 and Google Cloud Storage that a repository needs.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use crate::{Answer, Behavior, Contents, Object, Request};
+use crate::{Answer, Behavior, Contents, Entry, Object, Request};
 
 /// Number of names in a page of a listing.
 const PAGE: usize = 1000;
@@ -82,13 +81,15 @@ fn continue_upload(contents: &Mutex<Contents>, behavior: &Behavior, request: &Re
 }
 
 fn get(contents: &Contents, request: &Request) -> Answer {
-    let Some(Object { bytes, written, is_frozen }) = contents.objects.get(&request.object()) else {
+    let name = request.object();
+    let object = contents.objects.get(&name).cloned().or_else(|| contents.generated.as_ref()?.get(&name));
+    let Some(Object { bytes, written, is_frozen }) = object else {
         return Answer::refusal(404, "NoSuchKey", "The specified key does not exist.");
     };
-    if *is_frozen && request.method == "GET" {
+    if is_frozen && request.method == "GET" {
         return Answer::refusal(403, "InvalidObjectState", "The operation is not valid for the object's storage class");
     }
-    Answer::content(request, bytes, *written)
+    Answer::content(request, &bytes, written)
 }
 
 impl Answer {
@@ -124,31 +125,44 @@ fn delete_many(contents: &mut Contents, behavior: &Behavior, body: &[u8]) -> Ans
     Answer::new(200, format!("<DeleteResult>{results}</DeleteResult>"))
 }
 
+/// Returns the stored and the generated objects in order, from a name on.
+fn entries<'a>(contents: &'a Contents, from: &str) -> impl Iterator<Item = Entry> + use<'a> {
+    let stored = contents.objects.range::<str, _>((Bound::Included(from), Bound::Unbounded));
+    let mut stored = stored.map(|(name, object)| (name.clone(), object.bytes.len(), object.written)).peekable();
+    let mut generated = contents.generated.as_ref().map(|objects| objects.list(from)).into_iter().flatten().peekable();
+    std::iter::from_fn(move || match stored.peek() {
+        Some(next) => generated.next_if(|entry| entry < next).or_else(|| stored.next()),
+        None => generated.next(),
+    })
+}
+
 fn list(contents: &Contents, behavior: &Behavior, request: &Request) -> Answer {
     let prefix = request.parameter("prefix").unwrap_or_default();
     let after = request.parameter("continuation-token").or_else(|| request.parameter("start-after"));
     let is_included = behavior.inclusive && request.parameter("continuation-token").is_none();
-    let bound = if is_included { Bound::Included } else { Bound::Excluded };
-    let from = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix.clone()), bound);
-    let mut found = contents.objects.range((from, Bound::Unbounded)).take_while(|(name, _)| name.starts_with(&prefix));
+    let from =
+        after.map(|after| if is_included { after } else { after + "\0" }).unwrap_or_default().max(prefix.clone());
     let in_folders = request.parameter("delimiter").is_some();
-    let mut page: Vec<_> = found.by_ref().take(if in_folders { usize::MAX } else { PAGE }).collect();
-    let next = found.next().and(page.last());
-    let mut end =
-        next.map_or(String::new(), |(name, _)| format!("<NextContinuationToken>{name}</NextContinuationToken>"));
+    let (mut found, mut page, mut end) = (entries(contents, &from), Vec::<Entry>::new(), String::new());
+    while let Some(entry) = found.next().filter(|(name, ..)| name.starts_with(&prefix)) {
+        if let Some((folder, _)) =
+            entry.0.strip_prefix(&prefix).and_then(|rest| rest.split_once('/')).filter(|_| in_folders)
+        {
+            end.push_str(&format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"));
+            // `0` is the character after the slash.
+            found = entries(contents, &format!("{prefix}{folder}0"));
+        } else if let Some((last, ..)) = page.get(PAGE - 1).filter(|_| !in_folders) {
+            end = format!("<NextContinuationToken>{last}</NextContinuationToken>");
+            break;
+        } else {
+            page.push(entry);
+        }
+    }
     if behavior.unordered {
         page.reverse();
     }
-    let (mut objects, mut folders) = (String::new(), BTreeSet::new());
-    for (name, Object { bytes, written, .. }) in page {
-        match name.strip_prefix(&prefix).and_then(|rest| rest.split_once('/')).filter(|_| in_folders) {
-            Some((folder, _)) => _ = folders.insert(folder),
-            None => objects.push_str(&format!(
-                "<Contents><Key>{name}</Key><LastModified>{written:.3}</LastModified><Size>{}</Size></Contents>",
-                bytes.len()
-            )),
-        }
-    }
-    end.extend(folders.iter().map(|f| format!("<CommonPrefixes><Prefix>{prefix}{f}/</Prefix></CommonPrefixes>")));
-    Answer::new(200, format!("<ListBucketResult>{objects}{end}</ListBucketResult>"))
+    let row = |(name, size, written): &Entry| {
+        format!("<Contents><Key>{name}</Key><LastModified>{written:.3}</LastModified><Size>{size}</Size></Contents>")
+    };
+    Answer::new(200, format!("<ListBucketResult>{}{end}</ListBucketResult>", page.iter().map(row).collect::<String>()))
 }

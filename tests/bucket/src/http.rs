@@ -81,6 +81,11 @@ impl Answer {
         self.headers.push_str(&format!("{name}: {value}\r\n"));
         self
     }
+
+    /// Returns what follows the headers.
+    pub(crate) fn body_for(&self, request: &Request) -> &[u8] {
+        if request.method == "HEAD" { &[] } else { &self.body }
+    }
 }
 
 pub(crate) struct Connection(BufReader<TcpStream>);
@@ -124,7 +129,7 @@ impl Connection {
         let head = format!("HTTP/1.1 {status} \r\n{headers}content-length: {}\r\n\r\n", body.len());
         stream.write_all(head.as_bytes())?;
         let (start, mut done) = (Instant::now(), 0);
-        for chunk in body.chunks(CHUNK).filter(|_| request.method != "HEAD") {
+        for chunk in answer.body_for(request).chunks(CHUNK) {
             done += chunk.len();
             keep_pace(start, done, rate);
             stream.write_all(chunk)?;

@@ -8,7 +8,7 @@ mod http;
 
 use std::collections::BTreeMap;
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -48,8 +48,21 @@ pub struct Object {
     pub is_frozen: bool,
 }
 
+/// An object in a listing: its name, its size, and when it was written.
+pub type Entry = (String, usize, Timestamp);
+
+/// Objects that are computed for each request, because they would not fit into memory. They cannot be deleted.
+pub trait Generated: Send + Sync {
+    /// Returns the object with this name.
+    fn get(&self, name: &str) -> Option<Object>;
+
+    /// Lists the objects in order, from the first one whose name is not before `from`.
+    fn list(&self, from: &str) -> Box<dyn Iterator<Item = Entry> + '_>;
+}
+
 #[derive(Default)]
 struct Contents {
+    generated: Option<Arc<dyn Generated>>,
     objects: BTreeMap<String, Object>,
     /// The parts of unfinished uploads.
     uploads: BTreeMap<u64, BTreeMap<u32, Bytes>>,
@@ -64,6 +77,7 @@ struct Port {
     behavior: Mutex<Behavior>,
     answer: Mutex<Option<Override>>,
     requests: Mutex<Vec<Request>>,
+    sent_bytes: AtomicU64,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -97,8 +111,16 @@ impl Bucket {
         let bound = TcpListener::bind("127.0.0.1:0").and_then(|l| Ok((l.local_addr()?.port(), l)));
         let (number, listener) = bound.expect("a free port");
         let is_closed = Arc::new(AtomicBool::new(false));
-        let (behavior, answer, requests) = Default::default();
-        let port = Arc::new(Port { number, contents, behavior, answer, requests, is_closed: Arc::clone(&is_closed) });
+        let (behavior, answer, requests, sent_bytes) = Default::default();
+        let port = Arc::new(Port {
+            number,
+            contents,
+            behavior,
+            answer,
+            requests,
+            sent_bytes,
+            is_closed: Arc::clone(&is_closed),
+        });
         let weak = Arc::downgrade(&port);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten().take_while(|_| !is_closed.load(Ordering::Relaxed)) {
@@ -137,6 +159,17 @@ impl Bucket {
         self.0.requests.lock().clone()
     }
 
+    /// The size of the bodies of all responses from this port so far.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.0.sent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Adds generated objects to the stored ones. Only requests see them.
+    pub fn add_generated(&self, objects: Arc<dyn Generated>) {
+        self.0.contents.lock().generated = Some(objects);
+    }
+
     /// The names of the objects that start with `prefix`, in order.
     #[must_use]
     pub fn names(&self, prefix: &str) -> Vec<String> {
@@ -159,6 +192,7 @@ fn serve(port: &Weak<Port>, stream: TcpStream) -> Option<()> {
         let replace = port.answer.lock().clone();
         let replaced = replace.and_then(|answer| answer(&request));
         let answer = replaced.unwrap_or_else(|| api::answer(&port.contents, &behavior, &request, body));
+        port.sent_bytes.fetch_add(answer.body_for(&request).len() as u64, Ordering::Relaxed);
         std::thread::sleep(behavior.delay);
         connection.write(&request, &answer, behavior.rate).ok()?;
     }
