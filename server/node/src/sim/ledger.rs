@@ -88,6 +88,8 @@ pub(super) struct Ledger {
     pub(super) known_losses: BTreeSet<TimelineId>,
     /// The times in which a new timeline has waited for a base backup, and a restore has failed meanwhile.
     pub(super) unrestorable_us: Vec<Range<u64>>,
+    /// When a running cluster was last replaced after it had been unable to reach the repository for longer than the RTO.
+    pub(super) out_of_reach_us: Option<u64>,
     /// Whether a bucket has lost objects.
     pub(super) is_damaged: bool,
 }

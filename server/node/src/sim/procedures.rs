@@ -1,6 +1,7 @@
 //! What takes an operator several commands, as the manual describes it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_backup::names::ObjectName;
 use mainstay_engine::fs::sim::SimFs;
@@ -15,6 +16,9 @@ use super::secs;
 use super::world::{EAST, TIMEOUT, WEST, World, new_disk, now_us, peer_addr};
 use crate::admin::Forced;
 
+/// The objective of a cluster, unless its story sets another one.
+pub(super) const RTO: Duration = secs(180);
+
 impl World {
     /// Gives all machines a repository, objectives and further settings. Starts a new cluster, and does [`World::until_healthy`].
     pub(super) async fn create(self: &Arc<Self>, nodes: &[u64], settings: &[&str]) -> Vec<u64> {
@@ -25,7 +29,8 @@ impl World {
     }
 
     pub(super) fn configure(&self, settings: &[&str]) {
-        let usual = [&format!("archive.repository={FIRST}"), "recovery.rpo=30s", "recovery.rto=3m"];
+        let usual =
+            [&format!("archive.repository={FIRST}"), "recovery.rpo=30s", &format!("recovery.rto={}s", RTO.as_secs())];
         self.tell(format!("settings: {}", [&usual, settings].concat().join(" ")));
         self.set(&[EAST, WEST].concat(), &[&usual, settings].concat());
     }
@@ -182,7 +187,12 @@ impl World {
                 && period.recoveries.iter().any(|recovery| recovery.record.last_sign_us.abs_diff(*us) < 10_000_000)
         });
         let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
-        for (name, outcome, is_excused) in [("RPO", period.rpo, false), ("RTO", period.rto, is_unmeasured)] {
+        // A cluster that was cut off cannot know whether others could have restored meanwhile.
+        let was_cut_off = self.ledger.lock().out_of_reach_us >= Some(since_us)
+            && period.rto.reasons.iter().all(|reason| reason.contains("out of reach"));
+        for (name, outcome, is_excused) in
+            [("RPO", period.rpo, false), ("RTO", period.rto, is_unmeasured || was_cut_off)]
+        {
             assert!(
                 outcome.is_met.is_some() || is_open || has_gap || is_excused,
                 "false alarm: report: the {name} is unknown: {}",

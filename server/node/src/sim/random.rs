@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::bucket::{Behavior, COPY, FIRST};
 use super::commands::{LATEST, Restore, sees_other_cluster};
 use super::ledger::SLACK_US;
+use super::procedures::RTO;
 use super::world::{EAST, WEST, World, now_us};
 use super::{ms, pick, secs};
 use crate::service::Ack;
@@ -123,7 +124,7 @@ impl Story<'_> {
     }
 
     async fn lose_region(&mut self) {
-        let (w, goes_on) = (self.w, chance(50));
+        let (w, goes_on, lost_at) = (self.w, chance(50), sim::now());
         w.begin_outage();
         if goes_on {
             w.set_cut_off(&self.nodes, true)
@@ -132,6 +133,7 @@ impl Story<'_> {
         }
         delay(secs(pick(&[3, 3, 30, 300]))).await;
         let old = self.replace(Target::Latest).await;
+        let is_long = sim::now() - lost_at > RTO;
         self.work().await;
         if chance(25) {
             w.lose_disks(&old);
@@ -141,6 +143,9 @@ impl Story<'_> {
             w.set_cut_off(&old, false)
         } else {
             w.start(&old)
+        }
+        if goes_on && is_long {
+            w.ledger.lock().out_of_reach_us = Some(self.recent_us);
         }
         w.until_status(&old, "false comfort: status of the old region", sees_other_cluster).await;
         let is_split = chance(30) && w.try_put(w.primary(&old).unwrap_or(old[0]), Ack::Committed).await.is_ok();

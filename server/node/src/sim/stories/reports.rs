@@ -5,7 +5,8 @@ use tokio::time::sleep;
 
 use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
-use crate::sim::commands::{LATEST, Restore};
+use crate::sim::commands::{LATEST, Restore, sees_other_cluster};
+use crate::sim::procedures::RTO;
 use crate::sim::world::EAST;
 use crate::sim::{ms, play, play_seeds, secs};
 
@@ -25,6 +26,28 @@ fn a_miss_outlives_a_restart_and_a_rollback() {
         w.stop_cluster(&[1]).await;
         w.replace(&[4], w.up_to(before), true).await;
         assert!(w.check(&[4], 0).await.rpo.reasons[0].contains("reached the repository too late"));
+    });
+}
+
+#[test]
+fn a_cluster_that_was_cut_off_for_longer_than_the_rto_leaves_it_unknown() {
+    play(async |w| {
+        w.create(&[1], &[]).await;
+        w.until_evidence(&[1]).await;
+        w.begin_outage();
+        w.set_cut_off(&[1], true);
+        w.put(&[1], Committed).await;
+        sleep(RTO + secs(60)).await;
+        w.put(&[1], Committed).await;
+        w.replace(&[4], LATEST, true).await;
+        // It has served its clients all the time, and cannot know whether anybody else could have restored meanwhile.
+        w.set_cut_off(&[1], false);
+        w.until_status(&[1], "false comfort: status of the old cluster", sees_other_cluster).await;
+        w.stop(&[1]).await;
+        w.until_evidence(&[4]).await;
+        let period = w.check(&[4], 0).await;
+        assert_eq!((period.rpo.is_met, period.rto.is_met), (Some(false), None));
+        assert!(period.rto.reasons[0].contains("out of reach"), "{:?}", period.rto.reasons);
     });
 }
 
