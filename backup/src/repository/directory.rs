@@ -1,10 +1,12 @@
 //! A repository in a local directory.
 //!
-//! Reads and listings are those of [`LocalFileSystem`]. Files are written here, for two reasons: they contain all data, so
+//! Reads are those of [`LocalFileSystem`], and [`walk`] lists the files. They are written here, for two reasons: they contain all data, so
 //! only their owner may read them. And they are synced little by little, because one large sync delays those of all other
 //! processes that use the disk, such as the log of a node.
 //!
 //! Before an object or the prefix of a listing counts as missing, [`mount`] confirms that. It does not check the entries of a listing.
+
+mod walk;
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, TryFutureExt};
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::rng::Rng;
@@ -25,9 +27,11 @@ use object_store::{
     ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
+use super::listing::LIST_PAGE;
 use super::mount;
 use super::parts::is_conditional;
 use crate::names::ObjectName;
+use walk::Walk;
 
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = mainstay_engine::fs::SYNC_BYTES as usize;
@@ -55,6 +59,22 @@ impl Directory {
     fn is_missing(&self, at: Option<&ObjectPath>) -> impl Future<Output = Result<bool>> + use<> {
         let (root, below) = (self.root.clone(), PathBuf::from(at.map_or("", AsRef::as_ref)));
         on_disk(move || mount::is_missing(&root, &below))
+    }
+
+    fn list_from(
+        &self,
+        prefix: Option<&ObjectPath>,
+        after: Option<&ObjectPath>,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let next_page = |mut walk: Walk| {
+            on_disk(move || {
+                let files = std::iter::from_fn(|| walk.next_file().transpose()).take(LIST_PAGE);
+                let files = files.collect::<io::Result<Vec<_>>>()?;
+                Ok((!files.is_empty()).then(|| (stream::iter(files).map(Ok), walk)))
+            })
+        };
+        let listing = stream::try_unfold(Walk::new(&self.root, prefix, after), next_page).try_flatten();
+        self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
     }
 
     /// Starts to write an object under a temporary name.
@@ -275,8 +295,7 @@ impl ObjectStore for Directory {
     }
 
     fn list(&self, prefix: Option<&ObjectPath>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let listing = self.files.list(prefix);
-        self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
+        self.list_from(prefix, None)
     }
 
     fn list_with_offset(
@@ -284,8 +303,7 @@ impl ObjectStore for Directory {
         prefix: Option<&ObjectPath>,
         offset: &ObjectPath,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let listing = self.files.list_with_offset(prefix, offset);
-        self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
+        self.list_from(prefix, Some(offset))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&ObjectPath>) -> Result<ListResult> {
