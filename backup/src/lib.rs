@@ -57,6 +57,6 @@ pub use restore::plan::{Coverage, RestorePlan, Target, coverage, coverage_of, ol
 pub use restore::remote::RemoteTables;
 pub use restore::{RestoreOptions, Restored, RestoredKeys, execute, restore, restore_keys};
 pub use upkeep::merge::{Merged, Merger};
-pub use upkeep::verify::{Finding, Verified, verify};
+pub use upkeep::verify::{Finding, Verified, verify, verify_latest};
 pub use upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
 pub use upload::base::{BaseSource, create_base};

@@ -3,20 +3,30 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
 
+use super::PARALLEL_READS;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, BlobRef, FORMAT};
+use crate::repository::documents::{BaseDoc, BaseSummary, BlobRef, FORMAT};
+use crate::repository::listing::Listed;
+use crate::repository::read_document;
+use crate::repository::remembered::Remembered;
 use crate::repository::spelling::{number, text};
 
 /// Maximum size of an engine manifest.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// Bytes of documents to download at the same time, unless two are larger. That of a backup of 100 GiB has 0.6 MB.
+const PARALLEL_BYTES: u64 = 8 << 20;
+/// About the size of a table's entry in a document.
+const BYTES_PER_TABLE: u64 = 184;
 
-/// A base backup, without its list of tables.
+/// A base backup, as users see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BaseInfo {
     /// Name of the base backup.
@@ -49,14 +59,20 @@ pub struct BaseInfo {
 
 impl From<&BaseDoc> for BaseInfo {
     fn from(d: &BaseDoc) -> Self {
+        Self::from(&BaseSummary::from(d))
+    }
+}
+
+impl From<&BaseSummary> for BaseInfo {
+    fn from(d: &BaseSummary) -> Self {
         Self {
             id: d.id,
             timeline: d.timeline,
             epoch: d.at.epoch,
             lsn: d.at.lsn,
             ts: d.at.ts,
-            bytes: d.tables.iter().map(|t| t.bytes).fold(d.manifest.bytes, u64::saturating_add),
-            tables: d.tables.len() as u64,
+            bytes: d.bytes,
+            tables: d.tables,
             uploaded_bytes: 0,
             created_us: d.created_us,
             node: d.node,
@@ -91,6 +107,57 @@ impl BaseDoc {
     pub(crate) fn objects(&self) -> impl Iterator<Item = ObjectName> {
         self.tables.iter().map(|t| ObjectName::Table(t.blake3)).chain([ObjectName::Manifest(self.manifest.blake3)])
     }
+}
+
+impl BaseSummary {
+    /// Downloads the document, which has the list of tables.
+    pub(crate) async fn read_whole(&self, access: &Access) -> Result<BaseDoc> {
+        if self.id.is_nil() {
+            return Ok(BaseDoc::empty(self.cluster, self.timeline));
+        }
+        let name = ObjectName::Base(self.id);
+        let doc: BaseDoc = read_document(access, &name).await?;
+        if Self::from(&doc) == *self { Ok(doc) } else { Err(Error::damaged(name, "its content has changed")) }
+    }
+}
+
+/// Returns how many documents of these sizes to download at the same time \[I12\].
+pub(crate) fn parallel_reads(sizes: impl Iterator<Item = u64>) -> usize {
+    ((PARALLEL_BYTES / sizes.fold(1, u64::max)) as usize).clamp(2, PARALLEL_READS)
+}
+
+/// Downloads the documents of base backups, a few at a time.
+pub(crate) fn read_whole(access: &Access, bases: Vec<BaseSummary>) -> BoxStream<'_, Result<BaseDoc>> {
+    let parallel = parallel_reads(bases.iter().map(|base| base.tables.saturating_mul(BYTES_PER_TABLE)));
+    stream::iter(bases).map(move |base| async move { base.read_whole(access).await }).buffered(parallel).boxed()
+}
+
+/// Reads the summaries of base backups. Adds to `problems` why some are left out.
+pub(super) async fn read_summaries(
+    access: &Access,
+    cluster: ClusterId,
+    listed: Vec<Listed>,
+    documents: &Remembered,
+    problems: &mut Vec<String>,
+) -> Result<Vec<BaseSummary>> {
+    let parallel = parallel_reads(listed.iter().map(|l| l.bytes));
+    let read = |l: Listed| async move { (l.name, documents.read_summary(access, l).await) };
+    let mut read = stream::iter(listed).map(read).buffered(parallel);
+    let mut bases = Vec::new();
+    while let Some((name, result)) = read.next().await {
+        match result {
+            Ok(base) if base.cluster == cluster && ObjectName::Base(base.id) == name => bases.push(base),
+            Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
+            // A prune has deleted it since the listing.
+            Err(e) if e.is_not_found() => {}
+            // A damaged base backup must not prevent a restore from another one.
+            Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
+                problems.push(format!("{e}; it is ignored"))
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(bases)
 }
 
 /// Returns the path of a table file in a checkpoint or data directory.

@@ -4,11 +4,12 @@ use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 
 use crate::catalog::owners::{BaseRef, OwnerDoc};
-use crate::catalog::{Piece, TimelineArchive};
+use crate::catalog::timeline::read_timeline;
+use crate::catalog::{Piece, TimelineArchive, apart};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, EpochDoc};
+use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc};
 use crate::repository::listing::Listed;
 use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::{HEADER_BYTES, WalHeader};
@@ -138,6 +139,12 @@ impl<'a> Tail<'a> {
         Ok(has_more)
     }
 
+    /// Reads all epochs that can have the record `from` or later ones.
+    pub(super) async fn read_back_to(&mut self, from: Lsn) -> Result<()> {
+        while !self.archive.epochs.values().any(|epoch| epoch.start_lsn <= from) && self.read_more().await? {}
+        Ok(())
+    }
+
     /// Returns where the usable archive ends. The search begins at `known`, unless the owner has recorded a later record.
     pub(crate) async fn end(&mut self, known: Lsn) -> Result<Option<Position>> {
         let recorded = self.owner.and_then(|owner| owner.base.map(|base| base.lsn).max(owner.end.map(|end| end.lsn)));
@@ -161,30 +168,31 @@ impl<'a> Tail<'a> {
 
     /// Lists and returns the log in `from..=to`, and what is missing there.
     pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<(Vec<Piece>, Vec<Missing>)> {
-        while !self.archive.epochs.values().any(|epoch| epoch.start_lsn <= from) && self.read_more().await? {}
+        self.read_back_to(from).await?;
         self.archive.list(self.access, self.timeline, from, to).await?;
         Ok(self.archive.cover(self.timeline, from, to))
     }
 
     /// Returns the base backups from the one that the owner has recorded on, or else the newest one.
-    pub(crate) async fn newest_bases(&self) -> Result<Vec<BaseDoc>> {
+    pub(crate) async fn newest_bases(&self) -> Result<Vec<BaseSummary>> {
         // A new timeline need not read the base backups of all others.
         let is_new = self.archive.epochs.is_empty()
             && (self.owner.is_some() || self.access.size(&ObjectName::Timeline(self.timeline)).await?.is_none());
         if is_new {
             return Ok(Vec::new());
         }
-        newest_bases(self.access, self.timeline, self.owner.and_then(|owner| owner.base)).await
+        newest_bases(self.access, self.cluster, self.timeline, self.owner.and_then(|owner| owner.base)).await
     }
 }
 
 /// Returns the base backups of a timeline from `known` on. If there are none, returns the newest one that can be read.
 pub(crate) async fn newest_bases(
     access: &Access,
+    cluster: ClusterId,
     timeline: TimelineId,
     known: Option<BaseRef>,
-) -> Result<Vec<BaseDoc>> {
-    let (mut found, is_own) = (Vec::new(), |base: &BaseDoc| base.timeline == timeline);
+) -> Result<Vec<BaseSummary>> {
+    let (mut found, is_own) = (Vec::new(), |base: &BaseSummary| base.timeline == timeline);
     if let Some(known) = known {
         let mut listed = access.list_bases_from(known.id).await?;
         while let Some(base) = next_base(access, &mut listed, is_own).await? {
@@ -192,20 +200,45 @@ pub(crate) async fn newest_bases(
         }
     }
     if found.is_empty() {
-        found.extend(next_base(access, &mut access.list(Listing::Bases).await?.0, is_own).await?);
+        let mut listed = access.list(Listing::Bases).await?.0;
+        let mut newest = next_base(access, &mut listed, |_| true).await?;
+        // The base backups from before the timeline need not be read.
+        if newest.as_ref().is_some_and(|base| !is_own(base)) {
+            let is_last = up_to_newest_of(access, cluster, timeline).await?;
+            if newest.as_ref().is_some_and(|base| !is_last(base)) {
+                newest = next_base(access, &mut listed, is_last).await?;
+            }
+        }
+        // A clock that is behind gives it an early name.
+        if newest.as_ref().is_some_and(|base| !is_own(base)) {
+            let mut last = Vec::from_iter(listed.into_iter().max_by_key(|listed| listed.written_us));
+            newest = next_base(access, &mut last, is_own).await?;
+        }
+        found.extend(newest);
     }
     Ok(found)
 }
 
+/// Returns a test for the base backup at which a backward search for the newest one of a timeline ends: one of that timeline, or one
+/// from before its start.
+pub(crate) async fn up_to_newest_of(
+    access: &Access,
+    cluster: ClusterId,
+    timeline: TimelineId,
+) -> Result<impl Fn(&BaseSummary) -> bool + use<>> {
+    let start = apart(read_timeline(access, cluster, timeline).await)?.map_or(Lsn::ZERO, |doc| doc.start_lsn);
+    Ok(move |base: &BaseSummary| base.timeline == timeline || base.at.lsn < start)
+}
+
 /// Removes base backups from the end of a listing until one is wanted, and returns that.
-async fn next_base(
+pub(crate) async fn next_base(
     access: &Access,
     bases: &mut Vec<Listed>,
-    is_wanted: impl Fn(&BaseDoc) -> bool,
-) -> Result<Option<BaseDoc>> {
+    is_wanted: impl Fn(&BaseSummary) -> bool,
+) -> Result<Option<BaseSummary>> {
     // The names of base backups sort by time.
     while let Some(base) = bases.pop() {
-        match read_document::<BaseDoc>(access, &base.name).await {
+        match read_document::<BaseDoc>(access, &base.name).await.map(|doc| BaseSummary::from(&doc)) {
             Ok(base) if is_wanted(&base) => return Ok(Some(base)),
             Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => {}
             // A prune has deleted it, or a lifecycle rule has frozen it.
@@ -222,7 +255,7 @@ async fn next_base(
 /// backup. Then this goes back from one base backup to the one before, so that it never lists a large archive.
 ///
 /// Damaged objects at the end do not count, so that the archiver writes their records again.
-pub(crate) async fn archive_end(
+async fn archive_end(
     access: &Access,
     archive: &mut TimelineArchive,
     timeline: TimelineId,

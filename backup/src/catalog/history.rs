@@ -7,7 +7,7 @@ use mainstay_engine::{Lsn, TimelineId};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::BaseSummary;
 
 /// A range of one timeline that belongs to a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,12 +60,12 @@ pub fn history(catalog: &Catalog, newest: TimelineId) -> Result<Vec<TimelineRang
 
 /// Returns the base backups that belong to a history, in order of their LSN. A deposed primary may have taken one after
 /// the next epoch started; such a base backup contains records that are not part of the history.
-pub(crate) fn bases(catalog: &Catalog, history: &[TimelineRange]) -> Vec<BaseDoc> {
-    let belongs = |b: &&BaseDoc| {
+pub(crate) fn bases(catalog: &Catalog, history: &[TimelineRange]) -> Vec<BaseSummary> {
+    let belongs = |b: &&BaseSummary| {
         let within = history.iter().any(|r| r.timeline == b.timeline && b.at.lsn <= r.to && b.at.lsn.next() >= r.from);
         within && b.at.lsn < catalog.archive(b.timeline).epoch_end(b.at.epoch)
     };
-    let mut out: Vec<_> = catalog.bases.iter().filter(belongs).cloned().collect();
+    let mut out: Vec<_> = catalog.bases.iter().filter(belongs).copied().collect();
     out.sort_by_key(|b| (b.at.lsn, b.created_us, b.id));
     out
 }
@@ -99,7 +99,7 @@ mod tests {
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = list.iter().map(doc).collect();
         let (archives, bases, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems }
+        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems, unread: None }
     }
 
     #[test]

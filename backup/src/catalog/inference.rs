@@ -199,7 +199,7 @@ fn created_us(catalog: &Catalog, timeline: TimelineId) -> u64 {
 /// Lists the log objects of a timeline that may be newer than its documents.
 async fn newest_log(access: &Access, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<Listed>> {
     let Some(epoch) = catalog.archive(timeline).epochs.values().next_back() else { return Ok(Vec::new()) };
-    let from = catalog.bases_on(timeline).map(|b| b.at.lsn).fold(epoch.start_lsn, Lsn::max);
+    let from = catalog.last_base_on(access, timeline).await?.iter().map(|b| b.at.lsn).fold(epoch.start_lsn, Lsn::max);
     let (mut log, _) = access.list_log(epoch, from, |_| false).await?;
     log.retain(|listed| is_possible_size(listed.bytes));
     Ok(log)

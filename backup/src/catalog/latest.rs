@@ -54,7 +54,7 @@ pub fn current_timeline<'a>(
     documents: &'a Remembered,
 ) -> BoxFuture<'a, Result<TimelineId>> {
     Box::pin(async move {
-        let catalog = Catalog::load_with(repository, documents).await?;
+        let catalog = Catalog::load_back_to(repository, documents, &|_| true).await?;
         choose_timeline(&repository.access().await?, &catalog, None).await
     })
 }

@@ -1,7 +1,8 @@
 //! Lists the log objects of an epoch with few round trips.
 //!
 //! A store returns a thousand names at a time, and each page says where the next one starts. But names are in order of their
-//! last LSN, so a listing can start at any LSN. A long one is therefore split into sections, which are listed at once.
+//! last LSN, so a listing can start at any LSN. A long one is therefore split into sections, which are listed at once. In a
+//! directory, that would only read all names once more for each section.
 
 use futures::future::try_join_all;
 use mainstay_engine::{Lsn, TimelineId};
@@ -12,6 +13,7 @@ use crate::names::{Listing, UnknownNames, WalName};
 use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
 use crate::repository::listing::{LIST_MAX, LIST_PAGE, Listed};
+use crate::repository::wal_object::RECORDS_MAX;
 
 /// Number of pages after which a listing is split.
 const PAGES_IN_A_ROW: usize = 2;
@@ -62,12 +64,13 @@ impl LogListing<'_> {
     pub(super) async fn run(self) -> Result<Found> {
         let mut found = Found::default();
         let is_long = |listed: &[Listed]| {
-            listed.len() >= PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
+            let can_split = self.epoch.has_sorted_log() && !self.access.is_local();
+            can_split && listed.len() >= PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
         };
         let is_enough = |listed: &[Listed]| is_long(listed) || self.is_enough(&found, listed);
         let start = self.access.list_log(self.epoch, self.first, is_enough).await?;
         found.add(&start);
-        if !self.access.lists_log_in_order(self.epoch) || !is_long(&start.0) {
+        if !is_long(&start.0) {
             return Ok(found);
         }
         let end = self.list_sections(&mut found, extent(&start.0, self.first)).await?;
@@ -121,7 +124,10 @@ impl LogListing<'_> {
         // must use that: the others may be deleted soon. See [`crate::upkeep::merge`].
         let is_past = tail(listed, 1).all(|name| name.last >= self.last);
         // Pages without a wanted record cannot close a gap, so they are not worth another search.
-        is_past && tail(listed, 2).any(|name| name.first <= self.last) && self.first_gap(found, listed).is_none()
+        let is_whole =
+            || tail(listed, 2).any(|name| name.first <= self.last) && self.first_gap(found, listed).is_none();
+        // An object that ends even later cannot begin with a wanted record.
+        is_past && (end_of(tail(listed, 1)).0.saturating_sub(self.last.0) > RECORDS_MAX || is_whole())
     }
 
     fn first_gap(&self, found: &Found, listed: &[Listed]) -> Option<Lsn> {

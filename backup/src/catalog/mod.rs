@@ -3,7 +3,8 @@
 //! This decides which LSNs of each log object are part of the history: an epoch ends where the next
 //! one starts \[I9\]. It needs only names and small documents, and never reads a log object.
 //!
-//! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need.
+//! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need. The documents of
+//! base backups are large, so a catalog keeps only their summaries, and regular work reads only the newest ones (`recent.rs`).
 
 pub mod base;
 pub mod end;
@@ -14,12 +15,14 @@ pub(crate) mod log_listing;
 pub(crate) mod log_transfer;
 pub mod owners;
 mod partial;
+mod recent;
 pub mod restore_point;
 mod salvage;
 pub mod settings;
 pub mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
 use futures::future::BoxFuture;
@@ -28,13 +31,13 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use crate::catalog::base::BaseInfo;
+use crate::catalog::base::{BaseInfo, read_summaries};
 use crate::catalog::owners::{OwnerDoc, Owners};
 use crate::catalog::timeline::read_listed_timeline;
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName, UnknownNames, WalName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
+use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
 use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::remembered::Remembered;
 use crate::repository::spelling::number;
@@ -43,8 +46,11 @@ use crate::repository::{Repository, read_document};
 use crate::sim::{Rule, omits};
 use crate::window::Missing;
 use log_listing::LogListing;
+use recent::Unread;
 
 pub(crate) const PARALLEL_READS: usize = 16;
+/// Number of log objects that a reader of the whole archive lists at a time. A busy day has 86,400.
+pub(crate) const NAMES_AHEAD: usize = 100_000;
 /// Number of epochs whose log objects are listed at the same time.
 const PARALLEL_EPOCHS: usize = 4;
 
@@ -96,25 +102,20 @@ pub struct TimelineArchive {
 }
 
 impl TimelineArchive {
-    /// Reads the epochs of one timeline. [`TimelineArchive::list`] adds log objects.
+    /// Reads the epochs of one timeline that can have the record `from` or later ones. [`TimelineArchive::list`] adds log objects.
     ///
     /// # Errors
     /// An error of the store; `Damaged` if the document of an epoch is invalid.
-    pub async fn load(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Self> {
-        Self::load_with(access, cluster, timeline, &Remembered::default()).await
-    }
-
-    /// As [`TimelineArchive::load`], but downloads only new documents.
-    pub(crate) async fn load_with(
+    pub async fn load(
         access: &Access,
         cluster: ClusterId,
         timeline: TimelineId,
+        from: Lsn,
         documents: &Remembered,
     ) -> Result<Self> {
-        let (listed, _) = access.list(Listing::EpochsOf(timeline)).await?;
-        let epochs = read_epochs(access, cluster, listed, documents).await?;
-        let epochs = epochs.into_iter().map(|read| read.map(|doc| (doc.epoch, doc))).collect::<Result<_>>()?;
-        Ok(Self { epochs, ..Self::default() })
+        let mut tail = end::Tail::open(access, cluster, timeline, None, documents).await?;
+        tail.read_back_to(from).await?;
+        Ok(tail.archive)
     }
 
     /// Adds the log objects with records in `from..=to`.
@@ -137,6 +138,46 @@ impl TimelineArchive {
         Ok(())
     }
 
+    /// As [`TimelineArchive::list`], but ends after about `max` objects. Returns the last record up to which it has added all.
+    pub(crate) async fn list_ahead(
+        &mut self,
+        access: &Access,
+        timeline: TimelineId,
+        records: RangeInclusive<Lsn>,
+        max: usize,
+    ) -> Result<Lsn> {
+        let ((from, mut upto), mut left) = (records.into_inner(), max);
+        for epoch in self.epochs.values() {
+            let (first, last) = (from.max(epoch.start_lsn), upto.min(self.epoch_end(epoch.epoch).prev()));
+            if first > last {
+                continue;
+            }
+            if left == 0 {
+                upto = first.prev();
+                break;
+            }
+            // One more page shows whether the last objects were merged.
+            let wanted = left.next_multiple_of(LIST_PAGE);
+            let (listed, unknown) = access.list_first_log(epoch, first..=last, wanted + LIST_PAGE).await?;
+            let mut ends: Vec<_> = listed.iter().filter_map(wal_object).map(|(name, _)| name.last).collect();
+            ends.sort_unstable();
+            self.objects.extend(listed.iter().filter_map(wal_object));
+            self.unknown.extend(&unknown);
+            left = left.saturating_sub(listed.len());
+            if let Some(&end) = ends.get(wanted).filter(|end| ends.len() >= wanted + LIST_PAGE && **end < last) {
+                upto = end;
+                break;
+            }
+        }
+        self.objects.sort_unstable();
+        self.objects.dedup();
+        // An object that ends much later may have the missing records.
+        if let Some(gap) = self.cover(timeline, from, upto).1.last().filter(|_| upto < Lsn::MAX) {
+            self.list(access, timeline, gap.last, gap.last).await?;
+        }
+        Ok(upto)
+    }
+
     /// Returns the first LSN that no longer belongs to `epoch`, because a later epoch starts there.
     #[must_use]
     pub fn epoch_end(&self, epoch: Epoch) -> Lsn {
@@ -146,9 +187,19 @@ impl TimelineArchive {
     /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
     /// its epoch has a document, which the archiver always writes first.
     pub(crate) fn named(&self) -> impl Iterator<Item = Piece> {
-        self.objects.iter().filter_map(|&(name, bytes)| {
-            let from = name.first.max(self.epochs.get(&name.epoch)?.start_lsn);
-            let to = name.last.min(self.epoch_end(name.epoch).prev());
+        self.pieces_of(self.objects.iter().copied())
+    }
+
+    /// The same for other objects of this timeline.
+    pub(crate) fn pieces_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = Piece> {
+        let (mut ranges, mut end) = (BTreeMap::new(), Lsn::MAX);
+        for (&epoch, doc) in self.epochs.iter().rev() {
+            ranges.insert(epoch, (doc.start_lsn, end.prev()));
+            end = end.min(doc.start_lsn);
+        }
+        objects.filter_map(move |(name, bytes)| {
+            let &(start, end) = ranges.get(&name.epoch)?;
+            let (from, to) = (name.first.max(start), name.last.min(end));
             (from <= to).then_some(Piece { name, bytes, from, to })
         })
     }
@@ -253,7 +304,13 @@ pub(crate) fn timeline_ids(names: impl Iterator<Item = ObjectName>) -> Vec<Timel
     names.filter_map(|name| if let ObjectName::Timeline(timeline) = name { Some(timeline) } else { None }).collect()
 }
 
+/// Returns the owner, if its fence orders all of these timelines.
+fn owner_of_all(owners: Owners, timelines: &[TimelineId]) -> Option<OwnerDoc> {
+    owners.owner.filter(|owner| owner.covers(timelines) && !omits(Rule::OrderByFences))
+}
+
 /// The documents from which a catalog is read.
+#[derive(Default)]
 struct Listings {
     timelines: Vec<Listed>,
     epochs: Vec<Listed>,
@@ -283,13 +340,15 @@ pub struct Catalog {
     /// Epochs and listed log objects by timeline.
     pub archives: BTreeMap<TimelineId, TimelineArchive>,
     /// Base backups, in order of their names.
-    pub bases: Vec<BaseDoc>,
+    pub bases: Vec<BaseSummary>,
     /// When the store received each document, by its clock, in microseconds since the Unix epoch. Also has the damaged ones.
     pub written: BTreeMap<ObjectName, u64>,
     /// The record of the owner, if its fence orders all timelines.
     pub(crate) owner: Option<OwnerDoc>,
     /// What was ignored and why, such as damaged base backups. Written for users.
     pub problems: Vec<String>,
+    /// What was left out, if only the recent part of the repository was read.
+    pub(crate) unread: Option<Unread>,
 }
 
 impl Catalog {
@@ -302,7 +361,7 @@ impl Catalog {
         Box::pin(async move { Self::load_with(repository, &Remembered::default()).await })
     }
 
-    /// As [`Catalog::load`], but downloads only new documents of epochs and timelines.
+    /// As [`Catalog::load`], but downloads only new documents.
     pub(crate) async fn load_with(repository: &Repository, documents: &Remembered) -> Result<Self> {
         let (catalog, unusable) = Self::read(repository, documents).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
@@ -334,8 +393,7 @@ impl Catalog {
     }
 
     fn set_owner(&mut self, owners: Owners) {
-        let timelines = timeline_ids(self.written.keys().copied());
-        self.owner = owners.owner.filter(|owner| owner.covers(&timelines) && !omits(Rule::OrderByFences));
+        self.owner = owner_of_all(owners, &timeline_ids(self.written.keys().copied()));
     }
 
     /// As [`Catalog::read`], for these documents and without the owner.
@@ -356,7 +414,7 @@ impl Catalog {
         let (docs, epochs, bases) = try_join!(
             stream::iter(reads).buffered(PARALLEL_READS).map(apart).try_collect::<Vec<_>>(),
             read_epochs(access, repo.cluster, epochs, documents),
-            read_bases(access, repo.cluster, bases, &mut problems),
+            read_summaries(access, repo.cluster, bases, documents, &mut problems),
         )?;
         let mut unusable = Vec::new();
         let docs = docs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()?);
@@ -366,7 +424,7 @@ impl Catalog {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
         let url = access.url().to_owned();
-        Ok((Self { url, repo, timelines, archives, bases, written, owner: None, problems }, unusable))
+        Ok((Self { url, repo, timelines, archives, bases, written, owner: None, problems, unread: None }, unusable))
     }
 
     /// Adds the log objects of a timeline with records in `from..=to`.
@@ -399,7 +457,7 @@ impl Catalog {
     }
 
     /// Returns the base backups that were taken on a timeline.
-    pub(crate) fn bases_on(&self, timeline: TimelineId) -> impl Iterator<Item = &BaseDoc> {
+    pub(crate) fn bases_on(&self, timeline: TimelineId) -> impl Iterator<Item = &BaseSummary> {
         self.bases.iter().filter(move |base| base.timeline == timeline)
     }
 
@@ -421,6 +479,7 @@ impl Catalog {
         named
             .chain(self.bases.iter().map(|b| b.at.epoch))
             .chain(self.earlier_ends().map(|end| end.epoch))
+            .chain(self.owner.iter().flat_map(|owner| &owner.earlier).map(|earlier| earlier.epoch))
             .max()
             .unwrap_or_default()
     }
@@ -442,31 +501,6 @@ impl Catalog {
     }
 }
 
-async fn read_bases(
-    access: &Access,
-    cluster: ClusterId,
-    listed: Vec<Listed>,
-    problems: &mut Vec<String>,
-) -> Result<Vec<BaseDoc>> {
-    let read = |l: Listed| async move { (l.name, read_document::<BaseDoc>(access, &l.name).await) };
-    let read: Vec<_> = stream::iter(listed).map(read).buffered(PARALLEL_READS).collect().await;
-    let mut bases = Vec::new();
-    for (name, result) in read {
-        match result {
-            Ok(doc) if doc.cluster == cluster && ObjectName::Base(doc.id) == name => bases.push(doc),
-            Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
-            // A prune has deleted it since the listing.
-            Err(e) if e.is_not_found() => {}
-            // A damaged base backup must not prevent a restore from another one.
-            Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
-                problems.push(format!("{e}; it is ignored"))
-            }
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(bases)
-}
-
 impl Repository {
     /// Returns an LSN that no timeline in the repository has passed by much. A new timeline begins far above it.
     ///
@@ -475,15 +509,7 @@ impl Repository {
     /// # Errors
     /// As [`Catalog::load`].
     pub async fn used_lsn(&self) -> Result<Lsn> {
-        let (repo, access, documents) = (self.verify_owner(None).await?, self.access().await?, Remembered::default());
-        let read = async {
-            let mut listings = Listings::all(&access).await?;
-            listings.bases = listings.bases.into_iter().max_by_key(|l| l.name).into_iter().collect();
-            Catalog::from_listings(&access, repo.clone(), listings, &documents).await
-        };
-        let ((mut catalog, unusable), owners) = try_join!(read, Owners::read(&access, repo.cluster, &documents))?;
-        catalog.set_owner(owners);
-        unusable.into_iter().next().map_or(Ok(catalog.highest_lsn()), Err)
+        Ok(Catalog::load_timelines(self).await?.highest_lsn())
     }
 
     /// Returns a base backup.
@@ -504,7 +530,7 @@ impl Repository {
         let access = self.access().await?;
         let (listed, _) = access.list(Listing::Bases).await?;
         let mut problems = Vec::new();
-        let mut bases = read_bases(&access, repo.cluster, listed, &mut problems).await?;
+        let mut bases = read_summaries(&access, repo.cluster, listed, &Remembered::default(), &mut problems).await?;
         for problem in problems {
             tracing::warn!(%problem, "skipped a base backup");
         }

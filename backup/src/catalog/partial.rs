@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use futures::try_join;
 use mainstay_engine::{Epoch, TimelineId};
 
+use super::base::read_summaries;
 use super::history::{bases, history};
-use super::{Catalog, Listings, read_bases, read_epochs, timeline_ids};
+use super::{Catalog, Listings, read_epochs};
 use crate::catalog::owners::{BaseRef, Owners};
 use crate::error::Result;
 use crate::names::{Listing, ObjectName};
@@ -30,48 +31,18 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Reads what a restore to the latest state needs from the last `count` base backups on. Returns `None` if the owner's record does
-    /// not order the timelines since then, or if a document is missing.
-    pub(crate) async fn load_latest(repository: &Repository, count: usize) -> Result<Option<Self>> {
+    /// Reads all timelines and epochs, but only the newest base backup.
+    pub(crate) async fn load_timelines(repository: &Repository) -> Result<Self> {
         let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
         let (cluster, documents) = (repo.cluster, Remembered::default());
-        let ((mut timelines, unknown), (mut bases, of_bases)) =
-            try_join!(access.list(Listing::Timelines), access.list(Listing::Bases))?;
-        let Some(first) = bases.len().checked_sub(count).filter(|_| unknown.is_empty() && of_bases.is_empty()) else {
-            return Ok(None);
+        let read = async {
+            let mut listings = Listings::all(&access).await?;
+            listings.bases.drain(..listings.bases.len().saturating_sub(1));
+            Self::load_listed(&access, repo, listings).await
         };
-        let mut problems = Vec::new();
-        let (bases, owners) = try_join!(
-            read_bases(&access, cluster, bases.split_off(first), &mut problems),
-            Owners::read(&access, cluster, &documents)
-        )?;
-        let all = timeline_ids(timelines.iter().map(|listed| listed.name));
-        let Some(owner) = owners.owner.filter(|owner| owner.covers(&all) && problems.is_empty()) else {
-            return Ok(None);
-        };
-        let recent: Vec<_> =
-            owner.order().skip_while(|timeline| bases.iter().all(|base| base.timeline != *timeline)).collect();
-        let first_epoch =
-            bases.iter().filter(|base| recent.first() == Some(&base.timeline)).map(|base| base.at.epoch).min();
-        let Some(first_epoch) = first_epoch else { return Ok(None) };
-        let mut epochs = Vec::new();
-        for (n, &timeline) in recent.iter().enumerate() {
-            let from = if n == 0 { first_epoch } else { Epoch(0) };
-            // The document of an epoch comes before its log.
-            let logged = access.list_epochs_with_log(timeline).await?;
-            let listed = access.list_epochs_from(timeline, from).await?;
-            let is_known = |epoch| epoch < from || listed.iter().any(|l| l.name == ObjectName::Epoch(timeline, epoch));
-            if !logged.iter().all(|epoch| all.contains(&timeline) && is_known(*epoch)) {
-                return Ok(None);
-            }
-            epochs.extend(listed);
-        }
-        timelines.retain(|listed| recent.iter().any(|timeline| listed.name == ObjectName::Timeline(*timeline)));
-        let listings = Listings { timelines, epochs, bases: Vec::new(), unknown };
-        let (catalog, unusable) = Self::from_listings(&access, repo, listings, &documents).await?;
-        let bases: Vec<_> = bases.into_iter().filter(|base| recent.contains(&base.timeline)).collect();
-        let is_whole = unusable.is_empty() && bases.iter().all(|base| all.contains(&base.timeline));
-        Ok(is_whole.then_some(Self { bases, owner: Some(owner), ..catalog }))
+        let (mut catalog, owners) = try_join!(read, Owners::read(&access, cluster, &documents))?;
+        catalog.set_owner(owners);
+        Ok(catalog)
     }
 
     /// Reads all timelines and base backups, but only the epochs that decide about them: the first two and the last one of each
@@ -106,7 +77,8 @@ impl Catalog {
         let mut catalog = Self::load_listed(&access, repo, listings).await?;
         let history = history(&catalog, timeline)?;
         while let Some(next) = unread.next().filter(|_| bases(&catalog, &history).is_empty()) {
-            catalog.bases = read_bases(&access, cluster, vec![next], &mut catalog.problems).await?;
+            catalog.bases =
+                read_summaries(&access, cluster, vec![next], &Remembered::default(), &mut catalog.problems).await?;
         }
         Ok(catalog)
     }

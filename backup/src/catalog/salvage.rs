@@ -18,12 +18,12 @@ use crate::repository::remembered::Remembered;
 use crate::repository::{Repository, read_document};
 
 impl Catalog {
-    /// As [`Catalog::load`], but does without the documents that are lost or damaged, and names them in `problems`.
+    /// As [`Catalog::load_with`], but does without the documents that are lost or damaged, and names them in `problems`.
     ///
     /// # Errors
     /// `NoRepository`; `Damaged` for `repo.json` or the data keys, which nothing can replace; or an error of the store.
-    pub(crate) async fn salvage(repository: &Repository) -> Result<Self> {
-        match Self::salvage_owned(repository).await {
+    pub(crate) async fn salvage(repository: &Repository, documents: &Remembered) -> Result<Self> {
+        match Self::salvage_owned(repository, documents).await {
             Err(missing @ Error::NoRepository(_)) => Err(repository
                 .check_empty()
                 .await
@@ -34,12 +34,11 @@ impl Catalog {
         }
     }
 
-    async fn salvage_owned(repository: &Repository) -> Result<Self> {
+    async fn salvage_owned(repository: &Repository, documents: &Remembered) -> Result<Self> {
         let access = repository.access().await?;
-        let documents = Remembered::default();
         // The errors of `read` say more.
         let logged = async { Ok(logged_epochs(&access).await) };
-        let ((mut catalog, unusable), logged) = try_join!(Self::read(repository, &documents), logged)?;
+        let ((mut catalog, unusable), logged) = try_join!(Self::read(repository, documents), logged)?;
         catalog.problems.extend(unusable.iter().map(|e| format!("{e}; it is ignored")));
         for (timeline, epoch) in logged? {
             if !catalog.archive(timeline).epochs.contains_key(&epoch) {
@@ -140,9 +139,13 @@ impl Catalog {
 }
 
 /// Returns the epochs that have log objects.
-async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
-    let listings: Vec<_> =
-        access.list_logs().await?.0.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
+pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
+    logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.0)).await
+}
+
+/// The same for some timelines.
+pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<(TimelineId, Epoch)>> {
+    let listings: Vec<_> = timelines.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
     stream::iter(listings).buffered(PARALLEL_READS).try_concat().await
 }
 

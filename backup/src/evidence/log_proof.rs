@@ -5,7 +5,7 @@
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use mainstay_engine::TimelineId;
+use mainstay_engine::{Lsn, TimelineId};
 
 use super::objectives::History;
 use super::objectives::intervals::{Interval, State, flatten};
@@ -13,19 +13,21 @@ use super::speed::Size;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::fetch_header;
-use crate::catalog::{Catalog, PARALLEL_READS, Piece, TimelineArchive, apart, wal_object};
+use crate::catalog::{Catalog, NAMES_AHEAD, PARALLEL_READS, Piece, TimelineArchive, apart, wal_object};
 use crate::error::Result;
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
+use crate::repository::documents::BaseSummary;
 use crate::repository::listing::Listed;
+use crate::repository::remembered::Remembered;
 
 const SECOND_US: u64 = 1_000_000;
 /// Stands in for a missing RPO when uploads are grouped.
 const HORIZON_US: u64 = 60 * SECOND_US;
 /// Maximum time between the end of a node's records and the summary that it uploads with them.
 const SUMMARY_DELAY_US: u64 = 5 * SECOND_US;
-/// Up to this number of uploads in a gap, each is read. More are grouped.
+/// This many uploads in the gaps after a base backup are read one by one. Further ones are grouped.
 const SINGLE_MAX: usize = 200;
 /// Maximum number of groups to read in one call \[I12\].
 const GROUPS_MAX: usize = 10_000;
@@ -50,11 +52,18 @@ pub struct Uploads {
 /// Returns what `uploads`, which are in order, prove about the parts of a period for which `known` has no record.
 #[must_use]
 pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> History {
+    prove_in(known, &known.gaps(from_us, to_us), (from_us, to_us), uploads)
+}
+
+/// The same with the gaps of a period that contains this one.
+fn prove_in(
+    known: &History,
+    gaps: &[Vec<(u64, u64)>; 2],
+    (from_us, to_us): (u64, u64),
+    uploads: &[Uploads],
+) -> History {
     let to_us = to_us.min(uploads.last().map_or(0, |last| last.last_us));
-    if from_us >= to_us {
-        return History::default();
-    }
-    let [exposure, restore] = known.gaps(from_us, to_us);
+    let [exposure, restore] = gaps.each_ref().map(|gaps| between(gaps, from_us, to_us));
     let in_gaps = |gaps: Vec<(u64, u64)>, objective: usize| {
         let each = gaps.into_iter().flat_map(|(from_us, to_us)| {
             let all = intervals(known, (from_us, to_us), uploads).into_iter();
@@ -64,6 +73,11 @@ pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> 
         each.collect()
     };
     History { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..History::default() }
+}
+
+/// Returns the parts of `gaps` between two times.
+fn between(gaps: &[(u64, u64)], from_us: u64, to_us: u64) -> Vec<(u64, u64)> {
+    gaps.iter().map(|(from, to)| (from_us.max(*from), to_us.min(*to))).filter(|(from, to)| from < to).collect()
 }
 
 /// Returns what each of the uploads says about the RPO and the RTO in a gap.
@@ -117,18 +131,21 @@ impl Repository {
         to_us: u64,
     ) -> BoxFuture<'a, Result<History>> {
         Box::pin(async move {
-            let (gaps, mut proved) = (known.gaps(from_us, to_us).concat(), History::default());
-            if gaps.is_empty() || known.summaries.is_empty() {
+            let (gaps, mut proved) = (known.gaps(from_us, to_us), History::default());
+            let both = gaps.concat();
+            let Some(first_us) = both.iter().map(|(from, _)| *from).min().filter(|_| !known.summaries.is_empty())
+            else {
                 return Ok(proved);
-            }
-            let (catalog, access) = (Catalog::load(self).await?, self.access().await?);
-            let mut search = Search { access: &access, catalog: &catalog, known, groups_left: GROUPS_MAX };
+            };
+            let is_early = |base: &BaseSummary| base.created_us <= first_us;
+            let catalog = Catalog::load_back_to(self, &Remembered::default(), &is_early).await?;
+            let mut search =
+                Search { access: &self.access().await?, catalog: &catalog, known, groups_left: GROUPS_MAX };
             for (base, until_us) in starts(&catalog) {
-                let inside = gaps.iter().map(|(from, to)| (base.created_us.max(*from), until_us.min(*to)));
-                let inside: Vec<_> = inside.filter(|(from, to)| from < to).collect();
-                if !inside.is_empty() {
+                let inside = between(&both, base.created_us, until_us);
+                if !inside.is_empty() && search.groups_left > 0 {
                     let uploads = search.uploads(&base, &inside).await?;
-                    proved.extend(prove(known, base.created_us.max(from_us), until_us.min(to_us), &uploads));
+                    proved.extend(prove_in(known, &gaps, (base.created_us, until_us), &uploads));
                 }
             }
             Ok(proved)
@@ -155,6 +172,29 @@ fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
     timelines.iter().enumerate().flat_map(of_timeline).collect()
 }
 
+/// Log objects that follow each other. Only the first and the last one are read.
+struct Group {
+    first: Piece,
+    last: Piece,
+    /// When the store received the first one.
+    first_us: u64,
+    /// When it had received all of them.
+    written_us: u64,
+    bytes: u64,
+    objects: u64,
+    kind: GroupKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GroupKind {
+    /// Its objects were written during a gap, or soon after it.
+    InGap,
+    /// The one object after those. It may still have records from the gap.
+    AfterGap,
+    /// Its objects only add to the size of a restore.
+    Elsewhere,
+}
+
 /// Reads as little of the log as the gaps need.
 struct Search<'a> {
     access: &'a Access,
@@ -171,26 +211,45 @@ impl Search<'_> {
         let rpo_ms = self.known.known_at(from_us, |summary| Some(summary.rpo_ms)).flatten();
         let horizon_us = rpo_ms.map_or(HORIZON_US, |ms| ms.saturating_mul(1000));
         let behind_us = store_behind_us(self.known, from_us);
-        let objects = self.list(base, to_us.saturating_add(horizon_us)).await?;
-        // Only the objects that were written during a gap, or soon after it, are grouped closely.
-        let matters = |written_us: u64| {
+        let until_us = to_us.saturating_add(horizon_us);
+        let is_in_gap = |written_us: u64| {
             gaps.iter().any(|(from, to)| {
                 latest_us(written_us, behind_us) >= *from && written_us <= to.saturating_add(horizon_us)
             })
         };
-        let is_long = objects.iter().filter(|(_, us)| matters(*us)).count() > SINGLE_MAX;
-        let mut groups: Vec<Vec<(Piece, u64)>> = Vec::new();
-        for (piece, us) in objects {
-            let fits = |group: &&mut Vec<(Piece, u64)>| match (group.first(), group.last()) {
-                (Some((_, first_us)), Some((last, last_us))) if last.to.next() >= piece.from => match matters(us) {
-                    true => is_long && matters(*first_us) && us.abs_diff(*first_us) <= horizon_us / 4,
-                    false => !matters(*last_us) && us < from_us,
-                },
-                _ => false,
-            };
-            match groups.last_mut().filter(fits) {
-                Some(group) => group.push((piece, us)),
-                None => groups.push(vec![(piece, us)]),
+        let (mut groups, mut in_gaps, mut after) = (Vec::<Group>::new(), 0, Some(base.lsn));
+        while let Some(lsn) = after.filter(|_| groups.len() <= self.groups_left) {
+            let (objects, has_more) = self.list(base.timeline, lsn, until_us).await?;
+            after = objects.last().filter(|_| has_more).map(|(piece, _)| piece.to);
+            for (piece, us) in objects {
+                let kind = match groups.last().map(|group| group.kind) {
+                    _ if is_in_gap(us) => GroupKind::InGap,
+                    Some(GroupKind::InGap) => GroupKind::AfterGap,
+                    _ => GroupKind::Elsewhere,
+                };
+                in_gaps += usize::from(kind == GroupKind::InGap);
+                let fits = |group: &&mut Group| {
+                    let is_close = in_gaps > SINGLE_MAX && us.abs_diff(group.first_us) <= horizon_us / 4;
+                    group.kind == kind
+                        && group.last.to.next() >= piece.from
+                        && (is_close || kind == GroupKind::Elsewhere)
+                };
+                let bytes = piece.bytes;
+                match groups.last_mut().filter(fits) {
+                    Some(group) => {
+                        (group.last, group.written_us) = (piece, group.written_us.max(us));
+                        (group.bytes, group.objects) = (group.bytes + bytes, group.objects + 1);
+                    }
+                    None => groups.push(Group {
+                        first: piece,
+                        last: piece,
+                        first_us: us,
+                        written_us: us,
+                        bytes,
+                        objects: 1,
+                        kind,
+                    }),
+                }
             }
         }
         groups.truncate(self.groups_left);
@@ -199,11 +258,11 @@ impl Search<'_> {
     }
 
     /// Reads the times of each group, until an object is unusable.
-    async fn read(&self, base: &BaseInfo, groups: &[Vec<(Piece, u64)>]) -> Result<Vec<Uploads>> {
+    async fn read(&self, base: &BaseInfo, groups: &[Group]) -> Result<Vec<Uploads>> {
         let header = |piece: Piece| async move {
             apart(fetch_header(self.access, self.catalog.repo.cluster, &piece.name).await)
         };
-        let ends = groups.iter().filter_map(|group| Some((group.first()?.0, group.last()?.0)));
+        let ends = groups.iter().map(|group| (group.first, group.last));
         let reads = ends.map(|(first, last)| async move {
             let start = header(first).await?.ok();
             let end = if first == last { start } else { header(last).await?.ok() };
@@ -214,22 +273,25 @@ impl Search<'_> {
         let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
             let (from, to, first_us, last_us) = header?;
             let prev = std::mem::replace(&mut end, (to, last_us));
-            size = group.iter().fold(size, |size, (piece, _)| size.with_log(piece.bytes, 1));
-            let written_us = group.iter().map(|(_, us)| *us).max()?;
+            size = size.with_log(group.bytes, group.objects);
+            let written_us = group.written_us;
             Some(Uploads { prev_us: (from <= prev.0.next()).then_some(prev.1), first_us, last_us, written_us, size })
         });
         Ok(uploads.collect())
     }
 
-    /// Returns the log objects after a base backup, with the times of their uploads, up to the first one after `until_us`.
-    async fn list(&self, base: &BaseInfo, until_us: u64) -> Result<Vec<(Piece, u64)>> {
-        let archive = self.catalog.archive(base.timeline);
-        let is_enough =
-            |listed: &[Listed]| listed.iter().rev().take(2).all(|l| l.written_us > until_us) && listed.len() > 1;
+    /// Returns the log objects after a record, with the times of their uploads, up to the first one after `until_us`. If they are many,
+    /// it returns only the first ones, and true.
+    async fn list(&self, timeline: TimelineId, after: Lsn, until_us: u64) -> Result<(Vec<(Piece, u64)>, bool)> {
+        let archive = self.catalog.archive(timeline);
+        let is_enough = |listed: &[Listed]| {
+            listed.len() >= NAMES_AHEAD
+                || listed.len() > 1 && listed.iter().rev().take(2).all(|l| l.written_us > until_us)
+        };
         let mut listed = Vec::new();
-        for epoch in archive.epochs.values().filter(|epoch| archive.epoch_end(epoch.epoch) > base.lsn.next()) {
+        for epoch in archive.epochs.values().filter(|epoch| archive.epoch_end(epoch.epoch) > after.next()) {
             if !is_enough(&listed) {
-                listed.extend(self.access.list_log(epoch, base.lsn.next(), is_enough).await?.0);
+                listed.extend(self.access.list_log(epoch, after.next(), is_enough).await?.0);
             }
         }
         listed.sort_unstable();
@@ -243,16 +305,18 @@ impl Search<'_> {
             let at = listed.binary_search_by_key(&ObjectName::Wal(piece.name), |l| l.name).ok()?;
             listed.get(at).map(|l| l.written_us)
         };
-        let mut timed = Vec::new();
-        for (at, piece) in pieces.iter().enumerate().filter(|(_, piece)| piece.to > base.lsn) {
+        let (mut timed, has_more) = (Vec::new(), listed.len() >= NAMES_AHEAD);
+        // The time of the last one may depend on an object that is not listed yet.
+        let certain = pieces.len().saturating_sub(has_more.into());
+        for (at, piece) in pieces.iter().enumerate().take(certain).filter(|(_, piece)| piece.to > after) {
             let dated = if piece.bytes > SMALL_BYTES { pieces.get(at + 1) } else { Some(piece) };
             let Some(us) = dated.and_then(written_us) else { break };
             timed.push((*piece, us));
             if us > until_us {
-                break;
+                return Ok((timed, false));
             }
         }
-        Ok(timed)
+        Ok((timed, has_more))
     }
 }
 

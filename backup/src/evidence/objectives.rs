@@ -15,13 +15,16 @@ use super::speed::Speed;
 use crate::catalog::{PARALLEL_READS, apart};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
+use crate::repository::access::Access;
 use crate::repository::documents::{Document, FORMAT};
+use crate::repository::listing::Listed;
 use crate::repository::{Repository, create_document, read_document};
 use intervals::{Interval, flatten, gaps};
 use spans::Span;
 
+const DAY_US: u64 = 24 * 3_600_000_000;
 /// A prune deletes older objects.
-pub(crate) const AGE_MAX_US: u64 = 400 * 24 * 3_600_000_000;
+pub(crate) const AGE_MAX_US: u64 = 400 * DAY_US;
 /// Number of objects from before a period that are read with it. They say what applied at its start.
 const EARLIER: usize = 8;
 
@@ -157,9 +160,9 @@ impl History {
 /// `objectives/<time>.json`: a part of the history. It says nothing about a later time than that of its name.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ObjectivesDoc {
-    format: u32,
-    history: History,
+pub(crate) struct ObjectivesDoc {
+    pub(crate) format: u32,
+    pub(crate) history: History,
 }
 
 impl Document for ObjectivesDoc {}
@@ -173,6 +176,15 @@ pub struct Stored {
     pub complete_from_us: u64,
     /// Why some objects cannot be read.
     pub unusable: Vec<Error>,
+}
+
+/// Lists the history since a time, and at least this many `earlier` objects if there are any.
+pub(crate) async fn list_history(access: &Access, since_us: u64, earlier: usize) -> Result<Vec<Listed>> {
+    // A running cluster adds an object every hour.
+    let recent =
+        access.list_after(Listing::Objectives, ObjectName::Objectives(since_us.saturating_sub(DAY_US))).await?;
+    let has_earlier = recent.partition_point(|listed| listed.name < ObjectName::Objectives(since_us)) >= earlier;
+    if has_earlier { Ok(recent) } else { Ok(access.list(Listing::Objectives).await?.0) }
 }
 
 impl Repository {
@@ -198,7 +210,7 @@ impl Repository {
     /// An error of the store.
     pub async fn history(&self, since_us: u64, recoveries: &[Recovery]) -> Result<Stored> {
         let access = &self.access().await?;
-        let (mut listed, _) = access.list(Listing::Objectives).await?;
+        let mut listed = list_history(access, since_us, EARLIER + 1).await?;
         let before = listed.partition_point(|listed| listed.name < ObjectName::Objectives(since_us));
         let mut stored = Stored::default();
         if let Some(ObjectName::Objectives(us)) =

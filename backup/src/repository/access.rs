@@ -110,8 +110,6 @@ pub struct Access {
     pub(super) env: Arc<Env>,
     /// Replaces `policy` for reads, once the store has answered.
     pub(super) patience: Option<Arc<Patience>>,
-    /// Whether the store lists objects in the order of their names. Local directories do not.
-    pub(super) lists_in_order: bool,
     /// The directory of the repository, unless it is in a bucket.
     pub(super) directory: Option<Arc<Path>>,
     /// The store, if it is one of an earlier time.
@@ -132,19 +130,23 @@ impl fmt::Debug for Access {
 }
 
 impl Access {
-    pub(crate) fn new(store: Arc<dyn ObjectStore>, url: Arc<str>, policy: RetryPolicy, lists_in_order: bool) -> Self {
+    pub(crate) fn new(
+        store: Arc<dyn ObjectStore>,
+        url: Arc<str>,
+        policy: RetryPolicy,
+        directory: Option<Arc<Path>>,
+    ) -> Self {
         Self {
             store,
             url,
             policy,
             env: Arc::new(Env::real()),
             patience: None,
-            lists_in_order,
-            directory: None,
+            transfers: Transfers::new(directory.is_some(), None),
+            directory,
             past: None,
             skipped_keys: None,
             pace: None,
-            transfers: Transfers::new(!lists_in_order, None),
             keys: None,
         }
     }
@@ -208,7 +210,7 @@ impl Access {
 
     /// Whether the repository is a local directory.
     pub(crate) const fn is_local(&self) -> bool {
-        !self.lists_in_order
+        self.directory.is_some()
     }
 
     pub(crate) fn store(&self) -> &Arc<dyn ObjectStore> {
@@ -519,7 +521,7 @@ mod tests {
         use object_store::throttle::{ThrottleConfig, ThrottledStore};
         let config = ThrottleConfig { wait_delete_per_call: 100 * ANSWER_TIMEOUT, ..ThrottleConfig::default() };
         let store = ThrottledStore::new(object_store::memory::InMemory::new(), config);
-        let access = Access::new(Arc::new(store), "memory".into(), RetryPolicy::default(), true);
+        let access = Access::new(Arc::new(store), "memory".into(), RetryPolicy::default(), None);
         let name = ObjectName::Probe(ulid::Ulid::nil());
         assert!(tokio::time::timeout(2 * ANSWER_TIMEOUT, access.discard(&name)).await.is_ok());
     }

@@ -209,6 +209,13 @@ pub struct EpochDoc {
     pub created_us: u64,
 }
 
+impl EpochDoc {
+    /// Whether the names of its log objects sort by their last records. Those of the first release do not, so each listing reads all of them.
+    pub(crate) const fn has_sorted_log(&self) -> bool {
+        self.format > 1
+    }
+}
+
 /// `gap/<timeline>/<first>-<last>.json`: records that are missing in the archive, and a node continued it nevertheless.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -290,6 +297,35 @@ pub struct BaseDoc {
     pub tool: String,
     /// Creation time in microseconds since the Unix epoch.
     pub created_us: u64,
+}
+
+/// A [`BaseDoc`] without its list of tables. The lists of a year would fill the memory of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BaseSummary {
+    /// Name of the base backup.
+    pub id: Ulid,
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The timeline it was taken on.
+    pub timeline: TimelineId,
+    /// The position of the checkpoint.
+    pub at: PositionDoc,
+    /// Size of tables and manifest in bytes.
+    pub bytes: u64,
+    /// Number of tables.
+    pub tables: u64,
+    /// The node that created it.
+    pub node: u64,
+    /// Creation time in microseconds since the Unix epoch.
+    pub created_us: u64,
+}
+
+impl From<&BaseDoc> for BaseSummary {
+    fn from(doc: &BaseDoc) -> Self {
+        let BaseDoc { id, cluster, timeline, at, node, created_us, .. } = *doc;
+        let bytes = doc.tables.iter().map(|t| t.bytes).fold(doc.manifest.bytes, u64::saturating_add);
+        Self { id, cluster, timeline, at, bytes, tables: doc.tables.len() as u64, node, created_us }
+    }
 }
 
 /// `point/<name>.json`: a restore point, which is a base backup that stays until this document is deleted.

@@ -26,7 +26,7 @@ const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap 
 const MISCONFIGURED: [(&[&str], &str); 12] = [
     (
         &["Encountered object with invalid path"],
-        "another program has left that object, and it blocks restores; delete it with the tools of the store",
+        "another program has left that object, and it can block restores; delete it with the tools of the store",
     ),
     (&[MALFORMED], "correct it, and start the program again"),
     (

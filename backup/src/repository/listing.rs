@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore};
@@ -23,6 +23,8 @@ use crate::names::{Listing, ObjectName, UnknownNames, WalName, hex_bytes};
 pub(crate) const LIST_MAX: usize = 8_000_000;
 /// Number of names that stores return at once.
 pub(crate) const LIST_PAGE: usize = 1_000;
+/// Number of names in each part of a listing that has no limit.
+const PART: usize = 100 * LIST_PAGE;
 /// Time for each name of a listing. Most names come together with others.
 const NAME_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -45,7 +47,21 @@ impl Access {
     /// # Errors
     /// An error of the store; `Damaged` if there are too many objects.
     pub async fn list(&self, what: Listing) -> Result<(Vec<Listed>, UnknownNames)> {
-        self.list_until(what, None, self.lists_in_order, |_| Some(true), |_| false).await
+        self.list_until(what, None, |_| Some(true), |_| false).await
+    }
+
+    /// As [`Access::list`], for any number of objects. Each part has later names than the one before.
+    pub(crate) fn list_in_parts(&self, what: Listing) -> BoxStream<'_, Result<(Vec<Listed>, UnknownNames)>> {
+        // The state is the name after which the next part begins, or `None` after the last part.
+        let next = move |after: Option<Option<ObjectName>>| async move {
+            let Some(after) = after else { return Ok(None) };
+            let (mut found, unknown) =
+                self.list_unsorted(what, after, |_| Some(true), |found| found.len() >= PART).await?;
+            let rest = found.get(PART - 1).map(|last| Some(last.name));
+            found.sort_unstable();
+            Ok(Some(((found, unknown), rest)))
+        };
+        stream::try_unfold(Some(None), next).boxed()
     }
 
     /// Returns the number of names in all listings so far, to show progress.
@@ -56,7 +72,7 @@ impl Access {
 
     /// Lists the objects of a group whose names sort after `after`.
     pub(crate) async fn list_after(&self, what: Listing, after: ObjectName) -> Result<Vec<Listed>> {
-        Ok(self.list_until(what, Some(after), self.lists_in_order, |_| Some(true), |_| false).await?.0)
+        Ok(self.list_until(what, Some(after), |_| Some(true), |_| false).await?.0)
     }
 
     /// Lists the epochs of a timeline from this one on.
@@ -81,11 +97,11 @@ impl Access {
         max: usize,
         select: impl Fn(&Listed) -> Option<bool>,
     ) -> Result<Vec<Listed>> {
-        Ok(self.list_until(what, None, self.lists_in_order, select, |found| found.len() >= max).await?.0)
+        Ok(self.list_until(what, None, select, |found| found.len() >= max).await?.0)
     }
 
     /// Lists the log objects of an epoch that contain `from` or later records. Ends early when `is_enough` returns true
-    /// for the objects found so far, unless the store lists them in any order. Also returns the names that are unknown.
+    /// for the objects found so far, if the store lists the epoch's objects in order. Also returns the names that are unknown.
     ///
     /// # Errors
     /// As [`Access::list`].
@@ -95,43 +111,42 @@ impl Access {
         from: Lsn,
         is_enough: impl Fn(&[Listed]) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
-        let in_order = self.lists_log_in_order(epoch);
-        self.list_log_until(epoch, from, |found| in_order && is_enough(found)).await
+        self.list_log_until(epoch, from, |found| epoch.has_sorted_log() && is_enough(found)).await
     }
 
-    /// Lists the log objects of an epoch that contain `from` or later records, but only the `max` objects with the lowest
-    /// last records. `max` is a multiple of 1,000. If the store lists them in any order, this reads the whole listing, but
+    /// Lists the log objects of an epoch from the first of `records` on, but only the `max` objects with the lowest
+    /// last records. It may end a page after the last of `records`.
+    ///
+    /// `max` is a multiple of 1,000. Without a sorted log, this reads the whole listing, but
     /// never keeps more than twice as many names.
     ///
     /// # Errors
     /// An error of the store.
-    pub(crate) async fn list_first_log(&self, epoch: &EpochDoc, from: Lsn, max: usize) -> Result<Vec<Listed>> {
-        let in_order = self.lists_log_in_order(epoch);
+    pub(crate) async fn list_first_log(
+        &self,
+        epoch: &EpochDoc,
+        records: RangeInclusive<Lsn>,
+        max: usize,
+    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        let (in_order, (from, to)) = (epoch.has_sorted_log(), records.into_inner());
+        let is_past = |listed: &Listed| matches!(listed.name, ObjectName::Wal(name) if name.last >= to);
         let is_enough = |found: &mut Vec<Listed>| {
             if !in_order && found.len() >= 2 * max {
                 keep_first(found, max);
             }
-            in_order && found.len() >= max
+            in_order && (found.len() >= max || found.iter().nth_back(LIST_PAGE - 1).is_some_and(is_past))
         };
-        let (mut found, _) = self.list_log_until(epoch, from, is_enough).await?;
+        let (mut found, unknown) = self.list_log_until(epoch, from, is_enough).await?;
         keep_first(&mut found, max);
         found.sort_unstable();
-        Ok(found)
+        Ok((found, unknown))
     }
 
     /// Lists the log objects of an epoch that contain `from` or later records, and those of all later epochs, with one request.
-    /// Returns at most [`LIST_PAGE`] of them, and the names that are unknown. The epoch must be listed in order.
+    /// Returns at most [`LIST_PAGE`] of them, and the names that are unknown. The epoch must have a sorted log.
     pub(crate) async fn list_log_onward(&self, epoch: &EpochDoc, from: Lsn) -> Result<(Vec<Listed>, UnknownNames)> {
         let before = WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev());
-        self.list_until(Listing::Log(epoch.timeline), Some(ObjectName::Wal(before)), true, |_| Some(true), |_| true)
-            .await
-    }
-
-    /// Whether the log objects of an epoch are listed in order of their last records. Otherwise, every listing reads all
-    /// names. Local directories are not listed in order, and the names of the first release do not start with the last
-    /// record.
-    pub(crate) const fn lists_log_in_order(&self, epoch: &EpochDoc) -> bool {
-        self.lists_in_order && epoch.format > 1
+        self.list_until(Listing::Log(epoch.timeline), Some(ObjectName::Wal(before)), |_| Some(true), |_| true).await
     }
 
     async fn list_log_until(
@@ -149,7 +164,7 @@ impl Access {
     ///
     /// A listing is not atomic. That of a directory can miss a new object, and still contain the next one. But objects are created in
     /// order, so those in a gap exist when the second listing begins. Later ones are left out, because they could have new gaps.
-    pub(crate) async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<Listed>) -> Result<()> {
+    async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<Listed>) -> Result<()> {
         if let Some(gaps) = span_of_gaps(found, epoch.epoch, from.max(epoch.start_lsn)) {
             found.extend(self.list_log_once(epoch, gaps, |_| false).await?.0);
             found.sort_unstable();
@@ -165,21 +180,35 @@ impl Access {
         is_enough: impl Fn(&mut Vec<Listed>) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
         let (from, to) = records.into_inner();
-        let in_order = self.lists_log_in_order(epoch);
+        let in_order = epoch.has_sorted_log();
         let before =
             in_order.then(|| ObjectName::Wal(WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev())));
         let select = |listed: &Listed| match listed.name {
-            ObjectName::Wal(name) => (name.first <= to).then_some(name.last >= from),
+            ObjectName::Wal(name) if name.first > to && in_order => None,
+            ObjectName::Wal(name) => Some(name.first <= to && name.last >= from),
             _ => Some(false),
         };
-        self.list_until(Listing::Wal(epoch.timeline, epoch.epoch), before, in_order, select, is_enough).await
+        self.list_until(Listing::Wal(epoch.timeline, epoch.epoch), before, select, is_enough).await
     }
 
     async fn list_until(
         &self,
         what: Listing,
         after: Option<ObjectName>,
-        in_order: bool,
+        select: impl Fn(&Listed) -> Option<bool>,
+        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
+    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        let (mut found, unknown) = self.list_unsorted(what, after, select, is_enough).await?;
+        // Log objects compare by their first records, which their names have last.
+        found.sort_unstable();
+        Ok((found, unknown))
+    }
+
+    /// Returns the objects in the order of the store.
+    async fn list_unsorted(
+        &self,
+        what: Listing,
+        after: Option<ObjectName>,
         select: impl Fn(&Listed) -> Option<bool>,
         is_enough: impl Fn(&mut Vec<Listed>) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
@@ -201,8 +230,8 @@ impl Access {
                     match select(&listed) {
                         Some(true) if found.len() < LIST_MAX => found.push(listed),
                         Some(true) => return Ok(None),
-                        None if in_order => break,
-                        Some(false) | None => continue,
+                        Some(false) => continue,
+                        None => break,
                     }
                     if found.len() % LIST_PAGE == 0 && is_enough(&mut found) {
                         break;
@@ -211,10 +240,7 @@ impl Access {
                 Ok(Some((found, unknown)))
             })
             .await?;
-        let (mut found, unknown) = listed.ok_or_else(|| Error::damaged(&prefix, "it contains too many objects"))?;
-        // Local directories are not listed in order.
-        found.sort_unstable();
-        Ok((found, unknown))
+        listed.ok_or_else(|| Error::damaged(&prefix, "it contains too many objects"))
     }
 
     /// Starts a listing. Some stores include the name after which it starts, such as SeaweedFS in a bucket with versions.
@@ -336,7 +362,6 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use object_store::{ObjectStoreExt, PutPayload};
 
     use super::super::access::RetryPolicy;
     use super::*;
@@ -346,7 +371,7 @@ mod tests {
     async fn the_timeout_of_a_listing_applies_to_each_name() {
         let store = FaultStore::new(1);
         let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
-        let access = Access::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, true);
+        let access = Access::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, None);
         for epoch in 0..100 {
             let name = ObjectName::Epoch(TimelineId(1), Epoch(epoch));
             access.create(&name, Bytes::from_static(b"an epoch")).await.unwrap();
@@ -359,17 +384,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_is_listed_from_its_first_records_on_with_little_memory() {
-        let dir = tempfile::tempdir().unwrap();
-        let name = |n| WalName::new(TimelineId(1), Epoch(1), Lsn(n), Lsn(n));
-        let store = Arc::new(object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap());
-        // Some file systems list files in the order of their creation. So that order must not be that of the names.
-        for n in (1..=3000).map(|n| n * 7 % 3001) {
-            store.put(&Path::from(name(n).to_string()), PutPayload::new()).await.unwrap();
+    async fn a_log_that_is_not_sorted_is_listed_from_its_first_records_on() {
+        let access = Access::new(FaultStore::new(1), "memory://test".into(), RetryPolicy::default(), None);
+        let name = |n| ObjectName::Wal(WalName::new(TimelineId(1), Epoch(1), Lsn(n), Lsn(n)));
+        for n in 1..=3000 {
+            access.create(&name(n), Bytes::new()).await.unwrap();
         }
-        let access = Access::new(store, "file://test".into(), RetryPolicy::default(), false);
-        let found = access.list_first_log(&epoch_doc(TimelineId(1), 1, 1), Lsn(101), 1000).await.unwrap();
-        let expected: Vec<_> = (101..=1100).map(|n| ObjectName::Wal(name(n))).collect();
-        assert_eq!(found.iter().map(|l| l.name).collect::<Vec<_>>(), expected);
+        let epoch = EpochDoc { format: 1, ..epoch_doc(TimelineId(1), 1, 1) };
+        let (found, _) = access.list_first_log(&epoch, Lsn(101)..=Lsn::MAX, 1000).await.unwrap();
+        assert_eq!(found.iter().map(|l| l.name).collect::<Vec<_>>(), (101..=1100).map(name).collect::<Vec<_>>());
     }
 }

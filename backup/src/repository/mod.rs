@@ -318,16 +318,13 @@ impl Repository {
             self.directory(dir.clone(), write).await?;
         }
         let make = || async {
-            let (store, lists_in_order) = match &self.inner.location {
-                Location::Store(store) => (Arc::clone(store), true),
-                Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
+            let (store, directory) = match &self.inner.location {
+                Location::Store(store) => (Arc::clone(store), None),
+                Location::Directory(dir) => (self.directory(dir.clone(), write).await?, Some(dir.as_path().into())),
             };
-            let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
+            let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
             access.env = Arc::new(self.inner.env.clone());
             access.patience.clone_from(&self.inner.patience);
-            if let Location::Directory(dir) = &self.inner.location {
-                access.directory = Some(dir.as_path().into());
-            }
             if let Some(past) = &self.inner.past {
                 access = access.with_past(past.clone());
                 Box::pin(self.check_versioning(&access)).await?;

@@ -121,7 +121,7 @@ async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]
     if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
         return Err(unfit(access, first, "a listing does not start after the requested name"));
     }
-    if access.lists_in_order && !listed.is_sorted() {
+    if !listed.is_sorted() {
         return Err(unfit(access, first, "listings are not in the order of the names"));
     }
     Ok(())

@@ -35,6 +35,8 @@ pub const HEADER_BYTES: usize = 192;
 pub const RAW_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of an object: incompressible records and the overhead of zstd.
 pub const OBJECT_BYTES_MAX: usize = RAW_BYTES_MAX + RAW_BYTES_MAX / 128 + HEADER_BYTES + 1024;
+/// Maximum number of records in an object.
+pub(crate) const RECORDS_MAX: u64 = (RAW_BYTES_MAX / mainstay_engine::record::HEADER_BYTES) as u64;
 const MAGIC: [u8; 8] = *b"MSTYWAL\0";
 const FORMAT: u32 = 1;
 const CODEC_ZSTD: u32 = 1;

@@ -14,10 +14,11 @@ use futures::stream::BoxStream;
 use mainstay_engine::{ClusterId, Lsn, TimelineId};
 use tokio::time::Instant;
 
+use crate::catalog::end::archived_lsn_with;
 use crate::catalog::latest::check_ended;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::timeline::read_listed_timeline;
-use crate::catalog::{Catalog, Piece, TimelineArchive, wal_object};
+use crate::catalog::{Catalog, NAMES_AHEAD, Piece, TimelineArchive, apart, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
 use crate::repository::Repository;
@@ -128,7 +129,7 @@ impl ArchiveTail {
         self.listed_at
     }
 
-    /// The last record of the last listing that had new ones, or zero.
+    /// The last record that the archive had at the last listing with new ones, or zero.
     #[must_use]
     pub const fn listed_end(&self) -> Lsn {
         self.listed_end
@@ -177,7 +178,7 @@ impl ArchiveTail {
             None => self.list_all(after.next()).await?,
         };
         let Some(last) = pieces.last() else { return Ok(None) };
-        self.listed_end = last.to;
+        self.listed_end = if is_all { last.to } else { last.to.max(self.listed_end) };
         self.has_last = true;
         let access = self.repository.access().await?;
         self.repository.check_format(&access).await?;
@@ -188,10 +189,10 @@ impl ArchiveTail {
     async fn poll(&mut self, after: Lsn) -> Result<Option<Found>> {
         let next = after.next();
         let Some(epoch) = self.newest.as_ref().filter(|epoch| epoch.start_lsn <= next) else { return Ok(None) };
-        let access = self.repository.access().await?;
-        if !access.lists_log_in_order(epoch) {
+        if !epoch.has_sorted_log() {
             return Ok(None);
         }
+        let access = self.repository.access().await?;
         // The listing includes the object with the last record, because an empty one also results if the repository is gone.
         let (listed, unknown) = access.list_log_onward(epoch, after).await?;
         let has_lost_last = std::mem::replace(&mut self.has_last, !listed.is_empty()) && listed.is_empty();
@@ -202,16 +203,20 @@ impl ArchiveTail {
         if objects.is_empty() {
             return Ok(Some((Vec::new(), true)));
         }
-        let archive = TimelineArchive { objects, ..self.load_epochs().await? };
+        let archive = TimelineArchive { objects, ..self.load_epochs(next).await? };
         let (pieces, missing) = archive.cover(self.timeline, next, Lsn::MAX);
         Ok((missing.is_empty() && !pieces.is_empty()).then_some((pieces, true)))
     }
 
-    /// Lists the log of each epoch from `next` on.
+    /// Lists the log of each epoch from `next` on. A standby that is far behind gets a part of it.
     async fn list_all(&mut self, next: Lsn) -> Result<Found> {
-        let mut archive = self.load_epochs().await?;
-        archive.list(&self.repository.access().await?, self.timeline, next, Lsn::MAX).await?;
-        let (mut pieces, missing) = archive.cover(self.timeline, next, Lsn::MAX);
+        let (mut archive, access) = (self.load_epochs(next).await?, self.repository.access().await?);
+        let listed = archive.list_ahead(&access, self.timeline, next..=Lsn::MAX, NAMES_AHEAD).await?;
+        if listed < Lsn::MAX {
+            let end = archived_lsn_with(&self.repository, self.cluster, self.timeline, Lsn::ZERO, &self.documents);
+            self.listed_end = apart(end.await)?.ok().flatten().unwrap_or(listed);
+        }
+        let (mut pieces, missing) = archive.cover(self.timeline, next, listed);
         if let Some(gap) = missing.first() {
             pieces.retain(|p| p.to < gap.first);
         }
@@ -227,13 +232,13 @@ impl ArchiveTail {
                 });
             }
         }
-        Ok((pieces, is_all))
+        Ok((pieces, is_all && listed == Lsn::MAX))
     }
 
-    async fn load_epochs(&mut self) -> Result<TimelineArchive> {
+    async fn load_epochs(&mut self, from: Lsn) -> Result<TimelineArchive> {
         self.repository.verify_owner(Some(self.cluster)).await?;
         let access = self.repository.access().await?;
-        let archive = TimelineArchive::load_with(&access, self.cluster, self.timeline, &self.documents).await?;
+        let archive = TimelineArchive::load(&access, self.cluster, self.timeline, from, &self.documents).await?;
         self.newest = archive.epochs.values().next_back().cloned();
         Ok(archive)
     }

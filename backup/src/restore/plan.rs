@@ -9,7 +9,8 @@
 //! | `locate` | which record of one history an LSN or a time stands for |
 //! | `before`, `change`, `removals` | which write has last changed a key, or removed several under a prefix |
 //! | `planner` | which objects lead to that record |
-//! | `latest` | the latest state, from a part of the catalog |
+//! | `recent` | how much of the catalog a plan needs |
+//! | `latest` | whether the latest history continues a replayed or a local one |
 //! | `past` | whether a repository as of an earlier time has its whole log |
 //! | `clock` | whether the time of the cluster was right there |
 
@@ -22,6 +23,7 @@ mod latest;
 mod locate;
 mod past;
 mod planner;
+mod recent;
 mod removals;
 mod target;
 
@@ -38,9 +40,11 @@ use crate::error::{Error, Result};
 use crate::plural::counted;
 use crate::repository::Repository;
 use crate::repository::documents::{BaseDoc, TableRef};
+use crate::repository::remembered::Remembered;
 use crate::repository::spelling::{number, text, text_option};
 use crate::window::utc;
 use planner::{Landing, Planner};
+use recent::Query;
 
 pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
 pub use estimate::Estimate;
@@ -273,7 +277,7 @@ pub fn plan_keys<'a>(
     timeline: Option<TimelineId>,
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
-    Box::pin(async move { Planner::new(repository).await?.plan_around_damage(target, timeline, prefix).await })
+    Box::pin(async move { Ok(Query { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
 }
 
 /// As [`plan_keys`], for an operator. The plan also says if the versions in a bucket show that objects were deleted.
@@ -287,30 +291,10 @@ pub fn plan_with_versions<'a>(
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
-        let mut planner = Planner::new(repository).await?;
-        let mut plan = planner.plan_around_damage(target, timeline, prefix).await?;
+        let (mut plan, planner) = Query { target, timeline, prefix, earlier: None }.answer(repository).await?;
         Box::pin(planner.ask_versions(&mut plan, timeline.is_some() || target != Target::Latest)).await;
         Ok(plan)
     })
-}
-
-impl Planner {
-    async fn plan_around_damage(
-        &mut self,
-        target: Target<'_>,
-        timeline: Option<TimelineId>,
-        prefix: Option<&str>,
-    ) -> Result<RestorePlan> {
-        self.prefix = prefix.map(str::to_owned);
-        let planned = loop {
-            match Box::pin(self.plan(target, timeline)).await {
-                Err(e) if self.avoid(&e) => {}
-                planned => break planned,
-            }
-        };
-        self.repository.check_format(&self.access).await?;
-        planned
-    }
 }
 
 impl RestorePlan {
@@ -330,7 +314,7 @@ impl RestorePlan {
             return Err(error);
         }
         earlier.push(error);
-        let mut planner = Planner::new(repository).await?;
+        let mut planner = Planner::new(repository, &Remembered::default()).await?;
         for error in earlier {
             planner.avoid(error);
         }

@@ -96,7 +96,7 @@ impl<'a> Duties<'a> {
     async fn find_inherited(&self) {
         let Source { repository, writer, store, .. } = &self.owner.source;
         let _ = self.owner.archived.reached(Lsn(1)).await;
-        // The plan reads all timelines, and the base backup of a small database is done sooner.
+        // The base backup of a small database is done sooner than the plan.
         if self.owner.is_new_database() {
             sleep(CHECK_INTERVAL).await;
         }
@@ -151,8 +151,14 @@ impl<'a> Duties<'a> {
 
     async fn find_newer(&self) -> Option<()> {
         let (Source { repository, writer, .. }, known) = (&self.owner.source, self.newest()?);
-        let found =
-            newest_bases(&repository.access().await.ok()?, writer.timeline, Some(BaseRef::from(&known))).await.ok()?;
+        let found = newest_bases(
+            &repository.access().await.ok()?,
+            writer.cluster,
+            writer.timeline,
+            Some(BaseRef::from(&known)),
+        )
+        .await
+        .ok()?;
         // One of an earlier epoch may come from a fenced copy of the directory.
         let newer = found
             .iter()

@@ -21,6 +21,7 @@ use crate::catalog::end::archived_lsn;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, find_record};
+use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::Step;
 
@@ -109,18 +110,18 @@ impl Source {
 
     /// Returns the time of this cluster from which its successor has accepted writes, or 0 if that is not known.
     async fn takeover_us(&self, stop: &CancellationToken) -> Result<u64> {
-        let end = Instant::now() + RECORD_TIMEOUT;
+        let (end, documents) = (Instant::now() + RECORD_TIMEOUT, Remembered::default());
         loop {
-            match self.find_takeover_us().await? {
+            match self.find_takeover_us(&documents).await? {
                 None if Instant::now() < end && !stop.is_cancelled() => sleep(RECORD_PAUSE).await,
                 found => return Ok(found.unwrap_or(0)),
             }
         }
     }
 
-    async fn find_takeover_us(&self) -> Result<Option<u64>> {
+    async fn find_takeover_us(&self, documents: &Remembered) -> Result<Option<u64>> {
         let (catalog, (records, _)) =
-            tokio::try_join!(Catalog::salvage(&self.repository), self.repository.recoveries())?;
+            tokio::try_join!(Catalog::salvage(&self.repository, documents), self.repository.recoveries())?;
         let next = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline).nth(1);
         let Some(doc) = next.and_then(|next| catalog.timelines.get(&next)) else { return Ok(None) };
         // It may have served on a timeline before that one, without ever reaching the repository.

@@ -1,6 +1,7 @@
 //! Tests of transfers to and from a store that is 30 ms away, and whose connections carry 20 MB/s each. Time is paused, so
 //! only the network takes any.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -158,6 +159,40 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_listing_in_parts_finds_the_same_log_as_a_whole_one() {
+    let seed = Env::real().rng.next_u64();
+    println!("seed {seed}");
+    let (rng, store) = (SeededRng::new(seed), FarStore::default());
+    // Each epoch has uploaded some objects after the start of the next one.
+    let starts = [1, 1000 + rng.below(3000), 4000 + rng.below(50), 5000, 9000];
+    let (merged, lost) = (1 + rng.below(8500), 1 + rng.below(8999));
+    for (epoch, pair) in (1..).zip(starts.windows(2)) {
+        let large = (pair[0]..pair[1]).contains(&merged).then_some((merged, merged + 499));
+        for (first, last) in (pair[0]..pair[1] + 20).filter(|lsn| *lsn != lost).map(|lsn| (lsn, lsn)).chain(large) {
+            let name = ObjectName::Wal(WalName::new(T1, Epoch(epoch), Lsn(first), Lsn(last)));
+            store.objects.put(&name.path(), vec![0; 300].into()).await.unwrap();
+        }
+    }
+    let epochs = (1..5).zip(starts).map(|(epoch, start)| (Epoch(epoch), epoch_doc(T1, epoch, start))).collect();
+    let (empty, access) = (TimelineArchive { epochs, ..<_>::default() }, store.repository().access().await.unwrap());
+    let records = |(pieces, missing): (Vec<Piece>, Vec<crate::window::Missing>)| {
+        let found =
+            pieces.into_iter().flat_map(|piece| (piece.from.0..=piece.to.0).map(move |lsn| (lsn, Some(piece.name))));
+        found.chain(missing.into_iter().flat_map(|gap| (gap.first.0..=gap.last.0).map(|lsn| (lsn, None))))
+    };
+    let (mut found, mut listed) = (BTreeMap::new(), Lsn::ZERO);
+    while listed < Lsn::MAX {
+        let (mut part, from) = (empty.clone(), listed.next());
+        listed = part.list_ahead(&access, T1, from..=Lsn::MAX, 1000).await.unwrap();
+        assert!(listed >= from && part.objects.len() < 5000, "{from}: {} objects", part.objects.len());
+        found.extend(records(part.cover(T1, from, listed)));
+    }
+    let mut whole = empty;
+    whole.list(&access, T1, Lsn(1), Lsn::MAX).await.unwrap();
+    assert!(found == records(whole.cover(T1, Lsn(1), Lsn::MAX)).collect());
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_large_table_and_many_small_ones_travel_at_100_mb_a_second() {
     for (count, bytes) in [(1, 120 << 20), (200, 300_000)] {
         let store = FarStore::default();
@@ -211,7 +246,7 @@ async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
     assert!(megabytes_per_second(header.raw_bytes, start) > 75.0, "{header:?} took {:?}", start.elapsed());
 
     let access = repository.access().await.unwrap();
-    let mut archive = TimelineArchive::load(&access, WRITER.cluster, T1).await.unwrap();
+    let mut archive = TimelineArchive::load(&access, WRITER.cluster, T1, Lsn(1), &Default::default()).await.unwrap();
     archive.list(&access, T1, Lsn(1), Lsn::MAX).await.unwrap();
     let start = Instant::now();
     let objects = fetch_ahead(access, archive.cover(T1, Lsn(1), Lsn::MAX).0);

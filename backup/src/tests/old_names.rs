@@ -101,7 +101,10 @@ async fn an_object_with_an_unknown_name_is_reported() {
     let p = plan(&repository(&store), Target::Latest, None).await.unwrap();
     assert!(p.to_string().contains(&unknown), "{p}");
 
-    let mut archive = TimelineArchive::load(&repository(&store).access().await.unwrap(), CLUSTER, T1).await.unwrap();
+    let mut archive =
+        TimelineArchive::load(&repository(&store).access().await.unwrap(), CLUSTER, T1, Lsn(1), &Default::default())
+            .await
+            .unwrap();
     archive.list(&repository(&store).access().await.unwrap(), T1, Lsn(1), Lsn::MAX).await.unwrap();
     let mut tail = ArchiveTail::new(repository(&store), CLUSTER, T1);
     let stopped = tail.next(archive.last().unwrap().to).await.unwrap_err();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use mainstay_engine::clock::{Clock, SimClock};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::Identity;
@@ -11,6 +12,7 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Position, TimelineId};
 
 use super::refusing::{Call, DENIED, LOCKED, Refusing, SLOW_DOWN};
+use crate::catalog::base::read_whole;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
@@ -139,7 +141,9 @@ impl World {
             assert!(*range_of(&object).end() >= oldest.lsn.0, "{what}: {object} is old");
         }
         let catalog = crate::Catalog::load(&self.repository).await.unwrap();
-        let needed: Vec<_> = catalog.bases.iter().flat_map(|b| &b.tables).map(|t| t.blake3).collect();
+        let access = self.repository.access().await.unwrap();
+        let docs: Vec<_> = read_whole(&access, catalog.bases).try_collect().await.unwrap();
+        let needed: Vec<_> = docs.iter().flat_map(|b| &b.tables).map(|t| t.blake3).collect();
         for table in names(&self.store, "sst").await {
             assert!(needed.iter().any(|n| ObjectName::Table(*n).to_string() == table), "{what}: no one needs {table}");
         }
@@ -253,7 +257,8 @@ async fn a_backup_beside_a_prune_never_lacks_a_table() {
         // The next backup contains all tables of the oldest one, which the prune deletes.
         let oldest = world.bases.remove(0);
         let catalog = crate::Catalog::load(&world.repository).await.unwrap();
-        let doc = catalog.bases.iter().find(|b| b.id == oldest.id).unwrap();
+        let base = catalog.bases.iter().find(|b| b.id == oldest.id).unwrap();
+        let doc = base.read_whole(&world.repository.access().await.unwrap()).await.unwrap();
         let tables: Vec<_> = doc.tables.iter().map(|t| (t.id.0, t.id.0.to_le_bytes().to_vec())).collect();
         let dir = tempfile::tempdir().unwrap();
         let source = opaque_checkpoint(dir.path(), world.position(), &tables);

@@ -91,8 +91,8 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
 #[tokio::test]
 async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_upload() {
     const S: u64 = 1_000_000;
-    // The longer log is merged, and is read in groups of a quarter of the RPO.
-    for (seconds, merged, late_until) in [(100, 0, 72), (600, 1, 74)] {
+    // The longer log is merged, and its later part is read in groups of a quarter of the RPO.
+    for (seconds, merged, down, unproved) in [(100, 0, 50..70, (49, 72)), (600, 1, 450..470, (449, 474))] {
         let store = FaultStore::new(1);
         let repository = repository_with(&store, Env { clock: SimClock::new(CommitTs(S)), ..Env::real() });
         let log = (0..seconds).fold(History::new().epoch(1, 1), |log, _| log.pause(Duration::from_secs(1)).epoch(1, 1));
@@ -100,7 +100,7 @@ async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_uplo
         let mut archiving = archiver(&store, &MemoryLog::new(&log), WRITER, Lsn::ZERO, options(1));
         for lsn in 1..=log.end().lsn.0 {
             // The store dates an object one second after this time. It is down for 20 s.
-            store.set_time(Duration::from_secs(if (50..70).contains(&lsn) { 70 } else { lsn }));
+            store.set_time(Duration::from_secs(if down.contains(&lsn) { down.end } else { lsn }));
             archiving.committed.raise(Lsn(lsn));
             drain(&mut archiving.archiver).await.unwrap();
         }
@@ -115,6 +115,6 @@ async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_uplo
         assert!(proved.exposure.iter().all(|interval| interval.is_upper_bound && interval.worst_ms <= Some(10_000)));
         proved.extend(known);
         let gaps: Vec<_> = proved.gaps(0, u64::MAX)[0].iter().map(|(from, to)| (from / S, to / S)).collect();
-        assert_eq!(gaps, [(49, late_until), (seconds + 1, u64::MAX / S)]);
+        assert_eq!(gaps, [unproved, (seconds + 1, u64::MAX / S)]);
     }
 }

@@ -60,7 +60,7 @@ async fn a_restore_asks_if_an_older_timeline_was_still_written() {
         let p = plan(&repository, Target::Latest, Some(timeline)).await.unwrap();
         assert_eq!((p.timeline, p.landing_lsn), (timeline, Lsn(last)));
     }
-    assert_eq!(coverage_of(&repository, Some(T1), CommitTs(0)).await.unwrap().bases.len(), 1);
+    assert_eq!(coverage_of(&repository, Some(T1), CommitTs(0), &Default::default()).await.unwrap().bases.len(), 1);
 
     // A cluster that was restored from production after both had ended continues it.
     store.advance(MINUTE);

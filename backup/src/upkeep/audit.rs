@@ -16,11 +16,12 @@ use mainstay_engine::{CommitTs, Lsn, Position};
 use mainstay_tasks::blocking;
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::end::up_to_newest_of;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::owners::BaseRef;
 use crate::catalog::timeline::{ensure_epoch, record_gap};
-use crate::catalog::{Catalog, PARALLEL_READS, Piece};
+use crate::catalog::{Catalog, PARALLEL_READS, Piece, apart};
 use crate::error::{Error, Result};
 use crate::evidence::speed::Size;
 use crate::names::ObjectName;
@@ -28,6 +29,7 @@ use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
 use crate::repository::access::{Access, Found};
 use crate::repository::documents::BaseDoc;
+use crate::repository::remembered::Remembered;
 use crate::repository::table_copy::read_content;
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::object::read_object;
@@ -164,13 +166,20 @@ impl Auditor {
         let access = self.repository.access().await?;
         let mut catalog = match self.since {
             Some(base) => Catalog::load_since(&self.repository, timeline, base).await?,
-            None => Catalog::load(&self.repository).await?,
+            None => {
+                let is_last = up_to_newest_of(&access, self.writer.cluster, timeline).await?;
+                Catalog::load_back_to(&self.repository, &Remembered::default(), &is_last).await?
+            }
         };
         if let Some(newest) = catalog.archive(timeline).epochs.keys().next_back() {
             self.writer.check_epoch(*newest)?;
         }
         let base = bases(&catalog, &history(&catalog, timeline)?).pop().filter(|base| base.timeline == timeline);
-        let Some(base) = base.filter(|base| base.at.lsn >= self.base_lsn) else {
+        let base = match base.filter(|base| base.at.lsn >= self.base_lsn) {
+            Some(base) => apart(base.read_whole(&access).await)?.ok(),
+            None => None,
+        };
+        let Some(base) = base else {
             let what = "the document of the newest base backup is missing or cannot be read";
             return Ok((self.base_lsn > Lsn::ZERO).then(|| Damage::of_base(what.to_owned())));
         };

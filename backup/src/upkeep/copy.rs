@@ -6,6 +6,7 @@
 //! The source is only read. Not even a pin delays its prunes: a copy that falls behind one gets a gap.
 
 mod bases;
+mod catalogs;
 mod log;
 mod reports;
 
@@ -19,17 +20,17 @@ use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::catalog::end::{archive_end, archived_lsn};
-use crate::catalog::history::{bases, history};
+use crate::catalog::end::{Tail, archived_lsn};
 use crate::catalog::inference::{Beginning, rank};
 use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::timeline::record_gap;
-use crate::catalog::{Catalog, apart};
+use crate::catalog::{Catalog, TimelineArchive, apart};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, TimelineDoc};
+use crate::repository::documents::{BaseSummary, TimelineDoc};
+use crate::repository::listing::LIST_PAGE;
 use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document, new_ulid};
@@ -37,6 +38,7 @@ use crate::restore::plan::{Target, check_whole, plan};
 use crate::upkeep::audit::Auditor;
 use crate::upkeep::verify::AcceptedGap;
 use crate::window::Missing;
+use catalogs::{bases_of, load_copy, load_source};
 
 /// What to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,19 +133,13 @@ pub struct Copier {
     /// What the caller has asked for.
     scope: Scope,
     progress: CopyProgress,
+    /// Those of the source.
     documents: Remembered,
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
     known: BTreeSet<TimelineId>,
     known_at: Mutex<Duration>,
     /// The objects of the last hour of the history of the objectives in the copy, once that was listed.
     newest_history: Mutex<Option<Vec<ObjectName>>>,
-}
-
-/// The base backups of a timeline itself, oldest first.
-fn bases_of(catalog: &Catalog, timeline: TimelineId) -> Result<Vec<BaseDoc>> {
-    let mut all = bases(catalog, &history(catalog, timeline)?);
-    all.retain(|base| base.timeline == timeline);
-    Ok(all)
 }
 
 impl Copier {
@@ -160,28 +156,34 @@ impl Copier {
         progress: CopyProgress,
     ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
-            let catalog = Catalog::load(from).await?;
+            let documents = Remembered::default();
+            let catalog = match timeline {
+                // An earlier state must have all that leads to the end of its log.
+                _ if from.as_of().is_some() => Catalog::load_with(from, &documents).await?,
+                Some(timeline) => load_source(from, &documents, timeline, Lsn::MAX).await?,
+                None => Catalog::load_back_to(from, &documents, &|_| true).await?,
+            };
             let source = from.access().await?;
             let chosen = choose_timeline(&source, &catalog, timeline).await?;
             check_whole(from, &catalog, timeline).await?;
             let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
-            if is_inside(from, to) || is_inside(to, from) {
-                return Err(Error::NoCopy {
-                    url: to.url().to_owned(),
-                    what: "one repository is inside the other".to_owned(),
-                });
-            }
-            // `check_distinct` would not see a new object in an earlier state.
-            if from.as_of().is_some() && rest_of(from, to).is_some_and(|rest| rest.len() <= 1) {
-                return Err(Error::NoCopy { url: to.url().to_owned(), what: ITSELF.to_owned() });
-            }
+            check_places(from, to)?;
             to.prepare_for(catalog.repo.cluster).await?;
             let target = to.access().await?;
             check_distinct(from, to).await?;
             let known_at = Mutex::new(to.env().clock.monotonic());
-            let copy = Catalog::load(to).await?;
-            let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
-            let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
+            let (copy, last) = load_copy(to).await?;
+            let catalog = match last {
+                _ if catalog.unread.is_none() => catalog,
+                Some(last) => load_source(from, &documents, chosen, last.at.lsn).await?,
+                None if scope == Scope::Latest || scope == Scope::Continue && copy.bases.is_empty() => {
+                    load_source(from, &documents, chosen, Lsn::MAX).await?
+                }
+                None => Catalog::load_with(from, &documents).await?,
+            };
+            let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied();
+            let known = known.chain(catalog.unread_timelines()).collect();
+            let (from, to) = (from.clone(), to.clone());
             let newest_history = Mutex::default();
             let this = Self {
                 from,
@@ -276,7 +278,7 @@ impl Copier {
     /// As [`Copier::copy_bases`], and `NoBase`.
     pub async fn start_over(&self) -> Result<()> {
         let timeline = self.timeline();
-        let newest = bases_of(&Catalog::load(&self.from).await?, timeline)?.pop().ok_or(Error::NoBase { timeline })?;
+        let newest = self.source_bases(timeline, Lsn::MAX).await?.pop().ok_or(Error::NoBase { timeline })?;
         self.progress.update(timeline, |has, _| has.epochs.clear());
         self.continue_from(&self.timeline, &newest).await
     }
@@ -299,6 +301,16 @@ impl Copier {
                 Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
             })
         })
+    }
+
+    /// Returns base backups of a timeline in the source, oldest first. They include the last one at or before `since`, and all later ones.
+    async fn source_bases(&self, timeline: TimelineId, since: Lsn) -> Result<Vec<BaseSummary>> {
+        bases_of(&load_source(&self.from, &self.documents, timeline, since).await?, timeline)
+    }
+
+    /// Reads the epochs of a timeline in the source, from the record `from` on.
+    async fn source_epochs(&self, timeline: TimelineId, from: Lsn) -> Result<TimelineArchive> {
+        TimelineArchive::load(&self.source, self.timeline.cluster, timeline, from, &self.documents).await
     }
 
     /// Fails if the copy has disappeared, or if a cluster that was restored from it has begun to write there.
@@ -324,7 +336,8 @@ impl Copier {
     async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: Scope) -> Result<()> {
         let timeline = doc.timeline;
         let base = bases_of(copy, timeline)?.last().map(|base| Position::from(base.at));
-        let end = archive_end(&self.target, &mut copy.archive(timeline).clone(), timeline, Lsn::ZERO).await?;
+        let end =
+            Tail::open(&self.target, doc.cluster, timeline, None, &Remembered::default()).await?.end(Lsn::ZERO).await?;
         if let Some(last) = end.into_iter().chain(base).max_by_key(|at| at.lsn) {
             self.check_source_has(source, timeline, last).await?;
         }
@@ -348,8 +361,9 @@ impl Copier {
         let Some(base) = start else { return self.state_timeline(doc).await };
         self.continue_from(doc, base).await?;
         // The writes before the first base backup of a cluster belong to it, too.
-        if log.is_none() && self.scope != Scope::Latest && bases.first() == Some(base) && doc.start_lsn == Lsn(1) {
-            let mut archive = source.archive(timeline).clone();
+        let is_first = source.unread_bases().is_empty() && bases.first() == Some(base);
+        if log.is_none() && self.scope != Scope::Latest && is_first && doc.start_lsn == Lsn(1) {
+            let mut archive = self.source_epochs(timeline, Lsn(1)).await?;
             archive.list(&self.source, timeline, Lsn(1), base.at.lsn).await?;
             if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
                 self.progress.update(timeline, |has, _| has.log = Some(Position::default()));
@@ -376,8 +390,8 @@ impl Copier {
     /// Fails unless the source has the last record of the copy, or has had it \[I14\]. Otherwise, the source was set back to an
     /// earlier state, and its new records would count as copied.
     async fn check_source_has(&self, source: &Catalog, timeline: TimelineId, last: Position) -> Result<()> {
-        let mut archive = source.archive(timeline).clone();
-        archive.list(&self.source, timeline, last.lsn, Lsn::MAX).await?;
+        let mut archive = self.source_epochs(timeline, last.lsn).await?;
+        archive.list_ahead(&self.source, timeline, last.lsn..=Lsn::MAX, LIST_PAGE).await?;
         let is_same = match archive.cover(timeline, last.lsn, last.lsn).0.first() {
             Some(piece) => {
                 apart(fetch_end(&self.source, source.repo.cluster, piece).await)?.map_or(true, |end| end == last)
@@ -407,7 +421,7 @@ impl Copier {
     }
 
     /// Copies a base backup, and lets the log continue after it.
-    async fn continue_from(&self, doc: &TimelineDoc, base: &BaseDoc) -> Result<()> {
+    async fn continue_from(&self, doc: &TimelineDoc, base: &BaseSummary) -> Result<()> {
         let timeline = doc.timeline;
         self.copy_base(doc, base).await?;
         let before = self.progress.of(timeline).log.map(|log| log.lsn);
@@ -448,6 +462,19 @@ fn rest_of<'a>(outer: &Repository, inner: &'a Repository) -> Option<&'a str> {
 
 fn is_inside(outer: &Repository, inner: &Repository) -> bool {
     rest_of(outer, inner).is_some_and(|rest| rest.len() > 1)
+}
+
+/// Fails if the URLs alone show that one repository cannot be a copy of the other.
+fn check_places(from: &Repository, to: &Repository) -> Result<()> {
+    let refuse = |what: &str| Err(Error::NoCopy { url: to.url().to_owned(), what: what.to_owned() });
+    if is_inside(from, to) || is_inside(to, from) {
+        return refuse("one repository is inside the other");
+    }
+    // `check_distinct` would not see a new object in an earlier state.
+    if from.as_of().is_some() && rest_of(from, to).is_some_and(|rest| rest.len() <= 1) {
+        return refuse(ITSELF);
+    }
+    Ok(())
 }
 
 /// Fails if both URLs name the same place.

@@ -16,16 +16,18 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{Chain, CommitTs, Epoch, Lsn, Position};
 use mainstay_tasks::blocking;
 
+use crate::catalog::end::next_base;
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::{Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{ObjectName, WalName};
+use crate::names::{Listing, ObjectName, WalName};
 use crate::owner::Fence;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::LIST_PAGE;
+use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::pin::Pin;
+use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::{RAW_BYTES_MAX, WalObject, WalObjectBuilder, WriterId};
 use crate::timers::scaled;
 
@@ -39,10 +41,12 @@ const ROW_MAX: usize = LIST_PAGE / 2;
 const MERGED_BYTES: usize = 8 << 20;
 /// Age of a merged object at which the small ones are deleted. A restore that cannot create a pin has this time.
 const COPIES_STAY: Duration = Duration::from_secs(24 * 3600);
+/// Age by which a merger that runs every hour has finished with an object.
+const OVERDUE: Duration = Duration::from_secs(36 * 3600);
 /// Number of names to list at once.
 const LISTED: usize = 10 * LIST_PAGE;
-/// The same for a store that lists its objects in any order, so that each listing reads the names of the whole archive.
-const LISTED_UNORDERED: usize = 20 * LISTED;
+/// The same where each listing reads all names of an epoch, as in a directory.
+const LISTED_AT_ONCE: usize = 10 * LISTED;
 /// Number of small objects to read at the same time.
 const PARALLEL: usize = 8;
 
@@ -60,6 +64,9 @@ pub struct Merged {
 pub struct Merger {
     repository: Repository,
     writer: WriterId,
+    documents: Remembered,
+    /// Earlier mergers have finished the log before this record, as far as is known. `None` until the first run.
+    start: Option<Lsn>,
     /// Where to start in each epoch. Nothing changes before these records.
     from: BTreeMap<Epoch, Lsn>,
 }
@@ -82,6 +89,8 @@ struct Work {
     larges: Vec<MergedObject>,
     /// First record of the objects that the next run must look at.
     unfinished: Option<Lsn>,
+    /// Whether a merger that runs every hour would have done some of it long ago.
+    is_overdue: bool,
     /// Where the next part starts. `None` if this is the last one.
     next: Option<Lsn>,
 }
@@ -99,8 +108,8 @@ impl Work {
         (epoch, from): (&EpochDoc, Lsn),
         now: CommitTs,
     ) -> Result<Self> {
-        let max = if access.lists_log_in_order(epoch) { LISTED } else { LISTED_UNORDERED };
-        let listed = access.list_first_log(epoch, from, max).await?;
+        let max = if epoch.has_sorted_log() && !access.is_local() { LISTED } else { LISTED_AT_ONCE };
+        let (listed, _) = access.list_first_log(epoch, from..=Lsn::MAX, max).await?;
         let written: BTreeMap<WalName, u64> =
             listed.iter().filter_map(|l| Some((wal_object(l)?.0, l.written_us))).collect();
         let objects = listed.iter().filter_map(wal_object).collect();
@@ -128,6 +137,8 @@ impl Work {
             part.unfinished = recent.into_iter().chain(row_start).min();
         }
         part.rows.retain(|row| row.len() >= ROW_MIN);
+        let names = part.rows.iter().flatten().chain(part.larges.iter().map(|large| &large.name));
+        part.is_overdue = names.filter_map(|name| written.get(name)).any(|at| age(now, *at) > scaled(OVERDUE));
         Ok(part)
     }
 
@@ -196,22 +207,53 @@ pub fn merge_regularly<'a>(
 impl Merger {
     /// Creates a merger for the timeline of `writer`.
     #[must_use]
-    pub const fn new(repository: Repository, writer: WriterId) -> Self {
-        Self { repository, writer, from: BTreeMap::new() }
+    pub fn new(repository: Repository, writer: WriterId) -> Self {
+        Self { repository, writer, documents: Remembered::default(), start: None, from: BTreeMap::new() }
     }
 
-    /// Merges what can be merged now, and deletes what was merged a day ago. The first call looks at the whole archive of the
-    /// timeline, and later ones at the last two days.
+    /// Merges what can be merged now, and deletes what was merged a day ago. A call looks at the last few days. If
+    /// earlier mergers have left work undone there, it looks at the whole archive of the timeline, once.
     ///
     /// # Errors
     /// An error of the store. The next call continues.
     pub async fn run(&mut self) -> Result<Merged> {
         self.repository.check_present(self.writer.cluster).await?;
         let access = self.repository.access().await?;
-        let epochs = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
+        let start = match self.start {
+            Some(start) => start,
+            None => self.find_start(&access).await?,
+        };
+        self.start = Some(start);
         let mut merged = Merged::default();
+        if self.run_from(&access, start, &mut merged).await? && start > Lsn::ZERO {
+            (self.start, self.from) = (Some(Lsn::ZERO), BTreeMap::new());
+            self.run_from(&access, Lsn::ZERO, &mut merged).await?;
+        }
+        Ok(merged)
+    }
+
+    /// Returns the LSN of a base backup before which an earlier merger has finished, or zero if the timeline has none. Such a merger
+    /// was running at each base backup, and had deleted the copies from more than a day before.
+    async fn find_start(&self, access: &Access) -> Result<Lsn> {
+        let time = |listed: &Listed| match listed.name {
+            ObjectName::Base(id) => CommitTs(id.timestamp_ms().saturating_mul(1000)),
+            _ => CommitTs(0),
+        };
+        let (mut listed, _) = access.list(Listing::Bases).await?;
+        listed.retain(|l| age(self.repository.env().clock.wall(), time(l).0) > scaled(COPIES_STAY));
+        let running = listed.last().map(time).unwrap_or_default();
+        listed.retain(|l| age(running, time(l).0) > scaled(OVERDUE));
+        let base = next_base(access, &mut listed, |_| true).await?;
+        Ok(base.filter(|base| base.timeline == self.writer.timeline).map_or(Lsn::ZERO, |base| base.at.lsn))
+    }
+
+    /// Works on the log from the record `start` on. Returns whether it has done something that was overdue.
+    async fn run_from(&mut self, access: &Access, start: Lsn, merged: &mut Merged) -> Result<bool> {
+        let WriterId { cluster, timeline, .. } = self.writer;
+        let epochs = TimelineArchive::load(access, cluster, timeline, start, &self.documents).await?;
+        let mut was_overdue = false;
         for (&epoch, doc) in &epochs.epochs {
-            let mut from = self.from.get(&epoch).copied().unwrap_or(doc.start_lsn);
+            let mut from = self.from.get(&epoch).copied().unwrap_or(doc.start_lsn.max(start));
             // Nothing is left to do in this epoch.
             if from == Lsn::MAX {
                 continue;
@@ -219,11 +261,12 @@ impl Merger {
             let mut unfinished = None;
             loop {
                 let now = self.repository.env().clock.wall();
-                let part = Work::list(&access, &epochs, &self.writer, (doc, from), now).await?;
-                let created = self.merge(&access, part.rows).await?;
-                let deleted = self.delete_copies(&access, part.larges).await?;
+                let part = Work::list(access, &epochs, &self.writer, (doc, from), now).await?;
+                let created = self.merge(access, part.rows).await?;
+                let deleted = self.delete_copies(access, part.larges).await?;
                 merged.created += created;
                 merged.deleted += deleted.unwrap_or(0);
+                was_overdue |= part.is_overdue && (created > 0 || deleted > Some(0));
                 // The copies of new large objects are deleted by a later run, even if they are old.
                 let must_return = created > 0 || deleted.is_none();
                 unfinished = unfinished.or(if must_return { Some(from) } else { part.unfinished });
@@ -235,7 +278,7 @@ impl Merger {
             let done = if epochs.epoch_end(epoch) < Lsn::MAX { Lsn::MAX } else { from };
             self.from.insert(epoch, unfinished.unwrap_or(done));
         }
-        Ok(merged)
+        Ok(was_overdue)
     }
 
     /// Creates the large objects. Returns their number.

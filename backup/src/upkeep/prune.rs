@@ -11,8 +11,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use futures::{FutureExt, TryStreamExt};
 use mainstay_engine::store::Identity;
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
@@ -22,16 +22,16 @@ use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
 use super::retention::{Kept, is_in_use};
-use crate::catalog::base::BaseInfo;
+use crate::catalog::base::{BaseInfo, read_whole};
 use crate::catalog::history::history;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::restore_point::read_points;
 use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, apart};
 use crate::error::{Error, Result};
 use crate::evidence::objectives::AGE_MAX_US;
-use crate::names::{ContentHash, Listing, ObjectName};
+use crate::names::{Listing, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, TimelineDoc};
+use crate::repository::documents::{BaseSummary, TimelineDoc};
 use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::pin::{BATCH, Pin, delete_without_pin};
 use crate::repository::{Repository, is_full};
@@ -218,17 +218,21 @@ impl<'a> Sweep<'a> {
 
     async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
         let kept = self.decide(policy, now, own).await?;
-        let judge = |base: &BaseDoc| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
+        let judge = |base: &BaseSummary| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
         bases.sort_by_key(Judged::order);
         let old = bases.iter().filter(|j| j.kept_for.is_empty()).map(|j| ObjectName::Base(j.base.id));
-        let mut staying: BTreeSet<_> = kept.bases.keys().copied().map(ObjectName::Base).collect();
+        // If a document that stays cannot be read now, nothing may be deleted.
+        let mut needed = HashSet::new();
+        self.add_needed(|base| kept.bases.contains_key(&base.id), &mut needed).await?;
         if !self.delete(&old.collect::<Vec<_>>()).await? {
-            staying.extend(self.access.list(Listing::Bases).await?.0.iter().map(|l| l.name));
+            let left: BTreeSet<_> = self.access.list(Listing::Bases).await?.0.iter().map(|l| l.name).collect();
+            let is_left = |base: &BaseSummary| left.contains(&ObjectName::Base(base.id));
+            self.add_needed(|base| !kept.bases.contains_key(&base.id) && is_left(base), &mut needed).await?;
         }
         let tables = match self.mode {
             Mode::Full { .. } => Amount::default(),
-            Mode::DryRun | Mode::Pinned(..) => self.sweep_tables(&staying).await?,
+            Mode::DryRun | Mode::Pinned(..) => self.sweep_tables(&needed).await?,
         };
         let mut log = Amount::default();
         let sweeps = self.logs.iter().map(|t| self.sweep_log(*t, self.catalog.archive(*t), kept.log.get(t).copied()));
@@ -274,9 +278,10 @@ impl<'a> Sweep<'a> {
 
     /// Returns a timeline if it has a log object that was written since then.
     async fn archived_since(&self, timeline: TimelineId, since: CommitTs) -> Result<Option<TimelineId>> {
-        let Some(epoch) = self.catalog.archive(timeline).epochs.keys().next_back() else { return Ok(None) };
-        let is_recent = |l: &Listed| Some(l.written_us >= since.0);
-        Ok(self.access.find(Listing::Wal(timeline, *epoch), LIST_PAGE, is_recent).await?.first().map(|_| timeline))
+        let Some(epoch) = self.catalog.archive(timeline).epochs.values().next_back() else { return Ok(None) };
+        let from = self.catalog.bases_on(timeline).map(|base| base.at.lsn).fold(epoch.start_lsn, Lsn::max);
+        let has_recent = |listed: &[Listed]| listed.iter().any(|l| l.written_us >= since.0);
+        Ok(has_recent(&self.access.list_log(epoch, from, has_recent).await?.0).then_some(timeline))
     }
 
     /// Returns the timelines in the history of the owner whose parents have no document after the fork.
@@ -316,13 +321,25 @@ impl<'a> Sweep<'a> {
         self.store_time.0.saturating_sub(object.written_us) >= scaled(UNUSED_AGE).as_micros() as u64
     }
 
-    /// Deletes the tables and manifests that none of the base backups in `staying` contains.
-    async fn sweep_tables(&self, staying: &BTreeSet<ObjectName>) -> Result<Amount> {
-        let bases = self.catalog.bases.iter().filter(|b| staying.contains(&ObjectName::Base(b.id)));
-        let hashes = |b: &BaseDoc| b.tables.iter().map(|t| t.blake3).chain([b.manifest.blake3]).collect::<Vec<_>>();
-        let needed: HashSet<ContentHash> = bases.flat_map(hashes).collect();
+    /// Adds the tables and manifests of the base backups that `is_staying` chooses. It keeps only the start of each hash, so an object
+    /// that nothing needs may stay by chance.
+    async fn add_needed(&self, is_staying: impl Fn(&BaseSummary) -> bool, needed: &mut HashSet<u64>) -> Result<()> {
+        let mut docs = read_whole(&self.access, self.catalog.bases.iter().copied().filter(is_staying).collect());
+        let unreadable = |e: Error| if e.is_unusable() { Error::Unreadable(e.to_string()) } else { e };
+        while let Some(doc) = docs.try_next().await.map_err(unreadable)? {
+            needed.extend(
+                doc.tables.iter().map(|table| table.blake3).chain([doc.manifest.blake3]).map(|hash| hash.start()),
+            );
+        }
+        Ok(())
+    }
+
+    /// Deletes the tables and manifests that are not `needed`.
+    async fn sweep_tables(&self, needed: &HashSet<u64>) -> Result<Amount> {
         let is_garbage = |l: &Listed| match l.name {
-            ObjectName::Table(hash) | ObjectName::Manifest(hash) => Some(!needed.contains(&hash) && self.is_old(l)),
+            ObjectName::Table(hash) | ObjectName::Manifest(hash) => {
+                Some(!needed.contains(&hash.start()) && self.is_old(l))
+            }
             _ => Some(false),
         };
         let mut deleted = self.sweep(Listing::Tables, is_garbage).await?;

@@ -17,7 +17,7 @@ use crate::catalog::history::{TimelineRange, bases, history};
 use crate::duration;
 use crate::error::Result;
 use crate::names::ObjectName;
-use crate::repository::documents::{BaseDoc, PointDoc};
+use crate::repository::documents::{BaseSummary, PointDoc};
 use crate::timers::scaled;
 
 /// Added to the time in which any moment can be restored. So a restore with credentials that only allow reading, which
@@ -187,7 +187,7 @@ pub(crate) fn decide(
         let history = history(catalog, timeline)?;
         let bases = bases(catalog, &history);
         // The time of the cluster may have been late.
-        let is_old = |b: &&BaseDoc| {
+        let is_old = |b: &&BaseSummary| {
             b.at.ts <= cutoff && catalog.written.get(&ObjectName::Base(b.id)).is_none_or(|us| *us <= cutoff.0)
         };
         let oldest = bases.iter().take_while(is_old).count().checked_sub(1);
@@ -240,28 +240,25 @@ mod tests {
     use mainstay_engine::{Chain, ClusterId, Epoch};
 
     use super::*;
-    use crate::names::ContentHash;
-    use crate::repository::documents::{BlobRef, Cause, FORMAT, PositionDoc, RepoDoc, TimelineDoc};
+    use crate::repository::documents::{Cause, FORMAT, PositionDoc, RepoDoc, TimelineDoc};
 
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
 
     /// Returns a base backup of a day, whose LSN is ten times the day.
-    fn base(timeline: u64, day: u64) -> BaseDoc {
-        BaseDoc {
-            format: FORMAT,
+    fn base(timeline: u64, day: u64) -> BaseSummary {
+        BaseSummary {
             id: Ulid(u128::from(timeline * 1000 + day)),
             cluster: ClusterId(1),
             timeline: TimelineId(timeline),
             at: PositionDoc { epoch: Epoch(1), lsn: Lsn(day * 10), chain: Chain([0; 16]), ts: CommitTs(day * DAY_US) },
-            manifest: BlobRef { blake3: ContentHash([0; 32]), bytes: 1 },
-            tables: Vec::new(),
+            bytes: 1,
+            tables: 0,
             node: 1,
-            tool: String::new(),
             created_us: day * DAY_US,
         }
     }
 
-    fn catalog(timelines: &[(u64, u64, u64)], bases: Vec<BaseDoc>) -> Catalog {
+    fn catalog(timelines: &[(u64, u64, u64)], bases: Vec<BaseSummary>) -> Catalog {
         let timeline = |&(id, parent, day)| {
             let doc = TimelineDoc {
                 format: FORMAT,
@@ -280,7 +277,7 @@ mod tests {
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = timelines.iter().map(timeline).collect();
         let (archives, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems }
+        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems, unread: None }
     }
 
     /// Pairs of a timeline and a day, or of a timeline and an LSN.

@@ -2,41 +2,49 @@
 //!
 //! Objects are checked as a restore checks them. A restore that finds such an object fails, so verifying early leaves
 //! time to take another base backup.
+//!
+//! The names of a busy year do not fit into memory. So a first pass counts them and finds the gaps, and a second one reads the sample.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod content;
+mod latest;
+mod log_ranges;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
-use mainstay_engine::{ClusterId, CommitTs, Lsn, Position, TimelineId};
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::{ClusterId, CommitTs, Lsn, TimelineId};
 use serde::Serialize;
-use ulid::Ulid;
 
+use crate::catalog::base::parallel_reads;
 use crate::catalog::end::archived_lsn;
-use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::owners::{OwnerDoc, Owners};
-use crate::catalog::{PARALLEL_READS, Piece, TimelineArchive, wal_object};
+use crate::catalog::{NAMES_AHEAD, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, Listing, ObjectName, UnknownNames, WalName};
-use crate::repository::access::{Access, Found};
-use crate::repository::documents::{BaseDoc, Document, EpochDoc, GapDoc, TimelineDoc};
-use crate::repository::in_flight::TABLES_MAX;
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, BaseSummary, Document, EpochDoc, GapDoc, TimelineDoc};
 use crate::repository::listing::Listed;
 use crate::repository::pin::has_unfinished_prune;
 use crate::repository::remembered::Remembered;
 use crate::repository::spelling::{number, text};
-use crate::repository::table_copy::{check_size, read_content};
-use crate::repository::wal_object::{WalObject, is_possible_size};
+use crate::repository::wal_object::is_possible_size;
 use crate::repository::{Repository, read_document};
-use crate::restore::plan::{Target, plan_with_versions};
+use crate::restore::plan::{RestorePlan, Target, plan_with_versions};
 use crate::timers::scaled;
 use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
+use content::{Content, Progress, contents};
+pub use latest::verify_latest;
+use log_ranges::LogRanges;
 
 /// The problem of an object that is not damaged, but has an unknown name.
 pub const UNKNOWN_NAME: &str = "has a name that this program does not understand; a newer one may have written it";
 
 /// Maximum number of further listings while the findings change.
 const LOOKS_MAX: usize = 3;
+/// Maximum number of findings. A lifecycle rule can freeze or delete millions of objects.
+const FINDINGS_MAX: usize = 10_000;
 
 const FROZEN: &str = "is in cold storage; thaw it before a restore";
 
@@ -83,6 +91,13 @@ pub struct Verified {
     pub unchecked: Option<String>,
 }
 
+impl Verified {
+    /// Returns the result if damage prevents all other checks.
+    fn of_damage(object: String, what: &str) -> Self {
+        Self { findings: vec![Finding { object, problem: format!("is damaged: {what}") }], ..Self::default() }
+    }
+}
+
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
 /// from 0 to 1. Calls `progress` with the bytes read and the total.
 ///
@@ -97,20 +112,11 @@ pub async fn verify(
 ) -> Result<Verified> {
     let access = match repository.access().await {
         // Nothing can be read without the data keys.
-        Err(Error::Damaged { object, what }) => {
-            let findings = vec![Finding { object, problem: format!("is damaged: {what}") }];
-            return Ok(Verified { findings, ..Verified::default() });
-        }
+        Err(Error::Damaged { object, what }) => return Ok(Verified::of_damage(object, &what)),
         access => access?,
     };
     let (timelines, _) = access.list(Listing::Timelines).await?;
-    let mut verifier = Verifier {
-        now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
-        access,
-        cluster: ClusterId(0),
-        out: Verified::default(),
-        sample: Sample { share, seed: repository.env().rng.next_u64() },
-    };
+    let mut verifier = Verifier::new(repository, access, share);
     match repository.verify_owner(None).await {
         Ok(repo) => verifier.cluster = repo.cluster,
         Err(Error::Damaged { object, what }) => verifier.report(object, what),
@@ -118,20 +124,15 @@ pub async fn verify(
         Err(e) => return Err(e),
     }
     if verifier.out.findings.is_empty() {
-        verifier.run(&progress).await?;
+        Box::pin(verifier.run(&progress)).await?;
     }
     if verifier.access.key_warning().is_some() {
         verifier.report("keys/", "has a newer document that cannot be read, so no node can start to archive here");
     }
     if repository.may_have_versions() {
-        match plan_with_versions(repository, Target::Latest, None, None)
-            .await
-            .map(|plan| (plan.lost_end, plan.unchecked_end))
-        {
-            Ok((None, unchecked)) => verifier.out.unchecked = unchecked,
-            Ok((Some(what), _)) | Err(Error::LogCut { what, .. }) => {
-                verifier.report("wal/", format!("may lack its end: {what}"))
-            }
+        match plan_with_versions(repository, Target::Latest, None, None).await {
+            Ok(plan) => verifier.report_end(&plan),
+            Err(Error::LogCut { what, .. }) => verifier.report_lost_end(&what),
             Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
             Err(_) => {}
         }
@@ -169,19 +170,21 @@ struct Sample {
 }
 
 impl Sample {
+    /// Returns the place of an object in a random order.
+    fn rank(self, name: &ObjectName) -> u32 {
+        (ContentHash::of(format!("{} {name}", self.seed).as_bytes()).start() >> 32) as u32
+    }
+
     fn contains(self, name: &ObjectName) -> bool {
-        let hash = ContentHash::of(format!("{} {name}", self.seed).as_bytes());
-        let number = hash.0.iter().take(4).fold(0u32, |n, b| n << 8 | u32::from(*b));
-        f64::from(number) < self.share * (f64::from(u32::MAX) + 1.0)
+        self.share >= 1.0 || self.share > 0.0 && f64::from(self.rank(name)) < self.share * (f64::from(u32::MAX) + 1.0)
     }
 }
 
-/// An object to check, and the base backup that needs it.
-struct Content {
-    name: ObjectName,
-    blake3: ContentHash,
-    bytes: u64,
-    base: Ulid,
+/// What the first pass has found.
+struct Names {
+    bases: Vec<BaseSummary>,
+    /// The last record of each timeline that has a log object in the sample.
+    sampled_logs: BTreeMap<TimelineId, Lsn>,
 }
 
 struct Verifier {
@@ -189,16 +192,54 @@ struct Verifier {
     access: Access,
     cluster: ClusterId,
     out: Verified,
+    /// The objects that have a finding.
+    reported: HashSet<String>,
     sample: Sample,
+    /// Size of the sample in bytes.
+    sample_bytes: u64,
 }
 
 impl Verifier {
+    fn new(repository: &Repository, access: Access, share: f64) -> Self {
+        Self {
+            now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
+            access,
+            cluster: ClusterId(0),
+            out: Verified::default(),
+            reported: HashSet::new(),
+            sample: Sample { share, seed: repository.env().rng.next_u64() },
+            sample_bytes: 0,
+        }
+    }
+
     /// Adds a finding. The first one about an object explains the others.
     fn report(&mut self, object: impl ToString, problem: impl ToString) {
-        let object = object.to_string();
-        if self.out.findings.iter().all(|f| f.object != object) {
-            self.out.findings.push(Finding { object, problem: problem.to_string() });
+        let (object, problem) = match self.out.findings.len() {
+            ..FINDINGS_MAX => (object.to_string(), problem.to_string()),
+            _ => (self.access.url().to_owned(), "has more problems, which are not listed".to_owned()),
+        };
+        if self.reported.insert(object.clone()) {
+            self.out.findings.push(Finding { object, problem });
         }
+    }
+
+    /// Reports what the versions in a bucket say about the end of the log.
+    fn report_end(&mut self, plan: &RestorePlan) {
+        match &plan.lost_end {
+            Some(what) => self.report_lost_end(what),
+            None => self.out.unchecked.clone_from(&plan.unchecked_end),
+        }
+    }
+
+    fn report_lost_end(&mut self, what: &str) {
+        self.report("wal/", format!("may lack its end: {what}"));
+    }
+
+    /// Counts an object.
+    fn count(&mut self, bytes: u64, is_sampled: bool) {
+        self.out.objects += 1;
+        self.out.objects_read += u64::from(is_sampled);
+        self.sample_bytes += if is_sampled { bytes } else { 0 };
     }
 
     fn report_unknown(&mut self, unknown: &UnknownNames) {
@@ -211,15 +252,19 @@ impl Verifier {
         self.report(object, "is missing");
     }
 
-    /// Checks that no document and no log object is missing. Returns the log objects and the base backups.
-    async fn check_names(&mut self) -> Result<(Vec<(WalName, u64)>, Vec<BaseDoc>)> {
-        self.out = Verified::default();
+    /// Checks that no document and no log object is missing, and counts the objects.
+    async fn check_names(&mut self) -> Result<Names> {
+        (self.out, self.reported, self.sample_bytes) = Default::default();
         let timelines: Vec<TimelineDoc> =
             self.documents(Listing::Timelines, |d: &TimelineDoc| (d.cluster, ObjectName::Timeline(d.timeline))).await?;
         let epochs: Vec<EpochDoc> =
             self.documents(Listing::Epochs, |d: &EpochDoc| (d.cluster, ObjectName::Epoch(d.timeline, d.epoch))).await?;
-        let bases: Vec<BaseDoc> =
-            self.documents(Listing::Bases, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id))).await?;
+        let (mut bases, mut seen, listed) = (Vec::new(), HashSet::new(), self.list(Listing::Bases).await?);
+        let count = |this: &mut Self, base: BaseDoc| {
+            contents(&base, &mut seen).for_each(|c| this.count(c.bytes, this.sample.contains(&c.name)));
+            bases.push(BaseSummary::from(&base));
+        };
+        self.read_documents(listed, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id)), count).await?;
         let gap = |d: &GapDoc| (d.cluster, ObjectName::Gap(d.timeline, d.first_lsn, d.last_lsn));
         let accepted: Vec<GapDoc> = self.documents(Listing::Gaps, gap).await?;
         let Owners { owner, damage, .. } = Owners::read(&self.access, self.cluster, &Remembered::default()).await?;
@@ -239,36 +284,58 @@ impl Verifier {
         for timeline in named.iter().filter(|t| !timelines.contains_key(t)) {
             self.report_missing(&ObjectName::Timeline(*timeline));
         }
+        let (mut logs, mut sampled_logs) = (BTreeMap::new(), BTreeMap::new());
         for timeline in named.into_iter().chain(timelines.keys().copied()).collect::<BTreeSet<_>>() {
-            let (mut listed, unknown) = self.access.list(Listing::Log(timeline)).await?;
-            for epoch in archives.entry(timeline).or_default().epochs.values() {
-                self.access.list_gaps_again(epoch, epoch.start_lsn, &mut listed).await?;
-            }
-            self.report_unknown(&unknown);
-            for l in listed.iter().filter(|l| !is_possible_size(l.bytes)) {
-                self.report(l.name, format!("is damaged: no log object has {} bytes", l.bytes));
-            }
-            archives.entry(timeline).or_default().objects = listed.iter().filter_map(wal_object).collect();
+            let sampled = self.out.objects_read;
+            let log = self.list_log(timeline, archives.entry(timeline).or_default()).await?;
+            sampled_logs
+                .extend(log.last_named().filter(|_| self.out.objects_read > sampled).map(|last| (timeline, last)));
+            logs.insert(timeline, log);
         }
         let is_pruning = has_unfinished_prune(&self.access).await?;
-        for (timeline, archive) in &archives {
+        for ((timeline, archive), log) in archives.iter().zip(logs.values()) {
             let forks = timelines.values().filter(|d| d.parent == *timeline).map(|d| d.fork_lsn);
             // If the parent has any log, this timeline has all of its own, until a prune may delete what precedes a base backup.
-            let is_old = |b: &BaseDoc| Duration::from_micros(self.now.0.saturating_sub(b.created_us)) >= scaled(GRACE);
+            let is_old =
+                |b: &BaseSummary| Duration::from_micros(self.now.0.saturating_sub(b.created_us)) >= scaled(GRACE);
             let origin =
                 timelines.get(timeline).filter(|_| !bases.iter().any(|b| b.timeline == *timeline && is_old(b)));
-            let start = origin.filter(|d| archives.get(&d.parent).is_some_and(|a| !a.objects.is_empty()));
+            let start = origin.filter(|d| logs.get(&d.parent).is_some_and(|log| log.last_named().is_some()));
             let fork = forks.max();
             let begun = archive.epochs.values().map(|f| f.start_lsn.prev()).max().unwrap_or_default();
             let end = begun.min(end_at_takeover(owner.as_ref(), *timeline, fork)).max(fork.unwrap_or_default());
             let needed = (start.map(|d| d.start_lsn), end);
             // Until a prune has ended, the log may start anywhere.
             let bases = if is_pruning { &[][..] } else { &bases };
-            for gap in self.find_gaps(*timeline, archive, bases, needed) {
+            for gap in self.find_gaps(*timeline, archive, log, bases, needed) {
                 self.report_gap(archive, gap, &accepted);
             }
         }
-        Ok((archives.into_values().flat_map(|a| a.objects).collect(), bases))
+        Ok(Names { bases, sampled_logs })
+    }
+
+    /// Lists and counts the log objects of a timeline.
+    async fn list_log(&mut self, timeline: TimelineId, archive: &TimelineArchive) -> Result<LogRanges> {
+        let (access, mut log) = (self.access.clone(), LogRanges::default());
+        let mut parts = access.list_in_parts(Listing::Log(timeline));
+        while !log.is_full()
+            && let Some((listed, unknown)) = parts.try_next().await?
+        {
+            self.report_unknown(&unknown);
+            self.count_log(&listed);
+            log.add(archive, &listed);
+        }
+        self.count_log(&log.list_gaps_again(&access, archive).await?);
+        Ok(log)
+    }
+
+    fn count_log(&mut self, listed: &[Listed]) {
+        for Listed { name, bytes, .. } in listed {
+            self.count(*bytes, self.sample.contains(name));
+            if !is_possible_size(*bytes) {
+                self.report(name, format!("is damaged: no log object has {bytes} bytes"));
+            }
+        }
     }
 
     /// Returns the timelines that have log objects and no document, and reports unknown names beside them. An empty directory is no
@@ -283,8 +350,8 @@ impl Verifier {
         Ok(found)
     }
 
-    async fn run(&mut self, progress: &(impl Fn(u64, u64) + Send + Sync)) -> Result<()> {
-        let (mut objects, mut bases) = self.check_names().await?;
+    async fn run(&mut self, progress: &(dyn Fn(u64, u64) + Send + Sync)) -> Result<()> {
+        let mut names = self.check_names().await?;
         // The listings are not from one moment. A running cluster may have added what seems to be missing.
         let mut before = Vec::new();
         for _ in 0..LOOKS_MAX {
@@ -292,49 +359,101 @@ impl Verifier {
                 break;
             }
             before.clone_from(&self.out.findings);
-            (objects, bases) = self.check_names().await?;
+            names = self.check_names().await?;
         }
-        let contents = contents(&bases);
-        self.out.objects = (objects.len() + contents.len()) as u64;
-        objects.retain(|(name, _)| self.sample.contains(&ObjectName::Wal(*name)));
-        let (read, unread): (Vec<_>, Vec<_>) = contents.into_iter().partition(|c| self.sample.contains(&c.name));
-        let total = objects.iter().map(|o| o.1).chain(read.iter().map(|c| c.bytes)).sum();
-        self.out.objects_read = (objects.len() + read.len()) as u64;
-        let progress = |bytes| progress(bytes, total);
+        let total = self.sample_bytes;
+        // A merge may have added objects since the first pass.
+        let progress = |bytes: u64| progress(bytes.min(total), total);
         progress(0);
-        self.read_log(objects, &progress).await?;
-        self.read_contents(read, &progress).await?;
-        self.look_up(unread).await
+        for (timeline, last) in names.sampled_logs {
+            self.read_sample_of_log(timeline, last, &progress).await?;
+        }
+        self.check_bases(names.bases, &progress).await
     }
 
-    /// Reads the documents of a group. `owner` returns the cluster and the name that belong to a document.
+    /// Reads the sample of a timeline's log, up to the record `last`.
+    async fn read_sample_of_log(&mut self, timeline: TimelineId, last: Lsn, progress: Progress<'_>) -> Result<()> {
+        let (access, sample, mut before) = (self.access.clone(), self.sample, None);
+        let mut parts = access.list_in_parts(Listing::Log(timeline));
+        while let Some((listed, _)) = parts.try_next().await? {
+            let objects = listed.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
+            self.read_log(objects.filter(|(name, _)| name.last <= last).collect(), &mut before, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks each table and manifest of these base backups once.
+    async fn check_bases(&mut self, bases: Vec<BaseSummary>, progress: Progress<'_>) -> Result<()> {
+        let (mut bases, mut seen, sample) = (bases.into_iter(), HashSet::new(), self.sample);
+        while bases.len() > 0 {
+            let mut next: Vec<Content> = Vec::new();
+            while next.len() < NAMES_AHEAD
+                && let Some(base) = bases.next()
+            {
+                let read = base.read_whole(&self.access).await;
+                if let Some(doc) = self.unless_unusable(ObjectName::Base(base.id), read)? {
+                    next.extend(contents(&doc, &mut seen));
+                }
+            }
+            let (read, unread) = next.into_iter().partition(|c| sample.contains(&c.name));
+            self.read_contents(read, progress).await?;
+            self.look_up(unread).await?;
+        }
+        Ok(())
+    }
+
+    async fn list(&mut self, what: Listing) -> Result<Vec<Listed>> {
+        let (listed, unknown) = self.access.list(what).await?;
+        self.report_unknown(&unknown);
+        Ok(listed)
+    }
+
+    /// Returns the documents of a group. `owner` returns the cluster and the name that belong to a document.
     async fn documents<D: Document>(
         &mut self,
         what: Listing,
         owner: impl Fn(&D) -> (ClusterId, ObjectName),
     ) -> Result<Vec<D>> {
-        let (listed, unknown) = self.access.list(what).await?;
-        self.report_unknown(&unknown);
-        let access = self.access.clone();
+        let (listed, mut docs) = (self.list(what).await?, Vec::new());
+        self.read_documents(listed, owner, |_, doc| docs.push(doc)).await?;
+        Ok(docs)
+    }
+
+    /// Passes the intact documents to `take`, and reports the others.
+    async fn read_documents<D: Document>(
+        &mut self,
+        listed: Vec<Listed>,
+        owner: impl Fn(&D) -> (ClusterId, ObjectName),
+        mut take: impl FnMut(&mut Self, D),
+    ) -> Result<()> {
+        let (access, parallel) = (self.access.clone(), parallel_reads(listed.iter().map(|l| l.bytes)));
         let read = |l: Listed| {
             let access = &access;
             async move { (l.name, read_document::<D>(access, &l.name).await) }
         };
-        let mut read = stream::iter(listed).map(read).buffered(PARALLEL_READS);
-        let mut docs = Vec::new();
+        let mut read = stream::iter(listed).map(read).buffered(parallel);
         while let Some((name, result)) = read.next().await {
-            match result {
-                Ok(doc) if owner(&doc) == (self.cluster, name) => docs.push(doc),
-                Ok(_) => self.report(name, "contains the document of another object or cluster"),
-                Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
-                Err(e @ Error::NewerFormat { .. }) => self.report(name, format!("cannot be read: {e}")),
-                Err(e) if e.is_frozen() => self.report(name, FROZEN),
-                // It was deleted after the listing.
-                Err(e) if e.is_not_found() => {}
-                Err(e) => return Err(e),
+            match self.unless_unusable(name, result)? {
+                Some(doc) if owner(&doc) == (self.cluster, name) => take(self, doc),
+                Some(_) => self.report(name, "contains the document of another object or cluster"),
+                None => {}
             }
         }
-        Ok(docs)
+        Ok(())
+    }
+
+    /// Reports a listed object that cannot be read, and returns `None` for it.
+    fn unless_unusable<T>(&mut self, name: ObjectName, read: Result<T>) -> Result<Option<T>> {
+        match read {
+            Ok(object) => return Ok(Some(object)),
+            Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
+            Err(e @ Error::NewerFormat { .. }) => self.report(name, format!("cannot be read: {e}")),
+            Err(e) if e.is_frozen() => self.report(name, FROZEN),
+            // It was deleted after the listing.
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+        Ok(None)
     }
 
     /// Reports missing documents of epochs, and returns the gaps in the log. `needed` is a range that must be there: it begins at the
@@ -343,20 +462,19 @@ impl Verifier {
         &mut self,
         timeline: TimelineId,
         archive: &TimelineArchive,
-        bases: &[BaseDoc],
+        log: &LogRanges,
+        bases: &[BaseSummary],
         needed: (Option<Lsn>, Lsn),
     ) -> Vec<Missing> {
-        let epochs: BTreeSet<_> = archive.objects.iter().map(|(name, _)| name.epoch).collect();
-        let undocumented: Vec<_> = epochs.into_iter().filter(|e| !archive.epochs.contains_key(e)).collect();
+        let undocumented: Vec<_> = log.epochs().filter(|e| !archive.epochs.contains_key(e)).collect();
         for epoch in &undocumented {
             self.report_missing(&ObjectName::Epoch(timeline, *epoch));
         }
-        let (pieces, _) = archive.cover(timeline, Lsn(1), Lsn::MAX);
         // Without these documents, it is not known where the epochs end.
-        let (Some(first), Some(last), true) = (pieces.first(), pieces.last(), undocumented.is_empty()) else {
+        let (Some((first, last)), true) = (log.ends(), undocumented.is_empty()) else {
             return Vec::new();
         };
-        let end = last.to.max(needed.1);
+        let end = if log.is_full() { last } else { last.max(needed.1) };
         // The log before a base backup may have been deleted. Then the archive starts with the object that continues a
         // base backup.
         let mut before: Vec<Lsn> = bases.iter().filter(|b| b.timeline == timeline).map(|b| b.at.lsn).collect();
@@ -367,7 +485,7 @@ impl Verifier {
             (None, Some(base)) if !continues_base => base.next(),
             _ => first.from,
         };
-        archive.cover(timeline, start, end).1
+        log.gaps(start, end).map(|(first, last)| Missing { timeline, first, last }).collect()
     }
 
     /// Reports a gap, unless it was accepted.
@@ -382,108 +500,6 @@ impl Verifier {
         let problem = format!("is missing: nothing in LSN {first}-{last} can be restored");
         self.report(ObjectName::Wal(name), problem);
     }
-
-    async fn read_log(&mut self, objects: Vec<(WalName, u64)>, progress: &(impl Fn(u64) + Send + Sync)) -> Result<()> {
-        let whole = |&(name, bytes): &(WalName, u64)| Piece { name, bytes, from: name.first, to: name.last };
-        let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
-        let (mut timeline, mut before) = (TimelineId(0), Position::default());
-        while let Some((result, (name, bytes))) = read.next().await {
-            self.out.bytes_read += bytes;
-            progress(self.out.bytes_read);
-            match result {
-                Ok((_, WalObject { header, .. })) => {
-                    // A timeline can fork at an LSN at which the archive of its parent has another record.
-                    let continues =
-                        name.timeline != timeline || header.prev_lsn != before.lsn || header.prev_chain == before.chain;
-                    if header.cluster != self.cluster {
-                        self.report(name, "belongs to another cluster");
-                    } else if !continues {
-                        self.report(name, "does not continue the log object before it");
-                    }
-                    (timeline, before) = (name.timeline, header.end());
-                }
-                Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
-                Err(e) if e.is_frozen() => self.report(name, FROZEN),
-                Err(e) if e.is_not_found() => {}
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
-    }
-
-    async fn read_contents(&mut self, all: Vec<Content>, progress: &(impl Fn(u64) + Send + Sync)) -> Result<()> {
-        let access = self.access.clone();
-        let read = |c: Content| {
-            let access = &access;
-            async move {
-                let result = match check_size(access, &c.name, c.bytes).await {
-                    Ok(()) => read_content(access, &c.name, c.blake3, c.bytes, None, &|_| ()).await,
-                    wrong => wrong,
-                };
-                (c, result)
-            }
-        };
-        let mut read = stream::iter(all).map(read).buffer_unordered(TABLES_MAX);
-        while let Some((c, result)) = read.next().await {
-            self.out.bytes_read += c.bytes;
-            progress(self.out.bytes_read);
-            match result {
-                Ok(()) => {}
-                Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
-                Err(e) if e.is_not_found() => self.report_content(&c, "it is missing").await?,
-                Err(e) if e.is_frozen() => self.report(c.name, FROZEN),
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that objects exist with the right size, and are not in cold storage.
-    async fn look_up(&mut self, all: Vec<Content>) -> Result<()> {
-        let access = self.access.clone();
-        let look_up = |c: Content| {
-            let access = &access;
-            async move {
-                let result = match access.look_at(&c.name).await {
-                    Ok(Found::Readable(size)) if size == c.bytes => Ok(false),
-                    Ok(Found::Frozen) => Ok(true),
-                    _ => check_size(access, &c.name, c.bytes).await.map(|()| false),
-                };
-                (c, result)
-            }
-        };
-        let mut looked_up = stream::iter(all).map(look_up).buffer_unordered(PARALLEL_READS);
-        while let Some((c, result)) = looked_up.next().await {
-            match result {
-                Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
-                Ok(true) => self.report(c.name, FROZEN),
-                result => _ = result?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Reports a table or a manifest, unless its base backup was deleted meanwhile.
-    async fn report_content(&mut self, c: &Content, what: &str) -> Result<()> {
-        if self.access.size(&ObjectName::Base(c.base)).await?.is_some() {
-            self.report(c.name, format!("is damaged: {what}; the base backup {} needs it", c.base));
-        }
-        Ok(())
-    }
-}
-
-/// Returns the tables and manifests of all base backups, each once.
-fn contents(bases: &[BaseDoc]) -> Vec<Content> {
-    let mut all = BTreeMap::new();
-    for b in bases {
-        let tables = b.tables.iter().map(|t| (ObjectName::Table(t.blake3), t.blake3, t.bytes));
-        for (name, blake3, bytes) in
-            tables.chain([(ObjectName::Manifest(b.manifest.blake3), b.manifest.blake3, b.manifest.bytes)])
-        {
-            all.entry(name).or_insert(Content { name, blake3, bytes, base: b.id });
-        }
-    }
-    all.into_values().collect()
 }
 
 /// Returns up to where a timeline must be archived if it was taken over, and otherwise `Lsn::MAX`. Its last writer may have been fenced

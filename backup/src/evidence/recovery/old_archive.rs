@@ -25,7 +25,7 @@ impl Recovery {
     /// # Errors
     /// An error of the store, or a document is damaged.
     pub async fn read_old_archive(&mut self, repository: &Repository, is_write: fn(&Record<'_>) -> bool) -> Result<()> {
-        let mut catalog = match Catalog::load(repository).await {
+        let mut catalog = match Catalog::load_timelines(repository).await {
             Err(Error::NoRepository(_)) => return Ok(()),
             catalog => catalog?,
         };
@@ -85,8 +85,9 @@ async fn pieces(
     let mut pieces = Vec::new();
     for (timeline, from, to) in ranges {
         if from <= to && pieces.len() < OBJECTS_MAX {
-            catalog.list_log(access, timeline, from, to).await?;
-            pieces.extend(catalog.archive(timeline).cover(timeline, from, to).0);
+            let archive = catalog.archives.entry(timeline).or_default();
+            let listed = archive.list_ahead(access, timeline, from..=to, OBJECTS_MAX).await?;
+            pieces.extend(archive.cover(timeline, from, listed).0);
         }
     }
     Ok(pieces)

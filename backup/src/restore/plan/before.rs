@@ -14,7 +14,7 @@ use crate::catalog::Piece;
 use crate::catalog::inference::choices;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::BaseSummary;
 use crate::repository::wal_object::WalObject;
 use crate::restore::remote::look_into;
 use crate::window::utc;
@@ -142,7 +142,8 @@ impl Planner {
         let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
         let (mut doubt, mut is_complete) = (None, true);
         while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
-            let Some(base) = self.newest_base(history, |_, base| base.at.lsn < upto).await? else { break };
+            self.forget_log();
+            let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
             let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
             let after_gap = pieces.split_off(pieces.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
             let mut objects = fetch_ahead(self.access.clone(), after_gap.into_iter().rev().collect());
@@ -183,32 +184,32 @@ impl Planner {
 
     /// Shows a search the data at the LSN of a base backup, if that can be read.
     async fn see_base<S: Send + 'static>(
-        &self,
+        &mut self,
         history: &History,
-        base: &BaseDoc,
+        base: &BaseSummary,
         mut search: S,
         see: fn(&mut S, Option<&mainstay_engine::tree::View>) -> mainstay_engine::Result<()>,
     ) -> Result<S> {
         // Of two base backups with the same data, one may be usable.
-        match history.bases.iter().rfind(|b| b.at.lsn == base.at.lsn && self.fault_of(b).is_none()) {
+        match self.usable_base(history, |other| other.at.lsn == base.at.lsn).await? {
             Some(base) => {
-                look_into(&self.repository, base, move |data| see(&mut search, Some(data)).map(|()| search)).await
+                look_into(&self.repository, &base, move |data| see(&mut search, Some(data)).map(|()| search)).await
             }
-            None if base.is_empty() => Ok(see(&mut search, None).map(|()| search)?),
+            None if base.id.is_nil() => Ok(see(&mut search, None).map(|()| search)?),
             None => Ok(search),
         }
     }
 
     /// Reads a little of the log before a base backup, for what is to be said about the answer: where its series of deletes has
     /// begun, and which range delete was the last one. Returns whether nothing older is left.
-    async fn look_further(&mut self, history: &History, removals: &mut Removals, from: &BaseDoc) -> Result<bool> {
+    async fn look_further(&mut self, history: &History, removals: &mut Removals, from: &BaseSummary) -> Result<bool> {
         let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(false) };
         let is_series_open =
             |removals: &Removals, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
         let is_open = |removals: &Removals, at| removals.of_range().is_none() || is_series_open(removals, at);
         let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
         while upto > Lsn::ZERO && is_open(removals, at) {
-            let Some(base) = self.newest_base(history, |_, base| base.at.lsn < upto).await? else { break };
+            let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
             let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
             pieces.retain(|piece| missing.iter().all(|gap| piece.to >= gap.first));
             while !pieces.is_empty() && is_open(removals, at) {

@@ -1,16 +1,25 @@
 //! Describes what can be restored from a repository: the base backups, the window, and the gaps in it.
 
+use std::collections::BTreeSet;
+
 use futures::future::BoxFuture;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
-use super::Planner;
-use crate::catalog::Catalog;
+use super::planner::{History, Path, Planner};
 use crate::catalog::base::BaseInfo;
+use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::latest::choose_timeline;
+use crate::catalog::{Catalog, NAMES_AHEAD, apart};
 use crate::error::Result;
+use crate::names::{Listing, ObjectName};
 use crate::repository::Repository;
+use crate::repository::documents::BaseSummary;
+use crate::repository::listing::Listed;
+use crate::repository::remembered::Remembered;
 use crate::repository::spelling::number;
+
+const DAY_US: u64 = 24 * 3_600_000_000;
 
 /// What can be restored from a timeline of a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -21,6 +30,8 @@ pub struct Coverage {
     pub window_us: Option<(u64, u64)>,
     /// The gaps, oldest first.
     pub gaps: Vec<Gap>,
+    /// The log was listed from this time on. An earlier gap may be unknown, unless the cluster has recorded it.
+    pub gaps_since_us: u64,
 }
 
 /// A range of records that were never archived.
@@ -45,57 +56,145 @@ pub struct Gap {
 /// # Errors
 /// `NoRepository`, `Damaged`, or an error of the store.
 pub async fn oldest_moment(repository: &Repository, timeline: TimelineId) -> Result<Option<CommitTs>> {
-    let mut planner = Planner::with(repository, Catalog::load_oldest(repository, timeline).await?).await?;
-    let history = planner.history(timeline)?;
-    Ok(planner.first_usable(&history).await?.map(|(_, ts)| ts))
+    Ok(oldest_record(repository, timeline).await?.map(|(_, ts)| ts))
 }
 
-/// Returns what can be restored from the newest timeline. See [`coverage_of`].
+/// The same, with its LSN.
+pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId) -> Result<Option<(Lsn, CommitTs)>> {
+    let mut planner = Planner::with(repository, Catalog::load_oldest(repository, timeline).await?).await?;
+    let history = planner.history(timeline)?;
+    planner.first_usable(&history).await
+}
+
+/// Returns what can be restored from the newest timeline, as [`coverage_of`] does. It may leave out the base backups before `since`.
 ///
 /// # Errors
 /// As [`coverage_of`], and `Ambiguous` if an older timeline was still written after the newest one began.
-pub async fn coverage(repository: &Repository, since: CommitTs) -> Result<Coverage> {
-    coverage_of(repository, None, since).await
-}
-
-/// Returns what can be restored from `timeline`, by default from the newest one. Finds only gaps after `since`, because
-/// listing all log objects may take long.
-///
-/// # Errors
-/// `NoRepository`, `UnknownTimeline`, and errors of the store.
-pub fn coverage_of(
-    repository: &Repository,
-    timeline: Option<TimelineId>,
-    since: CommitTs,
-) -> BoxFuture<'_, Result<Coverage>> {
+pub fn coverage(repository: &Repository, since: CommitTs) -> BoxFuture<'_, Result<Coverage>> {
     Box::pin(async move {
-        let mut planner = Planner::new(repository).await?;
-        let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
-        loop {
-            match cover(&mut planner, timeline, since).await {
-                Err(e) if planner.avoid(&e) => {}
-                coverage => return coverage,
+        let (documents, is_early) = (Remembered::default(), |base: &BaseSummary| base.at.ts <= since);
+        if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
+            && !catalog.unread_bases().is_empty()
+        {
+            let mut planner = Planner::with(repository, catalog).await?;
+            let timeline = choose_timeline(&planner.access, &planner.catalog, None).await?;
+            if planner.history(timeline)?.bases.first().is_some_and(is_early)
+                && let Ok(oldest) = apart(Catalog::load_oldest(repository, timeline).await)?
+                && let Some(oldest) = bases(&oldest, &history(&oldest, timeline)?).first()
+            {
+                let covered = planner.cover_around_damage(timeline, since).await?;
+                return Ok(Coverage { window_us: covered.window_us.map(|(_, to)| (oldest.at.ts.0, to)), ..covered });
             }
         }
+        coverage_of(repository, None, since, &documents).await
     })
 }
 
-async fn cover(planner: &mut Planner, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
-    let history = planner.history(timeline)?;
-    let all = &history.bases;
-    let Some(oldest) = all.first() else { return Ok(Coverage::default()) };
-    let start = all.iter().rfind(|b| b.at.ts <= since).unwrap_or(oldest).at;
-    let path = planner.path(&history, start.lsn, Lsn::MAX).await?;
-    let (_, last_ts) = planner.last_usable(&history).await?;
-    let mut gaps = Vec::new();
-    for missing in path.missing {
-        // The records after the last base backup are not missing, but not archived yet.
-        let Some(next) = all.iter().find(|b| b.at.lsn >= missing.last) else { continue };
-        let from = match path.pieces.iter().rfind(|p| p.to < missing.first) {
-            Some(piece) => planner.end_of(piece).await?.ts,
-            None => start.ts,
-        };
-        gaps.push(Gap { first: missing.first, last: missing.last, from, to: next.at.ts });
+/// Returns what can be restored from `timeline`, by default from the newest one. Finds only gaps after `since`, because
+/// listing all log objects may take long. A caller that keeps `documents` reads each base backup only once.
+///
+/// # Errors
+/// `NoRepository`, `UnknownTimeline`, and errors of the store.
+pub fn coverage_of<'a>(
+    repository: &'a Repository,
+    timeline: Option<TimelineId>,
+    since: CommitTs,
+    documents: &'a Remembered,
+) -> BoxFuture<'a, Result<Coverage>> {
+    Box::pin(async move {
+        let mut planner = Planner::new(repository, documents).await?;
+        let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
+        planner.cover_around_damage(timeline, since).await
+    })
+}
+
+impl Planner {
+    async fn cover_around_damage(&mut self, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
+        loop {
+            match self.cover(timeline, since).await {
+                Err(e) if self.avoid(&e) => {}
+                coverage => return coverage,
+            }
+        }
     }
-    Ok(Coverage { bases: all.iter().map(BaseInfo::from).collect(), window_us: Some((oldest.at.ts.0, last_ts.0)), gaps })
+
+    /// A busy year has 31 million log objects. So this lists only the start of the period, where a rule that deletes by age takes effect,
+    /// and the last day. In between, it finds the gaps that the cluster has recorded.
+    async fn cover(&mut self, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
+        let history = self.history(timeline)?;
+        let all = &history.bases;
+        let (Some(oldest), Some(newest)) = (all.first(), all.last()) else {
+            return Ok(Coverage { gaps_since_us: since.0, ..Coverage::default() });
+        };
+        let last_before = |ts| all.iter().rfind(|base| base.at.ts <= ts).unwrap_or(oldest).at;
+        let (_, last_ts) = self.last_usable(&history).await?;
+        let (mut start, mut gaps, mut gaps_since_us) = (last_before(since), Vec::new(), since.0);
+        for end in [last_before(CommitTs(last_ts.0.saturating_sub(DAY_US))), newest.at] {
+            if start.lsn >= end.lsn {
+                continue;
+            }
+            self.forget_log();
+            let (path, listed) = self.path_ahead(&history, start.lsn, end.lsn).await?;
+            self.add_gaps(&history, start.ts, path, &mut gaps).await?;
+            if listed < end.lsn {
+                gaps_since_us = gaps_since_us.max(end.ts.0);
+                for (first, last) in self.recorded_gaps(&history, listed, end.lsn).await? {
+                    self.forget_log();
+                    let path = self.path(&history, first.prev().prev().max(listed.prev()), last).await?;
+                    self.add_gaps(&history, start.ts, path, &mut gaps).await?;
+                }
+            }
+            start = end;
+        }
+        let bases = all.iter().map(BaseInfo::from).collect();
+        Ok(Coverage { bases, window_us: Some((oldest.at.ts.0, last_ts.0)), gaps, gaps_since_us })
+    }
+
+    /// As [`Planner::path`], but ends after about [`NAMES_AHEAD`] objects. Also returns the last record for which it stands.
+    async fn path_ahead(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<(Path, Lsn)> {
+        let mut path = Path::default();
+        for &TimelineRange { timeline, from, to } in &history.ranges {
+            let (from, to) = (from.max(after.next()), to.min(upto));
+            if from > to {
+                continue;
+            }
+            let Some(left) = NAMES_AHEAD.checked_sub(path.pieces.len()) else { return Ok((path, from.prev())) };
+            let archive = self.catalog.archives.entry(timeline).or_default();
+            let listed = archive.list_ahead(&self.access, timeline, from..=to, left.max(1)).await?;
+            let (pieces, missing) = archive.cover(timeline, from, listed);
+            path.pieces.extend(pieces);
+            path.missing.extend(missing);
+            if listed < to {
+                return Ok((path, listed));
+            }
+        }
+        Ok((path, upto))
+    }
+
+    /// Returns the parts of the accepted gaps of a history in `after.next()..=upto`, in order.
+    async fn recorded_gaps(&self, history: &History, after: Lsn, upto: Lsn) -> Result<BTreeSet<(Lsn, Lsn)>> {
+        let part = |listed: &Listed| {
+            let ObjectName::Gap(timeline, first, last) = listed.name else { return None };
+            let range = history.ranges.iter().find(|range| range.timeline == timeline)?;
+            Some((first.max(after.next()), last.min(range.to).min(upto))).filter(|(first, last)| first <= last)
+        };
+        Ok(self.access.list(Listing::Gaps).await?.0.iter().filter_map(part).collect())
+    }
+
+    /// Adds the gaps in a path to earlier ones. `start` is a time before that path.
+    async fn add_gaps(&self, history: &History, start: CommitTs, path: Path, gaps: &mut Vec<Gap>) -> Result<()> {
+        for missing in path.missing {
+            let Some(next) = history.bases.iter().find(|base| base.at.lsn >= missing.last) else { continue };
+            if let Some(last) = gaps.last_mut().filter(|last| last.last.next() >= missing.first) {
+                (last.last, last.to) = (last.last.max(missing.last), last.to.max(next.at.ts));
+                continue;
+            }
+            let from = match path.pieces.iter().rfind(|piece| piece.to < missing.first) {
+                Some(piece) => self.end_of(piece).await?.ts,
+                None => start,
+            };
+            gaps.push(Gap { first: missing.first, last: missing.last, from, to: next.at.ts });
+        }
+        Ok(())
+    }
 }

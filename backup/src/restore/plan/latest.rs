@@ -1,37 +1,23 @@
-//! Plans that read only the newest timelines and base backups. A database adds a timeline at each start on an empty disk.
+//! Compares the latest history with what a database has already: a restore that is under way, or its own log.
 
 use mainstay_engine::{Lsn, Position, TimelineId};
 
 use super::planner::Planner;
+use super::recent::Query;
 use super::{RestorePlan, Target};
 use crate::catalog::Catalog;
 use crate::catalog::latest::choose_timeline;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-
-/// How many of the newest base backups are tried before the whole catalog is read. A fenced owner may have completed the newest one.
-const BASES: [usize; 2] = [1, 4];
+use crate::repository::documents::BaseSummary;
+use crate::repository::remembered::Remembered;
 
 /// Plans a restore to the latest state. If `earlier` was replayed already, the plan has only the log after it.
 ///
 /// # Errors
 /// Those of [`plan`](super::plan); `Diverged` if the latest history does not continue `earlier`.
 pub async fn plan_latest(repository: &Repository, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
-    for bases in BASES {
-        let Some(catalog) = Catalog::load_latest(repository, bases).await? else { break };
-        match Planner::with(repository, catalog).await?.plan_after(earlier).await {
-            // The whole catalog may have what is missing here.
-            Err(e) if e.is_unusable() || !matches!(e, Error::Store { .. } | Error::NewerData(_)) => {}
-            planned => return planned,
-        }
-    }
-    let mut planner = Planner::new(repository).await?;
-    loop {
-        match planner.plan_after(earlier).await {
-            Err(e) if planner.avoid(&e) => {}
-            planned => return planned,
-        }
-    }
+    Ok(Query { target: Target::Latest, timeline: None, prefix: None, earlier }.answer(repository).await?.0)
 }
 
 /// Whether a chain hash proves that the latest history has a record of a local log \[I14\]. `own` returns the positions of that log.
@@ -44,37 +30,43 @@ pub(crate) async fn is_in_latest(
     record: Position,
     own: impl Fn(Lsn) -> Option<Position>,
 ) -> Result<bool> {
-    let mut planner = Planner::new(repository).await?;
-    let history = planner.history(choose_timeline(&planner.access, &planner.catalog, None).await?)?;
-    let forks = history.ranges.iter().filter_map(|range| {
-        let doc = planner.catalog.timelines.get(&range.timeline)?;
-        Some((doc.fork_lsn, doc.fork_chain?))
-    });
-    let mut known = forks.chain(history.bases.iter().map(|base| (base.at.lsn, base.at.chain)));
-    if known.any(|(lsn, chain)| lsn >= record.lsn && own(lsn).is_some_and(|own| own.chain == chain)) {
+    let (documents, is_early) = (Remembered::default(), |base: &BaseSummary| base.at.lsn <= record.lsn);
+    if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
+        && let Ok(true) = Planner::with(repository, catalog).await?.has(record, &own).await
+    {
         return Ok(true);
     }
-    match planner.path(&history, record.lsn.prev(), record.lsn).await?.pieces.last() {
-        Some(piece) => Ok(planner.end_of(piece).await?.chain == record.chain),
-        None => Ok(false),
-    }
+    Planner::new(repository, &documents).await?.has(record, &own).await
 }
 
 impl Planner {
-    async fn plan_after(&mut self, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
-        let mut plan = Box::pin(self.plan(Target::Latest, None)).await?;
-        self.repository.check_format(&self.access).await?;
-        if let Some(&RestorePlan { landing_timeline, landing_lsn, .. }) = earlier {
-            let history = self.history(plan.timeline)?;
-            let has =
-                |timeline: TimelineId| history.ranges.iter().any(|r| r.timeline == timeline && landing_lsn <= r.to);
-            if !has(landing_timeline) || plan.landing_lsn < landing_lsn {
-                let what = format!("timeline {} has taken over with other data", plan.timeline);
-                return Err(Error::Diverged { timeline: landing_timeline, after: landing_lsn, what });
-            }
-            plan.pieces = self.pieces(&history, landing_lsn, plan.landing_lsn).await?;
-            plan.records = plan.pieces.iter().map(|piece| piece.to.0 - piece.from.0 + 1).sum();
+    async fn has(&mut self, record: Position, own: impl Fn(Lsn) -> Option<Position>) -> Result<bool> {
+        let history = self.history(choose_timeline(&self.access, &self.catalog, None).await?)?;
+        let forks = history.ranges.iter().filter_map(|range| {
+            let doc = self.catalog.timelines.get(&range.timeline)?;
+            Some((doc.fork_lsn, doc.fork_chain?))
+        });
+        let mut known = forks.chain(history.bases.iter().map(|base| (base.at.lsn, base.at.chain)));
+        if known.any(|(lsn, chain)| lsn >= record.lsn && own(lsn).is_some_and(|own| own.chain == chain)) {
+            return Ok(true);
         }
-        Ok(plan)
+        match self.path(&history, record.lsn.prev(), record.lsn).await?.pieces.last() {
+            Some(piece) => Ok(self.end_of(piece).await?.chain == record.chain),
+            None => Ok(false),
+        }
+    }
+
+    /// Removes from a plan the log that `earlier` has replayed.
+    pub(super) async fn continue_after(&mut self, earlier: &RestorePlan, plan: &mut RestorePlan) -> Result<()> {
+        let RestorePlan { landing_timeline, landing_lsn, .. } = *earlier;
+        let history = self.history(plan.timeline)?;
+        let has = |timeline: TimelineId| history.ranges.iter().any(|r| r.timeline == timeline && landing_lsn <= r.to);
+        if !has(landing_timeline) || plan.landing_lsn < landing_lsn {
+            let what = format!("timeline {} has taken over with other data", plan.timeline);
+            return Err(Error::Diverged { timeline: landing_timeline, after: landing_lsn, what });
+        }
+        plan.pieces = self.pieces(&history, landing_lsn, plan.landing_lsn).await?;
+        plan.records = plan.pieces.iter().map(|piece| piece.to.0 - piece.from.0 + 1).sum();
+        Ok(())
     }
 }

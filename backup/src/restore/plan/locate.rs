@@ -10,12 +10,12 @@ use crate::catalog::history::TimelineRange;
 use crate::catalog::log_transfer::{fetch_header, fetch_positions};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::BaseSummary;
 use crate::window::{Missing, Window};
 
 impl Planner {
-    async fn last_base(&mut self, history: &History) -> Result<BaseDoc> {
-        self.newest_base(history, |_, _| true).await?.ok_or(Error::NoBase { timeline: history.timeline })
+    async fn last_base(&mut self, history: &History) -> Result<BaseSummary> {
+        self.newest_base(history, |_| true).await?.ok_or(Error::NoBase { timeline: history.timeline })
     }
 
     /// Returns the last record that a usable object has, even if others are missing before it.
@@ -67,6 +67,10 @@ impl Planner {
         });
         // A gap that ends at a fork is no news: an operator has left it with a forced promotion.
         let (forks, gaps): (BTreeSet<_>, BTreeSet<_>) = (forks.collect(), gaps.collect());
+        // A base backup follows a gap. The catalog may have left it out, because a wrong clock has given it an early name.
+        if let Some(&last) = gaps.last().filter(|last| **last > lsn && !self.catalog.unread_bases().is_empty()) {
+            return Err(Error::Gap { missing: vec![Missing { timeline, first: lsn.next(), last }] });
+        }
         let written = epochs.chain(&forks ^ &gaps).chain(history.ranges.last().map(|own| own.from));
         let lacking = written.max().filter(|written| *written > lsn);
         let warning = |written| {
@@ -81,7 +85,7 @@ impl Planner {
         if let Some(error) = skipped_lsn(&history.ranges, lsn) {
             return Err(error);
         }
-        let base = self.newest_base(history, |_, base| base.at.lsn <= lsn).await?;
+        let base = self.newest_base(history, |base| base.at.lsn <= lsn).await?;
         let Some(base) = base.filter(|_| lsn > Lsn::ZERO) else { return self.too_early(history, target).await };
         let path = self.path(history, base.at.lsn, lsn).await?;
         let ts = match (path.pieces.last(), path.missing.last()) {
@@ -101,7 +105,7 @@ impl Planner {
     /// Finds the last record committed at or before `ts`. Only the next record proves that it is the last one.
     pub(super) async fn find_time(&mut self, history: &History, ts: CommitTs) -> Result<Landing> {
         let target = Target::Time(ts);
-        let Some(base) = self.newest_base(history, |_, base| base.at.ts <= ts).await? else {
+        let Some(base) = self.newest_base(history, |base| base.at.ts <= ts).await? else {
             return self.too_early(history, target).await;
         };
         let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
@@ -147,8 +151,12 @@ impl Planner {
 
     /// Whether a timeline has no log object with this record or a later one.
     pub(super) async fn ends_before(&mut self, timeline: TimelineId, lsn: Lsn) -> Result<bool> {
-        self.list(TimelineRange { timeline, from: lsn, to: Lsn::MAX }).await?;
-        Ok(self.catalog.archive(timeline).named().all(|piece| piece.to < lsn))
+        let has_later = |this: &Self| this.catalog.archive(timeline).named().any(|piece| piece.to >= lsn);
+        // After a gap, months of log may follow.
+        if !has_later(self) {
+            self.list(TimelineRange { timeline, from: lsn, to: Lsn::MAX }).await?;
+        }
+        Ok(!has_later(self))
     }
 }
 

@@ -81,6 +81,7 @@ impl Planner {
         if !is_named {
             let history = self.history(plan.timeline)?;
             let fenced = self.catalog.owner.iter().flat_map(|owner| &owner.earlier).map(|earlier| earlier.timeline);
+            let fenced = fenced.chain(self.catalog.unread_timelines());
             let older: Vec<_> = history.ranges.iter().map(|range| range.timeline).chain(fenced).collect();
             timelines.extend(versions.list_logs().await?.0.into_iter().filter(|timeline| !older.contains(timeline)));
         }

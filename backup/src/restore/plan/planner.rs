@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
+use ulid::Ulid;
 
 use super::{Answer, RestorePlan};
 use crate::catalog::history::{TimelineRange, bases, history};
@@ -12,18 +13,21 @@ use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::{BaseDoc, BaseSummary};
+use crate::repository::remembered::Remembered;
 use crate::window::Missing;
 
 /// Maximum number of objects to do without. A lifecycle rule can move millions to cold storage.
 const UNUSABLE_MAX: usize = 100;
+/// Number of names of log objects that a search through the archive keeps before it lists more.
+const NAMES_KEPT: usize = 10_000;
 
 /// The history of a timeline.
 pub(super) struct History {
     pub(super) timeline: TimelineId,
     pub(super) ranges: Vec<TimelineRange>,
     /// Its base backups, oldest first. Their objects may be unusable.
-    pub(super) bases: Vec<BaseDoc>,
+    pub(super) bases: Vec<BaseSummary>,
 }
 
 /// The log objects of a history in order, and the gaps between them.
@@ -70,13 +74,16 @@ pub(super) struct Planner {
     pub(super) prefix: Option<String>,
     /// The objects that were found to be unusable, and why.
     unusable: BTreeMap<ObjectName, String>,
+    /// The base backups that were found to need one of those objects.
+    faults: BTreeMap<Ulid, ObjectName>,
     /// The ranges whose log objects are in the catalog.
     listed: Vec<TimelineRange>,
 }
 
 impl Planner {
-    pub(super) async fn new(repository: &Repository) -> Result<Self> {
-        Self::with(repository, Catalog::salvage(repository).await?).await
+    /// Reads the whole catalog.
+    pub(super) async fn new(repository: &Repository, documents: &Remembered) -> Result<Self> {
+        Self::with(repository, Catalog::salvage(repository, documents).await?).await
     }
 
     pub(super) async fn with(repository: &Repository, catalog: Catalog) -> Result<Self> {
@@ -87,25 +94,47 @@ impl Planner {
             catalog,
             prefix: None,
             unusable: BTreeMap::new(),
+            faults: BTreeMap::new(),
             listed: Vec::new(),
         })
     }
 
-    /// Notes the table, manifest or log object that an error calls unusable. Returns whether that is news, so that another attempt
+    /// Notes the table, manifest, base backup or log object that an error calls unusable. Returns whether that is news, so that another attempt
     /// may succeed.
     pub(super) fn avoid(&mut self, error: &Error) -> bool {
         let Some(object) = error.unusable_object().filter(|_| self.unusable.len() < UNUSABLE_MAX) else { return false };
         match object {
             ObjectName::Wal(name) => _ = self.catalog.archives.entry(name.timeline).or_default().unusable.insert(name),
             ObjectName::Table(_) | ObjectName::Manifest(_) => {}
+            // Its document has changed since the catalog was read. A prune may have deleted it.
+            ObjectName::Base(id) if self.catalog.bases.iter().any(|base| base.id == id) => {
+                self.catalog.bases.retain(|base| base.id != id);
+                self.catalog.problems.extend((!error.is_not_found()).then(|| format!("{error}; it is ignored")));
+                return true;
+            }
             _ => return false,
         }
         self.unusable.insert(object, error.to_string()).is_none()
     }
 
-    /// Returns the object that makes a base backup unusable, and why, if one is known.
-    pub(super) fn fault_of(&self, base: &BaseDoc) -> Option<(&ObjectName, &String)> {
-        base.objects().find_map(|object| self.unusable.get_key_value(&object))
+    /// Returns the document of the newest base backup of a history that `is_wanted`, and needs no object that is known to be unusable.
+    pub(super) async fn usable_base(
+        &mut self,
+        history: &History,
+        is_wanted: impl Fn(&BaseSummary) -> bool,
+    ) -> Result<Option<BaseDoc>> {
+        for base in history.bases.iter().rev() {
+            if !is_wanted(base) || self.faults.contains_key(&base.id) {
+                continue;
+            }
+            let doc = base.read_whole(&self.access).await?;
+            let fault = doc.objects().find(|object| self.unusable.contains_key(object));
+            match fault {
+                Some(object) => _ = self.faults.insert(base.id, object),
+                None => return Ok(Some(doc)),
+            }
+        }
+        Ok(None)
     }
 
     pub(super) fn history(&self, timeline: TimelineId) -> Result<History> {
@@ -121,6 +150,14 @@ impl Planner {
             self.listed.push(range);
         }
         Ok(())
+    }
+
+    /// Forgets the listed log objects if they are many. A search through the whole archive calls this between its steps \[I12\].
+    pub(super) fn forget_log(&mut self) {
+        if self.catalog.archives.values().map(|archive| archive.objects.len()).sum::<usize>() > NAMES_KEPT {
+            self.catalog.archives.values_mut().for_each(|archive| archive.objects = Vec::new());
+            self.listed.clear();
+        }
     }
 
     /// Returns the usable log of a history with records in `after.next()..=upto`.
@@ -158,9 +195,13 @@ impl Planner {
         if missing.is_empty() { Ok(pieces) } else { Err(self.lack(missing)) }
     }
 
-    /// Returns the empty state before a history, if the archive still begins with the first record of the cluster.
+    /// Returns the empty state before a history, if the archive still begins with the first record of the cluster. A base backup
+    /// that the catalog has left out would be a better start.
     pub(super) async fn empty_base(&mut self, history: &History) -> Result<Option<BaseDoc>> {
-        let Some(first) = history.ranges.first().filter(|range| range.from == Lsn(1)) else { return Ok(None) };
+        let is_whole = self.catalog.unread.is_none();
+        let Some(first) = history.ranges.first().filter(|range| is_whole && range.from == Lsn(1)) else {
+            return Ok(None);
+        };
         self.list(TimelineRange { to: Lsn(1), ..*first }).await?;
         let has_first = self.catalog.archive(first.timeline).named().any(|piece| piece.from == Lsn(1));
         Ok(has_first.then(|| BaseDoc::empty(self.catalog.repo.cluster, first.timeline)))
@@ -170,11 +211,11 @@ impl Planner {
     pub(super) async fn newest_base(
         &mut self,
         history: &History,
-        is_wanted: impl Fn(&Self, &BaseDoc) -> bool,
-    ) -> Result<Option<BaseDoc>> {
-        match history.bases.iter().rfind(|base| is_wanted(self, base)) {
-            Some(base) => Ok(Some(base.clone())),
-            None => self.empty_base(history).await,
+        is_wanted: impl Fn(&BaseSummary) -> bool,
+    ) -> Result<Option<BaseSummary>> {
+        match history.bases.iter().rfind(|base| is_wanted(base)) {
+            Some(base) => Ok(Some(*base)),
+            None => Ok(self.empty_base(history).await?.as_ref().map(BaseSummary::from)),
         }
     }
 
@@ -231,7 +272,10 @@ impl Planner {
     /// Returns the newest usable base backup before a record, and the log between the two.
     async fn objects_for(&mut self, history: &History, lsn: Lsn) -> Result<(BaseDoc, Vec<Piece>)> {
         let newest = history.bases.iter().rfind(|base| base.at.lsn <= lsn);
-        let base = self.newest_base(history, |this, base| base.at.lsn <= lsn && this.fault_of(base).is_none()).await?;
+        let base = match self.usable_base(history, |base| base.at.lsn <= lsn).await? {
+            None => self.empty_base(history).await?,
+            base => base,
+        };
         let found = match base {
             Some(base) => self.pieces(history, base.at.lsn, lsn).await.map(|pieces| (base, pieces)),
             None => Err(Error::NoBase { timeline: history.timeline }),
@@ -242,10 +286,10 @@ impl Planner {
         }
     }
 
-    /// Returns the error for an unusable base backup that nothing can replace.
-    pub(super) fn lost_with(&self, base: &BaseDoc) -> Option<Error> {
+    /// Returns the error for a base backup that nothing can replace, if [`Planner::usable_base`] has rejected it.
+    pub(super) fn lost_with(&self, base: &BaseSummary) -> Option<Error> {
         let missing = Missing { timeline: base.timeline, first: base.at.lsn, last: base.at.lsn };
-        let (&object, why) = self.fault_of(base)?;
+        let (&object, why) = self.unusable.get_key_value(self.faults.get(&base.id)?)?;
         Some(Error::Lost { object, why: format!("base backup {} is unusable, because {why}", base.id), missing })
     }
 

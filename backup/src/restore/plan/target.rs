@@ -151,6 +151,7 @@ impl Planner {
         let mut spans = Vec::new();
         // Clocks that are late can give two timelines the same last timestamp. The newer one then counts.
         for timeline in self.catalog.ordered_timelines() {
+            self.forget_log();
             spans.extend(self.span(timeline, is_time).await?.filter(|span| span.first <= at));
         }
         let written: Vec<_> = spans.iter().filter(|span| at <= span.last).map(|span| span.timeline).collect();
@@ -165,11 +166,13 @@ impl Planner {
 
     async fn span(&mut self, timeline: TimelineId, is_time: bool) -> Result<Option<Span>> {
         let Some(doc) = self.catalog.timelines.get(&timeline).cloned() else { return Ok(None) };
+        let last_base = self.catalog.last_base_on(&self.access, timeline).await?;
         let epochs = self.catalog.archive(timeline).epochs.values().map(|epoch| epoch.prev);
         let fork_ts = epochs.clone().next().filter(|prev| prev.lsn < doc.start_lsn).map(|prev| prev.ts);
-        let known = epochs.chain(self.catalog.bases_on(timeline).map(|base| base.at));
+        let known = epochs.chain(self.catalog.bases_on(timeline).chain(&last_base).map(|base| base.at));
         let known: Vec<_> = known.filter(|at| at.lsn >= doc.start_lsn && at.ts > CommitTs(0)).collect();
         let from = known.iter().map(|at| at.lsn).fold(doc.start_lsn, Lsn::max);
+        self.list(TimelineRange { timeline, from, to: Lsn::MAX }).await?;
         let has_log = !self.ends_before(timeline, from).await?;
         let archive = self.catalog.archive(timeline);
         if !is_time {

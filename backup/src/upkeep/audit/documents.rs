@@ -24,7 +24,7 @@ pub(super) struct Documents(BTreeMap<ObjectName, Bytes>);
 
 impl Documents {
     /// Writes the missing documents again, and remembers new ones. Returns the names of those that were written. The epochs
-    /// from `first_epoch` on are those after the newest base backup.
+    /// from `first_epoch` on are those after the newest base backup, if that is known.
     pub(super) async fn keep(
         &mut self,
         repository: &Repository,
@@ -62,7 +62,7 @@ impl Documents {
             written.push(name.to_string());
         }
         let is_needed = |name: &ObjectName| match *name {
-            ObjectName::Epoch(_, epoch) => Some(epoch) >= first_epoch,
+            ObjectName::Epoch(_, epoch) => first_epoch.is_some_and(|first| epoch >= first),
             ObjectName::Timeline(timeline) => timeline == writer.timeline,
             _ => true,
         };

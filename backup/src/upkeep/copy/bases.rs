@@ -1,15 +1,17 @@
 //! Copies base backups and restore points.
 
 use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::Lsn;
 
-use super::{Copier, Scope, bases_of};
+use super::catalogs::{bases_of, load_source};
+use super::{Copier, Scope};
+use crate::catalog::apart;
 use crate::catalog::base::fetch_manifest;
 use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
-use crate::catalog::{Catalog, apart};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
-use crate::repository::documents::{BaseDoc, TableRef, TimelineDoc};
+use crate::repository::documents::{BaseDoc, BaseSummary, TableRef, TimelineDoc};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, transfer_table};
 use crate::restore::INSTANT_POINT;
@@ -30,7 +32,10 @@ impl Copier {
             points.retain(|point| held.contains_key(&point.name.to_string()));
         }
         let newest = self.progress.base(doc.timeline).map(|at| at.lsn);
-        for base in bases_of(&Catalog::load(&self.from).await?, doc.timeline)? {
+        let since = if self.scope == Scope::Latest { Lsn::MAX } else { newest.unwrap_or(doc.start_lsn) };
+        let mut source = load_source(&self.from, &self.documents, doc.timeline, since).await?;
+        source.add_bases(&self.source, &self.documents, |id| points.iter().any(|point| point.base == id)).await?;
+        for base in bases_of(&source, doc.timeline)? {
             let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
             let is_wanted =
                 (self.scope != Scope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();
@@ -59,7 +64,8 @@ impl Copier {
     }
 
     /// Copies what the copy lacks of a base backup.
-    pub(super) async fn copy_base(&self, doc: &TimelineDoc, base: &BaseDoc) -> Result<()> {
+    pub(super) async fn copy_base(&self, doc: &TimelineDoc, base: &BaseSummary) -> Result<()> {
+        let base = &base.read_whole(&self.source).await?;
         let pin = self.to.pin("a base backup is being copied").await?;
         let copied = self.copy_pinned(doc, base, &pin).await;
         pin.release().await;

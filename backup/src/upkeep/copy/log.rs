@@ -7,9 +7,9 @@ use futures::TryStreamExt;
 use mainstay_engine::{Lsn, Position};
 use mainstay_tasks::blocking;
 
-use super::{Copier, bases_of, writer};
+use super::{Copier, writer};
 use crate::catalog::log_transfer::{fetch_ahead, upload};
-use crate::catalog::{Catalog, Piece, TimelineArchive};
+use crate::catalog::{NAMES_AHEAD, Piece, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
@@ -55,9 +55,9 @@ impl Copier {
         let timeline = doc.timeline;
         loop {
             let after = self.progress.of(timeline).log.ok_or(Error::NoBase { timeline })?;
-            let mut archive = TimelineArchive::load_with(&self.source, doc.cluster, timeline, &self.documents).await?;
-            archive.list(&self.source, timeline, after.lsn.next(), Lsn::MAX).await?;
-            let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), Lsn::MAX);
+            let mut archive = self.source_epochs(timeline, after.lsn.next()).await?;
+            let listed = archive.list_ahead(&self.source, timeline, after.lsn.next()..=Lsn::MAX, NAMES_AHEAD).await?;
+            let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), listed);
             pieces.retain(|piece| missing.first().is_none_or(|gap| piece.to < gap.first));
             let (beyond, error) = match (self.copy_pieces(doc, &archive, after, pieces).await, missing.first()) {
                 (Err(e), _) if e.is_unusable() => {
@@ -69,10 +69,11 @@ impl Copier {
                 }
                 (Err(e), _) => return Err(e),
                 (Ok(()), Some(gap)) => (gap.last, Error::Gap { missing }),
+                (Ok(()), None) if listed < Lsn::MAX => continue,
                 (Ok(()), None) if archive.unknown.is_empty() => return Ok(()),
                 (Ok(()), None) => return Err(Error::UnknownNames(archive.unknown)),
             };
-            let bases = bases_of(&Catalog::load(&self.from).await?, timeline)?;
+            let bases = self.source_bases(timeline, beyond).await?;
             let base = bases.iter().find(|base| base.at.lsn >= beyond).ok_or(error)?;
             self.continue_from(doc, base).await?;
         }

@@ -3,6 +3,7 @@
 use super::Copier;
 use crate::catalog::apart;
 use crate::error::Result;
+use crate::evidence::objectives::list_history;
 use crate::names::{Listing, ObjectName};
 use crate::repository::documents::DOCUMENT_BYTES_MAX;
 
@@ -20,7 +21,10 @@ impl Copier {
         let known = self.newest_history.lock().clone();
         let held = match known {
             Some(held) => held,
-            None => newest(self.target.list(Listing::Objectives).await?.0.iter().map(|listed| listed.name).collect()),
+            None => {
+                let since_us = self.to.env().clock.wall().0.saturating_sub(2 * OVERLAP_US);
+                newest(list_history(&self.target, since_us, 2).await?.iter().map(|listed| listed.name).collect())
+            }
         };
         let mut history = self.source.list_after(Listing::Objectives, overlap_start(&held)).await?;
         history.retain(|listed| !held.contains(&listed.name));

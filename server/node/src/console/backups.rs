@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_backup::Coverage;
+use mainstay_backup::{Coverage, Remembered};
 use mainstay_engine::CommitTs;
 use serde::Serialize;
 use tokio::sync::Mutex;
@@ -32,8 +32,6 @@ pub(super) struct Backups {
     address: Option<String>,
     #[serde(flatten)]
     coverage: Coverage,
-    /// Gaps before this time are not listed.
-    gaps_since_us: u64,
     /// The ID of the base backup of each restore point. `None` if they cannot be read.
     restore_points: Option<BTreeMap<String, String>>,
 }
@@ -51,6 +49,7 @@ struct Last {
 pub(super) struct Listing {
     last: Arc<Mutex<Option<Last>>>,
     is_outdated: AtomicBool,
+    documents: Arc<Remembered>,
 }
 
 impl Listing {
@@ -66,9 +65,9 @@ impl Listing {
             if let Some(fresh) = last.as_ref().filter(is_fresh) {
                 return fresh.listed.clone();
             }
-            let node = node.clone();
+            let (node, documents) = (node.clone(), Arc::clone(&self.documents));
             let listing = tokio::spawn(async move {
-                let listed = timeout(LIST_TIMEOUT, list(&node)).await;
+                let listed = timeout(LIST_TIMEOUT, list(&node, &documents)).await;
                 let listed =
                     listed.unwrap_or_else(|_| Err(failed("listing the repository takes more than two minutes")));
                 *last = Some(Last { at: Instant::now(), newest_base_us, listed: listed.clone() });
@@ -90,14 +89,15 @@ fn failed(why: impl ToString) -> Failure {
     Failure::new(Code::Archive, Class::NotExecuted, why.to_string())
 }
 
-async fn list(node: &Node) -> Listed {
-    let mut backups = Backups { gaps_since_us: node.host.now_us().saturating_sub(DAY_US), ..Backups::default() };
+async fn list(node: &Node, documents: &Remembered) -> Listed {
+    let (mut backups, since) = (Backups::default(), CommitTs(node.host.now_us().saturating_sub(DAY_US)));
+    backups.coverage.gaps_since_us = since.0;
     let Some(r) = node.archive.settings.repository() else { return Ok(Arc::new(backups)) };
     backups.repository = Some(r.url().to_owned());
     backups.address = Some(r.address().to_owned());
     // The timeline of this node, and not that of a trial in the same repository.
     let timeline = node.service.timeline().ok();
-    match mainstay_backup::coverage_of(&r, timeline, CommitTs(backups.gaps_since_us)).await {
+    match mainstay_backup::coverage_of(&r, timeline, since, documents).await {
         Ok(coverage) => backups.coverage = coverage,
         // The first base backup creates the repository.
         Err(mainstay_backup::Error::NoRepository(_)) if !r.exists() => return Ok(Arc::new(backups)),

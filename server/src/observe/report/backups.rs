@@ -16,6 +16,8 @@ pub(super) struct Backups {
     pub(super) restorable_us: Option<(u64, u64)>,
     /// Number of gaps between them, since the start of the period.
     pub(super) gaps: usize,
+    /// Before this time, the log was too long to list. Only the gaps that the cluster has recorded count there.
+    pub(super) gaps_since_us: Option<u64>,
     /// Why these are not known.
     pub(super) error: Option<String>,
     /// The retention policy. Empty if nothing is deleted.
@@ -29,7 +31,8 @@ pub(super) struct Backups {
 
 impl Backups {
     pub(super) async fn read(repository: &Repository, is_encrypted: bool, since_us: u64) -> Self {
-        let (covered, catalog) = tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load(repository));
+        let (covered, catalog) =
+            tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load_latest(repository));
         let has_open_split = async { catalog.as_ref().ok()?.has_open_split(repository).await.ok() }.await;
         let settings = catalog.ok().and_then(|catalog| catalog.settings());
         let value = |path: &str| {
@@ -42,6 +45,7 @@ impl Backups {
             data_bytes: covered.bases.last().map(|base| base.bytes),
             restorable_us: covered.window_us,
             gaps: covered.gaps.len(),
+            gaps_since_us: Some(covered.gaps_since_us).filter(|us| *us > since_us),
             error,
             keep: value(KEEP).map(str::to_owned),
             is_encrypted,

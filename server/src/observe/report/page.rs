@@ -237,7 +237,10 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
     let b = &report.backups;
     let unknown = || b.error.as_ref().map_or_else(|| "nothing".to_owned(), |error| format!("not known: {error}"));
     let gaps = if b.gaps > 0 { format!(", with gaps ({})", b.gaps) } else { String::new() };
-    let range = |(from, to)| format!("any moment from {} to {}{gaps}", utc_seconds(from), utc_seconds(to));
+    let unlisted =
+        |us| format!("; before {}, only `mainstay backup verify` finds every lost log object", utc_seconds(us));
+    let unlisted = b.gaps_since_us.map(unlisted).unwrap_or_default();
+    let range = |(from, to)| format!("any moment from {} to {}{gaps}{unlisted}", utc_seconds(from), utc_seconds(to));
     let setting = |value: &Option<String>, off: &str| match value.as_deref() {
         None => "not known".to_owned(),
         Some("") => off.to_owned(),

@@ -1,0 +1,127 @@
+//! Reads log objects, tables and manifests as a restore does, and looks up those that are not in the sample.
+
+use std::collections::HashSet;
+
+use futures::{StreamExt, stream};
+use mainstay_engine::{Position, TimelineId};
+use ulid::Ulid;
+
+use super::{FROZEN, Verifier};
+use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::{PARALLEL_READS, Piece};
+use crate::error::{Error, Result};
+use crate::names::{ContentHash, ObjectName, WalName};
+use crate::repository::access::Found;
+use crate::repository::documents::BaseDoc;
+use crate::repository::in_flight::TABLES_MAX;
+use crate::repository::table_copy::{check_size, read_content};
+use crate::repository::wal_object::WalObject;
+
+/// Gets the number of bytes that were read so far.
+pub(super) type Progress<'a> = &'a (dyn Fn(u64) + Send + Sync);
+
+/// A table or a manifest to check, and the base backup that needs it.
+pub(super) struct Content {
+    pub(super) name: ObjectName,
+    blake3: ContentHash,
+    pub(super) bytes: u64,
+    base: Ulid,
+}
+
+/// Returns the tables and the manifest of a base backup, except those whose [hashes](ContentHash::start) were `seen` before.
+pub(super) fn contents(base: &BaseDoc, seen: &mut HashSet<u64>) -> impl Iterator<Item = Content> {
+    let tables = base.tables.iter().map(|table| (ObjectName::Table(table.blake3), table.blake3, table.bytes));
+    let all = tables.chain([(ObjectName::Manifest(base.manifest.blake3), base.manifest.blake3, base.manifest.bytes)]);
+    let new = all.filter(|(_, blake3, _)| seen.insert(blake3.start()));
+    new.map(|(name, blake3, bytes)| Content { name, blake3, bytes, base: base.id })
+}
+
+impl Verifier {
+    /// Reads log objects that are in order. `before` is where the last one has ended.
+    pub(super) async fn read_log(
+        &mut self,
+        objects: Vec<(WalName, u64)>,
+        before: &mut Option<(TimelineId, Position)>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let whole = |&(name, bytes): &(WalName, u64)| Piece { name, bytes, from: name.first, to: name.last };
+        let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
+        while let Some((result, (name, bytes))) = read.next().await {
+            self.out.bytes_read += bytes;
+            progress(self.out.bytes_read);
+            let Some((_, WalObject { header, .. })) = self.unless_unusable(ObjectName::Wal(name), result)? else {
+                continue;
+            };
+            // A timeline can fork at an LSN at which the archive of its parent has another record.
+            let continues = before.replace((name.timeline, header.end())).is_none_or(|(timeline, end)| {
+                name.timeline != timeline || header.prev_lsn != end.lsn || header.prev_chain == end.chain
+            });
+            if header.cluster != self.cluster {
+                self.report(name, "belongs to another cluster");
+            } else if !continues {
+                self.report(name, "does not continue the log object before it");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_contents(&mut self, all: Vec<Content>, progress: Progress<'_>) -> Result<()> {
+        let access = self.access.clone();
+        let read = |c: Content| {
+            let access = &access;
+            async move {
+                let result = match check_size(access, &c.name, c.bytes).await {
+                    Ok(()) => read_content(access, &c.name, c.blake3, c.bytes, None, &|_| ()).await,
+                    wrong => wrong,
+                };
+                (c, result)
+            }
+        };
+        let mut read = stream::iter(all).map(read).buffer_unordered(TABLES_MAX);
+        while let Some((c, result)) = read.next().await {
+            self.out.bytes_read += c.bytes;
+            progress(self.out.bytes_read);
+            match result {
+                Ok(()) => {}
+                Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
+                Err(e) if e.is_not_found() => self.report_content(&c, "it is missing").await?,
+                Err(e) if e.is_frozen() => self.report(c.name, FROZEN),
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that objects exist with the right size, and are not in cold storage.
+    pub(super) async fn look_up(&mut self, all: Vec<Content>) -> Result<()> {
+        let access = self.access.clone();
+        let look_up = |c: Content| {
+            let access = &access;
+            async move {
+                let result = match access.look_at(&c.name).await {
+                    Ok(Found::Readable(size)) if size == c.bytes => Ok(false),
+                    Ok(Found::Frozen) => Ok(true),
+                    _ => check_size(access, &c.name, c.bytes).await.map(|()| false),
+                };
+                (c, result)
+            }
+        };
+        let mut looked_up = stream::iter(all).map(look_up).buffer_unordered(PARALLEL_READS);
+        while let Some((c, result)) = looked_up.next().await {
+            match result {
+                Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
+                Ok(true) => self.report(c.name, FROZEN),
+                result => _ = result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports a table or a manifest, unless its base backup was deleted meanwhile.
+    async fn report_content(&mut self, c: &Content, what: &str) -> Result<()> {
+        if self.access.size(&ObjectName::Base(c.base)).await?.is_some() {
+            self.report(c.name, format!("is damaged: {what}; the base backup {} needs it", c.base));
+        }
+        Ok(())
+    }
+}
