@@ -42,6 +42,9 @@ const DISPUTED_INTERVAL: Duration = Duration::from_secs(30);
 const UNDECIDED_INTERVAL: Duration = Duration::from_secs(5);
 const CONTESTED_INTERVAL: Duration = Duration::from_secs(1);
 
+/// For how long a primary relies on a comparison with the archive before it creates its fence.
+const COMPARISON_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// What a writer wants from the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -110,6 +113,18 @@ struct Look {
     is_damaged: bool,
 }
 
+/// A comparison that has found all of the archive in the log.
+#[derive(Clone, Copy, Debug)]
+struct Comparison {
+    timeline: TimelineId,
+    /// The number of the newest fence then.
+    fence: u64,
+    /// The last archived record.
+    end: Lsn,
+    /// When it ended, in monotonic time.
+    at: Duration,
+}
+
 /// The claim of one process to one repository.
 #[derive(Debug)]
 pub struct Claimant {
@@ -122,14 +137,25 @@ pub struct Claimant {
     created: FenceDoc,
     fence: Option<Arc<Fence>>,
     is_latest: bool,
+    compared: Option<Comparison>,
 }
 
 impl Claimant {
     /// Creates a claimant. `process` is random, and the same for all claimants of a process. It must never be stored.
     #[must_use]
     pub fn new(repository: Repository, process: u128) -> Self {
-        let (machine, silence, documents, created) = Default::default();
-        Self { repository, process: Ulid(process), machine, silence, documents, created, fence: None, is_latest: false }
+        let (machine, silence, documents, created, fence, compared) = Default::default();
+        Self {
+            repository,
+            process: Ulid(process),
+            machine,
+            silence,
+            documents,
+            created,
+            fence,
+            is_latest: false,
+            compared,
+        }
     }
 
     /// The fence, if the writer is the owner as far as it knows.
@@ -324,7 +350,7 @@ impl Claimant {
             let mut splits = owner.splits(access).await?;
             splits.retain(|split| [*split, owner.fence.timeline].contains(&own));
             checked = check_splits(&splits, owner.fence.timeline);
-            // That reads the whole catalog, so an owner leaves it until after its start.
+            // That reads all timelines, so an owner leaves it until after its start.
             let matters = |earlier: &Earlier| earlier.timeline == own || self.machine.owned().is_some();
             must_infer =
                 checked.is_ok() && owner.earlier.iter().any(|earlier| earlier.epoch == Epoch(0) && matters(earlier));
@@ -340,7 +366,7 @@ impl Claimant {
     }
 
     /// Compares the log with the archive of its timeline. Returns the last record that it lacks.
-    async fn compare(&self, access: &Access, writer: &Writer, look: &mut Look) -> Result<Option<(Epoch, Lsn)>> {
+    async fn compare(&mut self, access: &Access, writer: &Writer, look: &mut Look) -> Result<Option<(Epoch, Lsn)>> {
         let WriterId { cluster, timeline, epoch, .. } = writer.id;
         let owner = look.owners.on(timeline);
         // Two copies of a directory can begin an epoch with the very same record.
@@ -349,16 +375,31 @@ impl Claimant {
         if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
             return Ok(Some((twin.epoch, twin.start_lsn)));
         }
+        // Listing the log is the slow part of a start. The look before the fence only spares a healthy owner, so it need not repeat
+        // that. The look after the fence always lists, from where the last one has ended [I17].
+        let (last, clock) =
+            (self.compared.take().filter(|last| last.timeline == timeline), &self.repository.env().clock);
+        let is_before_fence = writer.role == Role::Primary && look.owners.newest != self.created.number;
+        let is_fresh =
+            |last: Comparison| last.fence == look.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX;
+        if is_before_fence && last.is_some_and(is_fresh) {
+            self.compared = last;
+            return Ok(None);
+        }
         let compared = async {
             let mut tail = Tail::open(access, cluster, timeline, owner, &self.documents).await?;
             let unfenced = tail.newest_epoch().filter(|doc| owner.is_none_or(|owner| owner.fence.epoch < doc.epoch));
             if let Some(doc) = unfenced.filter(|doc| writer.is_embedded && !has_written(&*writer.log, doc)) {
                 return Err(Error::LogBehind { timeline, epoch: doc.epoch, archived: doc.start_lsn });
             }
-            compare(&mut tail, Lsn::ZERO, Arc::clone(&writer.log)).await
+            compare(&mut tail, last.map_or(Lsn::ZERO, |last| last.end), Arc::clone(&writer.log)).await
         };
         match compared.await {
-            Ok(archived) => look.archived = archived,
+            Ok(archived) => {
+                let end = archived.end.unwrap_or_default().lsn;
+                self.compared = Some(Comparison { timeline, fence: look.owners.newest, end, at: clock.monotonic() });
+                look.archived = archived;
+            }
             Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some((epoch, archived))),
             Err(e @ Error::Store { .. }) => return Err(e),
             // The archiver compares again, and reports what is damaged.

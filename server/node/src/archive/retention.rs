@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// Time between two checks of a replica for what the primary has archived.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// The same after a check has failed.
+/// The same after a check has failed, and until the node has seen a primary.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// The log that this node keeps for the archive.
@@ -63,6 +63,8 @@ impl Retention {
         self.retained.reset(store, at);
         loop {
             let (own, leads) = (store.identity(), driver.role().borrow().role == RoleName::Primary);
+            // A node that starts may be about to lead, and then its claim lists the log.
+            let is_starting = !driver.has_seen_primary();
             at = at.max(archived.get());
             let listed = async {
                 if leads {
@@ -70,7 +72,7 @@ impl Retention {
                 }
                 repository.check_present(own.cluster).await?;
                 // A listing costs as much as twelve reads, and releases nothing before the log has begun another segment.
-                if at == Lsn::ZERO || has_failed || store.log().lag_bytes(at) > 0 {
+                if has_failed || !is_starting && (at == Lsn::ZERO || store.log().lag_bytes(at) > 0) {
                     at = at.max(
                         archived_lsn_with(repository, own.cluster, own.timeline, at, &documents)
                             .await?
@@ -84,7 +86,7 @@ impl Retention {
             let has_failed_before = std::mem::replace(&mut has_failed, error.is_some());
             *self.unreachable.lock() = error.filter(|_| has_failed_before);
             self.retained.advance(store, at);
-            tokio::time::sleep(if has_failed { RETRY_PAUSE } else { scaled(LIST_INTERVAL) }).await;
+            tokio::time::sleep(if has_failed || is_starting { RETRY_PAUSE } else { scaled(LIST_INTERVAL) }).await;
         }
     }
 }
