@@ -2,7 +2,7 @@
 
 use clap::Args;
 use mainstay_backup::upkeep::verify::{AcceptedGap, missing_end};
-use mainstay_backup::{Finding, Repository, Verified, verify};
+use mainstay_backup::{Finding, Repository, Verified, verify, verify_latest};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
@@ -23,6 +23,7 @@ Examples:
   mainstay backup verify
   mainstay backup verify --repository s3://bucket/prod
   mainstay backup verify --repository s3://bucket/prod --sample 10%
+  mainstay backup verify --repository s3://bucket/prod --latest
 
 Without --repository, this verifies the repository of the running cluster. Only then, or with --endpoints, it also
 notices that the newest log objects are missing. With --sample, it still checks that every object exists,
@@ -40,6 +41,12 @@ pub struct VerifyArgs {
     /// Percentage of the data to read, such as 10%
     #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
     sample: f64,
+    /// Check only what a restore to the latest state needs
+    #[arg(long)]
+    latest: bool,
+    /// With --latest: the timeline; default: the newest one
+    #[arg(long, value_name = "ID", requires = "latest", value_parser = parse_timeline)]
+    timeline: Option<TimelineId>,
     #[command(flatten)]
     rate: RateArgs,
 }
@@ -59,6 +66,8 @@ struct VerifyReport<'a> {
     seconds: f64,
     #[serde(skip)]
     is_past: bool,
+    #[serde(skip)]
+    is_latest: bool,
 }
 
 pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
@@ -66,7 +75,10 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
     let archived = archived_by_cluster(global, &args.repository, &repository).await;
     let progress = Mutex::new(Progress::bytes("verify", 0));
     let update = |done, total| progress.lock().update(done, total, String::new);
-    let verified = verify(&repository, args.sample, update).await;
+    let verified = match args.latest {
+        true => verify_latest(&repository, args.timeline, args.sample, update).await,
+        false => verify(&repository, args.sample, update).await,
+    };
     let progress = progress.into_inner();
     progress.clear();
     let seconds = progress.seconds();
@@ -80,6 +92,7 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
         verified: &verified,
         seconds,
         is_past: repository.as_of().is_some(),
+        is_latest: args.latest,
     };
     output::print(global.output, &outcome, || text(&outcome))?;
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
@@ -105,8 +118,9 @@ async fn archived_by_cluster(
 fn text(o: &VerifyReport<'_>) -> String {
     let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps, .. } = o.verified;
     let mut out = format!(
-        "{}: {}, {}; read {objects_read} of them, {}, in {:.1} s\n",
+        "{}: {}{}, {}; read {objects_read} of them, {}, in {:.1} s\n",
         o.repository,
+        if o.is_latest { "the latest state needs " } else { "" },
         counted(bases, "base backup"),
         counted_as(objects, "log object or table", "log objects and tables"),
         size::bytes(*bytes_read),
@@ -132,7 +146,8 @@ fn text(o: &VerifyReport<'_>) -> String {
         }
         // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
         n => {
-            let is_reused = |f: &Finding| !f.object.starts_with("wal/") && f.problem.starts_with("is damaged");
+            let is_content = |f: &Finding| f.object.starts_with("sst/") || f.object.starts_with("manifest/");
+            let is_reused = |f: &Finding| is_content(f) && f.problem.starts_with("is damaged");
             let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
             let versions = if o.repository.starts_with("s3:") { "; if the nodes are lost, see `mainstay runbook backups-deleted`" } else { "" };
             format!(

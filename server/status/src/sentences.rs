@@ -100,7 +100,10 @@ pub(super) fn test_restore(facts: &Facts, test: &TestRestore, of: &str) -> Strin
         (Some(_), _) => format!("Last test restore{of}: {age} ago, failed."),
         (None, 100..) => format!("Last test restore{of}: {age} ago, {took}, ok."),
         (None, percent) => {
-            format!("Last test of the repository{of}: {age} ago, {took}, {percent} % of the data read, ok.")
+            format!(
+                "Last test of the repository{of}: {age} ago, {took}, {} of the data read, ok.",
+                size::whole_percent(percent)
+            )
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Restores the newest backup into a scratch directory from time to time, to prove that it can be restored.
 //!
 //! A child process does this with the command that an operator would use. So neither its memory nor a full disk can harm
-//! this node. A repository that is too large for a whole restore is verified by sample instead. With a copy, the two
+//! this node. If a whole restore is too large, it verifies a sample of what that restore needs. With a copy, the two
 //! repositories take turns.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use mainstay_backup::{Target, plan};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::SCRATCH_DIR;
-use mainstay_status::format::size::millis_up;
+use mainstay_status::format::size::{millis_up, whole_percent};
 use mainstay_tasks::spawn_blocking;
 use parking_lot::Mutex;
 use rustix::process::{Pid, setpriority_process};
@@ -59,7 +59,7 @@ pub struct Tested {
     pub at_us: u64,
     /// How long it took, in milliseconds.
     pub ms: u64,
-    /// Which part of the data was read, in percent. Below 100, nothing was restored.
+    /// Which part of the data was read, in percent, rounded down. Below 100, nothing was restored.
     pub percent: u64,
     /// Why the backup cannot be restored, or empty.
     pub error: String,
@@ -107,12 +107,13 @@ struct Faults {
     objects: Vec<String>,
 }
 
-/// The parts of the JSON of `restore`, `backup verify` and errors that name faults.
+/// The parts of the JSON of `restore`, `backup verify` and errors that name faults, or say how much was read.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Printed {
     plan: PrintedPlan,
     findings: Vec<PrintedFinding>,
+    bytes_read: u64,
     error: Option<String>,
     object: Option<String>,
 }
@@ -268,8 +269,11 @@ impl TestRestore {
         self.set_result(Some(tested.clone()));
         let from = if self.copying.is_some() { " from the copy" } else { "" };
         if tested.error.is_empty() {
-            let part =
-                if percent < 100 { format!(", but only verified {percent} % of the data") } else { String::new() };
+            let part = if percent < 100 {
+                format!(", but only verified {} of the data", whole_percent(percent))
+            } else {
+                String::new()
+            };
             let text = format!("the test restore{from} succeeded in {}{part}", millis_up(ms));
             let details = Details { took_ms: (percent == 100).then_some(ms), ..Details::default() };
             self.shared.events.emit_with(Kind::TestRestoreSucceeded, text, details);
@@ -297,23 +301,24 @@ impl TestRestore {
         fs.create_dir_all(dir.parent().unwrap_or(&dir))?;
         let free = fs.free_bytes(self.store.dir()).unwrap_or(0) / 2;
         let max = BYTES_MAX.min(free / SPACE_FACTOR).max(1);
+        let timeline = timeline.to_string();
         if bytes > max {
-            let percent = (BYTES_MAX.saturating_mul(100) / bytes).clamp(1, 99);
-            self.command(&["backup", "verify", "--sample", &percent.to_string()]).await?;
-            return Ok(percent);
+            let sample = sample_percent(bytes).to_string();
+            let verify = ["backup", "verify", "--latest", "--timeline", &timeline, "--sample", &sample];
+            return Ok(verified_percent(self.command(&verify).await?, bytes));
         }
         let data = dir.display().to_string();
-        let timeline = timeline.to_string();
         let restore = ["restore", "--to-latest", "--new-cluster", "--data", &data, "--timeline", &timeline];
         let result = self.command(&restore).await;
         for name in ["test-restore", "test-restore.restoring", "test-restore.restoring.lock"] {
             remove(&self.store, &dir.with_file_name(name)).await;
         }
-        result.map(|()| 100)
+        result.map(|_| 100)
     }
 
     /// Runs a command of this program with a low priority. The process ends with the future, or with this node.
-    async fn command(&self, arguments: &[&str]) -> anyhow::Result<()> {
+    /// Returns how many bytes it has verified.
+    async fn command(&self, arguments: &[&str]) -> anyhow::Result<u64> {
         let mut command = Command::new(crate::system::own_binary());
         let mut key_file = &self.shared.key_file;
         if self.copying.is_some() {
@@ -342,8 +347,19 @@ impl TestRestore {
     }
 }
 
-/// Fails unless a command has ended well, and has not had to do without an object.
-fn check_output(output: &Output) -> Result<(), Faults> {
+/// Returns how much of a backup of this size a test may read.
+fn sample_percent(bytes: u64) -> f64 {
+    (100.0 * BYTES_MAX as f64 / bytes as f64).min(100.0)
+}
+
+/// Returns the part of a backup that a sample has covered. That can be far less than it was allowed, because it consists of whole tables.
+/// 100 would stand for a restore.
+fn verified_percent(bytes_read: u64, bytes: u64) -> u64 {
+    (bytes_read.saturating_mul(100) / bytes.max(1)).min(99)
+}
+
+/// Fails unless a command has ended well, and has not had to do without an object. Returns how many bytes it has verified.
+fn check_output(output: &Output) -> Result<u64, Faults> {
     // An error is the last line of stderr.
     let error = || serde_json::from_slice(output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?).ok();
     let Some(printed): Option<Printed> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
@@ -352,7 +368,7 @@ fn check_output(output: &Output) -> Result<(), Faults> {
     let findings = printed.findings.into_iter().map(|f| (f.object.clone(), format!("{} {}", f.object, f.problem)));
     let (objects, reasons): (Vec<_>, Vec<_>) = printed.plan.unusable.into_iter().chain(findings).unzip();
     let objects = objects.into_iter().chain(printed.object).take(SUSPECTS_MAX).collect();
-    printed.error.or(reasons.into_iter().next()).map_or(Ok(()), |why| Err(Faults { why, objects }))
+    printed.error.or(reasons.into_iter().next()).map_or(Ok(printed.bytes_read), |why| Err(Faults { why, objects }))
 }
 
 /// Returns the objects that have made a test fail.
@@ -406,14 +422,25 @@ mod tests {
     }
 
     #[test]
+    fn a_sample_has_the_same_size_however_large_the_backup_is() {
+        let gib = |backup: u64| (sample_percent(backup << 30) / 100.0 * backup as f64).round();
+        assert_eq!([1, 5, 100, 100_000].map(gib), [1.0, 4.0, 4.0, 4.0]);
+    }
+
+    #[test]
+    fn a_sample_claims_only_what_it_has_read_and_never_a_restore() {
+        assert_eq!([0, 9, 459, 1000, 1200].map(|read| verified_percent(read, 1000)), [0, 0, 45, 99, 99]);
+    }
+
+    #[test]
     fn the_json_of_a_command_names_the_faults() {
         let check = |stdout: &str, stderr: &str| {
             let output = Output { status: Default::default(), stdout: stdout.into(), stderr: stderr.into() };
             check_output(&output).map_err(|faults| (faults.why, faults.objects.concat()))
         };
         let fault = |why: &str, object: &str| Err((why.to_owned(), object.to_owned()));
-        assert_eq!(check(r#"{"plan":{"problems":["an unknown name"]}}"#, "fetch: 5 %\n"), Ok(()));
-        assert_eq!(check(r#"{"findings":[]}"#, ""), Ok(()));
+        assert_eq!(check(r#"{"plan":{"problems":["an unknown name"]}}"#, "fetch: 5 %\n"), Ok(0));
+        assert_eq!(check(r#"{"findings":[],"bytes_read":7}"#, ""), Ok(7));
         assert_eq!(check(r#"{"plan":{"unusable":{"a":"a is empty"}}}"#, ""), fault("a is empty", "a"));
         assert_eq!(check(r#"{"findings":[{"object":"b","problem":"is missing"}]}"#, ""), fault("b is missing", "b"));
         assert_eq!(check("", "fetch: 5 %\n{\"error\":\"lost\",\"object\":\"c\"}\n"), fault("lost", "c"));

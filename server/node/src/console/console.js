@@ -498,7 +498,7 @@ function testRestore(archive) {
   if (!test) return "The primary knows of no test restore yet.";
   if (test.error) return `The last test restore failed ${ago(test.ended_us)}: ${test.error}`;
   if (test.percent >= 100) return `The last test restore succeeded ${ago(test.ended_us)}, in ${duration(test.took_ms)}.`;
-  return `The last test read ${test.percent} % of the data ${ago(test.ended_us)}, in ${duration(test.took_ms)}, and found no damage.`;
+  return `The last test read ${test.percent || "less than 1"} % of the data ${ago(test.ended_us)}, in ${duration(test.took_ms)}, and found no damage.`;
 }
 
 // Returns the summary of the backups, and the two lines of the restore window if there is none.
@@ -511,7 +511,7 @@ function describeBackups(view, backups) {
   const nothing = ["none", "nothing can be restored"];
   if (!repository) return ["No repository is configured. Start the nodes with `--repository` to back up every write.", ...nothing];
   if (!backups.window_us) return [`There is no base backup in ${repository} yet.`, ...nothing];
-  const whole = gaps.length ? "" : " The archive has no gaps in the last 24 hours.";
+  const whole = gaps.length ? "" : ` The archive has no gaps since ${time(backups.gaps_since_us)}.`;
   return [`${count(bases.length, "base backup")} in ${repository}.${backups.isOld ? " The repository is slow to answer, so this list may be old." : whole}`];
 }
 

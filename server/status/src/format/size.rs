@@ -64,6 +64,12 @@ pub fn millis_up(ms: u64) -> String {
     }
 }
 
+/// Formats a percentage that was rounded down, and is more than nothing.
+#[must_use]
+pub fn whole_percent(percent: u64) -> String {
+    if percent == 0 { "less than 1 %".to_owned() } else { format!("{percent} %") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
