@@ -78,6 +78,11 @@ impl History {
         Self::default()
     }
 
+    /// Returns a history without records, as a log that has released those up to `start`.
+    pub(crate) fn after(start: Position) -> Self {
+        Self { start, ..Self::default() }
+    }
+
     pub(crate) fn end(&self) -> Position {
         self.records.last().map_or(self.start, |r| r.0)
     }

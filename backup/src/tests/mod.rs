@@ -1,5 +1,6 @@
 //! Tests of archiving, planning and restoring against an object store with faults.
 
+mod aging;
 mod archiving;
 mod auditing;
 mod bucket;
