@@ -393,7 +393,24 @@ impl Log {
     /// `retained_log_bytes`. The name appears in `status` and need not be unique.
     #[must_use]
     pub fn slot(&self, name: &str, at: Lsn) -> Slot {
-        self.shared.slots.add(name, at)
+        self.slot_with_allowance(name, at, 0)
+    }
+
+    /// Creates a slot that may lag by `allowance` bytes, if that is more than `retained_log_bytes`. A [`Store`](crate::store::Store)
+    /// gives up such log when its disk becomes full, before it would reject a write. The slot is lost then.
+    #[must_use]
+    pub fn slot_with_allowance(&self, name: &str, at: Lsn, allowance: u64) -> Slot {
+        self.shared.slots.add(name, at, allowance)
+    }
+
+    /// Whether a slot retains more log than it could without its allowance.
+    pub(crate) fn uses_allowance(&self) -> bool {
+        self.shared.uses_allowance()
+    }
+
+    /// Gives up the slots that depend on their allowance. Their log stays until it is released.
+    pub(crate) fn revoke_allowances(&self) {
+        self.shared.revoke_allowances();
     }
 
     /// All slots.
@@ -420,12 +437,17 @@ impl Log {
     /// # Errors
     /// `Stopped` after a failed directory sync; `Io` if a file cannot be renamed or removed.
     pub fn release(&self, flushed: Lsn) -> Result<usize> {
-        self.shared.release(flushed, self.shared.retained_bytes)
+        self.release_at_most(flushed, usize::MAX)
+    }
+
+    /// [`Log::release`] for callers that must not wait until thousands of segments are deleted.
+    pub(crate) fn release_at_most(&self, flushed: Lsn, segments: usize) -> Result<usize> {
+        self.shared.release(flushed, self.shared.retained_bytes, segments)
     }
 
     /// [`Log::release`] without regard to slots. Those that lag are lost.
     pub(crate) fn release_with_slots(&self, flushed: Lsn) -> Result<usize> {
-        self.shared.release(flushed, 0)
+        self.shared.release(flushed, 0, usize::MAX)
     }
 
     /// From now on, a slot that is dropped still retains its log.

@@ -1,6 +1,7 @@
 //! Slots, which retain log for readers, and the release of segments that nobody needs.
 //!
-//! A slot that lags too far is dropped, so that a slow reader cannot fill the disk.
+//! A slot that lags too far is dropped, so that a slow reader cannot fill the disk. A slot with an *allowance* may lag further than
+//! the others, but only while the disk has space to spare.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,10 +21,17 @@ pub struct SlotInfo {
     pub lost: bool,
 }
 
+#[derive(Debug)]
+struct Entry {
+    info: SlotInfo,
+    /// How far the slot may lag in bytes, if that is more than the limit for all slots.
+    allowance: u64,
+}
+
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    slots: BTreeMap<u64, SlotInfo>,
+    slots: BTreeMap<u64, Entry>,
     /// Whether slots stay when they are dropped.
     is_kept: bool,
 }
@@ -43,14 +51,27 @@ impl Slot {
     /// Records that the reader has received everything up to `lsn`. A lower LSN has no effect.
     pub fn advance(&self, lsn: Lsn) {
         if let Some(s) = lock(&self.table).slots.get_mut(&self.id) {
-            s.at = s.at.max(lsn);
+            s.info.at = s.info.at.max(lsn);
         }
     }
 
     /// Whether the slot lagged too far. This is final: create a new slot after transferring a checkpoint.
     #[must_use]
     pub fn lost(&self) -> bool {
-        lock(&self.table).slots.get(&self.id).is_none_or(|s| s.lost)
+        lock(&self.table).slots.get(&self.id).is_none_or(|s| s.info.lost)
+    }
+
+    /// The allowance from [`Log::slot_with_allowance`](super::Log::slot_with_allowance) in bytes, or 0 if it has ended.
+    #[must_use]
+    pub fn allowance(&self) -> u64 {
+        lock(&self.table).slots.get(&self.id).filter(|s| !s.info.lost).map_or(0, |s| s.allowance)
+    }
+
+    /// From now on, this slot has the same limit as all others.
+    pub fn end_allowance(&self) {
+        if let Some(s) = lock(&self.table).slots.get_mut(&self.id) {
+            s.allowance = 0;
+        }
     }
 }
 
@@ -64,11 +85,11 @@ impl Drop for Slot {
 }
 
 impl Slots {
-    pub(super) fn add(&self, name: &str, at: Lsn) -> Slot {
+    pub(super) fn add(&self, name: &str, at: Lsn, allowance: u64) -> Slot {
         let mut t = lock(&self.0);
         let id = t.next_id;
         t.next_id += 1;
-        t.slots.insert(id, SlotInfo { name: name.to_owned(), at, lost: false });
+        t.slots.insert(id, Entry { info: SlotInfo { name: name.to_owned(), at, lost: false }, allowance });
         Slot { id, table: Arc::clone(&self.0) }
     }
 
@@ -77,17 +98,17 @@ impl Slots {
     }
 
     pub(super) fn list(&self) -> Vec<SlotInfo> {
-        lock(&self.0).slots.values().cloned().collect()
+        lock(&self.0).slots.values().map(|s| s.info.clone()).collect()
     }
 
     /// Marks the slots that lag too far as lost. Returns the lowest LSN of the others.
-    fn floor(&self, lags_too_far: impl Fn(Lsn) -> bool) -> Lsn {
+    fn floor(&self, lags_too_far: impl Fn(&Entry) -> bool) -> Lsn {
         let mut t = lock(&self.0);
         let mut floor = Lsn::MAX;
         for s in t.slots.values_mut() {
-            s.lost |= lags_too_far(s.at);
-            if !s.lost {
-                floor = floor.min(s.at);
+            s.info.lost |= lags_too_far(s);
+            if !s.info.lost {
+                floor = floor.min(s.info.at);
             }
         }
         floor
@@ -95,17 +116,31 @@ impl Slots {
 }
 
 impl Shared {
-    /// Slots that lag by more than `lag_bytes_max` are lost.
-    pub(super) fn release(&self, flushed: Lsn, lag_bytes_max: u64) -> Result<usize> {
+    /// Whether a slot retains more log than it could without its allowance.
+    pub(super) fn uses_allowance(&self) -> bool {
+        let slots = lock(&self.slots.0);
+        let oldest = slots.slots.values().filter(|s| s.allowance > 0 && !s.info.lost).map(|s| s.info.at).min();
+        drop(slots);
+        oldest.is_some_and(|at| self.bytes_between(at, Lsn::MAX) > self.retained_bytes)
+    }
+
+    /// Marks the slots as lost that depend on their allowance.
+    pub(super) fn revoke_allowances(&self) {
+        let in_use = self.retained();
+        self.slots.floor(|slot| lag(&in_use, slot.info.at) > self.retained_bytes);
+    }
+
+    /// Releases at most `segments_max` segments. Slots that lag by more than `lag_bytes_max` and their allowance are lost.
+    pub(super) fn release(&self, flushed: Lsn, lag_bytes_max: u64, segments_max: usize) -> Result<usize> {
         self.check_stopped()?;
         // Segments must be released in order, so only one thread may do this.
         let _releasing = lock(&self.releasing);
         let in_use = self.retained();
-        // The segment that contains `at` is not counted.
-        let lag = |at: Lsn| in_use.iter().filter(|(base, _)| *base >= at).map(|(_, bytes)| bytes).sum::<u64>();
-        let too_far = |at| lag(at) > lag_bytes_max;
+        let too_far = |slot: &Entry| lag(&in_use, slot.info.at) > lag_bytes_max.max(slot.allowance);
         let mut removed = 0;
-        while let Some(oldest) = self.pop_released(flushed, too_far) {
+        while removed < segments_max
+            && let Some(oldest) = self.pop_released(flushed, too_far)
+        {
             let path = &oldest.path;
             let fits = {
                 let prepare = lock(&self.prepare);
@@ -165,7 +200,7 @@ impl Shared {
         lock(&self.segments).get(1).is_some_and(|next| next.base.lsn <= flushed && next.header_synced())
     }
 
-    fn pop_released(&self, flushed: Lsn, lags_too_far: impl Fn(Lsn) -> bool) -> Option<Arc<super::Segment>> {
+    fn pop_released(&self, flushed: Lsn, lags_too_far: impl Fn(&Entry) -> bool) -> Option<Arc<super::Segment>> {
         let mut segments = lock(&self.segments);
         // Compute this under the lock each time, so that a reader that has just created a slot keeps its position.
         let floor = self.slots.floor(lags_too_far).min(flushed);
@@ -173,4 +208,9 @@ impl Shared {
         let next = segments.get(1)?;
         if next.base.lsn <= floor && next.header_synced() { segments.pop_front() } else { None }
     }
+}
+
+/// The size of the segments after the one that contains `at`. `in_use` has the base LSN and the size of each.
+fn lag(in_use: &[(Lsn, u64)], at: Lsn) -> u64 {
+    in_use.iter().filter(|(base, _)| *base >= at).map(|(_, bytes)| bytes).sum()
 }

@@ -11,6 +11,7 @@ use super::Store;
 use crate::batch::Batch;
 use crate::error::{Error, Result, Shortage};
 use crate::lsn::Lsn;
+use crate::space::Room;
 
 /// The free space is measured again after writes of this fraction of a log segment.
 const MEASURE_PART: u64 = 16;
@@ -19,6 +20,8 @@ const DELETES_PART: u64 = 2;
 /// Deletes of this fraction of the largest segment are accepted however full the disk is, as far as the log has allocated their
 /// space. Another program may have filled the disk.
 const GRACE_PART: u64 = 16;
+/// Slots lose their allowance when writes have space for fewer log segments than this.
+const ALLOWANCE_MARGIN_SEGMENTS: u64 = 4;
 /// Approximate size of a record's header, and of an entry in a memtable, without keys and values.
 const OVERHEAD_BYTES: u64 = 64;
 
@@ -142,6 +145,12 @@ impl Store {
         let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());
         let next = self.next_bytes();
         let mut room = measure();
+        if self.log.uses_allowance() && self.is_nearly_full(room, bytes) {
+            self.log.revoke_allowances();
+            self.release_step()?;
+            self.wake_flush.wake();
+            room = measure();
+        }
         if room.free < room.needed + bytes + next && self.log.remove_spares()? > 0 {
             room = measure();
         }
@@ -152,6 +161,13 @@ impl Store {
         let allowed = if self.space.segment_refused() { 0 } else { room.free.saturating_sub(room.needed + bytes) };
         self.headroom.allowed_bytes.store(allowed.min(step), Ordering::Relaxed);
         Ok(room)
+    }
+
+    /// Whether some work waits for disk space, or writes would soon be rejected after one of `bytes`.
+    fn is_nearly_full(&self, room: Shortage, bytes: u64) -> bool {
+        // The log may have a disk of its own.
+        let left = room.free.saturating_sub(room.needed).min(self.space.segment_room());
+        self.space.room(false) != Room::Enough || left < bytes + ALLOWANCE_MARGIN_SEGMENTS * self.space.segment_bytes()
     }
 
     /// Whether a write would use the log that is left for deletes, because there is no space for another segment.

@@ -6,6 +6,9 @@ use super::Store;
 use crate::error::{Error, Result};
 use crate::exec::Progress;
 
+/// Maximum number of segments that one step releases. A slot with an allowance can leave thousands, and flushes wait meanwhile.
+const RELEASED_SEGMENTS_MAX: usize = 16;
+
 impl Store {
     /// Does one bounded piece of all background work, for a store without background threads: flush, compaction,
     /// preparing and releasing log segments, checking files in which a read has met damage.
@@ -34,6 +37,11 @@ impl Store {
         }
     }
 
+    /// Releases some of the log that nobody needs. Returns whether there may be more.
+    pub(super) fn release_step(&self) -> Result<bool> {
+        Ok(self.log.release_at_most(self.tree.flushed().lsn, RELEASED_SEGMENTS_MAX)? == RELEASED_SEGMENTS_MAX)
+    }
+
     /// Deletes all log that nobody needs. Returns the number of files deleted.
     pub(super) fn delete_unneeded_log(&self) -> Result<usize> {
         Ok(self.log.release(self.tree.flushed().lsn)? + self.log.remove_spares()?)
@@ -52,7 +60,7 @@ impl Store {
         self.tree.freeze_crowded();
         match self.tree.flush_step() {
             Ok(Progress::Worked) => {
-                self.log.release(self.tree.flushed().lsn)?;
+                self.release_step()?;
                 self.wake_apply.wake();
                 self.wake_compaction.wake();
                 return Ok(Progress::Worked);
@@ -63,8 +71,11 @@ impl Store {
         }
         let prepared = self.log.prepare_step();
         if !matches!(prepared, Ok(Progress::Worked)) {
-            self.log.release(self.tree.flushed().lsn)?;
+            let has_more = self.release_step()?;
             self.save_evidence()?;
+            if has_more {
+                return prepared.map(|_| Progress::Worked);
+            }
         }
         prepared
     }

@@ -265,3 +265,67 @@ fn a_slot_retains_log_up_to_its_limit() {
     assert!(lost_at.is_some(), "the slot was never lost");
     assert!(matches!(reader.next(Lsn::MAX, 1), Err(Error::LogGone { .. })));
 }
+
+/// Overwrites a few keys until `is_done`, so that only the log grows. Returns the largest size of the log.
+fn overwrite_until(store: &Store, is_done: impl Fn() -> bool) -> u64 {
+    let mut largest = 0;
+    for n in 0..50_000_u32 {
+        if is_done() {
+            return largest;
+        }
+        store.write(&put(&(n % 8).to_be_bytes(), 500), &[], Durability::Written).unwrap();
+        if n % 4 == 0 {
+            maintain(store);
+        }
+        largest = largest.max(store.log().disk_usage().0);
+    }
+    panic!("the log has grown to {largest} bytes");
+}
+
+#[test]
+fn a_slot_retains_its_allowance_until_that_ends() {
+    let options = Options { history_window_us: 0, ..Options::tiny() };
+    let (_, _, store) = store(5, &options);
+    let allowance = 8 * options.retained_log_bytes;
+    let [kept, ended] = ["kept", "ended"].map(|name| store.log().slot_with_allowance(name, Lsn::ZERO, allowance));
+    let plain = store.log().slot("plain", Lsn::ZERO);
+    overwrite_until(&store, || store.log().disk_usage().0 > allowance / 2);
+    assert_eq!([kept.lost(), ended.lost(), plain.lost()], [false, false, true]);
+    ended.end_allowance();
+    maintain(&store);
+    assert_eq!([kept.lost(), ended.lost()], [false, true]);
+    let largest = overwrite_until(&store, || kept.lost());
+    assert!((allowance..allowance + 6 * options.segment_bytes).contains(&largest), "{largest}");
+}
+
+#[test]
+fn an_allowance_ends_before_a_full_disk_rejects_a_write() {
+    let options = Options { history_window_us: 0, ..Options::tiny() };
+    for capacity in [400 << 10, 700 << 10, 1500 << 10] {
+        let (fs, _, store) = store(capacity, &options);
+        fs.set_capacity(capacity);
+        let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
+        let largest = overwrite_until(&store, || slot.lost());
+        assert!(largest > capacity - 12 * options.segment_bytes, "{largest} of {capacity} bytes were used");
+        maintain(&store);
+        assert!(store.log().disk_usage().0 < options.retained_log_bytes * 3);
+        assert_eq!(store.space().refusals, 0);
+    }
+}
+
+/// The thread that releases the log also flushes.
+#[test]
+fn a_long_log_is_released_in_short_steps() {
+    let options = Options { history_window_us: 0, ..Options::tiny() };
+    let (_, _, store) = store(5, &options);
+    let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
+    overwrite_until(&store, || store.log().disk_usage().0 > 100 * options.segment_bytes);
+    drop(slot);
+    let mut before = store.log().disk_usage().0;
+    while store.maintain_step().unwrap() == Progress::Worked {
+        let now = store.log().disk_usage().0;
+        assert!(before.saturating_sub(now) <= 16 * options.segment_bytes, "from {before} to {now} bytes");
+        before = now;
+    }
+    assert!(before < 16 * options.segment_bytes, "{before}");
+}
