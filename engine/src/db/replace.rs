@@ -9,7 +9,7 @@ use crate::fs::write_atomic;
 use crate::{Env, Error, Result};
 
 /// The files that describe a store, but are not needed to open it.
-const OPTIONAL: [&str; 4] = ["EVIDENCE", "EVIDENCE.tmp", "DAMAGED", "DAMAGED.tmp"];
+const OPTIONAL: [&str; 6] = ["EVIDENCE", "EVIDENCE.tmp", "DAMAGED", "DAMAGED.tmp", "SCRUB", "SCRUB.tmp"];
 const IDENTITY: &str = "IDENTITY";
 
 /// The caller holds the lock of `dir`. Both stores are closed.

@@ -29,6 +29,7 @@ pub(crate) struct SegmentScrub {
     shared: Arc<Shared>,
     segment: Weak<Segment>,
     path: PathBuf,
+    seq: u64,
     bytes: u64,
     end: End,
     walk: Option<SegmentWalk>,
@@ -36,8 +37,13 @@ pub(crate) struct SegmentScrub {
 
 impl SegmentScrub {
     fn new(shared: &Arc<Shared>, segment: &Arc<Segment>, end: End) -> Self {
-        let (path, bytes) = (segment.path.clone(), segment.bytes);
-        Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, bytes, end, walk: None }
+        let (path, seq, bytes) = (segment.path.clone(), segment.seq, segment.bytes);
+        Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, seq, bytes, end, walk: None }
+    }
+
+    /// The segment's sequence number.
+    pub(crate) const fn seq(&self) -> u64 {
+        self.seq
     }
 
     /// The segment's file.

@@ -1,4 +1,4 @@
-//! Fuzzing entry points for the decoders of `IDENTITY` and `EVIDENCE`; see [`crate::decoder`].
+//! Fuzzing entry points for the decoders of `IDENTITY`, `EVIDENCE` and `SCRUB`; see [`crate::decoder`].
 
 use std::path::Path;
 
@@ -6,11 +6,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::evidence::Evidence;
 use super::identity::Identity;
+use super::scrub_progress::{FileKey, ResumePoint, ScrubProgress};
 use crate::decoder::{Decoder, with_checksum};
-use crate::lsn::{ClusterId, Lsn, TimelineId};
+use crate::lsn::{ClusterId, CommitTs, Lsn, TimelineId};
 
 pub(crate) fn decoders() -> Vec<Decoder> {
-    vec![Decoder::new("identity", identity, identity_seeds), Decoder::new("evidence", evidence, evidence_seeds)]
+    vec![
+        Decoder::new("identity", identity, identity_seeds),
+        Decoder::new("evidence", evidence, evidence_seeds),
+        Decoder::new("scrub_progress", scrub_progress, scrub_progress_seeds),
+    ]
 }
 
 fn identity(bytes: &[u8]) -> bool {
@@ -41,4 +46,15 @@ fn evidence(bytes: &[u8]) -> bool {
 
 fn evidence_seeds() -> Vec<Vec<u8>> {
     vec![Evidence::default().encode(), Evidence { durable: Lsn(900), committed: Lsn(800) }.encode()]
+}
+
+fn scrub_progress(bytes: &[u8]) -> bool {
+    let _ = ScrubProgress::decode(&with_checksum(bytes, bytes.len().saturating_sub(8), xxh3_64));
+    ScrubProgress::decode(bytes).is_ok()
+}
+
+fn scrub_progress_seeds() -> Vec<Vec<u8>> {
+    let resume = Some(ResumePoint { after: FileKey::Table(77), lsn: Lsn(900), unread_files: 1 });
+    let running = ScrubProgress { last_whole_at: CommitTs(5), last_whole_lsn: Lsn(800), resume };
+    vec![ScrubProgress::default().encode(), running.encode()]
 }

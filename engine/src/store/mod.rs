@@ -19,6 +19,7 @@ mod reclaim;
 mod repair;
 mod room;
 mod scrub;
+mod scrub_progress;
 mod session;
 mod small;
 mod stats;
@@ -277,7 +278,7 @@ impl Store {
             space: Arc::new(Space::new(&env.fs, dir, options)),
             headroom: headroom::Headroom::default(),
             small: small::Small::new(),
-            scrub: scrub::Scrub::default(),
+            scrub: scrub::Scrub::recall(&env, dir),
             saved_damage: damage::Saved::default(),
             wake_flush: tree.flush_wake(),
             wake_compaction: Wake::new(),

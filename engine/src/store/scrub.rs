@@ -3,6 +3,8 @@
 //! A pass covers all tables and all sealed log segments that exist when it starts, and the newest segment if it is
 //! known to be damaged. It reads without any lock that writers, flushes or compaction need, and it leaves the caches
 //! alone. The store keeps running after damage is found; compaction skips damaged tables until they are repaired.
+//!
+//! The background scrub continues its pass after a restart (see `scrub_progress`). A pass on request reads every file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -10,6 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Store;
+use super::scrub_progress::{FileKey, ResumePoint, ScrubProgress};
+use crate::env::Env;
 use crate::error::Error;
 use crate::exec::{Progress, Worker};
 use crate::finding::{Finding, Scrubbed};
@@ -31,8 +35,11 @@ const UNREAD_MAX: usize = 16;
 const FILES_MAX: usize = 1024;
 /// Delay of the first pass after the store was opened.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
+/// Minimum time between two updates of the stored progress.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Progress of the scrub. Counters start at zero when the store is opened.
+/// Progress of the scrub. Counters start at zero when the store is opened. A pass that continues after a restart does not count
+/// the files that it has read before.
 ///
 /// After a complete pass, `files_done + files_gone + unread_files == files_total`. If the sum is lower and no pass is
 /// running, the last pass was aborted.
@@ -53,7 +60,7 @@ pub struct ScrubStats {
     pub bytes_total: u64,
     /// Completed passes, including those that could not read some files.
     pub passes: u64,
-    /// Wall-clock time at which the last pass ended that could read every file; zero before the first.
+    /// Wall-clock time at which the last pass ended that could read every file; zero before the first. Survives a restart.
     pub last_whole_at: CommitTs,
     /// Durable LSN when that pass started.
     pub last_whole_lsn: Lsn,
@@ -101,6 +108,13 @@ impl Item {
         }
     }
 
+    fn key(&self) -> FileKey {
+        match self {
+            Self::Table(t) => FileKey::Table(t.id()),
+            Self::Segment(s) => FileKey::Segment(s.seq().into()),
+        }
+    }
+
     const fn bytes(&self) -> u64 {
         match self {
             Self::Table(t) => t.bytes(),
@@ -120,6 +134,10 @@ struct Pass {
     bytes_before: u64,
     /// Whether the background scrub takes part. It then completes the pass even if others stop.
     in_background: bool,
+    /// The last file in the order of the pass that was read or found to be gone.
+    done: Option<FileKey>,
+    /// The progress is not stored again before this time.
+    save_at: Duration,
 }
 
 /// The state of the scrub.
@@ -138,6 +156,17 @@ struct Report {
     /// Why some files could not be read.
     unread: Vec<String>,
     last: Option<ScrubPass>,
+    /// Where the background scrub was when the store was closed, until a pass continues there or completes.
+    resume: Option<ResumePoint>,
+}
+
+impl Scrub {
+    /// Returns the state that the store in `dir` had when it was closed.
+    pub(super) fn recall(env: &Env, dir: &Path) -> Self {
+        let ScrubProgress { last_whole_at, last_whole_lsn, resume } = ScrubProgress::read(env, dir);
+        let stats = ScrubStats { last_whole_at, last_whole_lsn, ..ScrubStats::default() };
+        Self { pass: Mutex::default(), report: Mutex::new(Report { stats, resume, ..Report::default() }) }
+    }
 }
 
 impl Report {
@@ -297,7 +326,7 @@ impl Store {
     /// Does one step. Returns the bytes read, or `None` when the pass is complete.
     fn step_pass(&self, bytes: u64, in_background: bool) -> Option<u64> {
         let mut under_way = lock(&self.scrub.pass);
-        let pass = under_way.get_or_insert_with(|| self.begin_pass());
+        let pass = under_way.get_or_insert_with(|| self.begin_pass(in_background));
         pass.in_background |= in_background;
         let Some((tries, item)) = pass.remaining.front_mut() else {
             let lsn = pass.lsn;
@@ -336,6 +365,7 @@ impl Store {
             Some(found) => self.record(item, found),
             None => self.forget_gone_findings(),
         }
+        pass.done = pass.done.max(Some(item.key()));
         pass.bytes_before += item.bytes();
         pass.read = 0;
         let mut report = lock(&self.scrub.report);
@@ -343,11 +373,31 @@ impl Store {
         report.stats.files_done += u64::from(is_read);
         report.stats.files_gone += u64::from(!is_read);
         pass.remaining.pop_front();
+        let unread_files = report.stats.unread_files;
+        drop(report);
+        if pass.in_background && self.env.clock.monotonic() >= pass.save_at {
+            // A file that waits for another attempt would not get it after a restart.
+            let waiting = pass.remaining.iter().filter(|(tries, _)| *tries > 0).count() as u64;
+            let (lsn, unread_files) = (pass.lsn, unread_files + waiting);
+            self.save_scrub(pass.done.map(|after| ResumePoint { after, lsn, unread_files }));
+            pass.save_at = self.env.clock.monotonic() + SAVE_INTERVAL;
+        }
         Some(0)
     }
 
-    fn begin_pass(&self) -> Pass {
-        let lsn = self.log.durable().get();
+    /// Stores the progress. If that fails, a restart only repeats some work, unless a failed sync has stopped the store \[I3\].
+    fn save_scrub(&self, resume: Option<ResumePoint>) {
+        // The damage comes first, because the files that have it will not be read again.
+        if self.save_damage(Vec::new()).is_ok() {
+            let ScrubStats { last_whole_at, last_whole_lsn, .. } = self.scrub_stats();
+            let saved = ScrubProgress { last_whole_at, last_whole_lsn, resume }.write(&self.env, &self.dir);
+            let _ = saved.map_err(|e| self.final_if_sync(e));
+        }
+    }
+
+    fn begin_pass(&self, in_background: bool) -> Pass {
+        let resume = lock(&self.scrub.report).resume.take_if(|_| in_background);
+        let (lsn, done) = (resume.map_or_else(|| self.log.durable().get(), |r| r.lsn), resume.map(|r| r.after));
         let tables = self.tree.tables_to_scrub().into_iter().map(|t| Item::Table(Box::new(t)));
         let mut segments = self.log.segments_to_scrub();
         for known in self.log_findings() {
@@ -356,17 +406,18 @@ impl Store {
             }
         }
         let segments = segments.into_iter().map(|s| Item::Segment(Box::new(s)));
-        // Log segments first, because they are deleted sooner than tables.
-        let remaining: VecDeque<(u32, Item)> = segments.chain(tables).map(|item| (0, item)).collect();
+        let mut items: Vec<_> = segments.chain(tables).filter(|item| Some(item.key()) > done).collect();
+        items.sort_by_key(Item::key);
+        let remaining: VecDeque<(u32, Item)> = items.into_iter().map(|item| (0, item)).collect();
         self.forget_gone_findings();
         let mut report = lock(&self.scrub.report);
         report.unread.clear();
         let stats = &mut report.stats;
         stats.running = true;
-        (stats.files_done, stats.files_gone, stats.unread_files) = (0, 0, 0);
-        stats.files_total = remaining.len() as u64;
+        (stats.files_done, stats.files_gone, stats.unread_files) = (0, 0, resume.map_or(0, |r| r.unread_files));
+        stats.files_total = remaining.len() as u64 + stats.unread_files;
         (stats.bytes_done, stats.bytes_total) = (0, remaining.iter().map(|(_, item)| item.bytes()).sum());
-        Pass { remaining, lsn, read: 0, bytes_before: 0, in_background: false }
+        Pass { remaining, lsn, read: 0, bytes_before: 0, in_background, done, save_at: Duration::ZERO }
     }
 
     fn end_pass(&self, lsn: Lsn) {
@@ -381,6 +432,9 @@ impl Store {
         }
         let stats = ScrubStats { damaged_files: report.found.len() as u64, ..report.stats };
         report.last = Some(ScrubPass { stats, unread: report.unread.clone() });
+        report.resume = None;
+        drop(report);
+        self.save_scrub(None);
     }
 
     /// Records the result of reading a file, and tells compaction whether to skip a table.
@@ -449,7 +503,6 @@ mod tests {
     use super::*;
     use crate::batch::Batch;
     use crate::clock::{Clock, SimClock};
-    use crate::env::Env;
     use crate::error::Result;
     use crate::fs::sim::SimFs;
     use crate::limits::Options;
@@ -530,6 +583,69 @@ mod tests {
         assert!(store.scrub_stats().running, "the worker is at it");
         drop(worker);
         assert_eq!((store.scrub_stats().running, store.scrub_stats().passes), (false, 0));
+    }
+
+    /// Lets the background scrub of a store that was just opened run for `time`. Returns the bytes that it has read.
+    fn run_for(store: &Arc<Store>, clock: &SimClock, time: Duration) -> u64 {
+        let (mut worker, end) = (Scrubber::new(store).unwrap(), clock.monotonic() + FIRST_PASS_DELAY + time);
+        while clock.monotonic() < end && store.scrub_stats().passes == 0 {
+            if let Progress::Sleep(pause) = worker.step() {
+                clock.advance(pause);
+            }
+        }
+        store.scrub_stats().bytes_done
+    }
+
+    fn reopen(store: Arc<Store>, options: &Options) -> Arc<Store> {
+        let env = store.env.clone();
+        store.close().unwrap();
+        drop(store);
+        Arc::new(Store::open(env, Path::new("/data"), options).unwrap())
+    }
+
+    /// A pass takes more than a minute.
+    fn slow() -> Options {
+        Options { scrub_bytes_per_second: 2 << 10, ..Options::tiny() }
+    }
+
+    #[test]
+    fn a_pass_continues_after_restarts_and_its_end_is_remembered() {
+        let (mut store, clock) = store(&slow()).unwrap();
+        let whole = run_for(&store, &clock, Duration::from_secs(10_000));
+        let first_end = store.scrub_stats().last_whole_at;
+        let (mut read, mut runs) = (0, 0);
+        while runs == 0 || store.scrub_stats().passes == 0 {
+            store = reopen(store, &slow());
+            assert_eq!(store.scrub_stats().last_whole_at, first_end);
+            read += run_for(&store, &clock, Duration::from_secs(15));
+            runs += 1;
+            assert!(read < whole * 3 / 2, "{read} bytes in {runs} runs, although a pass has {whole}");
+        }
+        assert!(runs > 3 && read >= whole, "{read} of {whole} bytes in {runs} runs");
+        let end = store.scrub_stats().last_whole_at;
+        assert!(end > first_end);
+        assert_eq!(reopen(store, &slow()).scrub_stats().last_whole_at, end);
+    }
+
+    #[test]
+    fn a_pass_on_request_reads_everything_although_the_background_scrub_was_interrupted() {
+        let (store, clock) = store(&slow()).unwrap();
+        run_for(&store, &clock, Duration::from_secs(30));
+        let all = store.scrub_stats().files_total;
+        let store = reopen(store, &slow());
+        while store.scrub_step(1 << 20) == Progress::Worked {}
+        assert_eq!(store.scrub_stats().files_done, all);
+    }
+
+    #[test]
+    fn a_pass_is_not_whole_if_it_could_not_read_a_file_before_a_restart() {
+        let (store, clock) = store(&slow()).unwrap();
+        let (after, lsn) = (FileKey::Table(u128::MAX / 2), Lsn(1));
+        store.save_scrub(Some(ResumePoint { after, lsn, unread_files: 1 }));
+        let store = reopen(store, &slow());
+        run_for(&store, &clock, Duration::from_secs(10_000));
+        let pass = store.last_scrub().unwrap();
+        assert!(!pass.is_whole() && pass.stats.last_whole_at == CommitTs(0), "{pass:?}");
     }
 
     #[test]

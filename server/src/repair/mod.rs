@@ -31,8 +31,8 @@ Examples:
   mainstay scrub --endpoints a:7400,b:7400,c:7400  # check three nodes in turn
   mainstay scrub --node b:7400 --rate 20MiB        # at most this much per second
 
-Each node does the same once a day by itself. A scrub reads through the operating system's cache, so it can
-miss damage to data that is still cached.
+Each node does the same by itself, once a day or as fast as storage.scrub_rate allows. A scrub reads through
+the operating system's cache, so it can miss damage to data that is still cached.
 
 Exit code 4 if a file is damaged: run `mainstay repair`. Exit code 1 if the scrub could not read every file:
 there may be more damage.")]

@@ -256,6 +256,7 @@ mod tests {
         };
         let mut storage = StorageFacts::default();
         storage.disk_bytes = Some(1);
+        storage.scrub_age = Some(Duration::ZERO);
         let metrics = Metrics::default();
         let _caller = metrics.callers.usage("billing".to_owned());
         metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH), &Events::default())

@@ -1,5 +1,7 @@
 //! Metrics from the engine's statistics and from the operating system.
 
+use std::time::Duration;
+
 use mainstay_engine::space::Room;
 use mainstay_engine::store::{Store, StoreStats};
 use rustix::fs::statvfs;
@@ -22,6 +24,8 @@ pub struct Disk {
 pub struct StorageFacts {
     stats: StoreStats,
     log_bytes: u64,
+    /// Time since the last scrub ended that could read every file.
+    pub(super) scrub_age: Option<Duration>,
     /// Size of the disk of the data directory, if it can be read.
     pub(super) disk_bytes: Option<u64>,
 }
@@ -40,7 +44,9 @@ impl StorageFacts {
         // As in the percentage of `df`, blocks that are reserved for root are neither used nor free.
         let disk_bytes =
             disk.map(|d| d.f_blocks.saturating_sub(d.f_bfree).saturating_add(d.f_bavail).saturating_mul(d.f_frsize));
-        Self { stats, log_bytes: store.log().disk_usage().0, disk_bytes }
+        let (now, scrubbed) = (store.env().clock.wall().0, stats.scrub.last_whole_at.0);
+        let scrub_age = (scrubbed > 0).then(|| Duration::from_micros(now.saturating_sub(scrubbed)));
+        Self { stats, log_bytes: store.log().disk_usage().0, scrub_age, disk_bytes }
     }
 
     /// Whether the node rejects writes for lack of disk space or file handles.
@@ -82,6 +88,8 @@ impl StorageFacts {
         m.gauges("tables", "Number of tables by level", levels().map(|(n, l)| (by_level(n), l.tables as f64)));
         m.gauges("table_bytes", "Size of the tables by level", levels().map(|(n, l)| (by_level(n), l.bytes as f64)));
         m.gauge("memory_used_bytes", "Memory that counts toward storage.memory_limit", s.memory_bytes() as f64);
+        let help = "Time since the end of the last scrub that could read every file";
+        m.gauge("scrub_age_seconds", help, self.scrub_age.map(|age| age.as_secs_f64()));
         let syncs = [(Vec::new(), s.log.sync_latency)];
         m.durations("sync_duration_seconds", "Duration of the syncs of the write-ahead log", syncs);
         m.counter("flushes", "Memtables written to tables", tree.flushes as f64);

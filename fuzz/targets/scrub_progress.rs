@@ -1,0 +1,5 @@
+//! Fuzz target of the decoder `scrub_progress`.
+
+#![no_main]
+
+mainstay_fuzz::target!("scrub_progress");
