@@ -86,6 +86,20 @@ impl Options {
         let most = self.table_memory_bytes(self.frozen_memtables_max.saturating_add(1), least);
         if most > least { most } else { least }
     }
+
+    /// Returns a memory limit with which `bytes` of indexes and filters are pinned, unless the present one is enough. It is a power
+    /// of two, and is enough whether or not the memtables grow with it.
+    pub(crate) fn memory_limit_for(&self, bytes: u64) -> Option<u64> {
+        let is_enough = |limit: &u64| {
+            let new = Self::with_memory_limit(*limit);
+            let memtable_bytes = self.memtable_bytes.max(new.memtable_bytes);
+            let tail_memory_bytes = self.tail_memory_bytes.max(new.tail_memory_bytes);
+            Self { memory_limit: *limit, memtable_bytes, tail_memory_bytes, ..self.clone() }.pinned_bytes_most()
+                >= bytes
+        };
+        let mut higher = (0..u64::BITS).map(|power| 1 << power).filter(|limit| *limit > self.memory_limit);
+        if bytes > self.pinned_bytes_most() { higher.find(is_enough) } else { None }
+    }
 }
 
 /// The division of memory, in bytes.

@@ -83,7 +83,7 @@ impl Offsets {
     }
 }
 
-/// A decoded index. It uses about 13 bytes per block if separators differ within eight bytes.
+/// A decoded index.
 #[derive(Debug)]
 pub(super) struct Index {
     shared: Vec<u8>,
@@ -101,6 +101,9 @@ pub(super) struct Index {
 }
 
 impl Index {
+    /// The memory for each block if separators differ within eight bytes. Longer ones need more.
+    pub(super) const BYTES_PER_BLOCK: u64 = 13;
+
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let (first, last) = ends_of(bytes)?;
         let shared = first.iter().zip(last).take_while(|(a, b)| a == b).count();

@@ -92,6 +92,8 @@ pub(crate) struct Table {
     /// Index and filter, if they are pinned.
     index: OnceLock<Index>,
     filter: OnceLock<Filter>,
+    /// The memory of the index. It is estimated until the index is first loaded.
+    index_bytes: AtomicU64,
     bottom: AtomicBool,
     /// Whether a table of the deepest level is read without its filter. Set when the filter is first needed.
     unfiltered: OnceLock<bool>,
@@ -133,6 +135,7 @@ impl Table {
             id,
             bytes,
             properties_at,
+            index_bytes: AtomicU64::new(properties.data_blocks.saturating_mul(Index::BYTES_PER_BLOCK)),
             properties,
             index: OnceLock::new(),
             filter: OnceLock::new(),
@@ -182,8 +185,16 @@ impl Table {
     pub(super) fn index_for(&self, caching: Caching) -> Result<MetaBlockRef<'_, Index>> {
         let at = self.properties.index;
         self.meta_block(&self.index, caching, || {
-            self.raw().section(at, self.id, BlockKind::Index, |b| Index::decode(&b))
+            let index = self.raw().section(at, self.id, BlockKind::Index, |b| Index::decode(&b))?;
+            self.index_bytes.store(index.memory(), Ordering::Relaxed);
+            Ok(index)
         })
+    }
+
+    /// Returns the memory that point reads need for this table: its index, and its filter unless they can do without that.
+    pub(crate) fn lookup_bytes(&self) -> u64 {
+        let filter = if self.bottom.load(Ordering::Relaxed) { 0 } else { self.properties.filter.len };
+        self.index_bytes.load(Ordering::Relaxed).saturating_add(filter)
     }
 
     pub(super) fn pinned_index(&self) -> Option<&Index> {

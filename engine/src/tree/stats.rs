@@ -213,6 +213,16 @@ impl Tree {
         memtable_bytes(&self.published.held(), &self.version())
     }
 
+    /// Returns the [memory limit](crate::Options::memory_limit) that the indexes of the tables need, if the present one is too low.
+    /// Point reads then load whole indexes from their files again and again.
+    ///
+    /// The size of an index that was not read since the tree was opened is estimated. With long keys, the estimate is too low.
+    #[must_use]
+    pub fn needed_memory_limit(&self) -> Option<u64> {
+        let bytes = self.version().tables().fold(0_u64, |sum, table| sum.saturating_add(table.lookup_bytes()));
+        self.options.memory_limit_for(bytes)
+    }
+
     /// Returns the statistics.
     #[must_use]
     pub fn stats(&self) -> TreeStats {

@@ -225,6 +225,35 @@ fn indexes_larger_than_the_memory_are_read_within_the_limit() {
     world.assert_within_limit();
 }
 
+#[test]
+fn the_needed_memory_limit_is_named_when_gets_load_indexes_again_and_it_is_enough() {
+    const KEYS: u64 = 60_000;
+    // Returns how many indexes and filters the last of several rounds of gets has loaded.
+    let loads = |store: &Store| {
+        let round = || {
+            let before = store.stats().tree.parts_loaded;
+            (0..KEYS).step_by(31).for_each(|k| assert!(store.view().get(Keyspace::USER, &key(k)).unwrap().is_some()));
+            store.stats().tree.parts_loaded - before
+        };
+        [round(), round()][1]
+    };
+    let mut world = World::new(options(128 << 10, 0));
+    world.write(1, |_, n| n);
+    assert_eq!(world.store.tree().needed_memory_limit(), None);
+    world.write(KEYS / BATCH, |_, n| n);
+    let World { env, options, store, .. } = world;
+    assert!(loads(&store) > 500);
+    let memory_limit = store.tree().needed_memory_limit().unwrap();
+    store.close().unwrap();
+    drop(store);
+    let open =
+        |memory_limit| Store::open_embedded(env.clone(), Path::new(DIR), &Options { memory_limit, ..options.clone() });
+    assert!(open(options.memory_limit).unwrap().tree().needed_memory_limit().is_some(), "before any read");
+    assert!(loads(&open(memory_limit / 8).unwrap()) > 0, "{memory_limit} bytes are far more than needed");
+    let store = open(memory_limit).unwrap();
+    assert_eq!((loads(&store), store.tree().needed_memory_limit()), (0, None));
+}
+
 /// Blocks read once do not replace others in the cache; blocks missed again soon do enter it.
 #[test]
 fn a_full_cache_admits_a_block_at_its_second_miss() {
