@@ -3479,6 +3479,9 @@ pub struct StorageStatus {
     pub oldest_log_lsn: u64,
     #[prost(uint64, tag = "6")]
     pub history_floor_lsn: u64,
+    /// The `storage.memory_limit` that the indexes of the tables need, in bytes, if the present one is too low. Otherwise 0.
+    #[prost(uint64, tag = "7")]
+    pub needed_memory_limit: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteRequest {
@@ -6610,6 +6613,9 @@ pub struct FetchCheckpointRequest {
     /// empty if the node has no data yet
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
+    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer. The primary need not send these.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub table_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointChunk {
@@ -6634,6 +6640,7 @@ pub struct CheckpointStart {
     pub position: ::core::option::Option<LogPosition>,
     #[prost(bytes = "bytes", tag = "2")]
     pub manifest: ::prost::bytes::Bytes,
+    /// Size of all tables, including those that are not sent.
     #[prost(uint64, tag = "3")]
     pub total_bytes: u64,
     #[prost(bytes = "bytes", tag = "4")]

@@ -5,11 +5,10 @@
 
 use std::path::Path;
 
-use mainstay_engine::fs::create_dir_synced;
 use mainstay_engine::{Env, Error, Result};
 
 use super::promise_file::PromiseFile;
-use super::staged_transfer::{INCOMING, REPLACED, StagedTransfer, clean};
+use super::staged_transfer::{REPLACED, StagedTransfer};
 use crate::core::Promise;
 
 /// Maximum number of directories with old data. A disk that damages every transfer must not fill up with them.
@@ -50,11 +49,7 @@ pub fn give_up_disk(env: &Env, dir: &Path) -> Result<()> {
             format!("its data was replaced {KEPT_MAX} times; check the disk, and delete the directories {REPLACED}*");
         return Err(Error::Directory { path: dir.to_owned(), what });
     }
-    clean(env, dir)?;
-    create_dir_synced(&*env.fs, &dir.join(INCOMING))?;
-    let nothing = StagedTransfer::new(true, env.clock.wall());
-    nothing.declare_complete(env, dir)?;
-    nothing.install(env, dir)?;
+    StagedTransfer::declare_empty(env, dir)?.install(env, dir)?;
     // Only now: data without a promise looks like a restored directory.
     PromiseFile::default().write(env, dir)
 }

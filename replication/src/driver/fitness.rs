@@ -46,6 +46,11 @@ impl Driver {
                     Err(Refused(why)) => tracing::debug!(why, "cannot hand over although this node is unfit to lead"),
                 }
             }
+            // The tables of an interrupted transfer go if this node continues with its own data, or that needs their space.
+            let continues = self.log_connects.load(Ordering::Relaxed) || self.inner().core.leads().is_some();
+            if continues && (!is_damaged || rejects_writes) {
+                self.discard_incoming().await;
+            }
             tokio::time::sleep(INTERVAL).await;
         }
     }

@@ -72,6 +72,7 @@ impl Driver {
             tokio::time::sleep(RETRY).await;
             return Ok(None);
         }
+        self.log_connects.store(false, Ordering::Relaxed);
         // The old data stays in use until the new transfer is complete.
         match self.fetch_transfer(addr).await {
             Ok(transfer) => Ok(Some(transfer)),
@@ -180,6 +181,7 @@ impl Driver {
                 self.release_history();
                 self.release_log_for_others();
                 self.note_log_matches_primary();
+                self.log_connects.store(true, Ordering::Relaxed);
                 self.failed_transfers.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
                 if welcome.timeline != store.identity().timeline && !planted(Bug::KeepTimeline) {

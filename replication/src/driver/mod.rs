@@ -14,10 +14,12 @@ mod early_ack;
 mod fitness;
 mod follow;
 mod freshness;
+mod incoming_tables;
 mod lost;
 mod outgoing;
 mod planted;
 mod promise_file;
+mod receiver;
 mod requests;
 mod retention;
 mod run;
@@ -54,7 +56,8 @@ pub use signs::Sign;
 pub use staged_transfer::kept_data;
 pub use status::{ClusterView, LongStep, PeerProgress, RoleName, RoleView};
 pub use transport::{
-    Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL, Transport, TransportError, Welcome,
+    Ack, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL, REQUEST_TABLES_MAX,
+    Transport, TransportError, Welcome,
 };
 
 use crate::core::{Core, Leadership, Promise, Start};
@@ -62,6 +65,7 @@ use crate::rule::{DiskId, NodeId};
 use crate::survival::Survival;
 use clocks::Clocks;
 use freshness::Freshness;
+use incoming_tables::IncomingTables;
 use promise_file::PromiseFile;
 use retention::Retention;
 use ship::ReplicaStreams;
@@ -88,6 +92,8 @@ pub struct Settings {
     pub read_leases: bool,
     /// Engine sizes.
     pub options: Options,
+    /// Whether the operator has chosen [`Options::retained_log_bytes`]. Otherwise, a transfer may retain more.
+    pub has_log_limit: bool,
     /// Returns a record that follows the first one of an epoch that this node leads, so that replicas get both together.
     pub with_epoch: fn(&Store) -> Option<mainstay_engine::batch::Batch>,
 }
@@ -148,8 +154,10 @@ pub struct Driver {
     freshness: Mutex<Freshness>,
     /// Transfers of the primary's data that failed since the last success.
     failed_transfers: AtomicU32,
+    /// Whether the last answer of a primary was that it can continue this node's log.
+    log_connects: AtomicBool,
     /// Lock 1. Held while a transfer of the primary's data is being received.
-    receiving: Arc<tokio::sync::Mutex<()>>,
+    receiving: Arc<tokio::sync::Mutex<IncomingTables>>,
     long_step: Mutex<Option<LongStep>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
@@ -189,6 +197,7 @@ impl Driver {
         };
         let driver = Self {
             first_identity: Identity::read(&env, &settings.dir)?,
+            receiving: Arc::new(IncomingTables::new(&env, &settings.dir).into()),
             env,
             transport,
             inner: Mutex::new(inner),
@@ -209,7 +218,7 @@ impl Driver {
             survival: Mutex::default(),
             freshness: Mutex::default(),
             failed_transfers: AtomicU32::new(0),
-            receiving: Arc::default(),
+            log_connects: AtomicBool::new(false),
             long_step: Mutex::default(),
             is_open: AtomicBool::new(false),
             is_unfit: AtomicBool::new(false),

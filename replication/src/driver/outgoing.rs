@@ -2,6 +2,7 @@
 //!
 //! It does not wait forever for a receiver whose disk hangs, and a transfer that ended early never looks complete to the receiver.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +15,16 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
-use super::transport::{CheckpointPart, EPOCHS_MAX};
+use super::transport::{CheckpointPart, CheckpointRequest, EPOCHS_MAX};
 use super::{Driver, SCRATCH_DIR};
 
 /// How long the receiver may accept nothing: longer than a slow disk takes to sync a large table.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of parts that wait for the receiver.
-const WINDOW: usize = 4;
-/// Size of the parts of a table. The thread that sends them also sends the records, which wait while it copies a part.
-const PART_BYTES: usize = 64 << 10;
+const WINDOW: usize = 8;
+/// Size of the parts of a table. The thread that sends them also sends the records, which wait while it copies a part. From
+/// 128 KiB on, the allocator of a node would map new memory for each copy.
+const PART_BYTES: usize = 120 << 10;
 /// Number of parts that are read at a time, while the previous ones are sent.
 const CHUNK_PARTS: usize = 8;
 
@@ -30,11 +32,15 @@ const CHUNK_PARTS: usize = 8;
 type Parts<T> = mpsc::Receiver<Result<T, String>>;
 
 impl Driver {
-    /// Sends a checkpoint of this node: parts, and at the end perhaps why no more come.
+    /// Sends a checkpoint of this node, without the tables that the receiver has: parts, and at the end perhaps why no more come.
     ///
     /// # Errors
     /// This node is not the primary, or belongs to another cluster.
-    pub async fn serve_checkpoint(self: &Arc<Self>, cluster: ClusterId) -> Result<Parts<CheckpointPart>, String> {
+    pub async fn serve_checkpoint(
+        self: &Arc<Self>,
+        request: CheckpointRequest,
+    ) -> Result<Parts<CheckpointPart>, String> {
+        let CheckpointRequest { cluster, tables: known } = request;
         let leads = self.inner().core.leads();
         let (Some(store), Some(_)) = (self.store().cloned(), leads) else {
             return Err(format!("node {} is not the primary", self.me()));
@@ -47,11 +53,11 @@ impl Driver {
         let end = store.log().last().lsn;
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
         // Before the checkpoint is made, so that the log after it stays for the new node.
-        let slot = store.log().slot(&name, store.applied().get());
+        let slot = self.retain_log_for_transfer(&store, &name, store.applied().get());
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             let dir = store.dir().join(SCRATCH_DIR).join(name);
-            let sent = send(store, dir.clone(), end, &out).await;
+            let sent = this.send_checkpoint(store, dir.clone(), end, known, &out).await;
             if let Err(why) = &sent {
                 tracing::warn!(why, "a checkpoint was not sent completely");
             }
@@ -60,24 +66,37 @@ impl Driver {
         });
         Ok(peer)
     }
-}
 
-/// Makes a checkpoint in `dir` and sends it. Returns its position.
-async fn send(store: Arc<Store>, dir: PathBuf, end: Lsn, out: &Outgoing<CheckpointPart>) -> Result<Position, String> {
-    let (own, files) = (Arc::clone(&store), store.tree().checkpoint_files(&dir));
-    let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
-    let (epochs, Checkpoint { position, tables, manifest }) = made;
-    let Identity { cluster, timeline } = store.identity();
-    let total_bytes = tables.iter().map(|t| t.bytes).sum();
-    let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, end, epochs, total_bytes, manifest }];
-    let mut reader = Reader { store, files, tables: tables.into_iter(), table: None };
-    while !chunk.is_empty() {
-        let reading = blocking(move || reader.next_chunk().map(|next| (reader, next)));
-        let (read, sent) = tokio::join!(reading, out.send(chunk));
-        sent?;
-        (reader, chunk) = read.map_err(|e| e.to_string())?;
+    /// Makes a checkpoint in `dir` and sends it. Returns its position.
+    async fn send_checkpoint(
+        &self,
+        store: Arc<Store>,
+        dir: PathBuf,
+        end: Lsn,
+        known: Vec<[u8; 32]>,
+        out: &Outgoing<CheckpointPart>,
+    ) -> Result<Position, String> {
+        let (own, files) = (Arc::clone(&store), store.tree().checkpoint_files(&dir));
+        let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
+        let (epochs, Checkpoint { position, mut tables, manifest }) = made;
+        let Identity { cluster, timeline } = store.identity();
+        let total_bytes = tables.iter().map(|t| t.bytes).sum();
+        let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, end, epochs, total_bytes, manifest }];
+        let known = BTreeSet::from_iter(known);
+        tables.retain(|table| !known.contains(&table.blake3));
+        let mut reader = Reader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };
+        while !chunk.is_empty() {
+            // The receiver could not continue from this checkpoint. Of a newer one, it lacks only the tables that have changed.
+            if store.log().oldest() > position.lsn.next() {
+                return Err(self.why_log_is_gone());
+            }
+            let reading = blocking(move || reader.next_chunk().map(|next| (reader, next)));
+            let (read, sent) = tokio::join!(reading, out.send(chunk));
+            sent?;
+            (reader, chunk) = read.map_err(|e| e.to_string())?;
+        }
+        Ok(position)
     }
-    Ok(position)
 }
 
 /// Returns the checkpoint, after the newest epochs of the log.
@@ -106,7 +125,7 @@ impl Reader {
 
     fn next_part(&mut self) -> Result<Option<CheckpointPart>, Error> {
         if let Some(table) = self.table.as_mut().filter(|table| table.left() > 0) {
-            return Ok(Some(CheckpointPart::Data(table.read(PART_BYTES)?)));
+            return Ok(Some(CheckpointPart::Data(table.read(PART_BYTES)?.into())));
         }
         let Some(table) = self.tables.next() else { return Ok(None) };
         self.table = Some(self.files.open(&*self.store.env().fs, &table)?);

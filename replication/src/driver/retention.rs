@@ -1,7 +1,8 @@
 //! The log that this node retains for other nodes, and for how long.
 //!
-//! A slot exists only while some node can need its log. Each one is also limited by the retained bytes. A replica that
-//! needs more than that during a transfer must fetch again, and the primary reports this.
+//! A slot exists only while some node can need its log. Each one is also limited by the retained bytes. From the start of a transfer
+//! until the replica has caught up, its slots have an allowance of as much log as there is data. Beyond that, another transfer
+//! would cost less than the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use crate::rule::DiskId;
 
 /// How long the log after a transfer is kept for the node that fetched it, until that node opens its stream.
 const TRANSFER_GRACE: Duration = Duration::from_secs(120);
+/// It is kept a second longer for this many bytes of its allowance. The node must open all tables, and delete its old ones.
+const GRACE_BYTES_PER_SECOND: u64 = 1 << 30;
 
 /// The slots of the driver.
 #[derive(Debug, Default)]
@@ -44,16 +47,38 @@ impl Driver {
         self.retention.lock().history = None;
     }
 
-    /// Keeps the log from `from` on for a replica, also while it is away.
-    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
-        let slot = Arc::new(store.log().slot(&format!("replica-{disk}"), from.prev()));
-        self.retention.lock().replicas.insert(disk, Arc::clone(&slot));
+    /// Keeps the log from `from` on for a replica, also while it is away. The slot takes over the allowance of the replica's
+    /// transfer, or of its last stream.
+    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn, transfer: Option<&Slot>) -> Arc<Slot> {
+        let replicas = &mut self.retention.lock().replicas;
+        let allowance = transfer.or(replicas.get(&disk).map(Arc::as_ref)).map_or(0, Slot::allowance);
+        let slot = Arc::new(store.log().slot_with_allowance(&format!("replica-{disk}"), from.prev(), allowance));
+        replicas.insert(disk, Arc::clone(&slot));
         slot
+    }
+
+    /// Keeps the log after `at` while this node sends or receives a transfer.
+    pub(super) fn retain_log_for_transfer(&self, store: &Store, name: &str, at: Lsn) -> Slot {
+        let tree = store.tree().stats();
+        let allowance = if self.settings.has_log_limit { 0 } else { tree.table_bytes() + tree.memtable_bytes };
+        store.log().slot_with_allowance(name, at, allowance)
+    }
+
+    /// Tells the operator why this node has not kept the log that was written during a transfer.
+    pub(super) fn why_log_is_gone(&self) -> String {
+        let advice = match self.settings.has_log_limit {
+            true => "raise storage.retained_log_bytes there, or remove that setting",
+            false => {
+                "check its free disk space, raise replication.copy_rate if that limits the transfer, or write less"
+            }
+        };
+        format!("clients wrote more during the transfer than node {} retains; {advice}", self.me())
     }
 
     /// Keeps `slot` for the node that has received a transfer at `position`.
     pub(super) fn retain_log_after_transfer(&self, position: Position, slot: Slot) {
-        self.retention.lock().transfers.push((position, slot, self.now() + TRANSFER_GRACE));
+        let grace = TRANSFER_GRACE + Duration::from_secs(slot.allowance() / GRACE_BYTES_PER_SECOND);
+        self.retention.lock().transfers.push((position, slot, self.now() + grace));
     }
 
     /// Returns the slot of a transfer at `position`, for a replica whose log ends there.

@@ -173,13 +173,13 @@ impl Driver {
                 streams.progress.needs_another_transfer = true;
                 tracing::warn!(
                     node = hello.from.node.0,
-                    "a replica must fetch all data again, because the log written during its transfer exceeded \
-                     storage.retained_log_bytes"
+                    why = self.why_log_is_gone(),
+                    "a replica must fetch all data again"
                 );
             }
         }
         let Next::Stream(from) = next else { return None };
-        Some((from, self.retain_log_for(store, hello.from.disk, from)))
+        Some((from, self.retain_log_for(store, hello.from.disk, from, transfer.as_ref())))
     }
 
     /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its starts would go
@@ -218,7 +218,7 @@ impl Driver {
         let _ = self.step(Event::Connected { disk: replica.disk, stream, last: from.prev() });
         let newest_ack = NewestAck::default();
         let why = tokio::select! {
-            () = self.receive_acks(hello, stream, acks, slot, &newest_ack) => "it closed the stream".to_owned(),
+            () = self.receive_acks(store, hello, stream, acks, slot, &newest_ack) => "it closed the stream".to_owned(),
             sent = self.send_records(store, epoch, from, tx, &newest_ack) => match sent {
                 Ok(()) => "the stream is over".to_owned(),
                 Err(e) => e.to_string(),
@@ -231,6 +231,7 @@ impl Driver {
 
     async fn receive_acks(
         self: &Arc<Self>,
+        store: &Store,
         hello: &Hello,
         stream: u64,
         mut acks: mpsc::Receiver<Ack>,
@@ -239,6 +240,7 @@ impl Driver {
     ) {
         let replica = hello.from;
         let epoch = hello.epoch;
+        let mut has_allowance = slot.allowance() > 0;
         while let Some(ack) = acks.recv().await {
             // If a late hello has replaced this stream, its acknowledgements no longer count, and the replica opens another one.
             if ack.epoch != epoch || self.peers.lock().get(&replica.node).is_none_or(|s| s.opened != stream) {
@@ -248,6 +250,11 @@ impl Driver {
             let durable = if planted(Bug::CommitBeyondReplica) { self.last().lsn } else { ack.durable };
             let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable });
             slot.advance(ack.durable);
+            // Under load, a replica never has the last record. So it has caught up when it reaches the newest segment.
+            if has_allowance && store.log().lag_bytes(ack.durable.next()) == 0 {
+                slot.end_allowance();
+                has_allowance = false;
+            }
             self.note_progress(replica.node, stream, |streams| {
                 streams.catches_up_to.take_if(|end| ack.durable >= *end);
                 let p = &mut streams.progress;

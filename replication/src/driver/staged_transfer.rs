@@ -6,12 +6,15 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_engine::codec::Cursor;
-use mainstay_engine::fs::write_atomic;
+use mainstay_engine::directory::clear;
+use mainstay_engine::fs::{create_dir_synced, write_atomic};
 use mainstay_engine::store::{Store, final_if_sync};
 use mainstay_engine::{CommitTs, Env, Error, Lsn, Result};
 
 /// Directory in which a transfer is received.
 pub(super) const INCOMING: &str = "incoming";
+/// Its subdirectory that outlasts an interrupted transfer.
+pub(super) const TABLES: &str = "tables";
 /// Written when the old data has been moved out.
 const CLEARED: &str = "CLEARED";
 /// Directory for old data that is deleted.
@@ -21,7 +24,7 @@ const COMPLETE: &str = "COMPLETE";
 /// Begins the name of a directory of old data that is kept. The time in microseconds follows.
 pub(super) const REPLACED: &str = "replaced-";
 /// What makes up a store.
-const PARTS: [&str; 5] = ["IDENTITY", "EVIDENCE", "log", "tables", "manifest"];
+const PARTS: [&str; 6] = ["IDENTITY", "EVIDENCE", "SCRUB", "log", TABLES, "manifest"];
 
 /// A complete transfer that waits to take the place of the node's data.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +48,17 @@ impl StagedTransfer {
     /// The operating system's. The old data stays in use then.
     pub(super) fn declare_complete(self, env: &Env, dir: &Path) -> Result<()> {
         write_atomic(&*env.fs, &dir.join(INCOMING), COMPLETE, &self.encode()).map_err(Error::from)
+    }
+
+    /// Declares a transfer without any files complete, so that the old data is kept aside.
+    ///
+    /// # Errors
+    /// As [`StagedTransfer::declare_complete`].
+    pub(super) fn declare_empty(env: &Env, dir: &Path) -> Result<Self> {
+        discard(env, dir)?;
+        create_dir_synced(&*env.fs, &dir.join(INCOMING))?;
+        let nothing = Self::new(true, env.clock.wall());
+        nothing.declare_complete(env, dir).map(|()| nothing)
     }
 
     fn encode(self) -> Vec<u8> {
@@ -118,13 +132,32 @@ impl StagedTransfer {
     }
 }
 
-/// Removes what an interrupted transfer, or its installation, left.
+/// Removes what an interrupted transfer, or its installation, left. Tables that were not installed stay for the next transfer.
 ///
 /// # Errors
 /// The operating system's.
 pub(super) fn clean(env: &Env, dir: &Path) -> Result<()> {
-    remove_dir(env, &dir.join(INCOMING))?;
-    remove_dir(env, &dir.join(OLD))
+    let incoming = dir.join(INCOMING);
+    if !env.fs.exists(&incoming.join(TABLES)).map_err(|e| Error::io("look for", &incoming, e))? {
+        return discard(env, dir);
+    }
+    for name in env.fs.list(&incoming).map_err(|e| Error::io("list", &incoming, e))? {
+        let path = incoming.join(&name);
+        if name != TABLES {
+            let removed = env.fs.remove_dir_all(&path).or_else(|_| env.fs.remove_file(&path));
+            removed.map_err(|e| Error::io("remove", &path, e))?;
+        }
+    }
+    clear(env, &dir.join(OLD))
+}
+
+/// [`clean`] with the tables.
+///
+/// # Errors
+/// The operating system's.
+pub(super) fn discard(env: &Env, dir: &Path) -> Result<()> {
+    clear(env, &dir.join(INCOMING))?;
+    clear(env, &dir.join(OLD))
 }
 
 /// Returns the directories with old data that was kept when a transfer took its place, and when that was.
@@ -136,13 +169,6 @@ pub fn kept_data(store: &Store) -> Result<Vec<(PathBuf, CommitTs)>> {
     let names = store.env().fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
     let time = |name: &str| name.strip_prefix(REPLACED)?.parse().ok().map(CommitTs);
     Ok(names.iter().filter_map(|name| Some((dir.join(name), time(name)?))).collect())
-}
-
-pub(super) fn remove_dir(env: &Env, dir: &Path) -> Result<()> {
-    if env.fs.exists(dir).map_err(|e| Error::io("look for", dir, e))? {
-        env.fs.remove_dir_all(dir).map_err(|e| Error::io("remove", dir, e))?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -21,6 +21,13 @@ use crate::survival::Survival;
 pub enum LongStep {
     /// The node opens its data and replays its log.
     Opening,
+    /// The node reads the tables that it has from an interrupted transfer.
+    Verifying {
+        /// Number of tables that it has read.
+        done: usize,
+        /// Number of tables to read.
+        total: usize,
+    },
     /// The node fetches the data of the primary.
     Transfer {
         /// Bytes that have arrived.

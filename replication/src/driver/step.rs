@@ -196,7 +196,7 @@ impl Driver {
         }
         // Any member may need the whole log, until it says what it lacks.
         for disk in members {
-            let _ = self.retain_log_for(store, *disk, store.log().oldest());
+            let _ = self.retain_log_for(store, *disk, store.log().oldest(), None);
         }
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");

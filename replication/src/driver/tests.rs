@@ -45,7 +45,7 @@ impl Transport for Sent {
     async fn fetch_checkpoint(
         &self,
         addr: &str,
-        _: ClusterId,
+        _: CheckpointRequest,
     ) -> std::result::Result<mpsc::Receiver<std::result::Result<CheckpointPart, TransportError>>, TransportError> {
         Err(TransportError { addr: addr.to_owned(), what: "nobody is there".into() })
     }
@@ -66,6 +66,10 @@ struct Running {
 
 /// A node that runs on a simulated disk, in real time.
 fn node(peers: &[u64]) -> Running {
+    node_with(peers, |_| ())
+}
+
+fn node_with(peers: &[u64], set: impl Fn(&mut Settings)) -> Running {
     let fs = SimFs::new(1);
     fs.prepare_dir(Path::new("/")).unwrap();
     let (env, fatal) = Env::sim(Arc::clone(&fs), mainstay_engine::clock::SimClock::new(CommitTs(1)), 1);
@@ -87,15 +91,17 @@ fn node(peers: &[u64]) -> Running {
     };
     // More than the log keeps in memory.
     let options = Options { retained_log_bytes: 128 << 10, ..Options::tiny() };
-    let settings = Settings {
+    let mut settings = Settings {
         start,
         dir: DIR.into(),
         directory: 7,
         moved: false,
         read_leases: true,
         options,
+        has_log_limit: false,
         with_epoch: |_| None,
     };
+    set(&mut settings);
     let (tx, sent) = mpsc::channel(1 << 16);
     let driver = Driver::new(env, settings, Arc::new(Sent(tx))).unwrap();
     let stop = CancellationToken::new();
@@ -163,7 +169,10 @@ async fn the_end_of_an_old_stream_does_not_disconnect_the_new_one() {
 }
 
 async fn only_primary() -> (Running, Arc<Store>) {
-    let node = node(&[]);
+    primary(node(&[])).await
+}
+
+async fn primary(node: Running) -> (Running, Arc<Store>) {
     let mut role = node.driver.role();
     soon("a primary", role.wait_for(|r| r.role == RoleName::Primary)).await.unwrap();
     let store = Arc::clone(node.driver.store().unwrap());
@@ -189,9 +198,13 @@ async fn write(store: &Store, count: u32) {
     }
 }
 
+fn everything() -> CheckpointRequest {
+    CheckpointRequest { cluster: ClusterId(0), tables: Vec::new() }
+}
+
 /// Receives a whole transfer of the data. Returns its position.
 async fn transfer(primary: &Arc<Driver>) -> Position {
-    let mut parts = primary.serve_checkpoint(ClusterId(0)).await.unwrap();
+    let mut parts = primary.serve_checkpoint(everything()).await.unwrap();
     let Some(Ok(CheckpointPart::Start { position, .. })) = parts.recv().await else { panic!("no checkpoint") };
     while let Some(part) = soon("a part", parts.recv()).await {
         part.unwrap();
@@ -241,6 +254,50 @@ async fn a_replica_that_needs_more_log_during_its_transfer_than_is_retained_is_r
     let Position { epoch, lsn, .. } = store.log().last();
     acks.send(Ack { epoch, durable: lsn, ..Ack::default() }).await.unwrap();
     until("the end of the report", || !needs_another_transfer()).await;
+}
+
+/// A primary with 400 KB of data, which is more than it retains for a replica that is only behind.
+async fn large_primary(has_log_limit: bool) -> (Running, Arc<Store>) {
+    let (node, store) = primary(node_with(&[], |settings| settings.has_log_limit = has_log_limit)).await;
+    for key in 0..50_u8 {
+        let (mut batch, mut value) = (Batch::new(), [0; 8000]);
+        blake3::Hasher::new().update(&[key]).finalize_xof().fill(&mut value);
+        batch.put(&[key], &value).unwrap();
+        store.append(store.log().last().epoch, &batch, &[]).unwrap();
+    }
+    write(&store, 1).await;
+    (node, store)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_replica_gets_as_much_log_as_there_is_data_unless_the_operator_has_set_a_limit() {
+    for (has_log_limit, records, is_retained) in [(false, 240, true), (false, 560, false), (true, 240, false)] {
+        let (node, store) = large_primary(has_log_limit).await;
+        let position = transfer(&node.driver).await;
+        write(&store, records).await;
+        let next = hello(&node.driver, position).await.0;
+        assert_eq!(matches!(next, Next::Stream(_)), is_retained, "{records} KB, with a limit: {has_log_limit}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn that_allowance_outlasts_a_stream_and_ends_when_the_replica_has_caught_up() {
+    let (node, store) = large_primary(false).await;
+    let position = transfer(&node.driver).await;
+    write(&store, 80).await;
+    let _first = hello(&node.driver, position).await;
+    let (_, acks, _messages) = hello(&node.driver, position).await;
+    let acknowledge = async |Position { epoch, lsn, .. }| {
+        acks.send(Ack { epoch, durable: lsn, ..Ack::default() }).await.unwrap();
+        until("the acknowledgement", || node.driver.peers()[&OTHER.node].durable == lsn).await;
+    };
+    acknowledge(position).await;
+    write(&store, 160).await;
+    assert!(store.log().oldest() <= position.lsn.next());
+    let end = store.log().last();
+    acknowledge(end).await;
+    write(&store, 160).await;
+    assert!(store.log().oldest() > end.lsn.next());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 use tokio::sync::mpsc;
+use tokio_util::bytes::Bytes;
 
 use super::Sender;
 use crate::core::{Envelope, Peer};
@@ -104,6 +105,18 @@ pub enum FromPrimary {
 /// Maximum number of epochs in [`CheckpointPart::Start`].
 pub const EPOCHS_MAX: usize = 1024;
 
+/// Maximum number of tables in a [`CheckpointRequest`]: several TiB of them, in a message of 8.5 MiB.
+pub const REQUEST_TABLES_MAX: usize = 1 << 18;
+
+/// A node asks for the primary's data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckpointRequest {
+    /// Cluster of the node's data, or zero if it has none.
+    pub cluster: ClusterId,
+    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer. The primary need not send these.
+    pub tables: Vec<[u8; 32]>,
+}
+
 /// Parts of a checkpoint on their way to a new replica, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckpointPart {
@@ -121,7 +134,7 @@ pub enum CheckpointPart {
         epochs: Vec<(Epoch, Lsn)>,
         /// The manifest's bytes.
         manifest: Vec<u8>,
-        /// Size of all tables in bytes.
+        /// Size of all tables in bytes, including those that are not sent. Replicas of releases up to 0.7.0 need that.
         total_bytes: u64,
     },
     /// A table begins.
@@ -134,7 +147,7 @@ pub enum CheckpointPart {
         blake3: [u8; 32],
     },
     /// Bytes of the table that began last.
-    Data(Vec<u8>),
+    Data(Bytes),
 }
 
 /// A peer could not be reached, or the connection broke.
@@ -165,7 +178,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     async fn fetch_checkpoint(
         &self,
         addr: &str,
-        cluster: ClusterId,
+        request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError>;
 
     /// Whether the machine answers, but no process listens at this address. Waits at most for `patience`.

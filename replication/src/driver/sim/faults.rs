@@ -30,6 +30,8 @@ pub(super) enum Fault {
     TornWrite,
     LostDisk,
     DamagedTables,
+    /// A node needs a transfer, and one of its ends fails when some tables have arrived.
+    InterruptedTransfer,
     /// Background work waits for a random time.
     BusyDisk,
     /// Every sync takes long.
@@ -49,7 +51,7 @@ pub(super) enum Fault {
 
 use Fault::*;
 
-pub(super) const FAULTS: [Fault; 21] = [
+pub(super) const FAULTS: [Fault; 22] = [
     Kill,
     Stop,
     Pause,
@@ -58,6 +60,7 @@ pub(super) const FAULTS: [Fault; 21] = [
     TornWrite,
     LostDisk,
     DamagedTables,
+    InterruptedTransfer,
     BusyDisk,
     SlowDisk,
     StuckDisk,
@@ -108,7 +111,12 @@ async fn target(w: &World) -> u64 {
 
 /// Lets a fault hit a random node, and returns when it has ended.
 pub(super) async fn inject(w: Arc<World>, fault: Fault) {
-    let (n, time) = (target(&w).await, some_time());
+    let n = target(&w).await;
+    hit(w, fault, n).await;
+}
+
+async fn hit(w: Arc<World>, fault: Fault, n: u64) {
+    let time = some_time();
     tracing::info!("FAULT {fault:?}, node {n}, {time:?}");
     let (process, fs) = (w.process(n), w.fs(n));
     let pairs = || w.nodes().flat_map(|a| w.nodes().map(move |b| (a, b)));
@@ -125,6 +133,7 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
             None => return tracing::info!("node {n} keeps its disk, which may have the only data"),
         },
         DamagedTables => return damage(&w, n).await,
+        InterruptedTransfer => return Box::pin(interrupt_transfer(&w, n)).await,
         SlowDisk => w.set_sync_time(n, some_sync_time()),
         BusyDisk => process.set_disk_latency(ms(one_of(&[50, 400]))),
         StuckDisk => process.stall_disk(time),
@@ -163,6 +172,19 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
         // Another fault may have cut the same line.
         _ => w.network.lock().cuts.retain(|cut| cuts.extract_if(.., |own| own == cut).next().is_none()),
     }
+}
+
+async fn interrupt_transfer(w: &Arc<World>, n: u64) {
+    let interrupt = async {
+        for _ in 0..4000 {
+            sleep(ms(3)).await;
+            if let Some(receiver) = w.nodes().find(|n| !w.incoming_tables(*n).is_empty()) {
+                let end = w.primary().filter(|_| chance(50)).unwrap_or(receiver);
+                return hit(Arc::clone(w), one_of(&[Kill, PowerOff, TornWrite, CutOff, Switchover]), end).await;
+            }
+        }
+    };
+    tokio::join!(hit(Arc::clone(w), one_of(&[LostDisk, DamagedTables, Join]), n), interrupt);
 }
 
 /// The disk of a node was only not mounted. The node runs without it for a while, and then rejoins with it.

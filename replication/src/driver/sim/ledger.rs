@@ -20,6 +20,8 @@ pub(super) struct Seen {
     pub(super) writes: u64,
     pub(super) epochs: u64,
     pub(super) transfers: u64,
+    /// Requests for a transfer that have named tables.
+    pub(super) resumed: u64,
     pub(super) truncations: u64,
     pub(super) torn: u64,
     pub(super) forced: u64,

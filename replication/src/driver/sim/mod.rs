@@ -10,6 +10,7 @@ mod ledger;
 mod network;
 mod random;
 mod stories;
+mod transfers;
 mod world;
 
 use std::time::Duration;
@@ -33,9 +34,10 @@ fn real_drivers_lose_nothing_and_recover() {
     let all: Vec<_> = seeds.map(|seed| passed(seed, play(seed))).collect();
     let sum = |count: fn(&Outcome) -> u64| all.iter().map(count).sum::<u64>();
     let [transfers, truncations, torn] = [sum(|o| o.seen.transfers), sum(|o| o.seen.truncations), sum(|o| o.seen.torn)];
+    let resumed = sum(|o| o.seen.resumed);
     println!(
-        "{} seeds from {first} on: {} simulated seconds, {} acknowledged writes, {} epochs, {transfers} transfers, {truncations} \
-         truncations, {torn} torn logs, {} forced promotions, {} failovers despite lasting faults",
+        "{} seeds from {first} on: {} simulated seconds, {} acknowledged writes, {} epochs, {transfers} transfers, {resumed} resumed \
+         ones, {truncations} truncations, {torn} torn logs, {} forced promotions, {} failovers despite lasting faults",
         all.len(),
         sum(|o| o.time.as_secs()),
         sum(|o| o.seen.writes),
@@ -43,7 +45,7 @@ fn real_drivers_lose_nothing_and_recover() {
         sum(|o| o.seen.forced),
         sum(|o| o.seen.promised_failovers),
     );
-    assert!(all.len() < 500 || transfers.min(truncations).min(torn) > 0, "the faults miss a path");
+    assert!(all.len() < 500 || transfers.min(resumed).min(truncations).min(torn) > 0, "the faults miss a path");
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mainstay_engine::ClusterId;
 use mainstay_tasks::sim::{self, Process};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -12,7 +11,9 @@ use tokio::time::timeout;
 use super::ms;
 use super::world::World;
 use crate::core::{Envelope, Message};
-use crate::driver::{Ack, CheckpointPart, FromPrimary, Hello, Next, Sender, Transport, TransportError};
+use crate::driver::{
+    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, Transport, TransportError,
+};
 
 /// Maximum number of messages in each queue of a stream.
 const WINDOW: usize = 8;
@@ -37,6 +38,10 @@ pub(super) struct Network {
     pub(super) stream_delay: Duration,
     /// The end of each stream waits meanwhile, so that no transfer is completed.
     pub(super) holds_transfers: bool,
+    /// Requests for a transfer lose their tables, as with a primary of release 0.7.0.
+    pub(super) sends_all_tables: bool,
+    /// The IDs of the tables that have begun to arrive at any node.
+    pub(super) sent_tables: Vec<u128>,
 }
 
 impl World {
@@ -193,15 +198,26 @@ impl Transport for SimTransport {
     async fn fetch_checkpoint(
         &self,
         addr: &str,
-        cluster: ClusterId,
+        mut request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
         let to = self.connect(addr).await?;
         let back = self.line(to, self.from, CLIENT_TIMEOUT);
-        let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(cluster).await);
+        self.world.ledger.lock().seen.resumed += u64::from(!request.tables.is_empty());
+        if self.world.network.lock().sends_all_tables {
+            request.tables.clear();
+        }
+        let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(request).await);
         let answer = timeout(CLIENT_TIMEOUT, served).await.ok().flatten().ok_or_else(|| failed(addr, "no answer"))?;
         let (parts, own) = (answer.map_err(|why| failed(addr, why))?, addr.to_owned());
         let broken = Some(Err(failed(addr, "the connection broke")));
-        Ok(back.carry(parts, move |part| part.map_err(|why| failed(&own, why)), broken))
+        let world = Arc::clone(&self.world);
+        let note = move |part: Result<_, String>| {
+            if let Ok(CheckpointPart::Table { id, .. }) = &part {
+                world.network.lock().sent_tables.push(*id);
+            }
+            part.map_err(|why| failed(&own, why))
+        };
+        Ok(back.carry(parts, note, broken))
     }
 
     async fn is_refused(&self, addr: &str, longest: Duration) -> bool {

@@ -45,6 +45,8 @@ pub(super) fn play(seed: u64) -> Result<Outcome, String> {
             None => assert!(is_writable, "writes do not succeed after the faults{}", w.describe()),
         }
         w.settle().await;
+        let is_clean = || w.members()?.iter().all(|driver| w.incoming_tables(driver.me().0).is_empty()).then_some(());
+        w.until("the removal of unneeded tables", is_clean).await;
         if chance(50) {
             add_lasting_faults(&w);
             if chance(30) {
@@ -66,10 +68,13 @@ async fn create() -> Arc<World> {
     let w = World::new(&parts, mode, min_in_sync);
     for n in w.nodes() {
         w.machine(n).settings.read_leases = chance(80);
+        w.machine(n).settings.has_log_limit = chance(50);
+        w.machine(n).settings.options.table_bytes = one_of(&[256, 8 << 10]);
         w.machine(n).disk_latency = ms(one_of(&[1, 3, 10, 30]));
         w.start(n);
     }
     w.network.lock().latency = ms(one_of(&[0, 0, 5, 20]));
+    w.network.lock().sends_all_tables = chance(15);
     if chance(20) {
         w.writes(1).await;
         let change = bounded();

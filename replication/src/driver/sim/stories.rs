@@ -18,7 +18,7 @@ use crate::driver::{RequestError, kept_data};
 use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
 
-fn play(story: impl Future<Output = ()>) {
+pub(super) fn play(story: impl Future<Output = ()>) {
     let seed = sim::seeds::given().unwrap_or(1);
     passed(seed, sim::run(seed, story));
 }
@@ -34,7 +34,7 @@ async fn three(mode: Mode, min_in_sync: u8) -> (Arc<World>, [u64; 3]) {
 }
 
 /// Waits until all machines are members, and commits count all of them.
-async fn until_all_vote(w: &World) {
+pub(super) async fn until_all_vote(w: &World) {
     let all = || w.members().filter(|all| all.len() == w.nodes().count() && !all[0].cluster().is_degraded);
     w.until("all nodes to vote", all).await;
 }

@@ -9,6 +9,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
 use mainstay_engine::rng::SeededRng;
 use mainstay_engine::store::Store;
+use mainstay_engine::table::parse_table_name;
 use mainstay_engine::{CommitTs, Env, Options, Result};
 use mainstay_tasks::sim::{self, Process};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -99,6 +100,7 @@ impl World {
             moved: false,
             read_leases: true,
             options,
+            has_log_limit: true,
             with_epoch: |_| None,
         };
         let process = Process::new("", || ());
@@ -314,6 +316,12 @@ impl World {
         let scan = |store: &Arc<Store>| store.view().scan_prefix(Keyspace::USER, b"", false).any(|e| e.is_err());
         self.ask(n, async move |driver| driver.store().map(scan)).await;
         damaged
+    }
+
+    /// The IDs of the whole tables that a node has received, and not installed yet.
+    pub(super) fn incoming_tables(&self, n: u64) -> Vec<u128> {
+        let dir = Path::new(DIR).join("incoming/tables");
+        self.fs(n).files().iter().filter_map(|file| parse_table_name(file.strip_prefix(&dir).ok()?.to_str()?)).collect()
     }
 
     /// Ends the process, and gives the machine an empty disk.

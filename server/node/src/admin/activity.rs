@@ -22,6 +22,9 @@ impl Node {
             Some(LongStep::Transfer { done, total }) => {
                 return Some(format!("fetching the data of the primary: {} of {}", bytes(done), bytes(total)));
             }
+            Some(LongStep::Verifying { done, total }) => {
+                return Some(format!("checking the tables of an interrupted transfer: {done} of {total}"));
+            }
             None => {}
         }
         let applied = self.driver.store().map(|store| store.applied().get());

@@ -208,7 +208,7 @@ settings! {
     /// size of a log segment, in bytes
     "storage.segment_bytes" = "24MiB"
         => config.segment_bytes: u64 = bytes(BATCH_BYTES_MAX as u64 + 64 * KIB..=SEGMENT_BYTES_MAX);
-    /// log kept on disk for replicas, archive and watches that are behind, in bytes
+    /// log kept on disk for replicas, archive and watches that are behind, in bytes; unless it is set, a new replica gets as much as there is data
     "storage.retained_log_bytes" = "1GiB" => config.retained_log_bytes: u64 = bytes(0..=1024 * TIB);
     /// maximum compaction throughput in bytes per second; 0 means no limit
     "storage.compaction_rate" = "0" => config.compaction_rate: u64 = bytes(0..=TIB);

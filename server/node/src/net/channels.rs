@@ -24,6 +24,8 @@ pub struct Channels {
     open: Mutex<Open>,
     stream_window: u32,
     connection_window: u32,
+    /// Maximum size of the frames that arrive. `None` means the 16 KiB of HTTP/2.
+    frame_bytes: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +66,14 @@ impl Channels {
     /// Creates a set without connections.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
-        Self { tls, token: None, open: Mutex::default(), stream_window: 4 << 20, connection_window: 16 << 20 }
+        Self {
+            tls,
+            token: None,
+            open: Mutex::default(),
+            stream_window: 4 << 20,
+            connection_window: 16 << 20,
+            frame_bytes: None,
+        }
     }
 
     /// Creates a set for the ports for clients. There, a node without a certificate identifies itself with `token`.
@@ -81,6 +90,12 @@ impl Channels {
     #[must_use]
     pub fn with_windows(self, stream_window: u32, connection_window: u32) -> Self {
         Self { stream_window, connection_window, ..self }
+    }
+
+    /// Lets the other node send large frames. They take fewer system calls, but other calls on the connection wait for them.
+    #[must_use]
+    pub fn with_large_frames(self) -> Self {
+        Self { frame_bytes: Some(1 << 20), ..self }
     }
 
     /// Sends a plain HTTP/2 request.
@@ -148,6 +163,7 @@ impl Channels {
             // Responses to canceled calls may still arrive. They must not end the other calls of the connection.
             .http2_max_concurrent_reset_streams(4096)
             .http2_max_local_error_reset_streams(None)
+            .max_frame_size(self.frame_bytes)
             .initial_stream_window_size(self.stream_window)
             .initial_connection_window_size(self.connection_window);
         if open.by_addr.len() >= CHANNELS_MAX {

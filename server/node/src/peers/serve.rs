@@ -118,8 +118,8 @@ impl Peer for PeerApi {
         &self,
         request: Request<v1::FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
-        let cluster = wire::cluster(&request.into_inner().cluster_id).map_err(malformed)?;
-        let parts = self.driver.serve_checkpoint(cluster).await.map_err(Status::failed_precondition)?;
+        let request = wire::checkpoint_request(request.get_ref()).map_err(malformed)?;
+        let parts = self.driver.serve_checkpoint(request).await.map_err(Status::failed_precondition)?;
         let pace = self.pace.clone();
         let stream = ReceiverStream::new(parts).then(move |part| {
             let pace = pace.clone();

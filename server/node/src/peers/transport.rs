@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_client::tls_failure;
-use mainstay_engine::{ClusterId, TimelineId};
+use mainstay_engine::TimelineId;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_client::PeerClient;
 use mainstay_replication::core::Envelope;
-use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
+use mainstay_replication::driver::{
+    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Sender, Transport, TransportError,
+};
 use mainstay_replication::rule::{DiskId, NodeId};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -50,6 +52,13 @@ struct Connections {
 }
 
 impl Connections {
+    fn client(&self, addr: &str) -> Result<PeerClient<Channel>, TransportError> {
+        let malformed = |e: AddressError| TransportError { addr: addr.to_owned(), what: e.to_string() };
+        Ok(PeerClient::new(self.channels.get(addr).map_err(malformed)?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
     /// Gives up a connection if one of its messages has changed on the way.
     fn check(&self, addr: &str, status: &tonic::Status) {
         if status.code() == Code::DataLoss {
@@ -96,7 +105,7 @@ impl GrpcTransport {
     /// # Errors
     /// Why there is no answer within `timeout`.
     pub(super) async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
-        let client = self.client(addr).map_err(|_| Unidentified::Silent)?;
+        let client = self.connections.client(addr).map_err(|_| Unidentified::Silent)?;
         let mut client = client.max_decoding_message_size(IDENTITY_BYTES_MAX);
         let answer = tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await;
         let why = |status: tonic::Status| match status.code() {
@@ -113,13 +122,6 @@ impl GrpcTransport {
             disks: answer.disks.into_iter().map(DiskId).collect(),
             leads: answer.leads,
         })
-    }
-
-    fn client(&self, addr: &str) -> Result<PeerClient<Channel>, TransportError> {
-        let malformed = |e: AddressError| TransportError { addr: addr.to_owned(), what: e.to_string() };
-        Ok(PeerClient::new(self.connections.channels.get(addr).map_err(malformed)?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 }
 
@@ -175,7 +177,7 @@ impl Transport for GrpcTransport {
     fn send(&self, addr: &str, letter: Envelope, sender: Sender) {
         let Some(letter) = self.connections.streams.offer(addr, wire::from_letter(&letter, sender)) else { return };
         let renewed = self.connections.channels.renewed();
-        let Ok(mut client) = self.client(addr) else { return };
+        let Ok(mut client) = self.connections.client(addr) else { return };
         let insecure = Arc::clone(&self.insecure);
         let connections = Arc::clone(&self.connections);
         let addr = addr.to_owned();
@@ -200,7 +202,7 @@ impl Transport for GrpcTransport {
     ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
         use v1::replica_message::Message;
         let renewed = Box::pin(self.connections.channels.renewed());
-        let mut client = self.client(addr)?;
+        let mut client = self.connections.client(addr)?;
         let (tx, rx) = mpsc::channel::<Ack>(WINDOW);
         let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::from_hello(&hello))) };
         let acks =
@@ -216,15 +218,16 @@ impl Transport for GrpcTransport {
     async fn fetch_checkpoint(
         &self,
         addr: &str,
-        cluster: ClusterId,
+        request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
-        let request = v1::FetchCheckpointRequest { cluster_id: wire::cluster_bytes(cluster).into() };
+        let request = wire::from_checkpoint_request(&request);
         let (tls, to) = (self.tls.clone(), addr.to_owned());
         let fetching = self.for_transfers.spawn(async move {
             // A connection belongs to the runtime that opens it.
-            let own = Self::new(tls);
-            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own.connections, &to))?;
-            Ok(pump(&own.connections, &to, stream.into_inner(), wire::checkpoint_part))
+            let own =
+                Arc::new(Connections { channels: Channels::new(tls).with_large_frames(), streams: Arc::default() });
+            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own, &to))?;
+            Ok(pump(&own, &to, stream.into_inner(), wire::checkpoint_part))
         });
         fetching.await.map_err(|e| TransportError { addr: addr.to_owned(), what: e.to_string() })?
     }

@@ -7,7 +7,9 @@ use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Timeline
 use mainstay_proto::v1;
 use mainstay_replication::configuration::{Configuration, Number};
 use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
-use mainstay_replication::driver::{Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, Sender, Welcome};
+use mainstay_replication::driver::{
+    Ack, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, REQUEST_TABLES_MAX, Sender, Welcome,
+};
 use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
 /// A message from another node cannot be decoded.
@@ -349,6 +351,16 @@ pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<FromPrimary> {
     })
 }
 
+pub(super) fn from_checkpoint_request(r: &CheckpointRequest) -> v1::FetchCheckpointRequest {
+    let table_hashes = r.tables.iter().map(|hash| hash.to_vec().into()).collect();
+    v1::FetchCheckpointRequest { cluster_id: cluster_bytes(r.cluster).into(), table_hashes }
+}
+
+pub(super) fn checkpoint_request(r: &v1::FetchCheckpointRequest) -> Result<CheckpointRequest, Malformed> {
+    let tables = r.table_hashes.iter().take(REQUEST_TABLES_MAX).map(|hash| fixed(hash, "table hash"));
+    Ok(CheckpointRequest { cluster: cluster(&r.cluster_id)?, tables: tables.collect::<Result<_, _>>()? })
+}
+
 pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk {
     use v1::checkpoint_chunk::Chunk;
     let chunk = match part {
@@ -368,7 +380,7 @@ pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk 
             bytes,
             blake3: blake3.to_vec().into(),
         }),
-        CheckpointPart::Data(data) => Chunk::Data(data.into()),
+        CheckpointPart::Data(data) => Chunk::Data(data),
     };
     v1::CheckpointChunk { chunk: Some(chunk) }
 }
@@ -393,6 +405,6 @@ pub(super) fn checkpoint_part(c: v1::CheckpointChunk) -> Result<CheckpointPart, 
             bytes: t.bytes,
             blake3: fixed(&t.blake3, "table hash")?,
         },
-        Chunk::Data(d) => CheckpointPart::Data(d.to_vec()),
+        Chunk::Data(d) => CheckpointPart::Data(d),
     })
 }

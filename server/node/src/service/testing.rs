@@ -7,10 +7,11 @@ use mainstay_engine::batch::Batch;
 use mainstay_engine::fs::sim::{SimFs, Stall};
 use mainstay_engine::store::Workers;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{ClusterId, Env, Options};
+use mainstay_engine::{Env, Options};
 use mainstay_replication::core::{Envelope, Start};
 use mainstay_replication::driver::{
-    Ack, CheckpointPart, Driver, FromPrimary, Hello, RoleName, Sender, Settings, Transport, TransportError,
+    Ack, CheckpointPart, CheckpointRequest, Driver, FromPrimary, Hello, RoleName, Sender, Settings, Transport,
+    TransportError,
 };
 use mainstay_replication::rule::NodeId;
 use tokio::sync::mpsc;
@@ -59,7 +60,11 @@ impl Transport for NoPeers {
         unreachable!("a single node follows no other")
     }
 
-    async fn fetch_checkpoint(&self, _: &str, _: ClusterId) -> Result<Messages<CheckpointPart>, TransportError> {
+    async fn fetch_checkpoint(
+        &self,
+        _: &str,
+        _: CheckpointRequest,
+    ) -> Result<Messages<CheckpointPart>, TransportError> {
         unreachable!("a single node follows no other")
     }
 
@@ -129,6 +134,7 @@ impl TestService {
             moved: false,
             read_leases: true,
             options,
+            has_log_limit: false,
             with_epoch: |_| None,
         };
         let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());

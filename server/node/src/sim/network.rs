@@ -9,10 +9,12 @@ use anyhow::{Context, anyhow};
 use async_trait::async_trait;
 use futures::StreamExt;
 use mainstay_backup::{Key, Repository};
-use mainstay_engine::{ClusterId, Env};
+use mainstay_engine::Env;
 use mainstay_proto::v1;
 use mainstay_replication::core::Envelope;
-use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
+use mainstay_replication::driver::{
+    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Sender, Transport, TransportError,
+};
 use mainstay_tasks::sim;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -118,8 +120,12 @@ impl Transport for Network {
         Ok((acks, self.carry(addr, served.map_err(|e| failed(addr, e))?, Ok)))
     }
 
-    async fn fetch_checkpoint(&self, addr: &str, cluster: ClusterId) -> Result<Stream<CheckpointPart>, TransportError> {
-        let served = self.call(addr, async move |to| to.driver.serve_checkpoint(cluster).await).await;
+    async fn fetch_checkpoint(
+        &self,
+        addr: &str,
+        request: CheckpointRequest,
+    ) -> Result<Stream<CheckpointPart>, TransportError> {
+        let served = self.call(addr, async move |to| to.driver.serve_checkpoint(request).await).await;
         let (parts, own) = (served.map_err(|e| failed(addr, e))?.map_err(|why| failed(addr, why))?, addr.to_owned());
         Ok(self.carry(addr, parts, move |part| part.map_err(|why| failed(&own, why))))
     }

@@ -20,6 +20,8 @@ pub fn limit_retained_memory() {
         ("MALLOC_ARENA_MAX", "glibc.malloc.arena_max", libc::M_ARENA_MAX, 2),
         ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, threshold),
         ("MALLOC_TRIM_THRESHOLD_", "glibc.malloc.trim_threshold", libc::M_TRIM_THRESHOLD, threshold),
+        // Each arena keeps this much. Otherwise, the buffers of a transfer would be returned and faulted in again all the time.
+        ("MALLOC_TOP_PAD_", "glibc.malloc.top_pad", libc::M_TOP_PAD, 2 << 20),
     ];
     let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
     for (variable, tunable, parameter, value) in settings {

@@ -15,4 +15,5 @@ mod rates;
 mod repair;
 mod set_back;
 mod spares;
+mod transfers;
 mod zones;

@@ -246,6 +246,7 @@ fn storage(store: &Store) -> v1::StorageStatus {
         memtable_bytes: tree.memtable_bytes,
         oldest_log_lsn: store.log().oldest().0,
         history_floor_lsn: store.tree().history_floor().0,
+        needed_memory_limit: store.tree().needed_memory_limit().unwrap_or(0),
     }
 }
 

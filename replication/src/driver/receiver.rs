@@ -1,0 +1,202 @@
+//! The receiving end of a transfer: it writes the tables that this node lacks, and makes a store of them.
+//!
+//! The network, the writes and the syncs work at the same time, with a bounded queue between them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mainstay_engine::Position;
+use mainstay_engine::restore::Builder;
+use mainstay_engine::store::Identity;
+use mainstay_tasks::blocking;
+use tokio::sync::{OwnedMutexGuard, mpsc};
+
+use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
+use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
+use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
+use super::{Driver, LongStep};
+
+/// Number of parts that are written at a time, while the next ones arrive.
+const CHUNK_PARTS: usize = 8;
+/// Maximum number of MiB that wait for a sync while another one runs, on a node that does not follow its primary meanwhile.
+const SYNC_BACKLOG: usize = 8;
+/// Silence after which a transfer is given up.
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the primary sends.
+type Parts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
+
+pub(super) async fn next_part(parts: &mut Parts) -> FetchResult<Option<CheckpointPart>> {
+    match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
+        Ok(part) => Ok(part.transpose()?),
+        Err(_) => peer_error("the peer stopped sending"),
+    }
+}
+
+/// Receives the next parts. If they are the last ones, also returns how the transfer has ended.
+async fn next_chunk(parts: &mut Parts) -> (Vec<CheckpointPart>, Option<FetchResult<()>>) {
+    let mut chunk = Vec::new();
+    while chunk.len() < CHUNK_PARTS {
+        match next_part(parts).await {
+            Ok(Some(part)) => chunk.push(part),
+            end => return (chunk, Some(end.map(drop))),
+        }
+    }
+    (chunk, None)
+}
+
+/// One attempt to receive a transfer. The next one begins when no thread has this any more.
+pub(super) struct Receiver {
+    pub(super) driver: Arc<Driver>,
+    pub(super) tables: OwnedMutexGuard<IncomingTables>,
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        *self.driver.long_step.lock() = None;
+    }
+}
+
+/// The table to which the next bytes belong.
+enum CurrentTable {
+    None,
+    New(Box<TableWriter>),
+    /// This node has it already. Primaries of releases up to 0.7.0 send it all the same.
+    Known,
+}
+
+impl Receiver {
+    /// Returns the hashes of the tables that earlier attempts have left.
+    pub(super) async fn verified_tables(self: &Arc<Self>) -> FetchResult<Vec<[u8; 32]>> {
+        let this = Arc::clone(self);
+        let unverified = blocking(move || this.tables.prepare()).await?;
+        for (done, &id) in unverified.iter().enumerate() {
+            *self.driver.long_step.lock() = Some(LongStep::Verifying { done, total: unverified.len() });
+            let this = Arc::clone(self);
+            blocking(move || this.tables.verify(id)).await?;
+        }
+        Ok(self.tables.list().iter().take(REQUEST_TABLES_MAX).map(|table| table.blake3).collect())
+    }
+
+    /// Removes the tables that are not `wanted`, and checks that the disk has space for the missing ones. Blocks.
+    pub(super) fn make_room(&self, wanted: &[TableDigest]) -> FetchResult<()> {
+        let Driver { env, settings, .. } = &*self.driver;
+        self.tables.keep_only(wanted)?;
+        let size = |tables: &[TableDigest]| tables.iter().fold(0_u64, |sum, table| sum.saturating_add(table.bytes));
+        let (done, total) = (size(&self.tables.list()), size(wanted));
+        let needed = (total - done).saturating_add(settings.options.segment_bytes);
+        // A file system that does not say is taken to have enough space.
+        if let Ok(free) = env.fs.free_bytes(&settings.dir)
+            && free < needed
+        {
+            let (needed, free) = (needed >> 20, free >> 20);
+            return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free"));
+        }
+        if done > 0 {
+            tracing::info!(
+                bytes = done,
+                total_bytes = total,
+                "resuming the transfer with the tables that have arrived"
+            );
+        }
+        // This attempt can take hours, and may end like the last one.
+        let trouble = self.driver.role.borrow().trouble.clone();
+        if let Some(why) = trouble.as_deref().and_then(|trouble| trouble.strip_prefix(CANNOT_FETCH)) {
+            let again = format!("fetching the data of the primary again; the last attempt failed: {why}");
+            self.driver.replace_trouble(trouble.as_deref(), Some(&again));
+        }
+        *self.driver.long_step.lock() = Some(LongStep::Transfer { done, total });
+        Ok(())
+    }
+
+    /// Receives, writes and syncs the tables, all three at the same time. After an error, the whole ones stay.
+    pub(super) async fn receive(self: &Arc<Self>, mut parts: Parts) -> FetchResult<()> {
+        // A large sync would delay those of the log, for which commits may wait.
+        let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };
+        let (to_sync, mut unsynced) = mpsc::channel(backlog);
+        let writing = async move {
+            let (mut table, (mut chunk, mut end)) = (CurrentTable::None, next_chunk(&mut parts).await);
+            loop {
+                let (this, to_sync) = (Arc::clone(self), &to_sync);
+                let written = async move {
+                    let (table, requests) = blocking(move || this.write(table, chunk)).await?;
+                    for request in requests {
+                        to_sync.send(request).await.or_else(|_| peer_error("the tables cannot be synced"))?;
+                    }
+                    FetchResult::Ok(table)
+                };
+                if let Some(end) = end {
+                    return written.await.and(end);
+                }
+                let (written, next) = tokio::join!(written, next_chunk(&mut parts));
+                (table, (chunk, end)) = (written?, next);
+            }
+        };
+        let syncing = async move {
+            loop {
+                let (this, mut requests) = (Arc::clone(self), Vec::new());
+                if unsynced.recv_many(&mut requests, backlog).await == 0 {
+                    return Ok(());
+                }
+                blocking(move || this.tables.sync(&requests)).await?;
+            }
+        };
+        let (written, synced): (_, FetchResult<()>) = tokio::join!(writing, syncing);
+        // A failed sync comes first, because it ends this node.
+        synced.and(written)
+    }
+
+    /// Writes parts without waiting for a sync. Blocks.
+    fn write(
+        &self,
+        mut table: CurrentTable,
+        parts: Vec<CheckpointPart>,
+    ) -> FetchResult<(CurrentTable, Vec<SyncRequest>)> {
+        let mut requests = Vec::new();
+        for part in parts {
+            table = match (part, table) {
+                (CheckpointPart::Start { .. }, _) => return peer_error("the peer started twice"),
+                (CheckpointPart::Table { .. }, CurrentTable::New(_)) => {
+                    return peer_error("the peer sent less of a table than announced");
+                }
+                (CheckpointPart::Table { id, bytes, blake3 }, _) => match (TableDigest { id, bytes, blake3 }) {
+                    table if self.tables.has(&table) => CurrentTable::Known,
+                    table => CurrentTable::New(Box::new(self.tables.create(table)?)),
+                },
+                (CheckpointPart::Data(_), CurrentTable::None) => {
+                    return peer_error("the peer sent data without a table");
+                }
+                (CheckpointPart::Data(_), CurrentTable::Known) => CurrentTable::Known,
+                (CheckpointPart::Data(data), CurrentTable::New(mut writer)) => {
+                    requests.extend(writer.write(&data)?);
+                    if let Some(LongStep::Transfer { done, .. }) = &mut *self.driver.long_step.lock() {
+                        *done += data.len() as u64;
+                    }
+                    if writer.left() > 0 {
+                        CurrentTable::New(writer)
+                    } else {
+                        let damaged = |path: PathBuf| peer_error(format!("{} arrived damaged", path.display()));
+                        requests.push(writer.finish().or_else(damaged)?);
+                        CurrentTable::None
+                    }
+                }
+            };
+        }
+        Ok((table, requests))
+    }
+
+    /// Makes a store of the tables. Blocks.
+    pub(super) fn build(&self, dir: &Path, identity: Identity, position: Position, manifest: &[u8]) -> FetchResult<()> {
+        let Driver { env, settings, .. } = &*self.driver;
+        // If the tables do not open, the next attempt must not rely on them.
+        self.tables.forget();
+        self.tables.sync_names()?;
+        let builder = Builder::create(env.clone(), dir, &settings.options, Some(manifest))?;
+        if builder.position() != position {
+            return peer_error("the checkpoint is not at the position that was announced");
+        }
+        Ok(builder.finish_seed(identity)?)
+    }
+}
