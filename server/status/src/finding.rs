@@ -78,6 +78,8 @@ kinds! {
     DataDamaged = "data_damaged", Warning, Some("data-damaged");
     /// A node still needs the repository after an instant restore.
     DataRemote = "data_remote", Warning, None;
+    /// The indexes of a node's tables do not fit into its memory, so reads are slow.
+    MemoryLow = "memory_low", Warning, None;
     /// The cluster survives fewer failures than its members and its mode allow.
     SurvivesTooFew = "survives_too_few", Warning, Some("survives-no-failure");
     /// Two voters follow the primary, but do not reach each other.

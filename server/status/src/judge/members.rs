@@ -74,7 +74,7 @@ fn replica(p: &Primary, r: &Replica) -> Option<Finding> {
     if r.needs_another_transfer {
         let text = format!(
             "node {id} must fetch all data again, because clients wrote more during its last transfer than the primary retains; \
-             raise storage.retained_log_bytes, or replication.copy_rate if that limits the transfer"
+             check the primary's free disk space, and raise storage.retained_log_bytes or replication.copy_rate if they are set"
         );
         return Some(Finding::new(Kind::ReplicaLagging, text));
     }

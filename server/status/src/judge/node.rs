@@ -19,11 +19,26 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
     };
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.votes_with_others.then(|| slow_disk(node)).flatten());
+    out.extend(node.needed_memory_limit.map(|bytes| low_memory(id, bytes)));
     out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
     out.extend(node.standby().and_then(|standby| following(node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
+}
+
+fn low_memory(id: u64, needed_bytes: u64) -> Finding {
+    // As the setting takes it.
+    let limit = if needed_bytes >= 1 << 30 {
+        format!("{}GiB", needed_bytes.div_ceil(1 << 30))
+    } else {
+        format!("{}MiB", needed_bytes.div_ceil(1 << 20))
+    };
+    let text = format!(
+        "node {id}: the indexes of its tables do not fit into memory, which slows down reads; raise storage.memory_limit to {limit}, \
+         and restart the node"
+    );
+    Finding::new(Kind::MemoryLow, text)
 }
 
 fn slow_disk(node: &NodeFacts) -> Option<Finding> {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use crate::support::proxy::Proxy;
+use crate::support::web::get;
 use crate::support::{
     BINARY, PATIENCE, Scratch, TestNode, assert_same, mainstay, read_jsonl, sample, succeed, write_jsonl,
 };
@@ -323,6 +324,40 @@ fn the_scrub_finds_damage_and_status_reports_it() {
     assert_eq!(one.run(&["status"]).status.code(), Some(3));
     one.ok(&["put", "still", "alive"]);
     assert_eq!(one.ok_bytes(&["get", "still"]), b"alive");
+}
+
+#[test]
+fn the_age_of_the_last_scrub_is_unknown_at_first_and_survives_a_restart() {
+    let mut one = SingleNode::start(&["--set", "storage.scrub_rate=0"]);
+    let has_age = |node: &TestNode| get(node, "/metrics").1.contains("\nmainstay_scrub_age_seconds ");
+    one.ok(&["put", "k", "v"]);
+    assert!(!has_age(&one.node));
+    one.ok(&["scrub"]);
+    one.node.kill();
+    one.node.start();
+    one.ok(&["get", "k"]);
+    assert!(has_age(&one.node));
+}
+
+#[test]
+fn status_names_a_memory_limit_that_is_enough_for_the_indexes() {
+    let mut one = SingleNode::start(&["--set", "storage.memory_limit=16MiB", "--set", "storage.memtable_bytes=4MiB"]);
+    // Neighbors differ only at their ends, so the indexes need nearly the whole keys.
+    let records = (0..3000).map(|n| (format!("{:03}{}{n:04}", n / 20, "k".repeat(3000)), "v".repeat(4000))).collect();
+    let file = one.scratch.join("records.jsonl");
+    write_jsonl(&file, &records);
+    one.ok(&["import", file.to_str().unwrap()]);
+    let findings = |one: &SingleNode| {
+        one.ok(&["export"]);
+        serde_json::from_slice::<Value>(&one.run(&["status", "-o", "json"]).stdout).unwrap()["findings"].to_string()
+    };
+    let low = findings(&one);
+    let limit = low.split_once("raise storage.memory_limit to ").and_then(|(_, rest)| rest.split(',').next());
+    assert!(low.contains("memory_low") && limit.is_some(), "{low}");
+    one.node.stop();
+    one.node.args[1] = format!("storage.memory_limit={}", limit.unwrap());
+    one.node.start();
+    assert_eq!(findings(&one), "[]");
 }
 
 #[test]
