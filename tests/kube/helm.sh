@@ -117,6 +117,21 @@ done
 same "$(helm install unknown "$chart" --dry-run=client --set tlsSecret=tls,afinity.a=b | grep -o 'has no value [^,]*')" 'has no value `afinity`'
 ok "the apiserver accepts the chart, and the chart rejects wrong numbers and nodes that would not start"
 
+# memory VALUES: prints the setting and the request of a node, or why the chart fails.
+memory() {
+  { helm template "$chart" --set "tlsSecret=tls,$1" 2>&1 || true; } |
+    sed -nE 's/.*MEMORY_LIMIT, value: "?([^" ]*).*/\1/p; s/.*"requests":.*"memory":"([^"]*)".*/\1/p; s/.*(at least \w*).*/\1/p' | xargs
+}
+same "$(memory replicas=3)" 512Mi
+same "$(memory settings.storage.memory_limit=4GiB)" "4GiB 4352Mi"
+same "$(memory resources.limits.memory=6Gi)" "2048MiB 2304Mi"
+same "$(memory resources.limits.memory=200M)" "95MiB 190Mi"
+same "$(memory resources.limits.memory=4Gi,resources.requests.memory=3Gi,settings.storage.memory_limit=1.5GB)" "1.5GB 3Gi"
+same "$(memory resources.limits.memory=1G,settings.storage.memory_limit=1073741824)" "at least 1088Mi"
+helm install small "$chart" --dry-run=client --set tlsSecret=tls,resources.requests.memory=512Mi,settings.storage.memory_limit=1GiB |
+  grep "may evict the pods" >/dev/null
+ok "the memory of the container and storage.memory_limit fit each other"
+
 # A node runs with the key variables of the chart. Its Secrets are files in the directories that the chart mounts.
 keyed=$(helm template "$chart" --set tlsSecret=tls,keySecret=backup-secret,copyKeySecret=copy-secret)
 for name in backup copy; do

@@ -49,5 +49,6 @@ storage: 10Gi
 # The nodes do not encrypt their disks, so choose a class that does.
 storageClass: null
 
-resources:
-  requests: { memory: 512Mi }
+# Without `requests.memory`, a pod requests 256 MiB more than the setting `storage.memory_limit`, so 512Mi by default. With
+# `limits.memory` and without that setting, the chart derives the setting from the limit.
+resources: {}

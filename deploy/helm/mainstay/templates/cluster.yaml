@@ -174,13 +174,16 @@ spec:
             - { name: MAINSTAY__COPY__KEY_FILE, value: /copy-key/copy.key }
             {{- end }}
             {{- $settings | indent 12 }}
+            {{- with include "mainstay.derivedMemorySetting" . }}
+            - { name: MAINSTAY__STORAGE__MEMORY_LIMIT, value: {{ . }}MiB }
+            {{- end }}
           {{- with .Values.credentialsSecret }}
           envFrom: [{ secretRef: { name: {{ quote . }} } }]
           {{- end }}
           readinessProbe:
             httpGet: { path: "/readyz?exclude=primary", port: http, scheme: {{ if .Values.tlsSecret }}HTTPS{{ else }}HTTP{{ end }} }
             periodSeconds: 5
-          resources: {{ toJson .Values.resources }}
+          resources: {{ include "mainstay.resources" . }}
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: account, mountPath: /account, readOnly: true }
