@@ -397,7 +397,7 @@ impl Log {
     }
 
     /// Creates a slot that may lag by `allowance` bytes, if that is more than `retained_log_bytes`. A [`Store`](crate::store::Store)
-    /// gives up such log when its disk becomes full, before it would reject a write. The slot is lost then.
+    /// gives up such log when disk space or file handles run short, before it would reject a write. The slot is lost then.
     #[must_use]
     pub fn slot_with_allowance(&self, name: &str, at: Lsn, allowance: u64) -> Slot {
         self.shared.slots.add(name, at, allowance)

@@ -145,7 +145,7 @@ impl Store {
         let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());
         let next = self.next_bytes();
         let mut room = measure();
-        if self.log.uses_allowance() && self.is_nearly_full(room, bytes) {
+        if self.log.uses_allowance() && self.runs_short(room, bytes) {
             self.log.revoke_allowances();
             self.release_step()?;
             self.wake_flush.wake();
@@ -163,11 +163,16 @@ impl Store {
         Ok(room)
     }
 
-    /// Whether some work waits for disk space, or writes would soon be rejected after one of `bytes`.
-    fn is_nearly_full(&self, room: Shortage, bytes: u64) -> bool {
+    /// Whether some work waits for disk space or a file handle, or writes would soon be rejected after one of `bytes`.
+    fn runs_short(&self, room: Shortage, bytes: u64) -> bool {
         // The log may have a disk of its own.
         let left = room.free.saturating_sub(room.needed).min(self.space.segment_room());
-        self.space.room(false) != Room::Enough || left < bytes + ALLOWANCE_MARGIN_SEGMENTS * self.space.segment_bytes()
+        // Each segment is an open file.
+        let files = self.open_files();
+        let lacks_files = files.flush_waits || files.merge_waits || files.segment_waits;
+        lacks_files
+            || self.space.room(false) != Room::Enough
+            || left < bytes + ALLOWANCE_MARGIN_SEGMENTS * self.space.segment_bytes()
     }
 
     /// Whether a write would use the log that is left for deletes, because there is no space for another segment.

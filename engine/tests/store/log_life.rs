@@ -313,6 +313,19 @@ fn an_allowance_ends_before_a_full_disk_rejects_a_write() {
     }
 }
 
+#[test]
+fn an_allowance_ends_before_a_lack_of_file_handles_rejects_a_write() {
+    let options = Options { history_window_us: 0, ..Options::tiny() };
+    let (fs, _, store) = store(5, &options);
+    fs.set_open_files_max(fs.open_files() + 60);
+    let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
+    for n in 0..3000_u32 {
+        store.write(&put(&(n % 8).to_be_bytes(), 500), &[], Durability::Written).unwrap();
+        while store.maintain_step().is_ok_and(|progress| progress == Progress::Worked) {}
+    }
+    assert!(slot.lost() && store.open_files().refusals > 0);
+}
+
 /// The thread that releases the log also flushes.
 #[test]
 fn a_long_log_is_released_in_short_steps() {
