@@ -181,10 +181,14 @@ impl World {
         let written = self.bucket(url).written_us.lock().clone();
         // A node that leads just after its transfer lacks the log before that.
         let has_gap = written.iter().any(|(name, us)| name.as_ref().starts_with("gap/") && *us >= since_us);
-        // The empty records of a new epoch outgrow the sample of a young cluster. It may end before it has measured again.
+        // The empty records of a new epoch outgrow the sample of a young cluster. It may end before it has measured again. Its last
+        // primary can archive them much later, while it stops.
         let is_unmeasured = written.iter().any(|(name, us)| {
             matches!(ObjectName::parse(name.as_ref()), Some(ObjectName::Wal(wal)) if wal.last.0 - wal.first.0 >= 10_000)
-                && period.recoveries.iter().any(|recovery| recovery.record.last_sign_us.abs_diff(*us) < 10_000_000)
+                && period.recoveries.iter().map(|recovery| &recovery.record).any(|record| {
+                    record.last_sign_us.abs_diff(*us) < 10_000_000
+                        || (record.last_sign_us..record.began_us).contains(us)
+                })
         });
         let is_open = period.recoveries.iter().any(|recovery| recovery.rpo.is_met.and(recovery.rto.is_met).is_none());
         // A cluster that was cut off cannot know whether others could have restored meanwhile.
