@@ -3021,6 +3021,9 @@ pub struct StatusResponse {
     /// Set while some data of this node is still in a repository, after an instant restore.
     #[prost(message, optional, tag = "27")]
     pub remote_data: ::core::option::Option<RemoteData>,
+    /// Set while this node fetches all data from the primary.
+    #[prost(message, optional, tag = "88")]
+    pub transfer: ::core::option::Option<TransferProgress>,
     /// Set for a standby, which follows the archive of another cluster.
     #[prost(message, optional, tag = "28")]
     pub standby: ::core::option::Option<StandbyStatus>,
@@ -3464,6 +3467,13 @@ pub struct TestRestore {
     /// Why the backup cannot be restored, or empty.
     #[prost(string, tag = "4")]
     pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferProgress {
+    #[prost(uint64, tag = "1")]
+    pub done_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StorageStatus {

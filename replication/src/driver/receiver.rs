@@ -15,6 +15,7 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 
 use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
+use super::staged_transfer::REPLACED;
 use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
 use super::{Driver, LongStep};
 
@@ -92,7 +93,14 @@ impl Receiver {
             && free < needed
         {
             let (needed, free) = (needed >> 20, free >> 20);
-            return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free"));
+            let has_old_data =
+                env.fs.list(&settings.dir).is_ok_and(|all| all.iter().any(|name| name.starts_with(REPLACED)));
+            let hint = if has_old_data {
+                "; the directories replaced-* contain old data, which you may move away"
+            } else {
+                ""
+            };
+            return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free{hint}"));
         }
         if done > 0 {
             tracing::info!(

@@ -61,6 +61,8 @@ pub struct NodeFacts {
     pub(crate) votes_with_others: bool,
     /// How long a sync has taken lately. `None` if its release does not say so.
     pub(crate) sync_time: Option<Duration>,
+    /// While the node fetches all data: the bytes that have arrived, and those of the whole transfer.
+    pub(crate) transfer: Option<(u64, u64)>,
     /// The memory limit that the indexes need in bytes, if the node knows that its own is too low.
     pub(crate) needed_memory_limit: Option<u64>,
     /// Describes another cluster that continues the same data.
@@ -438,6 +440,7 @@ impl NodeFacts {
             trouble: text(&s.trouble),
             damaged_files: s.damaged_files,
             votes_with_others: voters.len() > 1 && voters.contains(&s.node_id),
+            transfer: s.transfer.map(|t| (t.done_bytes, t.total_bytes)),
             needed_memory_limit: s.storage.map(|storage| storage.needed_memory_limit).filter(|bytes| *bytes > 0),
             sync_time: s.sync_time_us.map(Duration::from_micros),
             other_cluster: text(&s.other_cluster),

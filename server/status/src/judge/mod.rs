@@ -19,6 +19,7 @@ mod zones;
 use serde::Serialize;
 
 use super::facts::{Facts, NodeFacts, Primary};
+use super::format::size;
 use super::{Finding, Kind, Level};
 pub use links::judge_links;
 pub use time::offset_text;
@@ -76,10 +77,20 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
         // A node that answers neither this command nor the primary is listed once.
         let is_listed = |f: &Finding| f.kind == Kind::NodeLost && f.node == finding.node;
         if finding.kind != Kind::NodeLost || !out.iter().any(is_listed) {
-            out.push(finding);
+            out.push(with_transfer(finding, facts));
         }
     }
     out
+}
+
+/// Adds the progress of its transfer to a node that is not connected. The primary does not know which node it sends one to.
+fn with_transfer(mut finding: Finding, facts: &Facts) -> Finding {
+    let lost = facts.nodes().find(|node| finding.kind == Kind::NodeLost && finding.node == Some(node.id));
+    if let Some((done, total)) = lost.and_then(|node| node.transfer) {
+        finding.text +=
+            &format!(" yet: it is fetching all data, and has {} of {}", size::bytes(done), size::bytes(total));
+    }
+    finding
 }
 
 /// Returns the findings that follow from the answer of one node alone.

@@ -200,6 +200,7 @@ const TABLE: &[Row] = &[
     (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = Some(false), &[]),
     (4, |f| in_zones(f, "aba+c", Mode::Quorum, 1).if_lost.clear(), &[]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
+    (2, |f| (node(f, 2).transfer, primary(f).replicas[0].is_connected) = (Some((1 << 30, 4 << 30)), false), &[(Kind::NodeLost, "fetching all data, and has 1.00 GiB of 4.00 GiB")]),
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
     (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),
     (2, |f| _ = f.endpoints.remove(0), &[(Kind::NoPrimary, "no primary")]),

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::support::{BINARY, Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed, until, write_jsonl};
+use crate::support::{
+    BINARY, Cluster, Scratch, TestNode, assert_same, mainstay, read_jsonl, succeed, until, write_jsonl,
+};
 
 /// The tables of a transfer that have arrived.
 fn arrived(node: &TestNode) -> Vec<PathBuf> {
@@ -27,6 +29,14 @@ async fn interrupt(primary: &Path, replica: [&Path; 2]) -> String {
     node.binary = replica[0].into();
     node.start();
     until("the first tables", || async { arrived(node) }, |tables| tables.len() >= 3).await;
+    if replica[0] == Path::new(BINARY) {
+        let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list()]);
+        assert!(
+            String::from_utf8_lossy(&[&status.stdout[..], &status.stderr].concat()).contains("it is fetching all data"),
+            "{status:?}"
+        );
+    }
+    let node = cluster.node(2);
     node.kill();
     node.binary = replica[1].into();
     node.start();

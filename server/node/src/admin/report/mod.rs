@@ -19,7 +19,7 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleName};
+use mainstay_replication::driver::{ClockDifference, Driver, LongStep, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
@@ -89,6 +89,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         spare_after_ms: rule.map_or(0, spare_after_ms),
         trouble: role.trouble.unwrap_or_default(),
         starts: driver.starts(),
+        transfer: transfer(driver),
         sync_time_us: u64::try_from(driver.sync_time().as_micros()).ok(),
         format: cluster.configuration.as_ref().map_or(0, |c| c.format),
         newest_format: NEWEST_FORMAT,
@@ -100,8 +101,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
     };
     zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
-    let mut lag_ms = Some(0);
-    let mut needed = (0, 0);
+    let (mut lag_ms, mut needed) = (Some(0), (0, 0));
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
         let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
@@ -206,6 +206,11 @@ fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
     if out.standby.is_some() {
         out.role = "standby".to_owned();
     }
+}
+
+fn transfer(driver: &Driver) -> Option<v1::TransferProgress> {
+    let LongStep::Transfer { done, total } = driver.long_step()? else { return None };
+    Some(v1::TransferProgress { done_bytes: done, total_bytes: total })
 }
 
 fn remote_data(r: Remaining) -> v1::RemoteData {
