@@ -45,7 +45,8 @@ impl StorageFacts {
         let disk_bytes =
             disk.map(|d| d.f_blocks.saturating_sub(d.f_bfree).saturating_add(d.f_bavail).saturating_mul(d.f_frsize));
         let (now, scrubbed) = (store.env().clock.wall().0, stats.scrub.last_whole_at.0);
-        let scrub_age = (scrubbed > 0).then(|| Duration::from_micros(now.saturating_sub(scrubbed)));
+        // If the clock has gone back since, the age is unknown [I16].
+        let scrub_age = now.checked_sub(scrubbed).filter(|_| scrubbed > 0).map(Duration::from_micros);
         Self { stats, log_bytes: store.log().disk_usage().0, scrub_age, disk_bytes }
     }
 
