@@ -169,12 +169,15 @@ impl TimelineArchive {
                 break;
             }
         }
+        // An object that ends much later may have the missing records. The search for it also passes objects of later parts.
+        if let Some(gap) = self.cover(timeline, from, upto).1.last().filter(|_| upto < Lsn::MAX) {
+            let mut later = Self { epochs: self.epochs.clone(), ..Self::default() };
+            later.list(access, timeline, gap.last, gap.last).await?;
+            self.objects.extend(later.objects.into_iter().filter(|(name, _)| name.first <= gap.last));
+            self.unknown.extend(&later.unknown);
+        }
         self.objects.sort_unstable();
         self.objects.dedup();
-        // An object that ends much later may have the missing records.
-        if let Some(gap) = self.cover(timeline, from, upto).1.last().filter(|_| upto < Lsn::MAX) {
-            self.list(access, timeline, gap.last, gap.last).await?;
-        }
         Ok(upto)
     }
 

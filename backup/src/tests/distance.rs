@@ -2,6 +2,7 @@
 //! only the network takes any.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::{Piece, TimelineArchive};
 use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
+use crate::repository::listing::LIST_PAGE;
 use crate::repository::table_copy::read_content;
 use crate::testing::{History, MemoryLog, T1, WRITER, epoch_doc, opaque_checkpoint};
 use crate::upload::archive::{Archiver, ArchiverOptions, Step};
@@ -162,12 +164,38 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
 async fn a_listing_in_parts_finds_the_same_log_as_a_whole_one() {
     let seed = Env::real().rng.next_u64();
     println!("seed {seed}");
-    let (rng, store) = (SeededRng::new(seed), FarStore::default());
-    // Each epoch has uploaded some objects after the start of the next one.
+    let rng = SeededRng::new(seed);
     let starts = [1, 1000 + rng.below(3000), 4000 + rng.below(50), 5000, 9000];
     let (merged, lost) = (1 + rng.below(8500), 1 + rng.below(8999));
+    let [parts, whole] = list_in_parts_and_whole(starts, merged..=merged + 499, lost).await;
+    assert!(parts == whole);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_part_with_a_gap_keeps_only_the_later_object_that_closes_it() {
+    // The first part has nearly a page from the first epoch, and ends in the second one, at about 2,000.
+    let starts = [1, 960, 9000, 9010, 9020];
+    // The merged object lacks the lost record.
+    let [parts, whole] = list_in_parts_and_whole(starts, 100..=599, 1500).await;
+    assert!(parts == whole && parts[&1500].is_none());
+    // It has that record, but its name comes long after the part.
+    let [parts, _] = list_in_parts_and_whole(starts, 1400..=7000, 1500).await;
+    assert_eq!(parts[&1500], Some(WalName::new(T1, Epoch(2), Lsn(1400), Lsn(7000))));
+}
+
+/// Returns the object for each record, as found in parts of about one page, and by a whole listing.
+///
+/// The epochs begin at `starts`, the last of which ends the log. There is one object for each record but `lost`, and one more for all
+/// `merged` records.
+async fn list_in_parts_and_whole(
+    starts: [u64; 5],
+    merged: RangeInclusive<u64>,
+    lost: u64,
+) -> [BTreeMap<u64, Option<WalName>>; 2] {
+    let store = FarStore::default();
+    // Each epoch has uploaded some objects after the start of the next one.
     for (epoch, pair) in (1..).zip(starts.windows(2)) {
-        let large = (pair[0]..pair[1]).contains(&merged).then_some((merged, merged + 499));
+        let large = (pair[0]..pair[1]).contains(merged.start()).then_some((*merged.start(), *merged.end()));
         for (first, last) in (pair[0]..pair[1] + 20).filter(|lsn| *lsn != lost).map(|lsn| (lsn, lsn)).chain(large) {
             let name = ObjectName::Wal(WalName::new(T1, Epoch(epoch), Lsn(first), Lsn(last)));
             store.objects.put(&name.path(), vec![0; 300].into()).await.unwrap();
@@ -183,13 +211,14 @@ async fn a_listing_in_parts_finds_the_same_log_as_a_whole_one() {
     let (mut found, mut listed) = (BTreeMap::new(), Lsn::ZERO);
     while listed < Lsn::MAX {
         let (mut part, from) = (empty.clone(), listed.next());
-        listed = part.list_ahead(&access, T1, from..=Lsn::MAX, 1000).await.unwrap();
-        assert!(listed >= from && part.objects.len() < 5000, "{from}: {} objects", part.objects.len());
+        listed = part.list_ahead(&access, T1, from..=Lsn::MAX, LIST_PAGE).await.unwrap();
+        // At most: less than a page from earlier epochs, two pages from the last one, and the merged object.
+        assert!(listed >= from && part.objects.len() <= 3 * LIST_PAGE, "{from}: {} objects", part.objects.len());
         found.extend(records(part.cover(T1, from, listed)));
     }
     let mut whole = empty;
     whole.list(&access, T1, Lsn(1), Lsn::MAX).await.unwrap();
-    assert!(found == records(whole.cover(T1, Lsn(1), Lsn::MAX)).collect());
+    [found, records(whole.cover(T1, Lsn(1), Lsn::MAX)).collect()]
 }
 
 #[tokio::test(start_paused = true)]
