@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 use mainstay_client::{Client, ErrorClass, StatusResponse, Tls};
 use mainstay_drill::process::NodeProcess;
 pub use mainstay_drill::process::Signal;
+use mainstay_engine::store::Store;
+use mainstay_engine::{Env, Options};
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_mainstay");
@@ -161,6 +163,18 @@ impl TestNode {
             let end = self.ended();
             assert!(end.success(), "node {} ended with {end}; its log:\n{}", self.id, self.log());
         }
+    }
+
+    /// Restarts the only node of a cluster with all its data in tables of about `table_bytes`, which no merge is about to replace.
+    pub fn restart_with_merged_tables(&mut self, table_bytes: u64) {
+        self.stop();
+        let store = Store::open_embedded(Env::real(), &self.data, &Options { table_bytes, ..Options::default() });
+        let store = store.unwrap();
+        store.tree().flush_all().unwrap();
+        store.tree().compact_all().unwrap();
+        store.close().unwrap();
+        drop(store);
+        self.start();
     }
 
     /// Waits for a process that exits by itself.

@@ -10,8 +10,6 @@ use crate::support::web::get;
 use crate::support::{
     BINARY, PATIENCE, Scratch, TestNode, assert_same, mainstay, read_jsonl, sample, succeed, write_jsonl,
 };
-use mainstay_engine::store::Store;
-use mainstay_engine::{Env, Options};
 use serde_json::Value;
 
 /// A running node, and helpers to run commands on it.
@@ -350,13 +348,7 @@ fn status_names_a_memory_limit_that_is_enough_for_the_indexes() {
     write_jsonl(&file, &records);
     one.ok(&["import", file.to_str().unwrap()]);
     // The size of an index is known once it is read, so no flush or merge may create a table after the export.
-    one.node.stop();
-    let store = Store::open_embedded(Env::real(), &one.node.data, &Options::default()).unwrap();
-    store.tree().flush_all().unwrap();
-    store.tree().compact_all().unwrap();
-    store.close().unwrap();
-    drop(store);
-    one.node.start();
+    one.node.restart_with_merged_tables(32 << 20);
     let findings = |one: &SingleNode| {
         one.ok(&["export"]);
         serde_json::from_slice::<Value>(&one.run(&["status", "-o", "json"]).stdout).unwrap()["findings"].to_string()

@@ -1,15 +1,25 @@
 //! A transfer between real nodes continues after an interruption.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::support::{
     BINARY, Cluster, Scratch, TestNode, assert_same, mainstay, read_jsonl, succeed, until, write_jsonl,
 };
 
-/// The tables of a transfer that have arrived.
-fn arrived(node: &TestNode) -> Vec<PathBuf> {
+const TABLE_BYTES: u64 = 512 << 10;
+
+/// Returns the size of the tables of a transfer that have arrived.
+fn arrived_bytes(node: &TestNode) -> u64 {
     let files = std::fs::read_dir(node.data.join("incoming/tables")).into_iter().flatten().flatten();
-    files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|ending| ending == "table")).collect()
+    let tables = files.filter(|file| file.path().extension().is_some_and(|ending| ending == "table"));
+    tables.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+}
+
+/// Checks that a node has resumed its transfer, with most of the tables that had arrived.
+fn assert_resumed(log: &str) {
+    let kept = log.split_once("resuming the transfer").and_then(|(_, rest)| rest.split_once(" bytes="));
+    let kept = kept.and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
+    assert!(kept >= Some(3 * TABLE_BYTES), "{log}");
 }
 
 /// Kills a new replica during its transfer, and lets it complete with the second binary. Returns its log.
@@ -19,16 +29,19 @@ async fn interrupt(primary: &Path, replica: [&Path; 2]) -> String {
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &settings);
     cluster.node(1).binary = primary.into();
     cluster.start();
-    // 12 MB of hexadecimal digits in ascending keys, so that the tables are not merged.
+    // 12 MB of hexadecimal digits, which the tables cannot compress.
     let value = |n: u32| (0..625).map(|i| blake3::hash(format!("{n} {i}").as_bytes()).to_hex().to_string()).collect();
     let (file, records) = (scratch.join("records.jsonl"), (0..300).map(|n| (format!("{n:03}"), value(n))).collect());
     write_jsonl(&file, &records);
     succeed(&["import", file.to_str().unwrap(), "--endpoints", &cluster.endpoint_list()]);
+    // A table that the primary merges between the two attempts is of no use to the second.
+    cluster.node(1).restart_with_merged_tables(TABLE_BYTES);
+    cluster.settled().await;
 
     let node = cluster.newcomer(&scratch, 2, "learner");
     node.binary = replica[0].into();
     node.start();
-    until("the first tables", || async { arrived(node) }, |tables| tables.len() >= 3).await;
+    until("the first tables", || async { arrived_bytes(node) }, |bytes| *bytes >= 4 * TABLE_BYTES).await;
     if replica[0] == Path::new(BINARY) {
         let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list()]);
         assert!(
@@ -49,8 +62,7 @@ async fn interrupt(primary: &Path, replica: [&Path; 2]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_replica_keeps_its_tables_when_it_is_killed_during_the_transfer() {
-    let log = interrupt(Path::new(BINARY), [Path::new(BINARY); 2]).await;
-    assert!(log.contains("resuming the transfer"), "{log}");
+    assert_resumed(&interrupt(Path::new(BINARY), [Path::new(BINARY); 2]).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,8 +70,7 @@ async fn a_new_replica_keeps_its_tables_when_it_is_killed_during_the_transfer() 
 async fn interrupted_transfers_to_and_from_e130c006_complete() {
     let released = crate::releases::binary("e130c006");
     let (old, new) = (released.as_path(), Path::new(BINARY));
-    let log = interrupt(old, [new, new]).await;
-    assert!(log.contains("resuming the transfer"), "{log}");
+    assert_resumed(&interrupt(old, [new, new]).await);
     interrupt(new, [new, old]).await;
     interrupt(new, [old, new]).await;
 }
