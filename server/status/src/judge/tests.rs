@@ -179,7 +179,7 @@ const TABLE: &[Row] = &[
     (2, |f| behind(f, Some(30_000), 0), &[]),
     (2, |f| behind(f, Some(30_001), 0), &[(Kind::ReplicaLagging, "node 2 is 30.0 s behind")]),
     (2, |f| primary(f).members[1].part = Some(Part::Joining), &[(Kind::ReplicaLagging, "gets its vote")]),
-    (2, |f| (primary(f).replicas[0].needs_another_transfer, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "must fetch all data again")]),
+    (2, |f| (primary(f).replicas[0].needs_another_transfer, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "free disk space, and raise storage.retained_log_bytes")]),
     (3, |f| (primary(f).outage, primary(f).is_degraded) = (Some(Outage::TooFewCopies(1)), true), &[(Kind::WritesBlocked, "`mainstay cluster mode sync --min-in-sync 1`")]),
     (3, |f| primary(f).outage = Some(Outage::WaitsFor(NodeId(2), Duration::from_secs(7))), &[(Kind::WritesBlocked, "7.0 s more for node 2")]),
     (3, |f| _ = in_zones(f, "abc", Mode::Quorum, 1), &[]),
