@@ -642,5 +642,5 @@ pub(crate) fn opaque_checkpoint(dir: &Path, position: Position, tables: &[(u128,
         TableFile { id: *id, bytes: bytes.len() as u64, blake3: *blake3::hash(bytes).as_bytes(), entries: 1 }
     };
     let tables = tables.iter().map(table).collect();
-    BaseSource { files: CheckpointFiles::detached(dir), position, tables, manifest: b"manifest".to_vec() }
+    BaseSource { files: CheckpointFiles::detached(dir), fs: None, position, tables, manifest: b"manifest".to_vec() }
 }

@@ -4,6 +4,7 @@
 //! rejected. Documents never contain file paths, because a restore must not write to a path that comes from a
 //! repository.
 
+use mainstay_engine::table::TableFile;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -389,6 +390,12 @@ pub struct TableRef {
     pub blake3: ContentHash,
     /// Number of entries.
     pub entries: u64,
+}
+
+impl From<&TableFile> for TableRef {
+    fn from(t: &TableFile) -> Self {
+        Self { id: TableId(t.id), bytes: t.bytes, blake3: ContentHash(t.blake3), entries: t.entries }
+    }
 }
 
 /// The engine's id of a table.

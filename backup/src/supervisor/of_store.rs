@@ -150,7 +150,9 @@ pub(super) async fn upload_checkpoint(
         from.env().fs.create_dir_all(&scratch).map_err(Error::io("create", &scratch))?;
         Ok::<_, Error>(from.checkpoint(&at)?)
     });
+    let fs = Arc::clone(&store.env().fs);
     let source = BaseSource::new(store.tree().checkpoint_files(&dir), checkpoint.await?);
+    let source = BaseSource { fs: Some(Arc::clone(&fs)), ..source };
     // A forced failover may have started a new timeline since `writer` was created.
     let made = if store.tree().timeline().is_none_or(|t| t.timeline == writer.timeline) {
         crate::upload::base::create_base(repository, &source, writer, progress).await
@@ -158,7 +160,6 @@ pub(super) async fn upload_checkpoint(
         let what = "has started a new timeline meanwhile; take the base backup again".to_owned();
         Err(Error::Directory { path: store.dir().display().to_string(), what })
     };
-    let fs = Arc::clone(&store.env().fs);
     let _ = spawn_blocking(move || fs.remove_dir_all(&dir)).await;
     made
 }

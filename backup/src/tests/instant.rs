@@ -17,8 +17,9 @@ use super::engine::{Model, archive, content, write};
 use crate::repository::Key;
 use crate::restore::plan::{Target, plan};
 use crate::restore::remote::RemoteTables;
+use crate::supervisor::of_store;
 use crate::testing::{CLUSTER, FaultStore, Faults, T1, WRITER, damage, names, remove, repository};
-use crate::{BaseSource, RestoreOptions, create_base, execute};
+use crate::{BaseSource, RestoreOptions, WriterId, create_base, execute};
 
 /// A data directory after an instant restore, and its expected content.
 struct Restored {
@@ -250,6 +251,17 @@ async fn each_node_has_its_own_restore_point_until_it_has_fetched_its_tables() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(repository.restore_points().await.unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_base_backup_in_another_repository_has_the_tables_that_are_not_local() {
+    let restored = Restored::new().await;
+    let store = Arc::new(restored.open(&restored.remote()));
+    let (other, writer) = (FaultStore::new(2), WriterId { timeline: store.identity().timeline, ..WRITER });
+    let base = of_store::create_base(&repository(&other), &writer, &store, |_, _| ()).await.unwrap();
+    assert_eq!(base.uploaded_bytes, base.bytes);
+    let (before, after) = (names(&restored.bucket, "sst").await, names(&other, "sst").await);
+    assert!(before.iter().all(|table| after.contains(table)), "{before:?} {after:?}");
 }
 
 #[tokio::test]

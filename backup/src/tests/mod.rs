@@ -156,6 +156,7 @@ fn the_futures_can_be_spawned() {
     const fn is_send<T: Send>(_: &T) {}
     let repository = repository(&FaultStore::new(1));
     let source = BaseSource {
+        fs: None,
         files: CheckpointFiles::detached("/nowhere".as_ref()),
         position: Position::default(),
         tables: Vec::new(),

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use mainstay_engine::fs::Fs;
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{Checkpoint, CheckpointFiles};
 use mainstay_engine::{ClusterId, Position};
@@ -17,7 +18,7 @@ use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::Found;
-use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableId, TableRef};
+use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableRef};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, upload_table};
 use crate::repository::wal_object::WriterId;
@@ -28,6 +29,8 @@ use crate::repository::{Repository, create_document, new_ulid};
 pub struct BaseSource {
     /// The files of the tables.
     pub files: CheckpointFiles,
+    /// The file system of the store. After an instant restore, only that one has all tables. `None` for that of the repository.
+    pub fs: Option<Arc<dyn Fs>>,
     /// Position of the checkpoint: it contains every record up to here.
     pub position: Position,
     /// The tables.
@@ -41,7 +44,7 @@ impl BaseSource {
     #[must_use]
     pub fn new(files: CheckpointFiles, checkpoint: Checkpoint) -> Self {
         let Checkpoint { position, tables, manifest } = checkpoint;
-        Self { files, position, tables, manifest }
+        Self { files, fs: None, position, tables, manifest }
     }
 }
 
@@ -84,7 +87,7 @@ fn upload_base<'a>(
         progress(0, total);
         let upload = |table: &TableFile| {
             let table = *table;
-            let fs = Arc::clone(&repository.env().fs);
+            let fs = Arc::clone(source.fs.as_ref().unwrap_or(&repository.env().fs));
             let (access, advance, uploaded) = (&access, &advance, &uploaded);
             async move {
                 let name = ObjectName::Table(ContentHash(table.blake3));
@@ -104,12 +107,6 @@ fn upload_base<'a>(
             uploaded.fetch_add(manifest.bytes, Ordering::Relaxed);
         }
         advance(manifest.bytes);
-        let table_ref = |t: &TableFile| TableRef {
-            id: TableId(t.id),
-            bytes: t.bytes,
-            blake3: ContentHash(t.blake3),
-            entries: t.entries,
-        };
         let env = repository.env();
         let doc = BaseDoc {
             format: FORMAT,
@@ -118,7 +115,7 @@ fn upload_base<'a>(
             timeline: writer.timeline,
             at: source.position.into(),
             manifest,
-            tables: source.tables.iter().map(table_ref).collect(),
+            tables: source.tables.iter().map(TableRef::from).collect(),
             node: writer.node,
             tool: concat!("mainstay ", env!("CARGO_PKG_VERSION")).to_owned(),
             created_us: env.clock.wall().0,
