@@ -1,13 +1,13 @@
 //! Downloads single tables from a repository, to restore a base backup or to replace a damaged table.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
 use mainstay_engine::ClusterId;
-use mainstay_engine::fs::{File, Fs, OpenMode};
+use mainstay_engine::fs::{File, Fs, OpenMode, SYNC_BYTES};
 use mainstay_engine::store::final_if_sync;
 use mainstay_engine::table::TableFile;
 use mainstay_tasks::blocking;
@@ -40,7 +40,7 @@ pub async fn copy_table(
         return Ok(false);
     }
     let env = repository.env();
-    match download_table(&access, Arc::clone(&env.fs), to, hash, table.bytes, &progress).await {
+    match download_table(&access, Arc::clone(&env.fs), (to, Syncs::Often), hash, table.bytes, &progress).await {
         Ok(()) => Ok(true),
         Err(Error::NotSynced { source, .. }) => {
             Err(final_if_sync(env, mainstay_engine::Error::failed_sync(to, source)).into())
@@ -49,11 +49,45 @@ pub async fn copy_table(
     }
 }
 
+/// When a download syncs its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Syncs {
+    /// Once. That is fastest.
+    AtEnd,
+    /// After each [`SYNC_BYTES`], because a running node has its log on that disk.
+    Often,
+}
+
+/// The file of a download.
+#[derive(Clone)]
+pub(crate) struct Output {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    syncs: Syncs,
+}
+
+impl Output {
+    fn write(&self, part: &[u8], offset: u64) -> Result<()> {
+        let step = if self.syncs == Syncs::Often { SYNC_BYTES as usize } else { part.len().max(1) };
+        for (piece, at) in part.chunks(step).zip((offset..).step_by(step)) {
+            self.file.write_all_at(piece, at).map_err(Error::io("write", &self.path))?;
+            if self.syncs == Syncs::Often && piece.len() == step {
+                self.sync()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.file.sync_data().map_err(Error::not_synced(&self.path))
+    }
+}
+
 /// Downloads the table with this hash and size into the new file `path`, verifies it and syncs it.
 pub(crate) async fn download_table(
     access: &Access,
     fs: Arc<dyn Fs>,
-    path: &Path,
+    (path, syncs): (&Path, Syncs),
     blake3: ContentHash,
     bytes: u64,
     advance: &(impl Fn(u64) + Sync),
@@ -66,8 +100,9 @@ pub(crate) async fn download_table(
         move || fs.open(&path, OpenMode::CreateNew).map_err(Error::io("create", &path))
     })
     .await?;
-    read_content(access, &name, blake3, bytes, Some((&file, &path)), advance).await?;
-    blocking(move || file.sync_data().map_err(Error::not_synced(&path))).await
+    let output = Output { file, path, syncs };
+    read_content(access, &name, blake3, bytes, Some(&output), advance).await?;
+    blocking(move || output.sync()).await
 }
 
 /// Reads a range that a table must have.
@@ -97,7 +132,7 @@ pub(crate) async fn read_content(
     name: &ObjectName,
     blake3: ContentHash,
     bytes: u64,
-    to: Option<(&Arc<dyn File>, &Path)>,
+    to: Option<&Output>,
     advance: &(impl Fn(u64) + Sync),
 ) -> Result<()> {
     let mut hash = blake3::Hasher::new();
@@ -113,13 +148,10 @@ pub(crate) async fn read_content(
         if part.len() as u64 != end - offset {
             return Err(Error::damaged(name, format!("reading {offset}..{end} returned {} bytes", part.len())));
         }
-        let to = to.map(|(file, path)| (Arc::clone(file), path.to_owned()));
+        let to = to.cloned();
         hash = blocking(move || {
             hash.update(&part);
-            if let Some((file, path)) = to {
-                file.write_all_at(&part, offset).map_err(Error::io("write", &path))?;
-            }
-            Ok::<_, Error>(hash)
+            to.map_or(Ok(()), |to| to.write(&part, offset)).map(|()| hash)
         })
         .await?;
         advance(end - offset);
@@ -128,4 +160,23 @@ pub(crate) async fn read_content(
         return Err(Error::damaged(name, "its content does not match the hash in its name"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_engine::fs::sim::{OpClass, SimFs};
+
+    use super::*;
+
+    #[test]
+    fn a_running_node_syncs_a_download_in_small_steps() {
+        let part: Vec<u8> = (0..3 * SYNC_BYTES + 5).map(|n| (n % 251) as u8).collect();
+        for (syncs, count) in [(Syncs::AtEnd, 0), (Syncs::Often, 6)] {
+            let (fs, path) = (SimFs::new(1), PathBuf::from("/table"));
+            let output = Output { file: fs.open(&path, OpenMode::CreateNew).unwrap(), path: path.clone(), syncs };
+            [0, part.len() as u64].into_iter().for_each(|offset| output.write(&part, offset).unwrap());
+            assert_eq!(fs.class_count(OpClass::SyncData), count);
+            assert!(fs.read_all(&path).unwrap() == part.repeat(2));
+        }
+    }
 }

@@ -40,7 +40,7 @@ use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{TableId, TableRef};
 use crate::repository::in_flight::TABLES_MAX;
-use crate::repository::table_copy::download_table;
+use crate::repository::table_copy::{Syncs, download_table};
 use crate::restore::destination::{Destination, remove_manifest, with_suffix};
 use crate::restore::follow::{NEW_STANDBY, STANDBY};
 use crate::restore::plan::RestorePlan;
@@ -463,7 +463,7 @@ impl<'a> Restore<'a> {
         let path = table_path(&self.work, t.id.0);
         let fs = Arc::clone(&self.env.fs);
         let part = with_suffix(&path, PART);
-        download_table(self.access, Arc::clone(&fs), &part, t.blake3, t.bytes, advance).await?;
+        download_table(self.access, Arc::clone(&fs), (&part, Syncs::AtEnd), t.blake3, t.bytes, advance).await?;
         blocking(move || fs.rename(&part, &path).map_err(Error::io("rename to", &path))).await
     }
 }

@@ -24,7 +24,7 @@ use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::probe::latency;
-use crate::repository::table_copy::download_table;
+use crate::repository::table_copy::{Syncs, download_table};
 use crate::restore::plan::{Estimate, RestorePlan, Target, plan};
 
 /// The start of the name of a directory for [`predict`]. A restore removes one that a killed process has left in its way.
@@ -151,7 +151,15 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
     let started = env.clock.monotonic();
     let downloads = tables.iter().map(|t| async move {
         let _admitted = access.transfers().downloads.admit_table(t.bytes).await;
-        download_table(access, Arc::clone(&env.fs), &table_path(dir, t.id.0), t.blake3, t.bytes, &|_| ()).await
+        download_table(
+            access,
+            Arc::clone(&env.fs),
+            (&table_path(dir, t.id.0), Syncs::AtEnd),
+            t.blake3,
+            t.bytes,
+            &|_| (),
+        )
+        .await
     });
     stream::iter(downloads.collect::<Vec<_>>()).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
     let time = env.clock.monotonic().saturating_sub(started);

@@ -16,7 +16,7 @@ use super::{RemoteTables, UNFINISHED};
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::in_flight::TABLES_MAX;
-use crate::repository::table_copy::download_table;
+use crate::repository::table_copy::{Syncs, download_table};
 
 /// Pauses after a failed attempt. They grow with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -112,7 +112,8 @@ impl RemoteTables {
         };
         let hash = table.table.blake3;
         let bytes = table.table.bytes;
-        let downloaded = download_table(access, Arc::clone(&env.fs), &temporary, hash, bytes, &advance).await;
+        let downloaded =
+            download_table(access, Arc::clone(&env.fs), (&temporary, Syncs::Often), hash, bytes, &advance).await;
         let this = self.clone();
         let path = path.to_owned();
         let table = Arc::clone(table);
