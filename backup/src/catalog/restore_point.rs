@@ -15,6 +15,7 @@ use crate::names::{ContentHash, Listing, ObjectName, POINT_NAME_MAX, PointName};
 use crate::repository::access::Access;
 use crate::repository::documents::{FORMAT, PointDoc};
 use crate::repository::listing::Listed;
+use crate::repository::pin::Pin;
 use crate::repository::{Repository, create_document, read_document};
 
 const PARALLEL_READS: usize = 16;
@@ -110,28 +111,29 @@ impl Repository {
     /// # Errors
     /// `Point` if there is no such base backup, or if the name is not allowed or taken; or an error of the store.
     pub async fn create_restore_point(&self, name: &str, id: Ulid) -> Result<()> {
-        let name = parse_name(name)?;
-        let repo = self.verify_owner(None).await?;
-        let access = self.access().await?;
+        parse_name(name)?;
+        let cluster = self.verify_owner(None).await?.cluster;
         // A prune must not delete the base backup at this moment.
         let pin = self.pin("a restore point is being created").await?;
-        let creating = async {
-            if access.size(&ObjectName::Base(id)).await?.is_none() {
-                return Err(Error::Point(format!("there is no base backup {id} in {}", self.url())));
-            }
-            let created_us = self.env().clock.wall().0;
-            let doc = PointDoc { format: FORMAT, name, cluster: repo.cluster, base: id, created_us };
-            pin.check()?;
-            match create_document(&access, &ObjectName::Point(name), &doc).await? {
-                Some(other) if other.base != id => {
-                    Err(Error::Point(format!("there is a restore point {name} already: base backup {}", other.base)))
-                }
-                _ => Ok(()),
-            }
-        };
-        let created = creating.await;
+        let created = self.create_pinned_point(&pin, cluster, name, id).await;
         pin.release().await;
         created
+    }
+
+    /// As [`Repository::create_restore_point`], for a caller that has a pin and has seen no prune since.
+    pub(crate) async fn create_pinned_point(&self, pin: &Pin, cluster: ClusterId, name: &str, id: Ulid) -> Result<()> {
+        let (name, access) = (parse_name(name)?, self.access().await?);
+        if access.size(&ObjectName::Base(id)).await?.is_none() {
+            return Err(Error::Point(format!("there is no base backup {id} in {}", self.url())));
+        }
+        let doc = PointDoc { format: FORMAT, name, cluster, base: id, created_us: self.env().clock.wall().0 };
+        pin.check()?;
+        match create_document(&access, &ObjectName::Point(name), &doc).await? {
+            Some(other) if other.base != id => {
+                Err(Error::Point(format!("there is a restore point {name} already: base backup {}", other.base)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Keeps the base backup `id` until [`Repository::remove_restore_point`] is called with the id.

@@ -13,13 +13,14 @@ use mainstay_engine::fs::{Fs, read_file, write_atomic};
 use mainstay_engine::record::Record;
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
+use ulid::Ulid;
 
 use crate::catalog::{PARALLEL_READS, apart};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, Listing, ObjectName};
 use crate::owner::Keeps;
 use crate::repository::documents::{Document, FORMAT};
-use crate::repository::spelling::{number, text};
+use crate::repository::spelling::{number, text, text_option};
 use crate::repository::{Repository, create_document, read_document};
 pub use failure_time::FailureTime;
 
@@ -181,6 +182,9 @@ pub struct Recovery {
     /// Which archived writes the operator meant to keep. The repository does not get this, because release 0.6.0 would reject it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps: Option<Keeps>,
+    /// The base backup of an instant restore. The repository does not get this either.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "text_option")]
+    pub instant_base: Option<Ulid>,
 }
 
 /// An achieved RPO or RTO in milliseconds.
@@ -242,6 +246,12 @@ impl Recovery {
     /// The earliest and the latest moment that the operator can have meant. The failure came before its recovery.
     fn failed_between(&self) -> Option<(u64, u64)> {
         self.failure().map(|time| (time.us, time.latest_us(self.began_us)))
+    }
+
+    /// Returns the record without what only nodes know.
+    #[must_use]
+    pub fn into_archived(self) -> Self {
+        Self { keeps: None, instant_base: None, ..self }
     }
 
     /// Returns the record with the times of the whole outage, which began before its first try.
@@ -432,7 +442,7 @@ impl Repository {
     /// Those of [`Repository::check_present`], or an error of the store.
     pub async fn add_recovery(&self, recovery: &Recovery) -> Result<()> {
         self.check_present(recovery.cluster).await?;
-        let whole = Recovery { keeps: None, ..recovery.clone() };
+        let whole = recovery.clone().into_archived();
         // Releases up to 0.7.0 skip a version that states a precision, so they get one without it.
         let tries = whole.tries.clone().map(|tries| Tries { failed_precision_us: None, ..tries });
         let plain =

@@ -49,8 +49,6 @@ use resume::Start;
 
 /// Maximum time to release the pin after a request to stop. Otherwise, it expires.
 const RELEASE_AFTER_STOP: Duration = Duration::from_secs(3);
-/// Start of the name of a restore point that keeps the tables of an instant restore.
-pub(crate) const INSTANT_POINT: &str = "instant-";
 /// Ending of a table that is being downloaded.
 const PART: &str = ".part";
 
@@ -271,8 +269,7 @@ async fn build(
     let started = env.clock.monotonic();
     let destination = destination_for(repository, plan, dir, options).await?;
     let restore = Restore::new(repository, &access, plan, dir, &destination, options);
-    let point =
-        (options.instant && !plan.base.is_empty()).then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
+    let point = (options.instant && !plan.base.is_empty()).then(|| remote::point_name(env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
     let (store_env, start) = unless_stopped(options, dir, prepare).await?;
     let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();

@@ -2,21 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
+use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
+use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::fs::{Fs, OpenMode};
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::tree::CheckpointFiles;
-use mainstay_engine::{Env, Error, Lsn, Options};
+use mainstay_engine::table::TableFile;
+use mainstay_engine::tree::{CheckpointFiles, manifest_tables};
+use mainstay_engine::{CommitTs, Env, Error, Lsn, Options};
 
 use super::engine::{Model, archive, content, write};
+use crate::catalog::base::fetch_manifest;
 use crate::repository::Key;
 use crate::restore::plan::{Target, plan};
-use crate::restore::remote::RemoteTables;
+use crate::restore::remote::{OfferedBase, RemoteTables};
 use crate::supervisor::of_store;
 use crate::testing::{CLUSTER, FaultStore, Faults, T1, WRITER, damage, names, remove, repository};
 use crate::{BaseSource, RestoreOptions, WriterId, create_base, execute};
@@ -262,6 +266,104 @@ async fn a_base_backup_in_another_repository_has_the_tables_that_are_not_local()
     assert_eq!(base.uploaded_bytes, base.bytes);
     let (before, after) = (names(&restored.bucket, "sst").await, names(&other, "sst").await);
     assert!(before.iter().all(|table| after.contains(table)), "{before:?} {after:?}");
+}
+
+/// What an empty node needs to use the same base backup.
+struct Newcomer {
+    base: OfferedBase,
+    dir: PathBuf,
+    tables: Vec<TableFile>,
+}
+
+impl Newcomer {
+    async fn of(restored: &Restored, disk: u64) -> Self {
+        let (repository, dir) = (repository(&restored.bucket), restored.root.path().join(format!("node{disk}")));
+        let base = plan(&repository, Target::Latest, None).await.unwrap().base;
+        let manifest = fetch_manifest(&repository.access().await.unwrap(), &base).await.unwrap();
+        std::fs::create_dir_all(dir.join("tables")).unwrap();
+        let tables = manifest_tables(&manifest).unwrap().tables;
+        Self { base: OfferedBase::new(repository, CLUSTER, base.id.0, disk), dir, tables }
+    }
+
+    async fn link(&self) -> Result<RemoteTables, String> {
+        self.base.link(&Env::real(), &self.dir, &self.tables).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_has_one_restore_point_for_all_attempts() {
+    let restored = Restored::new().await;
+    let points = async || repository(&restored.bucket).node_points().await.unwrap().len();
+    for (disk, expected) in [(2, 2), (2, 2), (3, 3)] {
+        let node = Newcomer::of(&restored, disk).await;
+        assert_eq!(node.base.tables().await.unwrap().len(), node.tables.len());
+        assert_eq!(node.link().await.unwrap().remaining().unwrap().tables, node.tables.len() as u64);
+        assert_eq!(points().await, expected);
+    }
+    for _ in 0..2 {
+        Newcomer::of(&restored, 2).await.base.into_point().remove().await;
+        assert_eq!(points().await, 2);
+    }
+    assert!(names(&restored.bucket, "pin").await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_lists_no_table_during_a_prune_or_if_the_repository_lacks_anything() {
+    for says in ["a prune of memory://test is running", "is missing from the repository", "there is no base backup"] {
+        let restored = Restored::new().await;
+        let node = Newcomer::of(&restored, 2).await;
+        match says.split(' ').next() {
+            Some("a") => drop(repository(&restored.bucket).pin_to_delete("a prune").await.unwrap()),
+            Some("is") => remove(&restored.bucket, &names(&restored.bucket, "sst").await[1]).await,
+            _ => remove(&restored.bucket, &names(&restored.bucket, "base").await[0]).await,
+        }
+        let pins = names(&restored.bucket, "pin").await;
+        let why = node.link().await.unwrap_err();
+        assert!(why.contains(says) && !node.dir.join("tables/REMOTE").exists(), "{why}");
+        assert_eq!(names(&restored.bucket, "pin").await, pins);
+    }
+}
+
+#[tokio::test]
+async fn only_a_node_whose_fetching_fails_for_seconds_is_stalled() {
+    let restored = Restored::new().await;
+    let clock = SimClock::new(CommitTs(1));
+    let env = Env { clock: clock.clone(), ..Env::real() };
+    let remote = RemoteTables::open_with(&env, &restored.dir(), |_| Ok(repository(&restored.bucket))).unwrap().unwrap();
+    clock.advance(Duration::from_secs(3600));
+    assert!(!remote.is_stalled(), "it is only slow");
+    let name = names(&restored.bucket, "sst").await.pop().unwrap();
+    damage(&restored.bucket, &name, 4).await;
+    let _fetching = remote.fetch();
+    while remote.remaining().is_some_and(|left| left.tables > 1 || left.error.is_none()) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert!(!remote.is_stalled(), "the other tables have just arrived");
+    while !remote.is_stalled() {
+        clock.advance(Duration::from_secs(5));
+        tokio::task::yield_now().await;
+    }
+    damage(&restored.bucket, &name, 4).await;
+    restored.until_fetched().await;
+    assert!(remote.is_complete() && !remote.is_stalled());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_list_of_tables_does_not_return_after_its_restore_point_is_gone() {
+    let restored = Restored::new().await;
+    let (repository, dir) = (repository(&restored.bucket), Path::new("/data"));
+    for seed in 0..8 {
+        let (node, fs) = (Newcomer::of(&restored, 2).await, SimFs::new(seed));
+        fs.prepare_dir(&dir.join("tables")).unwrap();
+        let remote = node.base.link(&Env { fs: fs.clone(), ..Env::real() }, dir, &node.tables).await.unwrap();
+        let _fetching = remote.fetch();
+        while repository.node_points().await.unwrap().len() > 1 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        fs.crash();
+        assert!(!fs.exists(&dir.join("tables/REMOTE")).unwrap(), "seed {seed}");
+        assert_eq!(fs.list(&dir.join("tables")).unwrap().len(), node.tables.len(), "seed {seed}");
+    }
 }
 
 #[tokio::test]

@@ -3286,6 +3286,9 @@ pub struct Member {
     /// In mode sync, whether writes wait for this node.
     #[prost(bool, tag = "6")]
     pub in_sync: bool,
+    /// On the primary: some tables of this node were still in a repository when it last answered, after an instant restore.
+    #[prost(bool, tag = "71")]
+    pub has_remote_tables: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerStatus {
@@ -3387,6 +3390,9 @@ pub struct ArchiveStatus {
     /// On a primary: a sentence for each background duty that keeps failing, such as a prune.
     #[prost(string, repeated, tag = "27")]
     pub failing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// On a primary: the restore points of instant restores that remain although no member has said that it needs one.
+    #[prost(string, repeated, tag = "28")]
+    pub unused_points: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The oldest acknowledged write of a client that is not archived, whether or not it is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6449,6 +6455,9 @@ pub struct HeartbeatReply {
     /// The members that answer the probes of this node. Absent from nodes before 0.8.0, which probe only without a primary.
     #[prost(message, optional, tag = "11")]
     pub reaches: ::core::option::Option<Disks>,
+    /// Whether some of its tables are still in a repository, after an instant restore.
+    #[prost(bool, tag = "12")]
+    pub remote_tables: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Disks {
@@ -6623,13 +6632,16 @@ pub struct FetchCheckpointRequest {
     /// empty if the node has no data yet
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer. The primary need not send these.
+    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer, or can read elsewhere. The primary need not send these.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub table_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Whether the primary may answer with a `BaseOffer`.
+    #[prost(bool, tag = "3")]
+    pub accepts_offer: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointChunk {
-    #[prost(oneof = "checkpoint_chunk::Chunk", tags = "1, 2, 3")]
+    #[prost(oneof = "checkpoint_chunk::Chunk", tags = "1, 2, 3, 4")]
     pub chunk: ::core::option::Option<checkpoint_chunk::Chunk>,
 }
 /// Nested message and enum types in `CheckpointChunk`.
@@ -6642,7 +6654,19 @@ pub mod checkpoint_chunk {
         Table(super::CheckpointTable),
         #[prost(bytes, tag = "3")]
         Data(::prost::bytes::Bytes),
+        #[prost(message, tag = "4")]
+        Offer(super::BaseOffer),
     }
+}
+/// In place of a checkpoint: the base backup from which the primary was restored. The node asks again, and names the tables of that
+/// base backup if it can read them in its own repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BaseOffer {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// 16 bytes
+    #[prost(bytes = "bytes", tag = "2")]
+    pub base_id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointStart {

@@ -115,6 +115,8 @@ pub enum Message {
         is_full: bool,
         /// Whether its disk is too slow for an election (R41).
         is_slow: bool,
+        /// Whether some of its tables are still in a repository. Releases up to 0.7.0 do not say so.
+        has_remote_tables: bool,
         /// The members that answer its probes (R42). `None` from releases up to 0.7.0.
         reaches: Option<Vec<DiskId>>,
     },

@@ -89,10 +89,12 @@ pub struct Facts {
     pub sync_age: Duration,
     /// How long syncs have taken lately; zero until that is measured.
     pub sync_time: Duration,
-    /// Whether the data is damaged, or the disk too full for writes.
+    /// Whether the data is damaged or cannot be fetched, or the disk is too full for writes.
     pub is_unfit: bool,
     /// Whether the disk is too full for writes that add data.
     pub is_full: bool,
+    /// Whether some of its tables are still in a repository.
+    pub has_remote_tables: bool,
 }
 
 /// Something that happened.
@@ -594,10 +596,11 @@ impl Core {
                 is_unfit,
                 is_full,
                 is_slow,
+                has_remote_tables,
                 reaches,
             } => {
                 self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
-                self.note_fitness(from.disk, is_unfit, is_full, is_slow);
+                self.note_fitness(from.disk, is_unfit, is_full, is_slow, has_remote_tables);
                 self.note_reached(from.disk, reaches);
             }
             Message::Stale { epoch } => {

@@ -27,6 +27,8 @@ pub struct PeerState {
     pub(super) is_full: bool,
     /// Whether it says that its disk is too slow for an election.
     pub(super) is_slow: bool,
+    /// Whether it says that some of its tables are still in a repository.
+    pub(super) has_remote_tables: bool,
     /// When the node was last heard from; `None`: not in this epoch.
     pub heard: Option<Duration>,
     /// Since when this primary expects answers from the node as a voter.

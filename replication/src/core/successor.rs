@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{Claim, Core, Effect, Message, Refused, Role};
+use super::{Claim, Core, Effect, Message, PeerState, Refused, Role};
 use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// A primary that gives its role to another node.
@@ -29,12 +29,31 @@ impl Core {
         self.facts.is_unfit || self.is_slow() || matches!(self.claim, Claim::Denied(_))
     }
 
-    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool, is_full: bool, is_slow: bool) {
+    pub(super) fn note_fitness(
+        &mut self,
+        disk: DiskId,
+        is_unfit: bool,
+        is_full: bool,
+        is_slow: bool,
+        has_remote_tables: bool,
+    ) {
         if let Role::Primary(state) = &mut self.role
             && let Some(peer) = state.peers.get_mut(&disk)
         {
             (peer.is_unfit, peer.is_full, peer.is_slow) = (is_unfit, is_full, is_slow);
+            peer.has_remote_tables = has_remote_tables;
         }
+    }
+
+    /// On a primary: the members that had tables in a repository when they last answered.
+    #[must_use]
+    pub fn with_remote_tables(&self) -> Vec<NodeId> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Vec::new() };
+        let has = |m: &&Member| match state.peers.get(&m.disk) {
+            _ if m.disk == self.me.disk => self.facts.has_remote_tables,
+            peer => peer.is_some_and(|peer| peer.has_remote_tables),
+        };
+        rule.members.iter().filter(has).map(|m| m.node).collect()
     }
 
     /// On a primary: a replica with a full disk, if nothing can be committed without such a one. More data would use up its
@@ -58,24 +77,33 @@ impl Core {
 
     /// The replica that should lead next. That is the best one, which may be unfit, or the wanted one unless it is unfit.
     pub(super) fn successor(&self, wanted: Option<NodeId>) -> Option<DiskId> {
+        self.best_replica(|m, peer| wanted.is_none_or(|node| m.node == node && !peer.is_unfit)).map(|m| m.disk)
+    }
+
+    fn best_replica(&self, is_wanted: impl Fn(&Member, PeerState) -> bool) -> Option<&Member> {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let peer = |m: &Member| state.peers.get(&m.disk).copied().unwrap_or_default();
         let is_here =
             |m: &Member| peer(m).heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().read_lease);
         let is_able = |m: &&Member| m.part == Part::Voter && m.disk != self.me.disk && is_here(m);
-        let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node && !peer(m).is_unfit);
         let order = |m: &&Member| {
             let peer = peer(m);
-            (self.precedence(rule, m, peer.is_unfit, peer.kept_up_since.is_some()), Reverse(peer.durable), m.node)
+            let precedence = self.precedence(rule, m, peer.is_unfit, peer.kept_up_since.is_some());
+            (precedence, peer.has_remote_tables, Reverse(peer.durable), m.node)
         };
-        rule.members.iter().filter(is_able).filter(is_wanted).min_by_key(order).map(|m| m.disk)
+        rule.members.iter().filter(is_able).filter(|m| is_wanted(m, peer(m))).min_by_key(order)
     }
 
     /// The best replica, unless it is unfit. Two unfit nodes would hand over to each other forever.
     #[must_use]
     pub fn fit_successor(&self) -> Option<NodeId> {
-        let best = self.rule()?.member(self.successor(None)?)?.node;
-        self.successor(Some(best)).map(|_| best)
+        self.best_replica(|_, peer| !peer.is_unfit).map(|m| m.node)
+    }
+
+    /// The same for a primary that cannot fetch its tables. During an outage of the repository, only a node with all tables does better.
+    #[must_use]
+    pub fn complete_successor(&self) -> Option<NodeId> {
+        self.best_replica(|_, peer| !peer.is_unfit && !peer.has_remote_tables).map(|m| m.node)
     }
 
     pub(super) fn on_hand_over(&mut self, to: Option<NodeId>, patience: Duration) {
@@ -97,7 +125,7 @@ impl Core {
             }
             (None, Some(node)) if node == self.me.node => self.refuse("this node is the primary already"),
             (None, Some(node)) if is_unfit => self.refuse(format!(
-                "node {node} has damaged data, has a disk that is full or too slow, or must not lead; \
+                "node {node} has damaged data, has a disk that is full or too slow, cannot fetch its tables, or must not lead; \
                  `mainstay status` says which"
             )),
             (None, Some(node)) => self.refuse(format!("node {node} does not follow this primary, or holds no data")),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use super::{Core, Effect, LogEnd, Message, Peer, Role, STALL, omits};
+use super::{Core, Effect, Facts, LogEnd, Message, Peer, Role, STALL, omits};
 use crate::configuration::Configuration;
 
 /// A candidate that waits for this node's vote.
@@ -77,13 +77,24 @@ impl Core {
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        let (is_unfit, is_full) = (self.is_unfit(), self.facts.is_full);
+        let (is_unfit, Facts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
         self.probe_voters();
         let (is_slow, reaches) = (self.is_slow(), Some(self.reached_members()));
         self.send(
             addr,
             Some(from.disk),
-            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full, is_slow, reaches },
+            Message::HeartbeatReply {
+                epoch,
+                sent,
+                held,
+                read_lease,
+                sync_age,
+                is_unfit,
+                is_full,
+                is_slow,
+                has_remote_tables,
+                reaches,
+            },
         );
     }
 

@@ -4,22 +4,26 @@
 //! interrupted one are reused (see `incoming_tables`). At the end, the node's newer records are added to it (see `staged_log`),
 //! and those that the primary lacks are saved (see `lost`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::log::Log;
 use mainstay_engine::store::{Identity, final_if_sync};
+use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::manifest_tables;
-use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
+use mainstay_engine::{Env, Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::blocking;
 
 use super::incoming_tables::TableDigest;
-use super::receiver::{Receiver, next_part};
+use super::receiver::{Parts, Receiver, next_part};
 use super::staged_log::StagedLog;
 use super::staged_transfer::{INCOMING, StagedTransfer};
-use super::transport::{CheckpointPart, CheckpointRequest, TransportError};
+use super::table_source::TableSource;
+use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, REQUEST_TABLES_MAX, TransportError};
 use super::{Driver, RETRY, lost};
+use crate::rule::DiskId;
 
 /// Begins the trouble of a node whose transfer has failed.
 pub(super) const CANNOT_FETCH: &str = "cannot fetch the data of the primary: ";
@@ -31,6 +35,8 @@ pub(super) enum FetchError {
     Peer(String),
     /// This node could not store it.
     Own(Error),
+    /// This node cannot use the base backup that the peer has offered.
+    Base(String),
 }
 
 impl From<Error> for FetchError {
@@ -73,11 +79,18 @@ impl Driver {
             FetchError::Own(e @ Error::Stopped(_)) => return Err(e),
             FetchError::Own(Error::LogGone { .. }) => self.why_log_is_gone(),
             FetchError::Own(e) => e.to_string(),
-            FetchError::Peer(why) => why,
+            FetchError::Peer(why) | FetchError::Base(why) => why,
         };
         self.set_trouble(Some(format!("{CANNOT_FETCH}{why}")));
         let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
         Ok(10 * RETRY * (1 << failures))
+    }
+
+    /// Ends what [`Driver::note_failed_transfer`] has begun, for a node that needs no transfer any more.
+    pub(super) fn forget_failed_transfers(&self) {
+        if self.failed_transfers.swap(0, Ordering::Relaxed) > 0 {
+            self.set_trouble(None);
+        }
     }
 
     /// Decides that the data of this node is kept aside, beginning with the next start. The node then joins its cluster like
@@ -97,48 +110,116 @@ impl Driver {
         }
     }
 
-    /// Receives a transfer of the primary's data beside this node's own.
+    /// Receives a transfer of all of the primary's data beside this node's own.
     pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<Transfer> {
+        self.fetch_without(addr, None).await
+    }
+
+    /// Receives a transfer for an empty node. It leaves out the tables of a base backup, if the primary offers one that this node can use.
+    pub(super) async fn fetch_first_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<Transfer> {
+        let source = self.settings.table_source.as_deref().filter(|source| source.accepts_offer());
+        let mut offered = source.map(|source| Offered { source, disk: self.promise().disk, offer: None });
+        let fetched = self.fetch_without(addr, offered.as_mut()).await;
+        match (fetched, offered) {
+            (Err(FetchError::Base(why)), Some(Offered { source, disk, offer: Some(offer) })) => {
+                source.decline(offer, disk, &why);
+                self.fetch_transfer(addr).await
+            }
+            (fetched, _) => fetched,
+        }
+    }
+
+    async fn fetch_without(
+        self: &Arc<Self>,
+        addr: &str,
+        mut offered: Option<&mut Offered<'_>>,
+    ) -> FetchResult<Transfer> {
         // An earlier attempt that was given up may still be writing.
         let tables = Arc::clone(&self.receiving).lock_owned().await;
         let receiver = Arc::new(Receiver { driver: Arc::clone(self), tables });
         let tables = receiver.verified_tables().await?;
         let slot = self.store().map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
-        let request = CheckpointRequest { cluster: self.identity().cluster, tables };
-        let mut parts = self.transport.fetch_checkpoint(addr, request).await?;
-        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, .. }) =
-            next_part(&mut parts).await?
-        else {
+        let (first, parts, in_base) = self.request_checkpoint(addr, tables, offered.as_deref_mut()).await?;
+        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, .. }) = first else {
             return peer_error("the peer sent no checkpoint");
         };
         // The checkpoint can be older or newer than what this node had applied.
         let slot = slot.and(self.store().map(|store| self.retain_log_for_transfer(store, "transfer", position.lsn)));
         let wanted = manifest_tables(&manifest).or_else(|e| peer_error(e.to_string()))?.tables;
-        let wanted: Vec<_> =
-            wanted.iter().map(|t| TableDigest { id: t.id, bytes: t.bytes, blake3: t.blake3 }).collect();
-        let own = Arc::clone(&receiver);
-        let wanted = blocking(move || own.make_room(&wanted).map(|()| wanted)).await?;
-        receiver.receive(parts).await?;
-        if !wanted.iter().all(|table| receiver.tables.has(table)) {
+        let is_remote = |table: &TableFile| in_base.contains(&table.blake3) && !receiver.tables.has(&table.into());
+        let (remote, sent): (Vec<_>, Vec<_>) = wanted.iter().copied().partition(is_remote);
+        let (own, remote_bytes) = (Arc::clone(&receiver), remote.iter().map(|table| table.bytes).sum());
+        blocking(move || own.make_room(&wanted.iter().map(TableDigest::from).collect::<Vec<_>>(), remote_bytes))
+            .await?;
+        let dir = self.settings.dir.join(INCOMING);
+        let link = async {
+            let Some(Offered { source, disk, offer: Some(offer) }) = offered.as_deref() else { return Ok(None) };
+            if remote.is_empty() {
+                return Err(FetchError::Base("this node needs none of its tables".to_owned()));
+            }
+            source.link(*offer, *disk, &dir, &remote).await.map(Some).map_err(FetchError::Base)
+        };
+        let (received, fs) = tokio::join!(receiver.receive(parts), link);
+        let fs = received.and(fs)?;
+        if !sent.iter().all(|table| receiver.tables.has(&table.into())) {
             return peer_error("the peer has left out a table");
         }
         blocking(move || {
             let Driver { env, settings, .. } = &*receiver.driver;
-            let dir = settings.dir.join(INCOMING);
-            receiver.build(&dir, Identity { cluster, timeline }, position, &manifest)?;
+            let has_remote_tables = fs.is_some();
+            let reading = Env { fs: fs.unwrap_or_else(|| Arc::clone(&env.fs)), ..env.clone() };
+            match receiver.build(reading, Identity { cluster, timeline }, position, &manifest) {
+                Err(FetchError::Own(e)) if has_remote_tables && !is_final(&e) => Err(FetchError::Base(e.to_string())),
+                built => built,
+            }?;
             let open = || Log::open(env, &dir, &settings.options, position.lsn, position);
             let log = slot.map(|slot| open().map(|(log, _)| StagedLog { log, slot })).transpose()?;
             if let Some((log, store)) = log.as_ref().zip(receiver.driver.store()) {
                 // Most records are copied now, while the node still acknowledges writes.
                 log.extend_from(store, &epochs)?;
             }
-            Ok(Transfer { log, receiver, timeline, epochs })
+            Ok(Transfer { log, receiver, timeline, epochs, has_remote_tables })
         })
         .await
     }
+
+    /// Asks for a checkpoint without `tables`. Returns its first part, the others, and the tables of the base backup that was offered.
+    async fn request_checkpoint(
+        &self,
+        addr: &str,
+        tables: Vec<[u8; 32]>,
+        offered: Option<&mut Offered<'_>>,
+    ) -> FetchResult<(Option<CheckpointPart>, Parts, BTreeSet<[u8; 32]>)> {
+        let mut request =
+            CheckpointRequest { cluster: self.identity().cluster, tables, accepts_offer: offered.is_some() };
+        let mut parts = self.transport.fetch_checkpoint(addr, request.clone()).await?;
+        let first = next_part(&mut parts).await?;
+        let (Some(&CheckpointPart::Offer(offer)), Some(offered)) = (first.as_ref(), offered) else {
+            return Ok((first, parts, BTreeSet::new()));
+        };
+        offered.offer = Some(offer);
+        let mut in_base = offered.source.tables(offer, offered.disk).await.map_err(FetchError::Base)?;
+        in_base.truncate(REQUEST_TABLES_MAX.saturating_sub(request.tables.len()));
+        request.tables.extend(&in_base);
+        let mut parts =
+            self.transport.fetch_checkpoint(addr, CheckpointRequest { accepts_offer: false, ..request }).await?;
+        Ok((next_part(&mut parts).await?, parts, in_base.into_iter().collect()))
+    }
 }
 
-/// A transfer whose tables have all arrived.
+/// What an empty node needs to take an offer, and the offer once it has arrived.
+struct Offered<'a> {
+    source: &'a dyn TableSource,
+    disk: DiskId,
+    offer: Option<BaseOffer>,
+}
+
+/// Whether an error ends the node.
+fn is_final(e: &Error) -> bool {
+    e.is_failed_sync() || matches!(e, Error::Stopped(_))
+}
+
+/// A transfer whose tables have all arrived, or can be read in a repository.
 pub(super) struct Transfer {
     /// `None` if the node has no data.
     log: Option<StagedLog>,
@@ -146,6 +227,8 @@ pub(super) struct Transfer {
     /// The primary's history.
     timeline: TimelineId,
     epochs: Vec<(Epoch, Lsn)>,
+    /// Whether it has left out the tables of a base backup.
+    pub(super) has_remote_tables: bool,
 }
 
 impl Transfer {

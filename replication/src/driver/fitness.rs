@@ -9,7 +9,7 @@ use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_tasks::blocking;
 
-use super::{Driver, HAND_OVER_PATIENCE};
+use super::{Driver, HAND_OVER_PATIENCE, TableState};
 use crate::core::{Event, Refused, Times};
 
 /// Time between two checks.
@@ -20,7 +20,7 @@ const DAMAGE_GRACE: Duration = Duration::from_secs(3);
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(3);
 
 impl Driver {
-    /// Tells the core whether the store is damaged or rejects writes, and hands over in that case.
+    /// Tells the core whether the store is damaged, rejects writes or cannot fetch its tables, and hands over in that case.
     pub(super) async fn watch_fitness(self: Arc<Self>, store: Arc<Store>) {
         let mut damaged_since = None;
         let (mut handed_over_at, mut may_hand_over_at) = (Duration::ZERO, Duration::ZERO);
@@ -34,12 +34,20 @@ impl Driver {
             let now = self.now();
             damaged_since = is_damaged.then(|| damaged_since.unwrap_or(now));
             let rejects_writes = store.space().room == Room::WritesRefused || store.open_files().writes_refused;
-            self.is_unfit.store(is_damaged || rejects_writes, Ordering::Relaxed);
+            let tables = self.table_state();
+            let is_stalled = tables == TableState::Stalled;
+            self.has_remote_tables.store(tables != TableState::Local, Ordering::Relaxed);
+            self.is_unfit.store(is_damaged || rejects_writes || is_stalled, Ordering::Relaxed);
             let must_yield = rejects_writes || damaged_since.is_some_and(|since| now >= since + DAMAGE_GRACE);
             if now < may_hand_over_at && self.role().borrow().is_handing_over {
                 may_hand_over_at = now + HAND_OVER_PAUSE.max(now.saturating_sub(handed_over_at));
             }
-            let to = (must_yield && now >= may_hand_over_at).then(|| self.inner().core.fit_successor()).flatten();
+            let to = match (must_yield, is_stalled) {
+                _ if now < may_hand_over_at => None,
+                (true, _) => self.inner().core.fit_successor(),
+                (false, true) => self.inner().core.complete_successor(),
+                (false, false) => None,
+            };
             if to.is_some() {
                 match self.step(Event::HandOver { to, patience: HAND_OVER_PATIENCE }) {
                     Ok(()) => (handed_over_at, may_hand_over_at) = (now, now + HAND_OVER_PAUSE),
@@ -48,10 +56,21 @@ impl Driver {
             }
             // The tables of an interrupted transfer go if this node continues with its own data, or that needs their space.
             let continues = self.log_connects.load(Ordering::Relaxed) || self.inner().core.leads().is_some();
-            if continues && (!is_damaged || rejects_writes) {
+            if continues && (!(is_damaged || is_stalled) || rejects_writes) {
                 self.discard_incoming().await;
             }
             tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Waits until this node cannot fetch its tables, or until that has ended.
+    pub(super) async fn until_stalled(&self, is_stalled: bool) {
+        loop {
+            match self.table_state() {
+                state if (state == TableState::Stalled) == is_stalled => return,
+                TableState::Local => return std::future::pending().await,
+                TableState::Fetching | TableState::Stalled => tokio::time::sleep(INTERVAL).await,
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_engine::fs::{File, OpenMode, SYNC_BYTES, create_dir_synced, read_exact_at};
-use mainstay_engine::table::{parse_table_name, table_name};
+use mainstay_engine::table::{TableFile, parse_table_name, table_name};
 use mainstay_engine::{Env, Error, Result};
 use parking_lot::Mutex;
 
@@ -22,6 +22,12 @@ pub(super) struct TableDigest {
     pub(super) id: u128,
     pub(super) bytes: u64,
     pub(super) blake3: [u8; 32],
+}
+
+impl From<&TableFile> for TableDigest {
+    fn from(table: &TableFile) -> Self {
+        Self { id: table.id, bytes: table.bytes, blake3: table.blake3 }
+    }
 }
 
 /// The directory with the tables. All methods block.

@@ -31,12 +31,13 @@ mod staged_log;
 mod staged_transfer;
 mod status;
 mod step;
+mod table_source;
 #[cfg(test)]
 mod tests;
 mod transport;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -55,9 +56,10 @@ pub use run::ExitReason;
 pub use signs::Sign;
 pub use staged_transfer::kept_data;
 pub use status::{ClusterView, LongStep, PeerProgress, RoleName, RoleView};
+pub use table_source::{TableSource, TableState};
 pub use transport::{
-    Ack, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL, REQUEST_TABLES_MAX,
-    Transport, TransportError, Welcome,
+    Ack, BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL,
+    REQUEST_TABLES_MAX, Transport, TransportError, Welcome,
 };
 
 use crate::core::{Core, Leadership, Promise, Start};
@@ -96,6 +98,8 @@ pub struct Settings {
     pub has_log_limit: bool,
     /// Returns a record that follows the first one of an epoch that this node leads, so that replicas get both together.
     pub with_epoch: fn(&Store) -> Option<mainstay_engine::batch::Batch>,
+    /// `None` if all tables are always local.
+    pub table_source: Option<Arc<dyn TableSource>>,
 }
 
 /// The core, and when the local disk last made progress.
@@ -161,8 +165,9 @@ pub struct Driver {
     long_step: Mutex<Option<LongStep>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
-    /// Whether the data is damaged, or the disk too full for writes.
+    /// Whether the data is damaged or cannot be fetched, or the disk is too full for writes.
     is_unfit: AtomicBool,
+    has_remote_tables: AtomicBool,
     /// The highest LSN that other timelines are known to have used. A new one begins far above it.
     used_lsn: AtomicU64,
     /// The format of the cluster.
@@ -222,6 +227,7 @@ impl Driver {
             long_step: Mutex::default(),
             is_open: AtomicBool::new(false),
             is_unfit: AtomicBool::new(false),
+            has_remote_tables: settings.table_source.as_ref().is_some_and(|s| s.state() != TableState::Local).into(),
             used_lsn: AtomicU64::new(0),
             format: Arc::default(),
             wants_log: watch::Sender::new(false),
@@ -290,16 +296,25 @@ impl Driver {
     }
 }
 
+/// Puts a complete transfer in the place of the data in `dir`, if there is one. [`Driver::new`] does that, too. Returns true if old
+/// data may have been deleted.
+///
+/// # Errors
+/// A damaged promise, or the operating system's.
+pub fn install_transfer(env: &Env, dir: &Path) -> Result<bool> {
+    let Some(transfer) = StagedTransfer::find(env, dir)? else { return Ok(false) };
+    let mut file = PromiseFile::read(env, dir)?.unwrap_or_default();
+    file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
+    file.write(env, dir)?;
+    transfer.install(env, dir).map(|()| !transfer.keep)
+}
+
 /// Completes an interrupted transfer, makes sure that the directory belongs to this node, and counts the start.
 fn prepare_directory(env: &Env, settings: &Settings) -> Result<PromiseFile> {
     mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
+    install_transfer(env, &settings.dir)?;
     let mut file = PromiseFile::read(env, &settings.dir)?.unwrap_or_default();
     damaged::check_complete(env, &settings.dir)?;
-    if let Some(transfer) = StagedTransfer::find(env, &settings.dir)? {
-        file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
-        file.write(env, &settings.dir)?;
-        transfer.install(env, &settings.dir)?;
-    }
     staged_transfer::clean(env, &settings.dir)?;
     let has_data = Identity::read(env, &settings.dir)?.is_some();
     if file.had_data && !has_data {

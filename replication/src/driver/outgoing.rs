@@ -15,7 +15,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
-use super::transport::{CheckpointPart, CheckpointRequest, EPOCHS_MAX};
+use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX};
 use super::{Driver, SCRATCH_DIR};
 
 /// How long the receiver may accept nothing: longer than a slow disk takes to sync a large table.
@@ -40,7 +40,7 @@ impl Driver {
         self: &Arc<Self>,
         request: CheckpointRequest,
     ) -> Result<Parts<CheckpointPart>, String> {
-        let CheckpointRequest { cluster, tables: known } = request;
+        let CheckpointRequest { cluster, tables: known, accepts_offer } = request;
         let leads = self.inner().core.leads();
         let (Some(store), Some(_)) = (self.store().cloned(), leads) else {
             return Err(format!("node {} is not the primary", self.me()));
@@ -50,6 +50,11 @@ impl Driver {
             return Err(format!("this node belongs to cluster {own}, not to {cluster}"));
         }
         let (out, peer) = outgoing();
+        if accepts_offer && let Some(base) = self.base_to_offer(&store).await {
+            let sent = out.send(vec![CheckpointPart::Offer(BaseOffer { cluster: own, base })]).await;
+            out.end(sent);
+            return Ok(peer);
+        }
         let end = store.log().last().lsn;
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
         // Before the checkpoint is made, so that the log after it stays for the new node.

@@ -2,20 +2,20 @@
 //!
 //! The network, the writes and the syncs work at the same time, with a bounded queue between them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_engine::Position;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
+use mainstay_engine::{Env, Position};
 use mainstay_tasks::blocking;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
 use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
-use super::staged_transfer::REPLACED;
+use super::staged_transfer::{INCOMING, REPLACED};
 use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
 use super::{Driver, LongStep};
 
@@ -27,7 +27,7 @@ const SYNC_BACKLOG: usize = 8;
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the primary sends.
-type Parts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
+pub(super) type Parts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
 
 pub(super) async fn next_part(parts: &mut Parts) -> FetchResult<Option<CheckpointPart>> {
     match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
@@ -81,8 +81,9 @@ impl Receiver {
         Ok(self.tables.list().iter().take(REQUEST_TABLES_MAX).map(|table| table.blake3).collect())
     }
 
-    /// Removes the tables that are not `wanted`, and checks that the disk has space for the missing ones. Blocks.
-    pub(super) fn make_room(&self, wanted: &[TableDigest]) -> FetchResult<()> {
+    /// Removes the tables that are not `wanted`, and checks that the disk has space for the missing ones. Those include `remote_bytes`
+    /// that the primary does not send. Blocks.
+    pub(super) fn make_room(&self, wanted: &[TableDigest], remote_bytes: u64) -> FetchResult<()> {
         let Driver { env, settings, .. } = &*self.driver;
         self.tables.keep_only(wanted)?;
         let size = |tables: &[TableDigest]| tables.iter().fold(0_u64, |sum, table| sum.saturating_add(table.bytes));
@@ -102,6 +103,7 @@ impl Receiver {
             };
             return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free{hint}"));
         }
+        let total = total.saturating_sub(remote_bytes);
         if done > 0 {
             tracing::info!(
                 bytes = done,
@@ -165,7 +167,9 @@ impl Receiver {
         let mut requests = Vec::new();
         for part in parts {
             table = match (part, table) {
-                (CheckpointPart::Start { .. }, _) => return peer_error("the peer started twice"),
+                (CheckpointPart::Offer(_) | CheckpointPart::Start { .. }, _) => {
+                    return peer_error("the peer started twice");
+                }
                 (CheckpointPart::Table { .. }, CurrentTable::New(_)) => {
                     return peer_error("the peer sent less of a table than announced");
                 }
@@ -195,13 +199,13 @@ impl Receiver {
         Ok((table, requests))
     }
 
-    /// Makes a store of the tables. Blocks.
-    pub(super) fn build(&self, dir: &Path, identity: Identity, position: Position, manifest: &[u8]) -> FetchResult<()> {
-        let Driver { env, settings, .. } = &*self.driver;
+    /// Makes a store of the tables, all of which `env` can read. Blocks.
+    pub(super) fn build(&self, env: Env, identity: Identity, position: Position, manifest: &[u8]) -> FetchResult<()> {
+        let settings = &self.driver.settings;
         // If the tables do not open, the next attempt must not rely on them.
         self.tables.forget();
         self.tables.sync_names()?;
-        let builder = Builder::create(env.clone(), dir, &settings.options, Some(manifest))?;
+        let builder = Builder::create(env, &settings.dir.join(INCOMING), &settings.options, Some(manifest))?;
         if builder.position() != position {
             return peer_error("the checkpoint is not at the position that was announced");
         }

@@ -86,7 +86,7 @@ impl Driver {
                 (Some(store), Some((primary, addr))) => {
                     let transfer = tokio::select! {
                         transfer = self.follow(&store, primary, &addr) => transfer?,
-                        transfer = self.replace_if_damaged(&store, &addr) => Some(transfer?),
+                        transfer = self.replace_if_needed(&store, &addr) => Some(transfer?),
                     };
                     if let Some(transfer) = transfer {
                         self.is_open.store(false, Ordering::Release);
@@ -96,7 +96,11 @@ impl Driver {
                         self.is_open.store(true, Ordering::Release);
                     }
                 }
-                (None, Some((_, addr))) if !is_witness => self.fetch_first_data(&addr).await?,
+                (None, Some((_, addr))) if !is_witness => {
+                    if let Some(exit) = self.fetch_first_data(&addr).await? {
+                        return Ok(exit);
+                    }
+                }
                 _ => {
                     tokio::select! {
                         _ = role.changed() => {}
@@ -179,22 +183,29 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives an empty node its data. Failures of the primary are left to the next attempt.
-    async fn fetch_first_data(self: &Arc<Self>, addr: &str) -> Result<()> {
+    /// Gives an empty node its data, unless it must start again to read them. Failures of the primary are left to the next attempt.
+    async fn fetch_first_data(self: &Arc<Self>, addr: &str) -> Result<Option<ExitReason>> {
         if self.failed_transfers.load(Ordering::Relaxed) == 0 {
             // The reason why this node could not join is over, and the transfer may take long.
             self.set_trouble(None);
         }
-        match async { self.fetch_transfer(addr).await?.complete().await }.await {
-            Ok(transfer) => {
+        let fetch = async {
+            let transfer = self.fetch_first_transfer(addr).await?;
+            Ok((transfer.has_remote_tables, transfer.complete().await?))
+        };
+        match fetch.await {
+            // A node chooses its file system at the start.
+            Ok((true, _)) => return Ok(Some(ExitReason::Replaced)),
+            Ok((false, transfer)) => {
                 self.open_store(move |this| {
                     transfer.install(&this.env, &this.settings.dir)?;
                     this.open_existing()
                 })
-                .await
+                .await?;
             }
-            Err(e) => self.fetch_failed(e).await,
+            Err(e) => self.fetch_failed(e).await?,
         }
+        Ok(None)
     }
 
     fn open_existing(&self) -> Result<Store> {
@@ -208,14 +219,36 @@ impl Driver {
         Ok(store)
     }
 
-    /// Fetches the primary's data if the local data is damaged. Meanwhile this node goes on following.
-    async fn replace_if_damaged(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<Transfer> {
-        loop {
-            until_damaged(store).await?;
-            tracing::warn!("the data of this node is damaged; fetching the primary's");
+    /// Fetches the primary's data if the local data is damaged, or while it cannot be fetched from the repository. Meanwhile this node
+    /// goes on following.
+    async fn replace_if_needed(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<Transfer> {
+        let attempt = || async {
             match self.fetch_transfer(addr).await {
-                Ok(transfer) => return Ok(transfer),
-                Err(e) => self.fetch_failed(e).await?,
+                Ok(transfer) => Ok(Some(transfer)),
+                Err(e) => self.fetch_failed(e).await.map(|()| None),
+            }
+        };
+        loop {
+            let transfer = tokio::select! {
+                damaged = until_damaged(store) => {
+                    damaged?;
+                    tracing::warn!("the data of this node is damaged; fetching the primary's");
+                    attempt().await?
+                }
+                () = self.until_stalled(true) => {
+                    tracing::warn!("this node cannot fetch its tables from the repository; fetching the primary's data");
+                    tokio::select! {
+                        transfer = attempt() => transfer?,
+                        () = self.until_stalled(false) => {
+                            tracing::info!("the repository has the tables again, so this node needs no transfer");
+                            self.forget_failed_transfers();
+                            None
+                        }
+                    }
+                }
+            };
+            if let Some(transfer) = transfer {
+                return Ok(transfer);
             }
         }
     }

@@ -32,7 +32,7 @@ pub(super) struct StagedTransfer {
     /// The LSN that the log must reach before the node can vouch for it. To be stored before [`StagedTransfer::install`].
     pub(super) catch_up_to: Lsn,
     /// Whether the old data must be kept.
-    keep: bool,
+    pub(super) keep: bool,
     /// When the transfer was made.
     at: CommitTs,
 }

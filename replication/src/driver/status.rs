@@ -100,6 +100,8 @@ pub struct ClusterView {
     pub round_trips: Vec<(NodeId, Duration)>,
     /// On a primary: the members that answer and, if they hold data, keep up with the log.
     pub caught_up: Vec<NodeId>,
+    /// On a primary: the members that had tables in a repository when they last answered.
+    pub with_remote_tables: Vec<NodeId>,
     /// Whether the primary is alive, as far as this node can tell. [`RoleView::primary`] names it until another one is elected.
     pub has_live_primary: bool,
 }
@@ -192,11 +194,12 @@ impl Driver {
         let round_trips = core.round_trips();
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
-        let caught_up = core.caught_up();
+        let (caught_up, with_remote_tables) = (core.caught_up(), core.with_remote_tables());
         self.cluster.send_if_modified(|view| {
             let is_same = view.configuration.as_ref().map(Configuration::held) == held
                 && view.round_trips == round_trips
                 && view.caught_up == caught_up
+                && view.with_remote_tables == with_remote_tables
                 && view.has_live_primary == has_live_primary;
             if is_same && view.members_read == members_read {
                 return false;
@@ -207,6 +210,7 @@ impl Driver {
                 configuration,
                 members_read,
                 caught_up,
+                with_remote_tables,
                 is_degraded,
                 round_trips,
                 has_live_primary,

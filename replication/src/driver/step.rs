@@ -150,7 +150,8 @@ impl Driver {
         let sync_age = sync_age.max(age(inner.waits_since));
         let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
         let is_unfit = self.is_unfit.load(Ordering::Relaxed);
-        Facts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full: store.is_disk_full() }
+        let (is_full, has_remote_tables) = (store.is_disk_full(), self.has_remote_tables.load(Ordering::Relaxed));
+        Facts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full, has_remote_tables }
     }
 
     /// Makes everything durable that the log contains, for a vote.

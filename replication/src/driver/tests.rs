@@ -100,6 +100,7 @@ fn node_with(peers: &[u64], set: impl Fn(&mut Settings)) -> Running {
         options,
         has_log_limit: false,
         with_epoch: |_| None,
+        table_source: None,
     };
     set(&mut settings);
     let (tx, sent) = mpsc::channel(1 << 16);
@@ -199,7 +200,7 @@ async fn write(store: &Store, count: u32) {
 }
 
 fn everything() -> CheckpointRequest {
-    CheckpointRequest { cluster: ClusterId(0), tables: Vec::new() }
+    CheckpointRequest { cluster: ClusterId(0), tables: Vec::new(), accepts_offer: false }
 }
 
 /// Receives a whole transfer of the data. Returns its position.

@@ -113,13 +113,27 @@ pub const REQUEST_TABLES_MAX: usize = 1 << 18;
 pub struct CheckpointRequest {
     /// Cluster of the node's data, or zero if it has none.
     pub cluster: ClusterId,
-    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer. The primary need not send these.
+    /// BLAKE3 hashes of the tables that the node has from an interrupted transfer, or can read elsewhere. The primary need not
+    /// send these.
     pub tables: Vec<[u8; 32]>,
+    /// Whether the primary may answer with [`CheckpointPart::Offer`]. Releases up to 0.7.0 neither set nor read this.
+    pub accepts_offer: bool,
+}
+
+/// The base backup from which the data of a primary was restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BaseOffer {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The ID of the base backup.
+    pub base: u128,
 }
 
 /// Parts of a checkpoint on their way to a new replica, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckpointPart {
+    /// In place of a checkpoint. The node asks again, and names the tables of this base backup if it can read them.
+    Offer(BaseOffer),
     /// First.
     Start {
         /// Cluster to adopt.

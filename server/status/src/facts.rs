@@ -203,6 +203,8 @@ pub(crate) struct Member {
     pub(crate) in_sync: bool,
     /// Whether it answers and, if it holds data, keeps up. `None` if the release of the primary does not say so.
     pub(crate) caught_up: Option<bool>,
+    /// Whether it is known to need the repository for some of its tables.
+    pub(crate) has_remote_tables: bool,
     pub(crate) round_trip_us: Option<u64>,
 }
 
@@ -264,6 +266,8 @@ pub struct Archive {
     pub(crate) left_behind: Vec<String>,
     /// Describes the background duties that keep failing.
     pub(crate) failing: Vec<String>,
+    /// The restore points of instant restores that remain although no member has told the primary that it needs one.
+    pub(crate) unused_points: Vec<String>,
     pub(crate) copy: Option<Repository>,
 }
 
@@ -358,6 +362,20 @@ fn loss_cost(c: &v1::LossCost) -> (Lost, Cost) {
 }
 
 impl Facts {
+    /// The members that need the repository for some of their tables. Those of older releases tell only this command, not the primary.
+    pub(crate) fn with_remote_tables(&self) -> Vec<u64> {
+        let says_so = |m: &Member| self.nodes().any(|node| node.id == m.id && node.remote.is_some());
+        let members = self.primary().into_iter().flat_map(|primary| &primary.members);
+        members.filter(|m| m.has_remote_tables || says_so(m)).map(|m| m.id).collect()
+    }
+
+    /// The number of connected members that have all tables on their disks. `None` without a primary.
+    pub(crate) fn complete_copies(&self) -> Option<usize> {
+        let (primary, incomplete) = (self.primary()?, self.with_remote_tables());
+        let connected = primary.replicas.iter().filter(|r| r.is_connected).map(|r| r.id).chain([primary.id]);
+        Some(connected.filter(|id| !incomplete.contains(id)).count())
+    }
+
     /// Reads the answers of the nodes.
     #[must_use]
     pub fn new(answers: &[Answer], now_us: u64) -> Self {
@@ -602,6 +620,7 @@ impl Member {
             zone: text(&m.zone),
             in_sync: m.in_sync,
             caught_up: m.caught_up,
+            has_remote_tables: m.has_remote_tables,
             round_trip_us: m.round_trip_us,
         }
     }
@@ -662,6 +681,7 @@ impl Archive {
             unapplied: a.notes.clone(),
             left_behind: a.left_behind.clone(),
             failing: a.failing.clone(),
+            unused_points: a.unused_points.clone(),
             copy: a.copy.as_ref().map(copy),
         }
     }

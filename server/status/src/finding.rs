@@ -140,6 +140,8 @@ kinds! {
     BetterMode = "better_mode", Note, None;
     /// A repository is on the same disk as the data.
     SameDisk = "same_disk", Note, None;
+    /// A restore point of an instant restore remains, and no member needs it.
+    UnusedRestorePoint = "unused_restore_point", Note, None;
     /// A stored retention policy does not apply.
     RetentionUnapplied = "retention_unapplied", Note, None;
 }

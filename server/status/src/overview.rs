@@ -17,6 +17,8 @@ pub struct Overview {
     pub verdict: Verdict,
     /// How many more nodes can fail. `None` without a primary.
     pub survives_node_failures: Option<u32>,
+    /// The number of connected nodes with all data on their disks. After an instant restore, the others need the repository.
+    complete_copies: Option<usize>,
     /// The commit mode, and the minimum number of copies in mode `sync`.
     mode: String,
     min_in_sync: Option<u64>,
@@ -140,6 +142,7 @@ impl Overview {
         Self {
             verdict: Verdict::of(&findings),
             survives_node_failures: primary.map(|p| p.tolerated_failures),
+            complete_copies: facts.complete_copies(),
             mode: best.map(|node| node.mode.clone()).unwrap_or_default(),
             min_in_sync: best.and_then(|node| node.min_in_sync),
             if_lost: primary.map(if_lost::entries).unwrap_or_default(),

@@ -63,8 +63,8 @@ impl Described {
     /// Judges a record.
     #[must_use]
     pub fn new(record: Recovery) -> Self {
-        // Only nodes know `keeps`, and a report must be the same without them.
-        let record = Recovery { keeps: None, ..record.whole() };
+        // A report must be the same without the nodes.
+        let record = record.whole().into_archived();
         let lost_writes_at_least = record.lost.map(|lost| lost.writes);
         let mut this = Self { rpo: record.rpo(), rto: record.rto(), lost_writes_at_least, text: String::new(), record };
         let open =

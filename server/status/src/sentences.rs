@@ -3,7 +3,7 @@
 use super::Loss;
 use super::facts::{Facts, Primary, Repository, Standby, TestRestore};
 use super::failovers::amount;
-use crate::format::plural::counted;
+use crate::format::plural::{counted, counted_as};
 use crate::format::size;
 
 /// Time for which a repaired loss is shown, in milliseconds.
@@ -12,7 +12,7 @@ const LOSS_SHOWN_MS: u64 = 24 * 3_600_000;
 /// Returns the first two lines of `status`.
 pub(super) fn headline(facts: &Facts) -> [String; 2] {
     match (facts.primary(), facts.only_standby()) {
-        (Some(primary), _) => [survival(primary), loss(primary)],
+        (Some(primary), _) => [survival(facts, primary), loss(primary)],
         (None, Some(standby)) => of_standby(standby),
         (None, None) => [without_primary(facts), "Without a primary, it is unknown what would be lost.".to_owned()],
     }
@@ -36,12 +36,18 @@ fn without_primary(facts: &Facts) -> String {
     }
 }
 
-fn survival(p: &Primary) -> String {
+fn survival(facts: &Facts, p: &Primary) -> String {
     let all = p.replicas.len() + 1;
     let up = p.replicas.iter().filter(|r| r.is_connected).count() + 1;
     let mode = p.mode_text();
     let degraded = if p.is_degraded { ", degraded" } else { "" };
-    let state = format!("mode {mode}{degraded}, {up} of {} connected", counted(all, "node"));
+    let (complete, condition) = match facts.complete_copies().filter(|_| !facts.with_remote_tables().is_empty()) {
+        Some(n) => {
+            (format!(", {}", counted_as(n, "complete copy", "complete copies")), ", but that depends on the repository")
+        }
+        None => (String::new(), ""),
+    };
+    let state = format!("mode {mode}{degraded}, {up} of {} connected{complete}", counted(all, "node"));
     let nodes = match p.survived_failures() {
         _ if p.outage.is_some() => return format!("Outage: the primary cannot commit writes now (mode {mode})."),
         0 => return format!("Survives no node failure now ({state})."),
@@ -53,7 +59,7 @@ fn survival(p: &Primary) -> String {
         }
         None => ", without an operator and without loss".to_owned(),
     };
-    format!("Survives the failure of any {nodes} now{how} ({state}).")
+    format!("Survives the failure of any {nodes} now{how}{condition} ({state}).")
 }
 
 fn loss(p: &Primary) -> String {

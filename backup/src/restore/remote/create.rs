@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use futures::{TryStreamExt, try_join};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt, try_join};
 use mainstay_engine::fs::{Fs, OpenMode, read_exact_at};
 use mainstay_engine::inspect::TableView;
 use mainstay_engine::tree::{ReadOnly, View};
@@ -42,7 +43,18 @@ pub(crate) async fn create(
     tables: &[TableRef],
     restore_point: &str,
 ) -> Result<RemoteTables> {
-    let entries = read_ends(&repository.access().await?, tables).await?;
+    let entries = read_ends(&repository.access().await?, tables).try_collect().await?;
+    write_list(repository, env, dir, entries, restore_point).await
+}
+
+/// As [`create`], for tables whose ends have been read.
+pub(super) async fn write_list(
+    repository: &Repository,
+    env: &Env,
+    dir: &Path,
+    entries: Vec<Entry>,
+    restore_point: &str,
+) -> Result<RemoteTables> {
     let repository = repository.clone();
     let env = env.clone();
     let dir = dir.to_owned();
@@ -68,7 +80,7 @@ pub(crate) async fn look_into<T: Send + 'static>(
     read: impl FnOnce(&View) -> mainstay_engine::Result<T> + Send + 'static,
 ) -> Result<T> {
     let access = repository.access().await?;
-    let (manifest, entries) = try_join!(fetch_manifest(&access, base), read_ends(&access, &base.tables))?;
+    let (manifest, entries) = try_join!(fetch_manifest(&access, base), read_ends(&access, &base.tables).try_collect())?;
     let repository = repository.clone();
     let found = blocking(move || {
         let (env, dir) = (repository.env().clone(), Path::new(NOWHERE));
@@ -90,9 +102,9 @@ pub(crate) fn naming_table(error: Error, tables: &[TableRef]) -> Error {
     }
 }
 
-async fn read_ends(access: &Access, tables: &[TableRef]) -> Result<Vec<Entry>> {
+pub(super) fn read_ends(access: &Access, tables: &[TableRef]) -> BoxStream<'static, Result<Entry>> {
     let ends: Vec<_> = tables.iter().map(|t| (END_BYTES, read_end(access.clone(), *t))).collect();
-    InFlight::new(access).in_order(ends.into_iter()).try_collect().await
+    InFlight::new(access).in_order(ends.into_iter()).boxed()
 }
 
 async fn read_end(access: Access, table: TableRef) -> Result<Entry> {

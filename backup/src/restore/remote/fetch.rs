@@ -12,7 +12,7 @@ use mainstay_tasks::blocking;
 
 use super::list::{NAME, RemoteList};
 use super::table::RemoteTable;
-use super::{RemoteTables, UNFINISHED};
+use super::{NodePoint, RemoteTables, UNFINISHED};
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::in_flight::TABLES_MAX;
@@ -43,7 +43,12 @@ impl RemoteTables {
         Fetching(self.inner.requests.spawn(async move {
             this.fetch_tables().await;
             match this.finish().await {
-                Ok(()) => tracing::info!("fetched all tables; this node no longer needs the repository for its data"),
+                Ok(point) => {
+                    tracing::info!("fetched all tables; this node no longer needs the repository for its data");
+                    if let Some(name) = point {
+                        NodePoint { repository: this.inner.requests.repository.clone(), name }.remove().await;
+                    }
+                }
                 // The next start repeats this.
                 Err(e) => tracing::warn!(error = %e, "fetched all tables, but cannot remove their list"),
             }
@@ -76,8 +81,11 @@ impl RemoteTables {
             let fetch = async move {
                 let fetched = self.fetch_table(access, &path, &table).await;
                 drop(admitted);
-                self.inner.progress.lock().error = fetched.as_ref().err().map(Error::to_string);
-                if fetched.is_err() {
+                let mut progress = self.inner.progress.lock();
+                progress.error = fetched.as_ref().err().map(Error::to_string);
+                if fetched.is_ok() {
+                    progress.advanced = self.inner.env.clock.monotonic();
+                } else {
                     has_failed.store(true, Ordering::Relaxed);
                     table.fetched.store(0, Ordering::Relaxed);
                     table.failures.fetch_add(1, Ordering::Relaxed);
@@ -108,7 +116,11 @@ impl RemoteTables {
         let temporary = path.with_extension(UNFINISHED);
         let advance = |bytes| {
             table.fetched.fetch_add(bytes, Ordering::Relaxed);
-            self.inner.progress.lock().bytes += bytes;
+            let mut progress = self.inner.progress.lock();
+            progress.bytes += bytes;
+            if table.failures.load(Ordering::Relaxed) == 0 {
+                progress.advanced = env.clock.monotonic();
+            }
         };
         let hash = table.table.blake3;
         let bytes = table.table.bytes;
@@ -148,26 +160,18 @@ impl RemoteTables {
         Ok(true)
     }
 
-    /// Removes the list of the tables after all of them have become durable, and then the restore point that has kept them
-    /// in the repository.
-    async fn finish(&self) -> Result<()> {
+    /// Removes the list of the tables after all of them have become durable. Returns the restore point that has kept them in the
+    /// repository. That may go only now, because a list that returns after a power failure can name tables that the engine has deleted.
+    async fn finish(&self) -> Result<Option<String>> {
         let this = self.clone();
-        let list = blocking(move || {
-            let dir = &this.inner.dir;
-            let path = this.inner.dir.join(NAME);
-            let list = RemoteList::read(this.fs(), dir)?;
-            this.fs().sync_dir(dir).map_err(Error::not_synced(dir))?;
-            match this.fs().remove_file(&path) {
-                Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", &path)(e)),
-                _ => Ok(list),
-            }
+        blocking(move || {
+            let (fs, dir) = (this.fs(), &this.inner.dir);
+            let Some(list) = RemoteList::read(fs, dir)? else { return Ok(None) };
+            let (path, sync) = (dir.join(NAME), || fs.sync_dir(dir).map_err(Error::not_synced(dir)));
+            sync()?;
+            fs.remove_file(&path).map_err(Error::io("remove", &path))?;
+            sync().map(|()| Some(list.restore_point))
         })
-        .await?;
-        if let Some(list) = list
-            && let Err(e) = self.inner.requests.repository.remove_restore_point(&list.restore_point).await
-        {
-            tracing::info!(error = %e, "cannot remove the restore point of this node");
-        }
-        Ok(())
+        .await
     }
 }

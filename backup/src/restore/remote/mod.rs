@@ -9,6 +9,8 @@
 mod create;
 mod fetch;
 mod list;
+mod offered;
+mod point;
 mod requests;
 mod table;
 
@@ -28,11 +30,16 @@ use crate::repository::{Key, Repository};
 pub(crate) use create::{END_BYTES, create, look_into, naming_table};
 pub use fetch::Fetching;
 use list::{Entry, RemoteList};
+pub use offered::OfferedBase;
+pub use point::NodePoint;
+pub(crate) use point::{INSTANT_POINT, point_name};
 use requests::Requests;
 use table::RemoteTable;
 
 /// Ends the name of a table that is being fetched.
 const UNFINISHED: &str = "fetch";
+/// Time without progress after which failures mean that the node cannot fetch its tables.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// What a node still has to fetch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +79,8 @@ struct Progress {
     /// When fetching started, and the number of bytes fetched since.
     started: Duration,
     bytes: u64,
+    /// When fetching last made progress. The bytes of a table that has failed before do not count, because it may be damaged.
+    advanced: Duration,
     error: Option<String>,
 }
 
@@ -112,7 +121,7 @@ impl RemoteTables {
         }
         let dir = dir.join("tables");
         let tables = Mutex::new(tables);
-        let progress = Mutex::default();
+        let progress = Mutex::new(Progress { advanced: env.clock.monotonic(), ..Progress::default() });
         Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, requests, tables, progress }) })
     }
 
@@ -134,6 +143,24 @@ impl RemoteTables {
             time: Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known),
             error: progress.error.clone(),
         })
+    }
+
+    /// Whether all tables are local.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        !self.inner.tables.lock().keys().any(|path| self.is_table(path))
+    }
+
+    /// Whether fetching has made no progress for some seconds, and fails. A slow repository does not count.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        let (advanced, has_failed) = {
+            let progress = self.inner.progress.lock();
+            (progress.advanced, progress.error.is_some())
+        };
+        self.inner.env.clock.monotonic() >= advanced + STALLED_AFTER
+            && (has_failed || self.inner.requests.is_silent())
+            && !self.is_complete()
     }
 
     /// Returns the number of tables that are not local, and the bytes to fetch.
@@ -237,8 +264,8 @@ impl Fs for RemoteTables {
         self.fs().modified(path)
     }
 
-    /// The space for the remaining tables is not free.
+    /// The space for the remaining tables is not free, unless the node must get them from another node.
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        Ok(self.fs().free_bytes(path)?.saturating_sub(self.left().1))
+        Ok(self.fs().free_bytes(path)?.saturating_sub(if self.is_stalled() { 0 } else { self.left().1 }))
     }
 }

@@ -114,6 +114,11 @@ impl Requests {
         Err(failed(&why))
     }
 
+    /// Whether the last read got no answer.
+    pub(super) fn is_silent(&self) -> bool {
+        self.silent().is_some()
+    }
+
     fn silent(&self) -> parking_lot::MutexGuard<'_, Option<(Duration, String)>> {
         self.silent.lock()
     }

@@ -14,7 +14,7 @@ use crate::repository::create_document;
 use crate::repository::documents::{BaseDoc, BaseSummary, TableRef, TimelineDoc};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, transfer_table};
-use crate::restore::INSTANT_POINT;
+use crate::restore::remote::INSTANT_POINT;
 use crate::upload::base::{ensure_content, ensure_manifest};
 
 impl Copier {

@@ -246,6 +246,7 @@ impl World {
             sync_time: Duration::ZERO,
             is_unfit: false,
             is_full: false,
+            has_remote_tables: false,
         }
     }
 

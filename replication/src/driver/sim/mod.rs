@@ -9,6 +9,7 @@ mod faults;
 mod ledger;
 mod network;
 mod random;
+mod remote_tables;
 mod stories;
 mod transfers;
 mod world;

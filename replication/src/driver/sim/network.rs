@@ -12,7 +12,7 @@ use super::ms;
 use super::world::World;
 use crate::core::{Envelope, Message};
 use crate::driver::{
-    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, Transport, TransportError,
+    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, TableState, Transport, TransportError,
 };
 
 /// Maximum number of messages in each queue of a stream.
@@ -38,7 +38,7 @@ pub(super) struct Network {
     pub(super) stream_delay: Duration,
     /// The end of each stream waits meanwhile, so that no transfer is completed.
     pub(super) holds_transfers: bool,
-    /// Requests for a transfer lose their tables, as with a primary of release 0.7.0.
+    /// Requests for a transfer lose their tables and accept no offer, as with a primary of release 0.7.0.
     pub(super) sends_all_tables: bool,
     /// The IDs of the tables that have begun to arrive at any node.
     pub(super) sent_tables: Vec<u128>,
@@ -204,7 +204,10 @@ impl Transport for SimTransport {
         let back = self.line(to, self.from, CLIENT_TIMEOUT);
         self.world.ledger.lock().seen.resumed += u64::from(!request.tables.is_empty());
         if self.world.network.lock().sends_all_tables {
-            request.tables.clear();
+            (request.tables, request.accepts_offer) = Default::default();
+        }
+        if self.world.driver(to).is_some_and(|driver| driver.table_state() != TableState::Local) {
+            return Err(failed(addr, "a table is still in the repository"));
         }
         let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(request).await);
         let answer = timeout(CLIENT_TIMEOUT, served).await.ok().flatten().ok_or_else(|| failed(addr, "no answer"))?;

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::ledger::Ledger;
 use super::ms;
 use super::network::{Network, SimTransport};
+use super::remote_tables::{Repository, Source};
 use crate::core::Start;
 use crate::driver::{Driver, ExitReason, RoleName, Settings, spawn_owned};
 use crate::policy::Policy;
@@ -35,6 +36,7 @@ pub(super) struct World {
     machines: Mutex<BTreeMap<u64, Machine>>,
     pub(super) network: Mutex<Network>,
     pub(super) ledger: Mutex<Ledger>,
+    pub(super) repository: Mutex<Repository>,
     /// Runs what belongs to no node, such as the network.
     pub(super) outside: Arc<Process>,
 }
@@ -58,13 +60,15 @@ pub(super) struct Machine {
     pub(super) is_damaged: bool,
     /// A crash for the next process.
     crash: Option<(OpClass, u64, FaultKind)>,
+    /// A crash after this many accesses of all processes together.
+    pub(super) crash_in_total: Option<(OpClass, u64)>,
 }
 
 impl World {
     /// Prepares the machines of a new cluster. None is started.
     pub(super) fn new(parts: &[Part], mode: Mode, min_in_sync: u8) -> Arc<Self> {
-        let (machines, network, ledger) = Default::default();
-        let world = Arc::new(Self { machines, network, ledger, outside: Process::new("outside", || ()) });
+        let (machines, network, ledger, repository) = Default::default();
+        let world = Arc::new(Self { machines, network, ledger, repository, outside: Process::new("outside", || ()) });
         for part in parts {
             let start = &mut world.machine(world.add(*part)).settings.start;
             (start.join, start.mode, start.min_in_sync) = (false, Some(mode), min_in_sync);
@@ -102,6 +106,7 @@ impl World {
             options,
             has_log_limit: true,
             with_epoch: |_| None,
+            table_source: None,
         };
         let process = Process::new("", || ());
         process.kill();
@@ -120,6 +125,7 @@ impl World {
                 sync_time: Duration::ZERO,
                 is_damaged: false,
                 crash: None,
+                crash_in_total: None,
             },
         );
         n
@@ -194,7 +200,10 @@ impl World {
         settings.start.contacts =
             self.nodes().map(|n| (NodeId(n), self.machine(n).settings.start.addr.clone())).collect();
         let transport = Arc::new(SimTransport { world: Arc::clone(self), from: n });
-        let driver = Driver::new(self.boot(n), settings, transport)?;
+        let (env, source) = (self.boot(n), Source(Arc::downgrade(self), n));
+        source.start(&env)?;
+        settings.table_source = Some(Arc::new(source));
+        let driver = Driver::new(env, settings, transport)?;
         self.machine(n).driver = Arc::downgrade(&driver);
         let (world, own) = (Arc::clone(self), Arc::clone(&driver));
         let workers = spawn_owned(async move {
@@ -222,6 +231,11 @@ impl World {
         fs.clear_faults();
         if let Some((class, nth, kind)) = self.machine(n).crash.take() {
             fs.fail_nth(class, nth, kind);
+        }
+        if let Some((class, total)) =
+            self.machine(n).crash_in_total.filter(|(class, total)| fs.class_count(*class) < *total)
+        {
+            fs.fail_nth(class, total - fs.class_count(class), FaultKind::CrashAfter);
         }
         let sync_time = self.machine(n).sync_time;
         self.set_sync_time(n, sync_time);

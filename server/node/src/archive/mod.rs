@@ -14,11 +14,13 @@ mod exposure;
 mod measure;
 mod ownership;
 pub(crate) mod promotion;
+mod remote_tables;
 mod retention;
 mod settings;
 mod standby;
 mod term;
 pub mod test_restore;
+mod unused_points;
 mod work;
 
 use std::sync::{Arc, OnceLock};
@@ -26,9 +28,9 @@ use std::time::Duration;
 
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
 use mainstay_backup::restore::remote::{Fetching, Remaining};
-use mainstay_backup::{ArchiveStatus, ArchiverOptions, Key, RemoteTables, WriterId};
+use mainstay_backup::{ArchiveStatus, ArchiverOptions, WriterId};
+use mainstay_engine::Epoch;
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{Env, Epoch};
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
@@ -36,6 +38,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::host::Host;
 use crate::service::{Failure, Service};
+use remote_tables::RepositoryTables;
 use settings::Following;
 use test_restore::TestRestores;
 
@@ -86,8 +89,7 @@ pub struct Parts {
     host: Host,
     options: ArchiverOptions,
     test_restores: TestRestores,
-    /// Set if some tables of this node were in a repository when it started.
-    remote: OnceLock<RemoteTables>,
+    tables: OnceLock<Arc<RepositoryTables>>,
     /// Set if this node is a standby.
     standby: OnceLock<Standby>,
     /// Set if a signal stops this node: when its last uploads must end.
@@ -123,7 +125,7 @@ impl Archive {
             host: host.clone(),
             options,
             test_restores: TestRestores::new(config, host.events.clone()),
-            remote: OnceLock::new(),
+            tables: OnceLock::new(),
             standby: OnceLock::new(),
             deadline: OnceLock::new(),
         })))
@@ -163,19 +165,18 @@ impl Archive {
         Following { settings: &self.settings, ownership: &self.ownership, driver, service, events: &self.host.events }
     }
 
-    /// Opens the tables that an instant restore left in its repository, and starts to fetch them. Returns the environment in
-    /// which the store can read them.
+    /// Installs a complete transfer, opens the tables that are still in a repository, and starts to fetch them. With `accepts_offer`,
+    /// an empty node may start without the tables that its primary was restored from.
     ///
     /// # Errors
-    /// The list of these tables cannot be read.
-    pub(crate) fn open_remote_tables(&self, config: &Config) -> anyhow::Result<(Env, Option<Fetching>)> {
-        let env = self.host.env.clone();
-        let key = config.key_file.as_deref().map(Key::read).transpose()?;
-        let Some(remote) = RemoteTables::open(&env, &config.data, key)? else { return Ok((env, None)) };
-        let fetching = remote.fetch();
-        let env = Env { fs: Arc::new(remote.clone()), ..env };
-        let _ = self.remote.set(remote);
-        Ok((env, Some(fetching)))
+    /// The transfer cannot be installed, or the list of these tables cannot be read.
+    pub(crate) fn open_tables(
+        &self,
+        config: &Config,
+        accepts_offer: bool,
+    ) -> anyhow::Result<(Arc<RepositoryTables>, Option<Fetching>)> {
+        let (tables, fetching) = RepositoryTables::open(config, &self.host, Arc::clone(&self.settings), accepts_offer)?;
+        Ok((Arc::clone(self.tables.get_or_init(|| Arc::new(tables))), fetching))
     }
 
     /// Prepares the data directory if this node is a standby.
@@ -198,7 +199,7 @@ impl Archive {
     /// What this node still has to fetch after an instant restore.
     #[must_use]
     pub fn remaining(&self) -> Option<Remaining> {
-        self.remote.get()?.remaining()
+        self.tables.get()?.remaining()
     }
 }
 

@@ -33,6 +33,8 @@ pub(super) struct Term {
     pub(super) searched: Mutex<Searched>,
     /// The last test restore.
     pub(super) tested: Mutex<Option<Tested>>,
+    /// Restore points of nodes that remain although no member has said that it needs one.
+    pub(super) unused_points: Mutex<Vec<String>>,
     /// Set if there is a copy.
     pub(super) copying: Option<Arc<Copying>>,
 }
@@ -62,9 +64,18 @@ impl Terms {
         copying: Option<Arc<Copying>>,
         acks: Arc<AckHistory>,
     ) -> Arc<Term> {
-        let (oldest, pruned, searched, tested) = Default::default();
-        let term =
-            Term { supervisor, archived: self.archived.clone(), acks, oldest, pruned, searched, tested, copying };
+        let (oldest, pruned, searched, tested, unused_points) = Default::default();
+        let term = Term {
+            supervisor,
+            archived: self.archived.clone(),
+            acks,
+            oldest,
+            pruned,
+            searched,
+            tested,
+            unused_points,
+            copying,
+        };
         Arc::clone(self.current.lock().insert(Arc::new(term)))
     }
 
@@ -111,6 +122,11 @@ impl Terms {
     /// Returns a sentence for each background duty that keeps failing.
     pub(crate) fn failing(&self) -> Vec<String> {
         self.current().map(|term| term.supervisor.failing()).unwrap_or_default()
+    }
+
+    /// The restore points of nodes that remain although no member has said that it needs one.
+    pub(crate) fn unused_points(&self) -> Vec<String> {
+        self.current().map(|term| term.unused_points.lock().clone()).unwrap_or_default()
     }
 
     /// What the takeovers of the last day have left behind, by the timeline that lacks it. `None` unless this node archives.

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::backups::Primary;
 use super::copy::{CopyTask, Copying};
 use super::ownership::{Claiming, CopyTimelines, Permit};
-use super::{Archive, Parts, measure, writer_id};
+use super::{Archive, Parts, measure, unused_points, writer_id};
 use crate::config::Backups;
 use crate::service::{RoleChecks, Service, is_client_write};
 use stop::ArchiveEnd;
@@ -235,6 +235,7 @@ impl Work<'_> {
             spawn(Arc::clone(evidence).complete_records(Arc::clone(store), writer.epoch, repository.clone())),
             spawn(measure::repeat(Arc::clone(&term), Arc::clone(evidence), Arc::clone(store), rto.is_some())),
             spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&term))),
+            spawn(unused_points::repeat(Arc::clone(&term), Arc::clone(driver), repository.clone())),
             spawn(copy.run(Arc::clone(driver), Arc::clone(store))),
             spawn(async move { remember(&own, writer.epoch, Known::First(&repository)).await }),
         ]

@@ -142,6 +142,11 @@ pub(crate) fn rejoin(config: &mut Config, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether this node has set its damaged data aside, and has not got its cluster's yet.
+pub(super) fn is_repair(config: &Config, env: &Env) -> bool {
+    env.fs.exists(&config.data.join(REJOIN)).unwrap_or(false)
+}
+
 /// Forgets what [`rejoin`] needs, because the node is a member again.
 pub(super) fn rejoined(config: &Config, env: &Env) {
     match env.fs.remove_file(&config.data.join(REJOIN)) {

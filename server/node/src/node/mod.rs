@@ -132,7 +132,10 @@ impl<'a> Running<'a> {
         launch: Launch,
     ) -> anyhow::Result<Option<Self>> {
         host.events.open(&host.env, &config.data, config.node_id);
-        let (env, _fetching) = archive.open_remote_tables(config)?;
+        let (tables, _fetching) = archive.open_tables(config, !heal::is_repair(config, &host.env))?;
+        let env = tables.env();
+        // Its cluster has just sent the data. Nodes that restart together would wait for each other's answers.
+        let needs_check = !(tables.is_replaced && launch.restart.is_some());
         let settings = Settings {
             start: replication_start(config, &launch, &env, archive.standby().is_some()),
             dir: config.data.clone(),
@@ -142,13 +145,14 @@ impl<'a> Running<'a> {
             options: config.engine_options(),
             has_log_limit: config.explicit.contains("storage.retained_log_bytes"),
             with_epoch: mainstay_backup::supervisor::of_store::decision_record,
+            table_source: Some(tables),
         };
         let own_addr = settings.start.addr.clone();
         let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;
         let (identity, peers) = (Identity::read(&env, &config.data)?, &*host.peers);
         let data_check =
             DataCheck { config, driver: Arc::clone(&driver), peers, own_addr, bound: launch.peer_addr, identity };
-        if data_check.ask_others().await? == Others::Restored {
+        if needs_check && data_check.ask_others().await? == Others::Restored {
             return set_data_aside(config, host, &driver).await.map(|()| None);
         }
         check_owner(config, &driver)?;

@@ -8,7 +8,8 @@ use mainstay_proto::v1;
 use mainstay_replication::configuration::{Configuration, Number};
 use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
 use mainstay_replication::driver::{
-    Ack, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, REQUEST_TABLES_MAX, Sender, Welcome,
+    Ack, BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, REQUEST_TABLES_MAX,
+    Sender, Welcome,
 };
 use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
@@ -157,21 +158,31 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
             configuration: from_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
-        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full, is_slow, reaches } => {
-            Wire::HeartbeatReply(v1::HeartbeatReply {
-                epoch: epoch.0,
-                sent_ns: nanos(*sent),
-                held_epoch: held.map(|(number, _)| number.epoch.0),
-                held_version: held.map_or(0, |(number, _)| number.version),
-                held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
-                lease: *read_lease,
-                unfit: *is_unfit,
-                disk_full: *is_full,
-                disk_slow: *is_slow,
-                reaches: reaches.as_ref().map(|disks| v1::Disks { disks: disks.iter().map(|disk| disk.0).collect() }),
-                sync_age_ms: millis(*sync_age),
-            })
-        }
+        Message::HeartbeatReply {
+            epoch,
+            sent,
+            held,
+            read_lease,
+            sync_age,
+            is_unfit,
+            is_full,
+            is_slow,
+            has_remote_tables,
+            reaches,
+        } => Wire::HeartbeatReply(v1::HeartbeatReply {
+            epoch: epoch.0,
+            sent_ns: nanos(*sent),
+            held_epoch: held.map(|(number, _)| number.epoch.0),
+            held_version: held.map_or(0, |(number, _)| number.version),
+            held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
+            lease: *read_lease,
+            unfit: *is_unfit,
+            disk_full: *is_full,
+            disk_slow: *is_slow,
+            remote_tables: *has_remote_tables,
+            reaches: reaches.as_ref().map(|disks| v1::Disks { disks: disks.iter().map(|disk| disk.0).collect() }),
+            sync_age_ms: millis(*sync_age),
+        }),
         Message::Stale { epoch } => Wire::Stale(v1::Stale { epoch: epoch.0 }),
         Message::SteppedDown { epoch } => Wire::SteppedDown(v1::SteppedDown { epoch: epoch.0 }),
         Message::TakeOver { epoch } => Wire::TakeOver(v1::TakeOver { epoch: epoch.0 }),
@@ -220,6 +231,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             is_unfit: h.unfit,
             is_full: h.disk_full,
             is_slow: h.disk_slow,
+            has_remote_tables: h.remote_tables,
             reaches: h.reaches.map(|r| r.disks.into_iter().take(2 * MEMBERS_MAX).map(DiskId).collect()),
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
@@ -353,17 +365,29 @@ pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<FromPrimary> {
 
 pub(super) fn from_checkpoint_request(r: &CheckpointRequest) -> v1::FetchCheckpointRequest {
     let table_hashes = r.tables.iter().map(|hash| hash.to_vec().into()).collect();
-    v1::FetchCheckpointRequest { cluster_id: cluster_bytes(r.cluster).into(), table_hashes }
+    v1::FetchCheckpointRequest {
+        cluster_id: cluster_bytes(r.cluster).into(),
+        table_hashes,
+        accepts_offer: r.accepts_offer,
+    }
 }
 
 pub(super) fn checkpoint_request(r: &v1::FetchCheckpointRequest) -> Result<CheckpointRequest, Malformed> {
     let tables = r.table_hashes.iter().take(REQUEST_TABLES_MAX).map(|hash| fixed(hash, "table hash"));
-    Ok(CheckpointRequest { cluster: cluster(&r.cluster_id)?, tables: tables.collect::<Result<_, _>>()? })
+    Ok(CheckpointRequest {
+        cluster: cluster(&r.cluster_id)?,
+        tables: tables.collect::<Result<_, _>>()?,
+        accepts_offer: r.accepts_offer,
+    })
 }
 
 pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk {
     use v1::checkpoint_chunk::Chunk;
     let chunk = match part {
+        CheckpointPart::Offer(BaseOffer { cluster, base }) => Chunk::Offer(v1::BaseOffer {
+            cluster_id: cluster_bytes(cluster).into(),
+            base_id: base.to_be_bytes().to_vec().into(),
+        }),
         CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes } => {
             Chunk::Start(v1::CheckpointStart {
                 position: Some(from_position(&position)),
@@ -388,6 +412,10 @@ pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk 
 pub(super) fn checkpoint_part(c: v1::CheckpointChunk) -> Result<CheckpointPart, Malformed> {
     use v1::checkpoint_chunk::Chunk;
     Ok(match c.chunk.ok_or(Malformed("empty chunk"))? {
+        Chunk::Offer(o) => CheckpointPart::Offer(BaseOffer {
+            cluster: cluster(&o.cluster_id)?,
+            base: u128::from_be_bytes(fixed(&o.base_id, "base id")?),
+        }),
         Chunk::Start(s) => CheckpointPart::Start {
             cluster: cluster(&s.cluster_id)?,
             timeline: TimelineId(s.timeline),

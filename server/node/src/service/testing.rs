@@ -136,6 +136,7 @@ impl TestService {
             options,
             has_log_limit: false,
             with_epoch: |_| None,
+            table_source: None,
         };
         let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());
         tokio::spawn(Arc::clone(&driver).run(stop.clone()));

@@ -152,6 +152,8 @@ kinds! {
     LinkConflicts "link_conflicts" Warning,
     /// The cluster was restored from a backup, and this node keeps its old data aside.
     DataSetAside "data_set_aside" Warning,
+    /// An empty node cannot use the base backup of an instant restore, so it fetches all data from the primary.
+    FullTransfer "full_transfer" Warning,
     /// The disk has become fuller than 80, 90 or 95 %.
     DiskFilling "disk_filling" Warning,
     /// The node rejects writes, because its disk is full.

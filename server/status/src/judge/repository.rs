@@ -1,6 +1,6 @@
 //! The rules for the archive, its copy, and the recovery objectives.
 
-use crate::facts::{Archive, Base, NodeFacts, Primary, Repository};
+use crate::facts::{Archive, Base, Facts, NodeFacts, Primary, Repository};
 use crate::format::size;
 use crate::{Finding, Kind, Loss};
 
@@ -45,6 +45,19 @@ pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -
     out.extend(archive.failing.iter().map(|text| Finding::new(Kind::UpkeepFailing, text)));
     out.extend(archive.unapplied.iter().map(|text| Finding::new(Kind::RetentionUnapplied, text)));
     out
+}
+
+/// Names the restore points that no member needs. That is known only while all of them keep up, and have all their tables.
+pub(super) fn unused_points(facts: &Facts, primary: &Primary) -> Vec<Finding> {
+    let is_known = primary.members.iter().all(|m| m.caught_up == Some(true)) && facts.with_remote_tables().is_empty();
+    let names = primary.archive.iter().flat_map(|archive| &archive.unused_points).filter(|_| is_known);
+    let text = |name| {
+        format!(
+            "no node of this cluster uses the restore point {name}, which keeps an old base backup; unless a standby or another \
+             restored node still fetches its tables, run `mainstay backup unpin {name}`"
+        )
+    };
+    names.map(|name| Finding::new(Kind::UnusedRestorePoint, text(name))).collect()
 }
 
 /// Reports what audits and test restores have found. While uploads fail, it is no news that audits do, too.

@@ -5,6 +5,7 @@ mod calibration;
 mod end_to_end;
 mod evidence;
 mod instant;
+mod instant_cluster;
 mod one_cluster;
 mod owners;
 mod recoveries;

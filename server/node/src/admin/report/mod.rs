@@ -19,8 +19,8 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, Driver, LongStep, PeerProgress, RoleName};
-use mainstay_replication::rule::{Member, NodeId, Rule};
+use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, LongStep, PeerProgress, RoleName};
+use mainstay_replication::rule::{Member, Rule};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
@@ -85,7 +85,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         primary_addr: role.primary_client_addr.unwrap_or_default(),
         mode: rule.map(|r| r.mode.to_string()).unwrap_or_default(),
         degraded: leads && cluster.is_degraded,
-        members: rule.map(|r| members(r, leads.then_some(&cluster.caught_up))).unwrap_or_default(),
+        members: rule.map(|r| members(r, leads.then_some(&cluster))).unwrap_or_default(),
         spare_after_ms: rule.map_or(0, spare_after_ms),
         trouble: role.trouble.unwrap_or_default(),
         starts: driver.starts(),
@@ -318,7 +318,7 @@ fn spare_after_ms(rule: &Rule) -> u64 {
     u64::try_from(rule.policy.spare_after.unwrap_or(SPARE_AFTER).as_millis()).unwrap_or(u64::MAX)
 }
 
-fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
+fn members(rule: &Rule, of_primary: Option<&ClusterView>) -> Vec<v1::Member> {
     let member = |m: &Member| v1::Member {
         node_id: m.node.0,
         part: m.part.as_str().to_owned(),
@@ -327,7 +327,8 @@ fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
         zone: m.zone.clone(),
         round_trip_us: None,
         is_primary: m.disk == rule.primary,
-        caught_up: caught_up.map(|nodes| nodes.contains(&m.node)),
+        caught_up: of_primary.map(|view| view.caught_up.contains(&m.node)),
+        has_remote_tables: of_primary.is_some_and(|view| view.with_remote_tables.contains(&m.node)),
         in_sync: m.in_sync,
     };
     rule.members.iter().map(member).collect()

@@ -73,6 +73,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
     out.check = archive.terms.checked().map(|checked| check(store, checked));
     out.left_behind = archive.terms.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
     out.failing = archive.terms.failing();
+    out.unused_points = archive.terms.unused_points();
     out.notes = archive.settings.notes();
     out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };

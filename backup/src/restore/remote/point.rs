@@ -1,0 +1,69 @@
+//! The restore point that keeps the tables of one node in the repository, until that node has fetched them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mainstay_engine::Env;
+
+use super::list::RemoteList;
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::{Key, Repository};
+
+/// Start of the name of such a restore point.
+pub(crate) const INSTANT_POINT: &str = "instant-";
+/// Number of attempts to remove one. The pause between them doubles up to its maximum, so they take about an hour.
+const REMOVE_ATTEMPTS: u32 = 67;
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Returns the name of a restore point. `number` must differ between nodes.
+pub(crate) fn point_name(number: u64) -> String {
+    format!("{INSTANT_POINT}{number:016x}")
+}
+
+/// The restore point of a node.
+#[derive(Clone, Debug)]
+pub struct NodePoint {
+    pub(super) repository: Repository,
+    pub(super) name: String,
+}
+
+impl NodePoint {
+    /// Returns the restore point of the data directory `dir`, or `None` if all its tables are local.
+    ///
+    /// # Errors
+    /// As [`RemoteTables::open`](super::RemoteTables::open).
+    pub fn of(env: &Env, dir: &Path, key: Option<Key>) -> Result<Option<Self>> {
+        let Some(list) = RemoteList::read(&*env.fs, &dir.join("tables"))? else { return Ok(None) };
+        Ok(Some(Self { repository: Repository::open_with(&list.repository, key)?, name: list.restore_point }))
+    }
+
+    /// Removes it, if it exists. Tries for an hour, because the node may have given it up during an outage of the repository.
+    pub async fn remove(self) {
+        let mut pause = PAUSE_MIN;
+        for left in (0..REMOVE_ATTEMPTS).rev() {
+            match self.repository.remove_restore_point(&self.name).await {
+                Ok(()) | Err(Error::Point(_)) => return,
+                Err(e) if left > 0 && (e.is_transient() || matches!(e, Error::NoRepository(_))) => {}
+                Err(error) => {
+                    return tracing::info!(%error, name = self.name, "cannot remove the restore point of this node");
+                }
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+impl Repository {
+    /// Returns the names of the restore points that nodes have created for their tables. Reads none of them.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn node_points(&self) -> Result<Vec<String>> {
+        let (listed, _) = self.access().await?.list(Listing::Points).await?;
+        let name = |name| if let ObjectName::Point(point) = name { Some(point.to_string()) } else { None };
+        Ok(listed.iter().filter_map(|l| name(l.name)).filter(|name| name.starts_with(INSTANT_POINT)).collect())
+    }
+}

@@ -1,0 +1,72 @@
+//! Tables that a node reads in a repository until it has fetched them, after an instant restore.
+//!
+//! The driver knows no repository. It decides when a node may do without such tables, and when it must get them from the primary.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mainstay_engine::fs::Fs;
+use mainstay_engine::store::Store;
+use mainstay_engine::table::TableFile;
+use mainstay_tasks::spawn_blocking;
+
+use super::Driver;
+use super::transport::BaseOffer;
+use crate::rule::DiskId;
+
+/// Maximum time to find the base backup to offer. The primary may have to read that in a repository that does not answer.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Where the tables of a node are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TableState {
+    /// All are on its disk.
+    Local,
+    /// It is fetching some.
+    Fetching,
+    /// It cannot fetch some.
+    Stalled,
+}
+
+/// The repository of a node. Errors say why the node cannot use a base backup, and no method waits for more than seconds without progress.
+#[async_trait]
+pub trait TableSource: Send + Sync + fmt::Debug + 'static {
+    /// Where the tables of this node are. Once they are local, they stay so.
+    fn state(&self) -> TableState;
+
+    /// On a primary: the ID of the base backup that empty nodes may use. May block.
+    fn base_to_offer(&self, store: &Store) -> Option<u128>;
+
+    /// On an empty node: whether it may use a base backup.
+    fn accepts_offer(&self) -> bool;
+
+    /// Returns the hashes of the tables of a base backup. `disk` is this node's.
+    async fn tables(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, String>;
+
+    /// Keeps some of those tables in the repository, and notes in `dir`'s directory of tables that they are there. Returns a file
+    /// system that has them. The next start of the node must use such a one, too. An attempt with the same `disk` replaces earlier ones.
+    async fn link(
+        &self,
+        offer: BaseOffer,
+        disk: DiskId,
+        dir: &Path,
+        tables: &[TableFile],
+    ) -> Result<Arc<dyn Fs>, String>;
+
+    /// Reports why this node takes a full transfer, and stops keeping the tables. It accepts no further offer.
+    fn decline(&self, offer: BaseOffer, disk: DiskId, why: &str);
+}
+
+impl Driver {
+    pub(super) fn table_state(&self) -> TableState {
+        self.settings.table_source.as_ref().map_or(TableState::Local, |source| source.state())
+    }
+
+    pub(super) async fn base_to_offer(&self, store: &Arc<Store>) -> Option<u128> {
+        let (source, store) = (self.settings.table_source.clone()?, Arc::clone(store));
+        tokio::time::timeout(OFFER_TIMEOUT, spawn_blocking(move || source.base_to_offer(&store))).await.ok()?.ok()?
+    }
+}
