@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Times both procedures of the runbook all-nodes-lost. Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
+# Times the procedures of the runbook all-nodes-lost. Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
 # Usage: benches/all-nodes-lost.sh MIB [ROUNDS]
 set -euo pipefail
 mib=${1:?give the size of the data in MiB, such as 1024}
@@ -30,19 +30,20 @@ retry() {
 
 elapsed() { awk -v us=$((${EPOCHREALTIME/[.,]/} - begun)) 'BEGIN { printf "%.1f s", us / 1e6 }'; }
 
-# recover together|alone: says how the restored node starts.
+# recover together|alone [FLAG…]: says how the restored node starts, and gives the flags of the restore.
 recover() {
   local restored written
   rm -rf data bucket && cp -Rp original bucket && sync
   begun=${EPOCHREALTIME/[.,]/}
-  mainstay restore --to-latest --data data/1 --repository "$repository" >last 2>&1 || { cat last; exit 1; }
+  mainstay restore --to-latest --data data/1 --repository "$repository" "${@:2}" >last 2>&1 || { cat last; exit 1; }
   restored=$(elapsed)
   if [ "$1" = alone ]; then serve 1; else for id in 1 2 3; do serve $id --peers $peers; done; fi
   retry mainstay put first 1 --timeout 1s
   written=$(elapsed)
   if [ "$1" = alone ]; then for id in 2 3; do serve $id --peers $peers; done; fi
   for id in 2 3; do retry mainstay get first --stale --endpoints "127.0.0.1:74${id}0" --timeout 1s; done
-  echo "$1: restored after $restored, first write after $written, on all three nodes after $(elapsed)"
+  for id in 1 2 3; do retry test ! -e "data/$id/tables/REMOTE"; done
+  echo "$*: restored after $restored, first write after $written, on all three nodes after $(elapsed)"
   stop
 }
 
@@ -53,4 +54,4 @@ mainstay backup create --timeout 1h
 mainstay put ready 2 --ack archived --timeout 1h
 stop
 mv bucket original
-for _ in $(seq "$rounds"); do recover together; recover alone; done
+for _ in $(seq "$rounds"); do recover together; recover together --instant; recover alone; done

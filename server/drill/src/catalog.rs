@@ -22,6 +22,7 @@ pub enum Scenario {
     AccountLoss,
     DiskFull,
     SlowDisk,
+    InstantRestore,
 }
 
 /// The description of a scenario.
@@ -34,7 +35,7 @@ pub struct About {
 }
 
 impl Scenario {
-    pub const ALL: [Scenario; 15] = [
+    pub const ALL: [Scenario; 16] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -50,6 +51,7 @@ impl Scenario {
         Scenario::AccountLoss,
         Scenario::DiskFull,
         Scenario::SlowDisk,
+        Scenario::InstantRestore,
     ];
 
     /// The scenarios of `all`. They need no privilege, and take about two minutes together.
@@ -81,6 +83,7 @@ impl Scenario {
             Scenario::AccountLoss => ACCOUNT_LOSS,
             Scenario::DiskFull => DISK_FULL,
             Scenario::SlowDisk => SLOW_DISK,
+            Scenario::InstantRestore => INSTANT_RESTORE,
         };
         About { name, help, fault, must_hold }
     }
@@ -110,7 +113,14 @@ impl Scenario {
 
     /// Whether all nodes and their disks are lost.
     pub(super) const fn loses_region(self) -> bool {
-        matches!(self, Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby | Scenario::AccountLoss)
+        matches!(
+            self,
+            Scenario::RegionLoss
+                | Scenario::InstantRestore
+                | Scenario::PilotLight
+                | Scenario::WarmStandby
+                | Scenario::AccountLoss
+        )
     }
 
     /// Returns the file system that the scenario has to mount.
@@ -158,6 +168,12 @@ const REGION_LOSS: [&str; 4] = [
     "All nodes and disks are lost; the cluster is restored from the bucket",
     "all nodes and their disks are gone",
     "the cluster is restored from the bucket, except for writes not yet archived",
+];
+const INSTANT_RESTORE: [&str; 4] = [
+    "instant-restore",
+    "As region-loss, but the nodes serve clients while they download their tables",
+    "all nodes and their disks are gone",
+    "the cluster is restored with --instant, except for writes not yet archived, and each node gets all tables",
 ];
 const MODES: [&str; 4] = [
     "modes",

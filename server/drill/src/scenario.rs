@@ -113,9 +113,11 @@ pub(super) async fn run_once(
             failover::execute(&mut run).await
         }
         Scenario::FatFinger => fat_finger::execute(&mut run).await,
-        Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby | Scenario::AccountLoss => {
-            region_loss::execute(&mut run).await
-        }
+        Scenario::RegionLoss
+        | Scenario::InstantRestore
+        | Scenario::PilotLight
+        | Scenario::WarmStandby
+        | Scenario::AccountLoss => region_loss::execute(&mut run).await,
         Scenario::Modes => modes::execute(&mut run).await,
         Scenario::TwoSites => two_sites::execute(&mut run).await,
         Scenario::ZoneLoss => zone_loss::execute(&mut run).await,

@@ -430,5 +430,9 @@ pub(super) async fn primary(client: &Client) -> Option<(String, StatusResponse)>
 
 fn is_full(s: &StatusResponse, peers: usize, archived: bool, goal: u64) -> bool {
     let streaming = s.peers.iter().filter(|p| p.connected && p.durable_lsn >= goal).count();
-    !s.degraded && streaming >= peers && (!archived || s.archive.as_ref().is_some_and(|a| a.archived_lsn >= goal))
+    let has_tables = !s.members.iter().any(|m| m.has_remote_tables);
+    !s.degraded
+        && has_tables
+        && streaming >= peers
+        && (!archived || s.archive.as_ref().is_some_and(|a| a.archived_lsn >= goal))
 }

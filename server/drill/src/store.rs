@@ -31,7 +31,7 @@ pub struct StoreReport {
 
 impl ScratchStore {
     /// The scenarios that use it.
-    pub const SCENARIOS: [Scenario; 2] = [Scenario::FatFinger, Scenario::RegionLoss];
+    pub const SCENARIOS: [Scenario; 3] = [Scenario::FatFinger, Scenario::RegionLoss, Scenario::InstantRestore];
 
     pub fn new(url: &str) -> anyhow::Result<Self> {
         Ok(Self { prefix: Scratch::below(url)?, runs: AtomicU32::new(0) })

@@ -123,7 +123,7 @@ pub struct DrillArgs {
     #[arg(help_heading = SCRATCH)]
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9), value_name = "N")]
     nodes: u32,
-    /// region-loss and fat-finger: archive to this object storage, under a new random prefix that is removed at the end
+    /// region-loss, instant-restore and fat-finger: archive to this object storage, under a new random prefix that is removed at the end
     #[arg(help_heading = SCRATCH)]
     #[arg(long, value_name = "URL")]
     scratch_repository: Option<String>,
@@ -312,7 +312,10 @@ impl DrillArgs {
                 !is_restore && self.backups != BackupsArgs::default(),
                 "--repository, --key-file, --timeline and --failed-at need the scenario restore; the others have a scratch bucket",
             ),
-            (has_store && !takes_store, "--scratch-repository needs the scenario region-loss, fat-finger or all"),
+            (
+                has_store && !takes_store,
+                "--scratch-repository needs the scenario region-loss, instant-restore, fat-finger or all",
+            ),
             (
                 has_store && self.sabotage == Some(Sabotage::DropArchiveObject),
                 "--sabotage drop-archive-object needs a bucket on this machine",

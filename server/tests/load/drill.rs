@@ -143,6 +143,11 @@ fn a_lost_region_is_restored_from_the_bucket() {
 }
 
 #[test]
+fn a_lost_region_is_restored_instantly() {
+    passes(&["instant-restore"]);
+}
+
+#[test]
 fn a_lost_account_is_restored_from_the_copy() {
     passes(&["account-loss"]);
 }

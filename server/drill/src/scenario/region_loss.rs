@@ -114,7 +114,9 @@ async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Clie
 
 /// Restores a new cluster and starts it. Also returns when the start began.
 async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(Cluster, u64)> {
-    let data = run.restore(&["--to-latest", "--failed-at", failed_at], None, false).await?;
+    let mut flags = vec!["--to-latest", "--failed-at", failed_at];
+    flags.extend((run.scenario == Scenario::InstantRestore).then_some("--instant"));
+    let data = run.restore(&flags, None, false).await?;
     if let Some(pitr) = &run.pitr
         && pitr.landed_lsn < run.archived_before
     {

@@ -10,7 +10,7 @@ use crate::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.
 pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<Cluster>> {
-    if matches!(run.scenario, Scenario::RegionLoss | Scenario::AccountLoss) {
+    if !matches!(run.scenario, Scenario::PilotLight | Scenario::WarmStandby) {
         return Ok(None);
     }
     let options = ClusterOptions { nodes: 1, mode: None, ..run.cluster_options("standby") };
