@@ -178,7 +178,7 @@ fn notes(r: &Report) -> Vec<String> {
     let whole = r.lost.iter().filter(|l| l.is_whole_data()).map(|l| {
         format!(
             "node {}: {} contains all old data of the node, because the lost writes could not be separated; to read it, \
-             run `mainstay server --data` with this directory and other ports on that machine, then `mainstay export`",
+             run `mainstay server --data` with this directory and other ports on that machine, then `mainstay export --stale`",
             l.node, l.path
         )
     });
