@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
 use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX};
-use super::{Driver, SCRATCH_DIR};
+use super::{Driver, SCRATCH_DIR, TableState};
 
 /// How long the receiver may accept nothing: longer than a slow disk takes to sync a large table.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,7 +35,7 @@ impl Driver {
     /// Sends a checkpoint of this node, without the tables that the receiver has: parts, and at the end perhaps why no more come.
     ///
     /// # Errors
-    /// This node is not the primary, or belongs to another cluster.
+    /// This node is not the primary, belongs to another cluster, or still fetches its tables.
     pub async fn serve_checkpoint(
         self: &Arc<Self>,
         request: CheckpointRequest,
@@ -48,6 +48,10 @@ impl Driver {
         let own = store.identity().cluster;
         if cluster != ClusterId(0) && cluster != own {
             return Err(format!("this node belongs to cluster {own}, not to {cluster}"));
+        }
+        // It would read them in the repository, where the other node may just have failed. Only an empty node cannot wait.
+        if cluster != ClusterId(0) && self.table_state() != TableState::Local {
+            return Err(format!("node {} has not fetched all of its own tables yet", self.me()));
         }
         let (out, peer) = outgoing();
         if accepts_offer && let Some(base) = self.base_to_offer(&store).await {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use mainstay_engine::fs::OpenMode;
 use mainstay_engine::store::final_if_sync;
-use mainstay_tasks::blocking;
+use mainstay_tasks::{blocking, spawn_blocking};
 
 use super::list::{NAME, RemoteList};
 use super::table::RemoteTable;
@@ -21,6 +21,8 @@ use crate::repository::table_copy::{Syncs, download_table};
 /// Pauses after a failed attempt. They grow with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// Time between two checks whether the repository answers at all.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetches tables until it is dropped.
 #[derive(Debug)]
@@ -41,7 +43,10 @@ impl RemoteTables {
         let this = self.clone();
         self.inner.progress.lock().started = self.inner.env.clock.monotonic();
         Fetching(self.inner.requests.spawn(async move {
-            this.fetch_tables().await;
+            tokio::select! {
+                () = this.fetch_tables() => {}
+                () = this.probe() => {}
+            }
             match this.finish().await {
                 Ok(point) => {
                     tracing::info!("fetched all tables; this node no longer needs the repository for its data");
@@ -53,6 +58,19 @@ impl RemoteTables {
                 Err(e) => tracing::warn!(error = %e, "fetched all tables, but cannot remove their list"),
             }
         }))
+    }
+
+    /// Reads a byte whenever fetching makes no progress. A download needs a minute to tell a silent repository from a slow one.
+    async fn probe(&self) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let object = self.inner.tables.lock().values().next().map(|table| table.object());
+            if let Some(object) = object.filter(|_| self.is_waiting()) {
+                let requests = Arc::clone(&self.inner.requests);
+                // It remembers whether the repository has answered.
+                let _ = spawn_blocking(move || requests.read(object, 0..1)).await;
+            }
+        }
     }
 
     async fn fetch_tables(&self) {

@@ -40,6 +40,8 @@ use table::RemoteTable;
 const UNFINISHED: &str = "fetch";
 /// Time without progress after which failures mean that the node cannot fetch its tables.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// Number of bytes from which the speed is estimated. Small tables arrive first, and say nothing about it.
+const ESTIMATE_BYTES: u64 = 16 << 20;
 
 /// What a node still has to fetch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,16 +134,17 @@ impl RemoteTables {
         if tables == 0 {
             return None;
         }
+        let error = self.error();
         let progress = self.inner.progress.lock();
         let elapsed = self.inner.env.clock.monotonic().saturating_sub(progress.started).as_secs_f64();
         let seconds = bytes as f64 * elapsed / progress.bytes as f64;
-        let is_known = progress.bytes > 0 && progress.error.is_none();
+        let is_known = progress.bytes >= bytes.clamp(1, ESTIMATE_BYTES) && error.is_none();
         Some(Remaining {
             repository: self.inner.requests.repository.url().to_owned(),
             tables,
             bytes,
             time: Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known),
-            error: progress.error.clone(),
+            error,
         })
     }
 
@@ -154,13 +157,18 @@ impl RemoteTables {
     /// Whether fetching has made no progress for some seconds, and fails. A slow repository does not count.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        let (advanced, has_failed) = {
-            let progress = self.inner.progress.lock();
-            (progress.advanced, progress.error.is_some())
-        };
-        self.inner.env.clock.monotonic() >= advanced + STALLED_AFTER
-            && (has_failed || self.inner.requests.is_silent())
-            && !self.is_complete()
+        self.is_waiting() && self.error().is_some() && !self.is_complete()
+    }
+
+    /// Whether fetching has made no progress for some seconds.
+    fn is_waiting(&self) -> bool {
+        self.inner.env.clock.monotonic() >= self.inner.progress.lock().advanced + STALLED_AFTER
+    }
+
+    /// Returns why fetching fails, if it does.
+    fn error(&self) -> Option<String> {
+        let error = self.inner.progress.lock().error.clone();
+        error.or_else(|| self.inner.requests.silence().filter(|_| self.is_waiting()))
     }
 
     /// Returns the number of tables that are not local, and the bytes to fetch.

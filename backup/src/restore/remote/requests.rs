@@ -114,9 +114,9 @@ impl Requests {
         Err(failed(&why))
     }
 
-    /// Whether the last read got no answer.
-    pub(super) fn is_silent(&self) -> bool {
-        self.silent().is_some()
+    /// Returns the error of the last read, if that got no answer.
+    pub(super) fn silence(&self) -> Option<String> {
+        self.silent().as_ref().map(|(_, why)| why.clone())
     }
 
     fn silent(&self) -> parking_lot::MutexGuard<'_, Option<(Duration, String)>> {

@@ -12,7 +12,7 @@ use super::ms;
 use super::world::World;
 use crate::core::{Envelope, Message};
 use crate::driver::{
-    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, TableState, Transport, TransportError,
+    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, Transport, TransportError,
 };
 
 /// Maximum number of messages in each queue of a stream.
@@ -205,9 +205,6 @@ impl Transport for SimTransport {
         self.world.ledger.lock().seen.resumed += u64::from(!request.tables.is_empty());
         if self.world.network.lock().sends_all_tables {
             (request.tables, request.accepts_offer) = Default::default();
-        }
-        if self.world.driver(to).is_some_and(|driver| driver.table_state() != TableState::Local) {
-            return Err(failed(addr, "a table is still in the repository"));
         }
         let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(request).await);
         let answer = timeout(CLIENT_TIMEOUT, served).await.ok().flatten().ok_or_else(|| failed(addr, "no answer"))?;

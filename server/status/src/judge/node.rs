@@ -20,7 +20,11 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.votes_with_others.then(|| slow_disk(node)).flatten());
     out.extend(node.needed_memory_limit.map(|bytes| low_memory(id, bytes)));
-    out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
+    out.extend(
+        node.remote
+            .iter()
+            .map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r, node.transfer)))),
+    );
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
     out.extend(node.standby().and_then(|standby| following(node, standby)));
@@ -68,14 +72,21 @@ pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&Primary>) -> Opt
 }
 
 /// Says that a node depends on a repository after an instant restore, and for how long.
-fn remote_text(r: &Remote) -> String {
+fn remote_text(r: &Remote, transfer: Option<(u64, u64)>) -> String {
     let left = match (&r.error, r.left_ms) {
         (Some(error), _) => format!("the last attempt to fetch them failed: {error}"),
         (None, None) => "it is fetching them".to_owned(),
         (None, Some(ms)) => format!("it is fetching them, which takes about {} more", size::millis(ms)),
     };
+    let transfer = transfer.map_or_else(String::new, |(done, total)| {
+        format!(
+            "it is fetching all data from the primary instead, and has {} of {}; ",
+            size::bytes(done),
+            size::bytes(total)
+        )
+    });
     format!(
-        "{} still in {} ({}), and this node needs the repository for that data; {left}",
+        "{} still in {} ({}), and this node needs the repository for that data; {transfer}{left}",
         counted_as(r.tables, "table is", "tables are"),
         r.repository,
         size::bytes(r.bytes)

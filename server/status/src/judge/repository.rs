@@ -49,12 +49,13 @@ pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -
 
 /// Names the restore points that no member needs. That is known only while all of them keep up, and have all their tables.
 pub(super) fn unused_points(facts: &Facts, primary: &Primary) -> Vec<Finding> {
-    let is_known = primary.members.iter().all(|m| m.caught_up == Some(true)) && facts.with_remote_tables().is_empty();
+    let is_known = primary.members.iter().all(|m| m.caught_up == Some(true) && !m.has_remote_tables)
+        && facts.nodes().all(|node| node.remote.is_none());
     let names = primary.archive.iter().flat_map(|archive| &archive.unused_points).filter(|_| is_known);
     let text = |name| {
         format!(
-            "no node of this cluster uses the restore point {name}, which keeps an old base backup; unless a standby or another \
-             restored node still fetches its tables, run `mainstay backup unpin {name}`"
+            "no node of this cluster uses the restore point {name}, which keeps an old base backup; unless a standby, a clone or a \
+             directory replaced-* still needs its tables, run `mainstay backup unpin {name}`"
         )
     };
     names.map(|name| Finding::new(Kind::UnusedRestorePoint, text(name))).collect()

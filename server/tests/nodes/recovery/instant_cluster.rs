@@ -9,7 +9,8 @@ use mainstay_bucket::{Answer, Bucket, Request};
 use parking_lot::{Condvar, Mutex};
 
 use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, assert_same, json, read_jsonl, sample, stores, succeed, until, web, write_jsonl,
+    BINARY, Cluster, Scratch, TestNode, assert_same, json, read_jsonl, replaced, sample, stores, succeed, until, web,
+    write_jsonl,
 };
 
 /// What the bucket does with the requests of a node.
@@ -293,6 +294,35 @@ async fn a_node_reads_the_repository_after_a_crash_at_each_step_of_the_installat
     }
     r.fetch(2).await;
     r.until_points(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_whose_repository_falls_silent_says_so_and_takes_a_transfer_once_the_primary_is_complete() {
+    let mut r = Restored::of(1).await;
+    r.cluster.start();
+    r.newcomer(2, Access::NoDownloads).start();
+    r.cluster.settled().await;
+    r.allow(2, Access::NoTables);
+    let status = r.until_status_says("node 1 has not fetched all of its own tables yet").await;
+    assert!(status.to_string().contains("no answer within 10 s"), "{status:#}");
+    r.fetch(1).await;
+    until("the transfer", async || r.is_fetching(2), |is_fetching| !is_fetching).await;
+    r.check_data().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_sets_its_damaged_data_aside_takes_a_full_transfer() {
+    let mut r = Restored::of(1).await;
+    r.cluster.start();
+    r.newcomer(2, Access::NoDownloads).start();
+    r.cluster.settled().await;
+    assert!(r.is_fetching(2));
+    let node = r.cluster.node(2);
+    node.kill();
+    std::fs::remove_dir_all(node.data.join("manifest")).unwrap();
+    node.start();
+    r.check_data().await;
+    assert!(!r.is_fetching(2) && replaced(&r.cluster.node(2).data).len() == 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
