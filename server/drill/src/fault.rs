@@ -19,11 +19,13 @@ pub enum Sabotage {
     LoseAcked,
 }
 
-/// Kills all nodes at once, then deletes their data directories.
+/// Kills all nodes at once, then takes their data directories away. Deleting those would add seconds to the outage, so that waits for
+/// the end of the drill.
 pub(super) async fn lose_region(cluster: &mut Cluster) -> anyhow::Result<()> {
     futures::future::try_join_all(cluster.nodes.iter_mut().map(super::scratch::ScratchNode::kill)).await?;
     for node in &cluster.nodes {
-        std::fs::remove_dir_all(&node.data).with_context(|| format!("cannot remove {}", node.data.display()))?;
+        let moved = std::fs::rename(&node.data, node.data.with_extension("deleted"));
+        moved.with_context(|| format!("cannot remove {}", node.data.display()))?;
     }
     Ok(())
 }
