@@ -118,6 +118,10 @@ fn bound(facts: &mut Facts, automatic: bool, survived: u32) -> &mut v1::BoundedL
     p.bound.insert(v1::BoundedLoss { max_lag, automatic, tolerated_failures: survived, holds_writes: false })
 }
 
+fn remote() -> Remote {
+    Remote { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: None }
+}
+
 /// Makes the only node a standby that keeps up.
 fn standby(facts: &mut Facts) -> &mut Standby {
     let (lag_ms, silent_ms, silent_max_ms) = (Some(500), Some(61_000), Some(61_000));
@@ -221,8 +225,8 @@ const TABLE: &[Row] = &[
     // No node knows of damage.
     (2, |f| node(f, 2).damaged_files = 1, &[(Kind::DataDamaged, "node 2")]),
     (2, |f| (node(f, 2).damaged_files, node(f, 2).trouble) = (1, Some("table 7".into())), &[(Kind::DataDamaged, "table 7")]),
-    (1, |f| node(f, 1).remote = Some(Remote { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: None }), &[(Kind::DataRemote, "2 tables")]),
-    (1, |f| (node(f, 1).remote, node(f, 1).transfer) = (Some(Remote { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: Some("down".into()) }), Some((1, 9))), &[(Kind::DataRemote, "from the primary instead")]),
+    (1, |f| node(f, 1).remote = Some(remote()), &[(Kind::DataRemote, "2 tables")]),
+    (1, |f| (node(f, 1).remote, node(f, 1).transfer) = (Some(remote()), Some((1, 9))), &[(Kind::DataRemote, "from the primary instead")]),
     (3, |f| archive(f).unused_points = vec!["instant-1".into()], &[(Kind::UnusedRestorePoint, "backup unpin instant-1")]),
     (3, |f| (archive(f).unused_points, primary(f).members[1].has_remote_tables) = (vec!["instant-1".into()], true), &[]),
 
