@@ -280,7 +280,7 @@ impl Newcomer {
         let (repository, dir) = (repository(&restored.bucket), restored.root.path().join(format!("node{disk}")));
         let base = plan(&repository, Target::Latest, None).await.unwrap().base;
         let manifest = fetch_manifest(&repository.access().await.unwrap(), &base).await.unwrap();
-        std::fs::create_dir_all(dir.join("tables")).unwrap();
+        Env::real().fs.create_dir_all(&dir.join("tables")).unwrap();
         let tables = manifest_tables(&manifest).unwrap().tables;
         Self { base: OfferedBase::new(repository, CLUSTER, base.id.0, disk), dir, tables }
     }
