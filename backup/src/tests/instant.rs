@@ -366,6 +366,26 @@ async fn the_list_of_tables_does_not_return_after_its_restore_point_is_gone() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_sync_of_the_list_of_tables_ends_the_process() {
+    let restored = Restored::new().await;
+    let (node, fs, dir) = (Newcomer::of(&restored, 2).await, SimFs::new(1), Path::new("/data"));
+    fs.prepare_dir(&dir.join("tables")).unwrap();
+    let (fatal, mut ends) = tokio::sync::mpsc::channel(1);
+    let env =
+        Env { fs: fs.clone(), fatal: Arc::new(move |why| fatal.try_send(why.to_owned()).unwrap()), ..Env::real() };
+    fs.fail_next_sync();
+    node.base.link(&env, dir, &[]).await.unwrap_err();
+    assert!(ends.try_recv().unwrap().contains("cannot sync"));
+
+    // The same when the list is removed.
+    let remote = node.base.link(&env, dir, &[]).await.unwrap();
+    fs.fail_next_sync();
+    let _fetching = remote.fetch();
+    assert!(ends.recv().await.unwrap().contains("cannot sync"));
+    assert_eq!(repository(&restored.bucket).node_points().await.unwrap().len(), 2);
+}
+
 #[tokio::test]
 async fn a_missing_table_fails_the_restore() {
     let restored = Restored::new().await;

@@ -1,5 +1,6 @@
 //! Fetches whole tables in the background.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,12 +8,11 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use mainstay_engine::fs::OpenMode;
-use mainstay_engine::store::final_if_sync;
 use mainstay_tasks::{blocking, spawn_blocking};
 
 use super::list::{NAME, RemoteList};
 use super::table::RemoteTable;
-use super::{NodePoint, RemoteTables, UNFINISHED};
+use super::{NodePoint, RemoteTables, UNFINISHED, final_if_not_synced};
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::in_flight::TABLES_MAX;
@@ -45,7 +45,7 @@ impl RemoteTables {
         Fetching(self.inner.requests.spawn(async move {
             tokio::select! {
                 () = this.fetch_tables() => {}
-                () = this.probe() => {}
+                never = this.probe() => match never {},
             }
             match this.finish().await {
                 Ok(point) => {
@@ -61,7 +61,7 @@ impl RemoteTables {
     }
 
     /// Reads a byte whenever fetching makes no progress. A download needs a minute to tell a silent repository from a slow one.
-    async fn probe(&self) {
+    async fn probe(&self) -> Infallible {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let object = self.inner.tables.lock().values().next().map(|table| table.object());
@@ -153,14 +153,7 @@ impl RemoteTables {
                 // If this fails, the next start removes the file.
                 let _ = this.fs().remove_file(&temporary);
             }
-            match installed {
-                // The process has a store open on this disk [I3].
-                Err(Error::NotSynced { source, .. }) => {
-                    let failed = mainstay_engine::Error::failed_sync(&temporary, source);
-                    Err(final_if_sync(&this.inner.env, failed).into())
-                }
-                other => other.map(drop),
-            }
+            installed.map(drop).map_err(|e| final_if_not_synced(&this.inner.env, &temporary, e))
         })
         .await
     }
@@ -185,7 +178,8 @@ impl RemoteTables {
         blocking(move || {
             let (fs, dir) = (this.fs(), &this.inner.dir);
             let Some(list) = RemoteList::read(fs, dir)? else { return Ok(None) };
-            let (path, sync) = (dir.join(NAME), || fs.sync_dir(dir).map_err(Error::not_synced(dir)));
+            let failed = |e| final_if_not_synced(&this.inner.env, dir, Error::not_synced(dir)(e));
+            let (path, sync) = (dir.join(NAME), || fs.sync_dir(dir).map_err(failed));
             sync()?;
             fs.remove_file(&path).map_err(Error::io("remove", &path))?;
             sync().map(|()| Some(list.restore_point))

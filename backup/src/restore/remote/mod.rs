@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
+use mainstay_engine::store::final_if_sync;
 use parking_lot::Mutex;
 
 use crate::catalog::base::table_path;
@@ -190,6 +191,12 @@ impl RemoteTables {
     fn fs(&self) -> &dyn Fs {
         &*self.inner.env.fs
     }
+}
+
+/// Ends the process if `error` is a failed sync of `path`, because a node runs on that disk \[I3\].
+fn final_if_not_synced(env: &Env, path: &Path, error: Error) -> Error {
+    let Error::NotSynced { source, .. } = error else { return error };
+    final_if_sync(env, mainstay_engine::Error::failed_sync(path, source)).into()
 }
 
 impl Fs for RemoteTables {

@@ -11,10 +11,10 @@ use mainstay_engine::table::TableFile;
 use mainstay_engine::{ClusterId, Env};
 use ulid::Ulid;
 
-use super::RemoteTables;
 use super::create::{read_ends, write_list};
 use super::list::Entry;
 use super::point::{NodePoint, point_name};
+use super::{RemoteTables, final_if_not_synced};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::documents::{BaseDoc, TableRef};
@@ -78,7 +78,8 @@ impl OfferedBase {
         // Neither cancels the other, so that the pin is released.
         let (kept, entries) = tokio::join!(self.step(self.create_point()), self.ends(&tables));
         let NodePoint { repository, name } = &self.point;
-        write_list(repository, env, dir, kept.and(entries)?, name).await.map_err(|e| e.to_string())
+        let written = write_list(repository, env, dir, kept.and(entries)?, name).await;
+        written.map_err(|e| final_if_not_synced(env, &dir.join("tables"), e).to_string())
     }
 
     async fn create_point(&self) -> Result<()> {
