@@ -49,7 +49,8 @@ impl Driver {
         if cluster != ClusterId(0) && cluster != own {
             return Err(format!("this node belongs to cluster {own}, not to {cluster}"));
         }
-        // It would read them in the repository, where the other node may just have failed. Only an empty node cannot wait.
+        // This node would read its missing tables in the repository, where the receiver may just have failed to get them. A receiver
+        // with data can wait. An empty one cannot, because the first commit may need it.
         if cluster != ClusterId(0) && self.table_state() != TableState::Local {
             return Err(format!("node {} has not fetched all of its own tables yet", self.me()));
         }
