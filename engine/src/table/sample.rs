@@ -1,12 +1,63 @@
 //! Samples the keys and entries of a table, to find out how its data is distributed.
 
+use std::ops::Range;
+
 use crate::error::Result;
 
-use super::EntryRef;
 use super::cache::Caching;
+use super::format::BlockHandle;
+use super::index::Index;
+use super::meta_cache::MetaBlockRef;
 use super::reader::Table;
+use super::{Bounds, EntryRef};
+
+/// The data blocks of a table, by their numbers.
+pub(crate) struct DataBlocks<'a> {
+    table: &'a Table,
+    index: MetaBlockRef<'a, Index>,
+}
+
+impl DataBlocks<'_> {
+    /// Returns the blocks that can have keys within the bounds. Only the first and the last of them can have other keys.
+    pub(crate) fn within(&self, bounds: &Bounds) -> Range<usize> {
+        let last = if bounds.high.is_empty() { self.index.len() } else { self.index.find(&bounds.high) };
+        self.index.find(&bounds.low)..last + 1
+    }
+
+    /// Returns the size of these blocks in the file. Those beyond the last one have none.
+    pub(crate) fn bytes(&self, blocks: Range<usize>) -> u64 {
+        let offset = |block| self.index.place(block).map_or(self.table.data_bytes(), |place| place.offset);
+        offset(blocks.end).saturating_sub(offset(blocks.start))
+    }
+
+    /// Returns the block that contains the middle byte of these blocks.
+    pub(crate) fn middle(&self, blocks: Range<usize>) -> usize {
+        let half = self.bytes(blocks.clone()) / 2;
+        let (mut low, mut high) = (blocks.start, blocks.end);
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            *if self.bytes(blocks.start..middle) <= half { &mut low } else { &mut high } = middle;
+        }
+        low
+    }
+
+    /// Reads a block past the cache, and calls `visit` with its entries in ascending order.
+    pub(crate) fn read(&self, block: usize, visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
+        self.index.place(block).map_or(Ok(()), |place| self.table.visit_block(place, visit))
+    }
+}
 
 impl Table {
+    /// Returns the size of all data blocks in the file.
+    pub(crate) const fn data_bytes(&self) -> u64 {
+        self.properties.ranges.offset
+    }
+
+    /// Loads the index.
+    pub(crate) fn data_blocks(&self) -> Result<DataBlocks<'_>> {
+        Ok(DataBlocks { table: self, index: self.index()? })
+    }
+
     /// Returns up to `count` keys in ascending order, each with the approximate bytes of data between the previous key
     /// and it. The keys separate blocks and need not exist in the table.
     ///
@@ -27,15 +78,18 @@ impl Table {
     pub(crate) fn sample_entries(&self, count: usize, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
         let index = self.index_for(Caching::Bypass)?;
         let count = count.min(index.len());
-        for place in (0..count).filter_map(|n| index.place(n * index.len() / count)) {
-            let block = self.read_block(place)?;
-            let mut key = block.prefix().to_vec();
-            for slot in 0..block.len() {
-                let entry = block.entry(slot).map_err(|m| self.damaged(place.offset, m))?;
-                key.truncate(block.prefix().len());
-                entry.put_tail(&mut key);
-                visit(EntryRef { key: &key, lsn: entry.lsn, value: entry.value.as_ref().map(|at| block.value(at)) })?;
-            }
+        let mut places = (0..count).filter_map(|n| index.place(n * index.len() / count));
+        places.try_for_each(|place| self.visit_block(place, &mut visit))
+    }
+
+    fn visit_block(&self, place: BlockHandle, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
+        let block = self.read_block(place)?;
+        let mut key = block.prefix().to_vec();
+        for slot in 0..block.len() {
+            let entry = block.entry(slot).map_err(|m| self.damaged(place.offset, m))?;
+            key.truncate(block.prefix().len());
+            entry.put_tail(&mut key);
+            visit(EntryRef { key: &key, lsn: entry.lsn, value: entry.value.as_ref().map(|at| block.value(at)) })?;
         }
         Ok(())
     }

@@ -57,6 +57,7 @@ mod stats;
 mod stop;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod version;
 mod view;
 mod waste;
@@ -78,6 +79,7 @@ pub(crate) use repair::repair_closed;
 pub use scan::{Scan, ScanEntry};
 pub(crate) use scrub::TableScrub;
 pub use stats::{DroppedStats, HeldStats, LevelStats, TreeStats};
+pub use usage::{ChildUsage, Usage, UsageQuery, child_name};
 pub use view::{Entry, Found, View};
 
 use compaction::{CompactionState, Sweeper};

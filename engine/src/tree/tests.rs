@@ -29,6 +29,7 @@ mod parts;
 mod positions;
 mod reads;
 mod repair;
+mod usage;
 
 pub(super) fn env(seed: u64) -> Env {
     Env { rng: Arc::new(SeededRng::new(seed)), fatal: Arc::new(|why| panic!("fatal: {why}")), ..Env::real() }
@@ -270,10 +271,11 @@ fn model_run(seed: u64) {
         check_view(&tree.view_at(Lsn(lsn)).unwrap(), &model, &rng, &what);
     }
     assert_eq!(tree.applied(), head.0, "{what}");
-    views.push(tree.view());
-    views.iter().for_each(|v| check_view(v, &model, &rng, &what));
-    views.iter().for_each(|v| changes::check(v, &model, &what));
-    drop(views);
+    for view in views.into_iter().chain([tree.view()]) {
+        check_view(&view, &model, &rng, &what);
+        changes::check(&view, &model, &what);
+        usage::check(&view, &model, &what);
+    }
     while tree.merging().0 {
         tree.compact(false, 1 << 20).unwrap();
     }

@@ -332,7 +332,7 @@ impl Version {
     }
 }
 
-fn overlaps(table: &Table, bounds: &Bounds) -> bool {
+pub(super) fn overlaps(table: &Table, bounds: &Bounds) -> bool {
     let p = table.properties();
     p.entries > 0 && bounds.low <= p.max_key && below_end(&p.min_key, &bounds.high)
 }

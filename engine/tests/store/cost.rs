@@ -12,7 +12,7 @@ use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::sim::{OpClass, SimFs};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::table::{Overrun, ReadBudget};
-use mainstay_engine::tree::{Tree, View};
+use mainstay_engine::tree::{Tree, UsageQuery, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Env, Lsn, Options, Position};
 
@@ -448,4 +448,48 @@ fn a_budget_counts_the_entries_that_a_scan_cannot_see() {
         ReadBudget::with_disk(1_000).run(|| bench.tree.view().scan(Keyspace::USER, b"", b"", false).count()),
         Ok(1)
     );
+}
+
+/// A rewritten key has a few versions in each of many tables, and a deleted prefix has no live key.
+#[test]
+fn the_largest_children_are_found_among_many_small_ones_with_bounded_reads() {
+    let reads = [10, 100].map(|megabytes| {
+        let mut bench = Bench::with_cold_data(1, FOREVER, megabytes);
+        for n in 0..400 {
+            bench.put("500000.hot", 8_000);
+            bench.put(&format!("700000.gone/{n}"), 4_000);
+            bench.put(&format!("{:06}", bench.rng.below(COLD_END)), 8_000);
+        }
+        bench.delete_range("700000.gone/", "700000.gone0");
+        let before = bench.fs.class_count(OpClass::Read);
+        let usage = bench.tree.view().usage(UsageQuery::new(b"", b"/", 5), &|| false).unwrap();
+        let is_near = |found: u64, known: u64| found.abs_diff(known) < known / 20;
+        let [hot, gone, ..] = &usage.children[..] else { panic!("{usage:?}") };
+        assert!(hot.name == b"500000.hot" && is_near(hot.stored_bytes, 3_200_000), "{usage:?}");
+        assert!(gone.name == b"700000.gone/" && is_near(gone.stored_bytes, 1_600_000), "{usage:?}");
+        assert_eq!([hot, gone].map(|child| (child.live_keys, child.is_counted)), [(1, true), (0, true)]);
+        assert!(is_near(usage.stored_bytes, megabytes * 1_000_000 + 8_000_000) && !usage.is_complete, "{usage:?}");
+        bench.fs.class_count(OpClass::Read) - before
+    });
+    assert!(reads[1] < reads[0] * 2 && reads[1] < 5_000, "{reads:?}");
+}
+
+#[test]
+fn a_few_large_prefixes_are_listed_completely_and_counted_up_to_a_bound() {
+    let mut bench = Bench::new(1, FOREVER, MEMTABLE_BYTES);
+    for n in 0..600 {
+        bench.write(|batch| {
+            (0..1_000).for_each(|m| _ = batch.put(format!("user/{n:03}{m:03}").as_bytes(), b"").unwrap())
+        });
+    }
+    ["order/1", "order/2", "zebra"].iter().for_each(|key| bench.put(key, 80));
+    bench.tree.flush_all().unwrap();
+    let usage = bench.tree.view().usage(UsageQuery::new(b"", b"/", 2), &|| false).unwrap();
+    let [user, order] = &usage.children[..] else { panic!("{usage:?}") };
+    assert!(usage.is_complete && usage.unlisted == 1, "{usage:?}");
+    assert!(!user.is_counted && (300_000..600_000).contains(&user.live_keys), "{usage:?}");
+    assert_eq!((&order.name[..], order.live_keys, order.live_bytes, order.is_counted), (&b"order/"[..], 2, 174, true));
+    let users = bench.tree.view().usage(UsageQuery::new(b"user/", b"/", 3), &|| false).unwrap();
+    assert!(users.children.len() == 3 && !users.is_complete, "{users:?}");
+    assert!(users.stored_bytes.abs_diff(user.stored_bytes) < user.stored_bytes / 1000, "{users:?}");
 }
