@@ -116,6 +116,8 @@ pub use history::History;
 pub use lease::Lease;
 pub use lock::Lock;
 pub use mainstay_proto::typed::{ErrorKind, Level, Mode, Part, Role, UserRole};
+pub use mainstay_proto::v1::{BusyCaller, BusyKey, Rates, SlowRequest, TrafficResponse};
+pub use mainstay_proto::v1::{ChildUsage, LogReader, UsageRequest, UsageResponse};
 pub use mainstay_proto::v1::{
     Conflict, Invitation, JoinLinkResponse, LinkStatus, ListConflictsResponse, ListLinksResponse, TakeConflictResponse,
 };

@@ -153,6 +153,10 @@ impl Kv for FakeApi {
         Err(Status::unimplemented("history"))
     }
 
+    async fn usage(&self, _: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
+        Err(Status::unimplemented("usage"))
+    }
+
     async fn grant_lease(&self, r: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::Lease>, Status> {
         let mut leases = self.0.leases.lock().unwrap();
         let id = leases.last().copied().unwrap_or_default() + 1;
@@ -303,6 +307,10 @@ impl Admin for FakeApi {
     }
 
     async fn diagnose(&self, _: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn traffic(&self, _: Request<v1::TrafficRequest>) -> Result<Response<v1::TrafficResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 

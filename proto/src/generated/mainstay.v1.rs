@@ -388,6 +388,72 @@ pub struct KeyChange {
     pub last_key: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Keys are grouped by what they have up to the first separator after the prefix. If it is empty, each key stands alone.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub separator: ::prost::bytes::Bytes,
+    /// Maximum number of children. 0 means the default of 20, and 1000 is the maximum.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    #[prost(enumeration = "Consistency", tag = "4")]
+    pub consistency: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageResponse {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The largest first, by their stored bytes.
+    #[prost(message, repeated, tag = "2")]
+    pub children: ::prost::alloc::vec::Vec<ChildUsage>,
+    /// The stored bytes of all keys with the prefix.
+    #[prost(uint64, tag = "3")]
+    pub stored_bytes: u64,
+    /// The number of children that were found, but are not listed.
+    #[prost(uint64, tag = "4")]
+    pub unlisted: u64,
+    /// Whether all children were found. If not, they come from samples, which prefer the large ones.
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
+    /// Size of the node's write-ahead log, for all keys.
+    #[prost(uint64, tag = "6")]
+    pub log_bytes: u64,
+    /// Those who retain more than the newest segment of the log, the largest first. What they retain overlaps.
+    #[prost(message, repeated, tag = "7")]
+    pub log_readers: ::prost::alloc::vec::Vec<LogReader>,
+}
+/// A prefix that ends with the separator, or a single key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChildUsage {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_prefix: bool,
+    /// The estimated size of all versions and deletes in memtables, tables and history tables. Tables are compressed.
+    #[prost(uint64, tag = "3")]
+    pub stored_bytes: u64,
+    /// The keys that exist, and their size with their values.
+    #[prost(uint64, tag = "4")]
+    pub live_keys: u64,
+    #[prost(uint64, tag = "5")]
+    pub live_bytes: u64,
+    /// Whether all live keys were counted. If not, the two numbers are lower bounds.
+    #[prost(bool, tag = "6")]
+    pub counted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogReader {
+    /// "memtables", "archive", "replica", "transfer", "watches", "link" or "start". Later releases may have others.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Who that is, for people.
+    #[prost(string, tag = "2")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
     /// First LSN, or 0 to start with the next change.
     #[prost(uint64, tag = "1")]
@@ -728,6 +794,26 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "History"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the prefixes and keys on the next level of a prefix that take the most space on the node that answers. The caller must
+        /// be allowed to scan the prefix. Releases up to 0.7.0 do not know this call.
+        pub async fn usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Usage");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "Usage"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Creates a lease. Keys that are written with it exist only as long as the lease.
         pub async fn grant_lease(
             &mut self,
@@ -883,6 +969,12 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::HistoryRequest>,
         ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
+        /// Returns the prefixes and keys on the next level of a prefix that take the most space on the node that answers. The caller must
+        /// be allowed to scan the prefix. Releases up to 0.7.0 do not know this call.
+        async fn usage(
+            &self,
+            request: tonic::Request<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
         /// Creates a lease. Keys that are written with it exist only as long as the lease.
         async fn grant_lease(
             &self,
@@ -1240,6 +1332,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Kv/Usage" => {
+                    #[allow(non_camel_case_types)]
+                    struct UsageSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::UsageRequest>
+                    for UsageSvc<T> {
+                        type Response = super::UsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UsageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3804,6 +3939,92 @@ pub struct DiagnoseResponse {
     pub objectives: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrafficRequest {
+    /// Prefixes end with this. If it is empty, keys are not grouped.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub separator: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficResponse {
+    /// Estimates for the last ten seconds, from samples.
+    #[prost(message, repeated, tag = "1")]
+    pub busiest: ::prost::alloc::vec::Vec<BusyKey>,
+    #[prost(message, repeated, tag = "2")]
+    pub slow_requests: ::prost::alloc::vec::Vec<SlowRequest>,
+}
+/// A key, or a prefix. A prefix stands for its scans, and for those of its keys that have no entry of their own.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BusyKey {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_prefix: bool,
+    #[prost(message, optional, tag = "3")]
+    pub rates: ::core::option::Option<Rates>,
+    /// Those with the largest share first.
+    #[prost(message, repeated, tag = "4")]
+    pub callers: ::prost::alloc::vec::Vec<BusyCaller>,
+}
+/// Per second. Each key of a request counts, and a scan counts as one read. Bytes are those of keys and values.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Rates {
+    #[prost(double, tag = "1")]
+    pub reads: f64,
+    #[prost(double, tag = "2")]
+    pub writes: f64,
+    #[prost(double, tag = "3")]
+    pub bytes: f64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BusyCaller {
+    /// The name of the user or of the certificate. Empty if the caller has none.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// IP address and port. If the caller has several connections from that address, this is the port of one of them.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub rates: ::core::option::Option<Rates>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowRequest {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// When it ended, in microseconds since the Unix epoch, and how long ago that was.
+    #[prost(uint64, tag = "2")]
+    pub time_us: u64,
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
+    /// As in BusyCaller.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub address: ::prost::alloc::string::String,
+    /// "get", "write", "scan" or "history". Later releases may have others.
+    #[prost(string, tag = "6")]
+    pub operation: ::prost::alloc::string::String,
+    /// The first key of the request, or the start of its range. At most 256 bytes are kept of this and of `end`.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub key: ::prost::bytes::Bytes,
+    /// The end of the range, which it does not include. Empty means the end of the keyspace. Absent for a single key.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub end: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The number of further keys and ranges in the request.
+    #[prost(uint64, tag = "9")]
+    pub more_keys: u64,
+    /// For a scan, without the time in which it waited for its reader.
+    #[prost(uint64, tag = "10")]
+    pub duration_us: u64,
+    /// The entries that it has read and not returned, such as deletes and old versions, and those that it has returned.
+    #[prost(uint64, tag = "11")]
+    pub skipped: u64,
+    #[prost(uint64, tag = "12")]
+    pub returned: u64,
+    /// The code of its failure, "CANCELED" if the client has not waited for the response, or empty.
+    #[prost(string, tag = "13")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordDrillRequest {
     /// URL of the restored repository, without credentials.
     #[prost(string, tag = "1")]
@@ -4300,6 +4521,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mainstay.v1.Admin", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
+        /// to read all keys. Releases up to 0.7.0 do not know this call.
+        pub async fn traffic(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrafficRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrafficResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/Traffic",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "Traffic"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Tells a node the result of a drill of the backups, which it reports as an event.
         pub async fn record_drill(
             &mut self,
@@ -4476,6 +4722,12 @@ pub mod admin_server {
             tonic::Response<super::DiagnoseResponse>,
             tonic::Status,
         >;
+        /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
+        /// to read all keys. Releases up to 0.7.0 do not know this call.
+        async fn traffic(
+            &self,
+            request: tonic::Request<super::TrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::TrafficResponse>, tonic::Status>;
         /// Tells a node the result of a drill of the backups, which it reports as an event.
         async fn record_drill(
             &self,
@@ -5214,6 +5466,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnoseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/Traffic" => {
+                    #[allow(non_camel_case_types)]
+                    struct TrafficSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::TrafficRequest>
+                    for TrafficSvc<T> {
+                        type Response = super::TrafficResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TrafficRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::traffic(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TrafficSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

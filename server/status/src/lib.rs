@@ -4,6 +4,7 @@
 //! the only place that decides whether all is well. The other files show facts and findings. No sentence promises more than the
 //! facts prove \[I13\].
 //!
+//! [`traffic`] and [`usage`] have what the commands and the console share about keys.
 //! [`incident`] and [`period`] judge the past, from [`events`]. [`mod@format`] has the notation of times, sizes and text that the node,
 //! the drill and the commands share.
 
@@ -24,6 +25,8 @@ pub mod period;
 pub mod recovery;
 mod sentences;
 pub mod spares;
+pub mod traffic;
+pub mod usage;
 mod zones;
 
 use mainstay_client::Client;

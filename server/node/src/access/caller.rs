@@ -10,6 +10,7 @@ use super::audit::Entry;
 use super::meter::{Tally, Who};
 use super::{Action, Gate, Keys, Login, Permissions, Role};
 use crate::net::{Certificate, Connection, Kind};
+use crate::service::traffic::Origin;
 use crate::service::{Class, Code, Failure};
 
 /// How a caller has identified itself.
@@ -228,6 +229,17 @@ impl Caller {
         let who = who.or_else(|| self.name().map(|name| format!("administrator {}", name.trim_start_matches(':'))));
         let from = self.remote.map(|addr| format!(" at {}", addr.ip().to_canonical())).unwrap_or_default();
         who.unwrap_or_else(|| "a client".to_owned()) + &from
+    }
+
+    /// Names the caller for the busiest keys and the slow requests, as the metrics do, and with its address.
+    #[must_use]
+    pub fn origin(&self) -> Origin {
+        let user = match (self.notes.user.get(), &self.identity) {
+            (Some((user, _)), _) => user.label(),
+            (None, Identity::Certificate(c)) => Who::Admin(c.name.clone()).label(),
+            _ => String::new(),
+        };
+        Origin { user, address: self.remote }
     }
 
     fn entry(&self, result: &str) -> Entry {

@@ -35,7 +35,7 @@ pub(super) enum Who {
 
 impl Who {
     /// Returns the name for metrics. Names of users contain neither colons nor brackets.
-    fn label(&self) -> String {
+    pub(super) fn label(&self) -> String {
         match self {
             Self::User(name) => name.clone(),
             Self::Admin(name) => {

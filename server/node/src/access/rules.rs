@@ -86,6 +86,11 @@ pub enum Keys<'a> {
     Lease(u64),
 }
 
+impl Keys<'_> {
+    /// All keys.
+    pub const ALL: Self = Self::Prefix(&[]);
+}
+
 /// The permissions of a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {

@@ -10,18 +10,20 @@ mod trend;
 
 use std::sync::{Arc, OnceLock};
 
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::{Extension, Router};
 use mainstay_proto::v1;
 use mainstay_status::format::json::json_line;
 use serde::Serialize;
 
+use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
+use crate::protocols::http::field;
 use crate::protocols::http::query::Query;
 use crate::protocols::http::same_site::only_console;
 use crate::service::{Class, Code, Failure};
@@ -84,6 +86,7 @@ pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
         .route("/v1/cluster", get(cluster))
         .route("/v1/trend", get(last_hour).with_state(trend))
         .route("/v1/events", get(events))
+        .route("/v1/traffic", get(traffic))
         .route("/v1/backups", get(backups).post(create_backup))
         .route("/v1/switchover", post(switch_over))
         .layer(from_fn(only_console))
@@ -137,6 +140,18 @@ async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Respons
         }
     }
     Ok(json(&Events { events: merge(all), missing }))
+}
+
+/// Returns the busiest keys and the slow requests of all nodes. They contain keys, so no other request may share the result.
+async fn traffic(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    caller.authorize(Action::Read, [Keys::ALL])?;
+    let separator = Query::new(&uri, &["separator"])?.bytes("separator").unwrap_or(b"/").to_vec();
+    let (traffic, missing) = cluster.traffic(separator.into()).await?;
+    Ok(json(&mainstay_status::traffic::json(&traffic, &missing, field)))
 }
 
 async fn backups(State(cluster): State<Arc<Cluster>>) -> Result<Response, Failure> {

@@ -23,8 +23,9 @@ use crate::access::{Action, Caller, Gate, Login, unauthenticated};
 use crate::net::Connection;
 use crate::service::{Code, Failure};
 
-/// The HTTP paths that an entry can contain. What follows the last one is a key.
-const PATHS: [&str; 10] = [
+/// The HTTP paths that an entry can contain. What follows the first one is a key.
+const PATHS: [&str; 12] = [
+    "/v1/kv/",
     "/metrics",
     "/v1/cluster",
     "/v1/trend",
@@ -33,8 +34,9 @@ const PATHS: [&str; 10] = [
     "/v1/switchover",
     "/v1/scan",
     "/v1/history",
+    "/v1/usage",
+    "/v1/traffic",
     "/v1/batch",
-    "/v1/kv/",
 ];
 
 /// The paths of all gRPC calls.
@@ -89,7 +91,8 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         // The handler accepts only nodes, and then checks the request in it like any other.
         super::forward::PATH => Action::Observe,
         // The handlers also check the keys.
-        "/v1/scan" | "/v1/history" => Action::Read,
+        "/v1/scan" | "/v1/history" | "/v1/usage" | "/v1/traffic" => Action::Read,
+        "/mainstay.v1.Kv/Usage" | "/mainstay.v1.Admin/Traffic" => Action::Read,
         "/v1/batch" => Action::Write,
         _ if path.starts_with("/v1/kv/") => {
             if reads {

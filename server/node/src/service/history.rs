@@ -9,6 +9,7 @@ use mainstay_engine::{CommitTs, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::drop_history::dropped_before;
+use super::traffic::{Kind, Origin, Target, Trace};
 use super::{Failure, ReadAt, Service};
 
 /// Default and maximum number of changes in a response.
@@ -65,14 +66,28 @@ impl Service {
     ///
     /// # Errors
     /// This node is not the primary, or reading the data failed.
-    pub async fn history(&self, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Failure> {
-        let (view, _) = self.view(ReadAt::default()).await?;
-        self.answers.until_few().await;
-        block_in_place(|| self.large_reads.run(|| read(&view, start, end, selection))).map_err(|e| self.read_failed(e))
+    pub async fn history(
+        &self,
+        origin: Origin,
+        start: &[u8],
+        end: &[u8],
+        selection: Selection,
+    ) -> Result<History, Failure> {
+        let trace = self.trace(Kind::History, origin, [Target::Range(start, end)].into_iter().collect());
+        let _timer = trace.timer();
+        let result = async {
+            let (view, _) = self.view(ReadAt::default()).await?;
+            self.answers.until_few().await;
+            let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, selection, &trace)));
+            found.map_err(|e| self.read_failed(e))
+        };
+        let result = result.await;
+        trace.end(result.as_ref().err().map(|f| f.code));
+        result
     }
 }
 
-fn read(view: &View, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Error> {
+fn read(view: &View, start: &[u8], end: &[u8], selection: Selection, trace: &Trace) -> Result<History, Error> {
     let Selection { since, limit, groups_deletes } = selection;
     let limit = if limit == 0 { LIMIT } else { usize::try_from(limit).unwrap_or(LIMIT_MAX).min(LIMIT_MAX) };
     // The key of a group is `None`.
@@ -83,6 +98,7 @@ fn read(view: &View, start: &[u8], end: &[u8], selection: Selection) -> Result<H
     let dropped = dropped_before(view)?;
     let mut all = view.changes(Keyspace::USER, start, end);
     while let Some(change) = all.next().transpose()? {
+        trace.examined(1);
         // The further changes of this key are older still.
         if change.lsn <= dropped || left_out.as_ref().is_some_and(|(lsn, _)| change.lsn <= *lsn) {
             all.skip_key();
@@ -116,6 +132,7 @@ fn read(view: &View, start: &[u8], end: &[u8], selection: Selection) -> Result<H
     let recent = changes.iter().take_while(|c| since == CommitTs(0) || c.ts.is_some_and(|ts| ts >= since)).count();
     let more = left_out.is_some() && recent == changes.len();
     changes.truncate(recent);
+    trace.returned_page(recent, changes.iter().map(|c| c.key.len() + c.value.as_ref().map_or(0, Vec::len)).sum());
     let (floor, ts) = view.history_floor();
     let complete_since = (floor > Lsn::ZERO).then_some(ts);
     Ok(History { changes, complete_since, more })

@@ -15,6 +15,8 @@ mod state;
 pub mod system_keys;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod traffic;
+mod usage;
 pub mod watch;
 mod write;
 
@@ -102,6 +104,7 @@ pub struct Parts {
     /// Set on a standby that has never had all archived writes.
     refuses_stale_reads: Arc<AtomicBool>,
     metrics: Metrics,
+    traffic: traffic::Traffic,
     events: Events,
 }
 
@@ -132,6 +135,7 @@ impl Service {
             stamps: Arc::default(),
             refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
+            traffic: traffic::Traffic::default(),
             events,
         }))
     }
@@ -178,7 +182,7 @@ impl Service {
         &self.streams
     }
 
-    /// Counts and times a request.
+    /// Counts and times a request that has no [`traffic::Trace`].
     ///
     /// # Errors
     /// Those of the request.

@@ -127,12 +127,12 @@ impl<'a> Collector<'a> {
         self.bytes >= self.part_bytes && self.kvs.len() < self.limit
     }
 
-    /// Adds all keys of the range from a view.
+    /// Adds all keys of the range from a view. Returns the number of entries that it has read.
     ///
     /// # Errors
     /// Those of [`Self::push`], or reading failed.
-    pub fn read(&mut self, service: &Service, view: &View) -> Result<(), Error> {
-        let request = self.request;
+    pub fn read(&mut self, service: &Service, view: &View) -> Result<u64, Error> {
+        let (request, mut passed_over) = (self.request, 0);
         match Span::new(&request.key, &request.range_end) {
             Span::One(key) => {
                 let found = view.get_with(Keyspace::USER, key, |lsn, envelope| self.push(key, lsn, envelope));
@@ -145,10 +145,11 @@ impl<'a> Collector<'a> {
                 while let Some(found) = scan.next_entry().map_err(|e| service.read_failed(e))?
                     && self.push(found.key, found.lsn, found.envelope)?
                 {}
+                passed_over = scan.passed_over();
             }
             Span::Nothing => {}
         }
-        Ok(())
+        Ok(self.count as u64 + passed_over)
     }
 
     /// Returns the memory of the answer so far, in bytes.
@@ -193,6 +194,11 @@ impl<'a> Collector<'a> {
 
 const fn is_within(revision: i64, min: i64, max: i64) -> bool {
     revision >= min && (max == 0 || revision <= max)
+}
+
+/// Returns the size of the keys and values in a response.
+pub(super) fn returned_bytes(response: &RangeResponse) -> usize {
+    response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
 const fn memory(key: &[u8], value: &[u8]) -> usize {

@@ -8,6 +8,7 @@ use mainstay_proto::etcd::KeyValue;
 
 use crate::access::Keys;
 use crate::service::metadata::EtcdField;
+use crate::service::traffic::Target;
 
 /// The keys that the fields `key` and `range_end` of a request select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,15 @@ impl<'a> Span<'a> {
             Self::One(one) => key == one,
             Self::Between(start, end) => start <= key && (end.is_empty() || key < end),
             Self::Nothing => false,
+        }
+    }
+
+    /// Returns the keys for the busiest keys and the slow requests.
+    pub(super) const fn target(self) -> Option<Target<'a>> {
+        match self {
+            Self::One(key) => Some(Target::Key(key)),
+            Self::Between(start, end) => Some(Target::Range(start, end)),
+            Self::Nothing => None,
         }
     }
 

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::Etcd;
 use super::guard::caller;
 use super::large::{Delivery, has_parts};
-use crate::metrics;
+use super::range::traced;
 
 #[tonic::async_trait]
 impl Kv for Etcd {
@@ -22,8 +22,8 @@ impl Kv for Etcd {
         let caller = caller(&request)?;
         let delivery = Delivery::of(request.extensions(), request.metadata().as_ref());
         let request = request.into_inner();
-        let kind = if request.range_end.is_empty() { metrics::Request::Get } else { metrics::Request::Scan };
-        let (response, large) = self.counted(kind, self.answer_range(&caller, request, delivery)).await?.into_inner();
+        let trace = self.trace_range(&caller, &request);
+        let (response, large) = traced(&trace, self.answer_range(&caller, request, delivery, &trace)).await?;
         let mut response = Response::new(response);
         if let Some(large) = large {
             response.extensions_mut().insert(large);
@@ -38,14 +38,15 @@ impl Kv for Etcd {
         if !has_parts(&request) {
             return Err(Status::unimplemented("mainstay: RangeStream returns keys only in ascending order"));
         }
-        let parts = self.counted(metrics::Request::Scan, self.stream_range(&caller, request, delivery)).await?;
+        let trace = self.trace_range(&caller, &request);
+        let parts = traced(&trace, self.stream_range(&caller, request, delivery, &trace)).await?;
         let message = |part| RangeStreamResponse { range_response: Some(part) };
-        Ok(parts.map(|parts| parts.into_stream().map_ok(message).boxed()))
+        Ok(Response::new(parts.into_stream().map_ok(message).boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let caller = caller(&request)?;
-        self.counted(metrics::Request::Write, self.put_key(&caller, request.into_inner())).await
+        self.counted(self.put_key(&caller, request.into_inner())).await
     }
 
     async fn delete_range(
@@ -53,16 +54,16 @@ impl Kv for Etcd {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let caller = caller(&request)?;
-        self.counted(metrics::Request::Write, self.delete_keys(&caller, request.into_inner())).await
+        self.counted(self.delete_keys(&caller, request.into_inner())).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let caller = caller(&request)?;
-        self.counted(metrics::Request::Write, self.execute(&caller, request.into_inner())).await
+        self.counted(self.execute(&caller, request.into_inner())).await
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
         let caller = caller(&request)?;
-        self.counted(metrics::Request::Write, self.compact_to(&caller, request.get_ref().revision)).await
+        self.counted(self.compact_to(&caller, request.get_ref().revision)).await
     }
 }

@@ -4,6 +4,7 @@
 //! twice from the same view: once for the length, and once to send it. Protobuf merges encoded parts that follow each other.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 
 use super::Etcd;
-use super::collect::Collector;
+use super::collect::{Collector, returned_bytes};
 use super::error::Error;
 use super::frames::prefix;
 use super::range::Read;
@@ -79,32 +80,42 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Reads the next part. Only the last one has a header.
-    async fn next(&mut self) -> Result<RangeResponse, Error> {
+    /// Reads the next part. Only the last one has a header. Also returns the number of entries that it has read.
+    async fn next(&mut self) -> Result<(RangeResponse, u64), Error> {
         let rest = self.rest.clone();
         let read = move |etcd: &Etcd| {
             let mut collector = Collector::new(&rest.request, usize::MAX);
             (collector.part_bytes, collector.known_count) = (PART_BYTES, rest.known_count);
-            collector.read(etcd.service(), &rest.view)?;
+            let examined = collector.read(etcd.service(), &rest.view)?;
             let is_last = !collector.is_only_a_part() || rest.request.range_end.is_empty();
             if !is_last {
                 collector.known_count = 0;
             }
-            Ok((etcd.finish(collector), is_last))
+            Ok((etcd.finish(collector), is_last, examined))
         };
-        let (part, is_last) = self.etcd.in_turn(&self.etcd.ranges.medium, read).await?;
+        let (part, is_last, examined) = self.etcd.in_turn(&self.etcd.ranges.medium, read).await?;
         self.counted += part.count;
-        let Read { request, view, known_count } = &mut self.rest;
+        let Read { request, view, known_count, .. } = &mut self.rest;
         let Some(last) = part.kvs.last().filter(|_| !is_last) else {
             self.etcd.ranges.keep_count(view.lsn(), request, &part);
-            return Ok(RangeResponse { header: self.header, count: self.counted, ..part });
+            return Ok((RangeResponse { header: self.header, count: self.counted, ..part }, examined));
         };
         request.key = [&last.key[..], &[0]].concat().into();
         if request.limit > 0 {
             request.limit -= part.kvs.len() as i64;
         }
         *known_count = known_count.saturating_sub(part.count as usize);
-        Ok(RangeResponse { count: 0, ..part })
+        Ok((RangeResponse { count: 0, ..part }, examined))
+    }
+
+    /// Reads the next part for the client, and counts it.
+    async fn next_to_send(&mut self) -> Result<RangeResponse, Error> {
+        let trace = Arc::clone(&self.rest.trace);
+        let _timer = trace.timer();
+        let (part, examined) = self.next().await.inspect_err(|error| trace.end(Some(error.code())))?;
+        trace.examined(examined);
+        trace.returned_page(part.kvs.len(), returned_bytes(&part));
+        Ok(part)
     }
 
     /// Returns the parts. The stream ends with an error if the last one is missing.
@@ -116,7 +127,7 @@ impl Parts {
                 let Ok(Ok(place)) = tokio::time::timeout(PART_TIMEOUT, parts.reserve()).await else {
                     break Status::unavailable("mainstay: the client has stopped reading the range");
                 };
-                match self.next().await {
+                match self.next_to_send().await {
                     Ok(part) if part.header.is_some() => return place.send(Ok(part)),
                     Ok(part) => place.send(Ok(part)),
                     Err(error) => break error.into(),
@@ -131,7 +142,7 @@ impl Parts {
     pub(super) async fn measure(self) -> Result<Option<Large>, Error> {
         let (mut first, mut bytes) = (self.clone(), 0);
         while bytes <= MESSAGE_BYTES_MAX {
-            let part = first.next().await?;
+            let (part, _) = first.next().await?;
             bytes += part.encoded_len();
             if part.header.is_some() && bytes <= MESSAGE_BYTES_MAX {
                 return Ok(Some(Large { parts: self, bytes }));

@@ -53,7 +53,7 @@ use crate::admin::Node;
 use crate::limits::Limit;
 use crate::metrics;
 use crate::net::MESSAGE_BYTES_MAX;
-use crate::service::Service;
+use crate::service::{Code, Service};
 use error::Error;
 pub(crate) use forward::PROTOCOL;
 
@@ -124,26 +124,22 @@ impl Etcd {
         self.header(self.service().applied())
     }
 
-    /// Counts and times a request.
-    async fn counted<T>(
-        &self,
-        request: metrics::Request,
-        work: impl Future<Output = Result<T, Error>>,
-    ) -> Result<Response<T>, Status> {
+    /// Counts and times a write.
+    async fn counted<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let began = Instant::now();
         let result = work.await;
-        match result.as_ref().err() {
-            // The replica counts it.
-            Some(Error::ReadAt(_)) => {}
-            error => {
-                if error == Some(&Error::ResponseTooLarge) {
-                    Limit::ResponseSize.reached();
-                }
-                self.service().metrics().finished(request, began.elapsed(), error.map(Error::code));
-            }
-        }
+        self.service().metrics().finished(metrics::Request::Write, began.elapsed(), failure_of(&result));
         Ok(Response::new(result?))
     }
+}
+
+/// Returns the code of a request's failure, and counts a limit that it has reached.
+fn failure_of<T>(result: &Result<T, Error>) -> Option<Code> {
+    let error = result.as_ref().err()?;
+    if *error == Error::ResponseTooLarge {
+        Limit::ResponseSize.reached();
+    }
+    Some(error.code())
 }
 
 /// Returns everything that the port serves: the gRPC `services` of [`router`], the gateway to them, and the health checks.

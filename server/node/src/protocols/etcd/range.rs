@@ -15,13 +15,14 @@ use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::Etcd;
-use super::collect::{Collector, check};
+use super::collect::{Collector, check, returned_bytes};
 use super::error::Error;
 use super::keys::{Span, revision};
 use super::large::{Delivery, Large, Parts, has_parts};
+use super::{Etcd, failure_of};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
+use crate::service::traffic::{Kind, Trace};
 use crate::service::{Failure, ReadAt};
 
 /// Maximum number of keys that a call reads without a thread of its own.
@@ -96,12 +97,26 @@ fn is_page(r: &RangeRequest) -> bool {
         && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4]
 }
 
+/// Counts and times a read up to its response. Parts that are sent later add their own time.
+pub(super) async fn traced<T>(trace: &Trace, read: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let _timer = trace.timer();
+    let result = read.await;
+    // The replica counts it.
+    let is_left_to_replica = matches!(result, Err(Error::ReadAt(_)));
+    if is_left_to_replica {
+        trace.skip_metrics();
+    }
+    trace.end(failure_of(&result).filter(|_| !is_left_to_replica));
+    result
+}
+
 /// A call that is ready to be read.
 #[derive(Clone)]
 pub(super) struct Read {
     pub(super) request: RangeRequest,
     pub(super) view: View,
     pub(super) known_count: usize,
+    pub(super) trace: Arc<Trace>,
 }
 
 impl Read {
@@ -111,7 +126,7 @@ impl Read {
         collector.known_count = self.known_count;
         // Kubernetes asks for 10,000 objects of any size, and could not start if that failed.
         collector.may_end_early = bytes_max == etcd.ranges.bytes_max;
-        collector.read(etcd.service(), &self.view)?;
+        self.trace.examined(collector.read(etcd.service(), &self.view)?);
         Ok(etcd.finish(collector))
     }
 }
@@ -127,8 +142,20 @@ impl Etcd {
         response
     }
 
+    pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<Trace> {
+        let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
+        let target = Span::new(&request.key, &request.range_end).target();
+        Arc::new(self.service().trace(kind, caller.origin(), target.into_iter().collect()))
+    }
+
     /// Checks a request, and chooses its view. Also returns the newest LSN.
-    async fn prepare(&self, caller: &Caller, request: RangeRequest, delivery: Delivery) -> Result<(Read, Lsn), Error> {
+    async fn prepare(
+        &self,
+        caller: &Caller,
+        request: RangeRequest,
+        delivery: Delivery,
+        trace: &Arc<Trace>,
+    ) -> Result<(Read, Lsn), Error> {
         check(&request)?;
         let span = Span::new(&request.key, &request.range_end);
         caller.authorize(Action::Read, span.keys())?;
@@ -145,7 +172,7 @@ impl Etcd {
             self.service().check_whole_range(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
-        Ok((Read { request, view, known_count }, newest))
+        Ok((Read { request, view, known_count, trace: Arc::clone(trace) }, newest))
     }
 
     fn parts(&self, rest: Read, newest: Lsn, delivery: Delivery) -> Result<Parts, Error> {
@@ -163,14 +190,17 @@ impl Etcd {
         caller: &Caller,
         request: RangeRequest,
         delivery: Delivery,
+        trace: &Arc<Trace>,
     ) -> Result<Parts, Error> {
-        let (read, newest) = self.prepare(caller, request, delivery).await?;
+        let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
         self.parts(read, newest, delivery)
     }
 
-    /// Reads a range into memory.
+    /// Reads a range into memory, as a part of another call.
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
-        Ok(self.answer_range(caller, request, Delivery::Whole).await?.0)
+        let trace = self.trace_range(caller, &request);
+        trace.skip_metrics();
+        Ok(traced(&trace, self.answer_range(caller, request, Delivery::Whole, &trace)).await?.0)
     }
 
     /// Executes `Range`. The response is empty if there is a large one.
@@ -179,8 +209,9 @@ impl Etcd {
         caller: &Caller,
         request: RangeRequest,
         delivery: Delivery,
+        trace: &Arc<Trace>,
     ) -> Result<(RangeResponse, Option<Large>), Error> {
-        let (read, newest) = self.prepare(caller, request, delivery).await?;
+        let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
         let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
         let small = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
         let mut result = match is_long_page {
@@ -204,6 +235,7 @@ impl Etcd {
             result = in_turn(&self.ranges.large, self.ranges.bytes_max).await;
         }
         let response = result?;
+        trace.returned_page(response.kvs.len(), returned_bytes(&response));
         self.ranges.keep_count(read.view.lsn(), &read.request, &response);
         Ok((RangeResponse { header: self.header(newest), ..response }, None))
     }

@@ -35,7 +35,7 @@ pub(super) async fn history(
         return Err(Failure::new(Code::Limit, Class::NeverRetry, format!("limit must be between 1 and {CHANGES_MAX}")));
     }
     caller.authorize(Action::Read, [Keys::Range(start, &end)])?;
-    let found = node.service.history(start, &end, Selection { limit, ..Selection::default() }).await?;
+    let found = node.service.history(caller.origin(), start, &end, Selection { limit, ..Selection::default() }).await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();
     let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];

@@ -20,7 +20,6 @@ use super::query::{Query, decode};
 use super::write::{execute, position, receive};
 use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
-use crate::metrics::Request;
 use crate::net::Connection;
 use crate::service::{Failure, Operation};
 
@@ -49,7 +48,7 @@ pub(super) async fn read(
     let at = Query::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
     caller.authorize(Action::Read, [Keys::Prefix(&key)])?;
-    let (found, lsn, _) = node.service.counted(Request::Get, node.service.get(&[key], at)).await?;
+    let (found, lsn, _) = node.service.get_for(caller.origin(), &[key], at).await?;
     let Some(entry) = found.into_iter().next() else {
         let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");
         return Ok(([(LSN, number(lsn.0))], refused).into_response());

@@ -34,7 +34,7 @@ impl Query {
     }
 
     /// Returns a parameter that can contain any bytes.
-    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
+    pub(crate) fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0.iter().find(|(n, _)| n == name).map(|(_, value)| &value[..])
     }
 

@@ -15,7 +15,6 @@ use super::LSN;
 use super::query::Query;
 use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
-use crate::metrics::Request;
 use crate::net::{Connection, ReplyBudget};
 use crate::service::{Class, Code, Entry, Failure, Range, ReadAt, prefix_end};
 
@@ -45,7 +44,7 @@ pub(super) async fn scan(
     let mut query = Query::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
     caller.authorize(Action::Read, [Keys::Range(&range.start, &range.end)])?;
-    let page = node.service.counted(Request::Scan, page(&node, &range, query.read_at()?)).await?;
+    let page = page(&node, &caller, &range, query.read_at()?).await?;
     let answers = node.service.answers();
     if page.bytes > ReplyBudget::SMALL {
         answers.until_few().await;
@@ -82,9 +81,10 @@ fn range(query: &Query) -> Result<Range, Failure> {
     Ok(Range { start, end, limit, reverse: query.switch("reverse")?, keys_only: query.switch("keys_only")? })
 }
 
-async fn page(node: &Node, range: &Range, at: ReadAt) -> Result<Page, Failure> {
+async fn page(node: &Node, caller: &Caller, range: &Range, at: ReadAt) -> Result<Page, Failure> {
     // One more entry shows whether there is another page.
-    let (mut parts, lsn) = node.service.scan(Range { limit: range.limit + 1, ..range.clone() }, at).await?;
+    let (mut parts, lsn) =
+        node.service.scan(caller.origin(), Range { limit: range.limit + 1, ..range.clone() }, at).await?;
     let mut page = Page { lsn, ..Page::default() };
     while let Some(part) = parts.recv().await {
         for mut entry in part? {
@@ -112,7 +112,7 @@ fn entry(entry: &Entry, keys_only: bool) -> Value {
 }
 
 /// Returns a field with text, or with base64 if the bytes are not text. JSON needs six bytes for a control character.
-pub(super) fn field(name: &str, bytes: &[u8]) -> (String, Value) {
+pub(crate) fn field(name: &str, bytes: &[u8]) -> (String, Value) {
     match str::from_utf8(bytes) {
         Ok(text) if bytes.iter().all(|b| *b >= b' ' || b.is_ascii_whitespace()) => (name.to_owned(), text.into()),
         _ => (format!("{name}_base64"), base64(bytes).into()),

@@ -10,7 +10,6 @@ use super::LSN;
 use super::failure::Refused;
 use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
-use crate::metrics::Request;
 use crate::net::Connection;
 use crate::protocols::body;
 use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
@@ -47,12 +46,14 @@ pub(super) async fn execute(
     if replicated {
         write.wait_for_replicas();
     }
-    let now = node.service.now();
+    let (now, origin) = (node.service.now(), caller.origin());
     for (_, operation) in operations {
         write.add(*operation, now)?;
+        node.service.traffic().write(&origin, *operation);
     }
     write.set_caller(|| caller.describe());
-    node.service.counted(Request::Write, node.service.write(write)).await.map_err(|failure| {
+    let keys = operations.iter().map(|(_, operation)| operation.target().0).collect();
+    node.service.write_for(origin, keys, write).await.map_err(|failure| {
         // This caller knows nothing of sessions.
         if failure.is_number_taken {
             let text = "this idempotency-key belongs to a different request; use a new one for each request";

@@ -12,7 +12,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{kv, noted, status};
+use crate::access::{Action, Keys};
 use crate::admin::{Lost, Node};
+use crate::protocols::guard;
 use crate::service::{Failure, without_advice};
 
 /// Implements `mainstay.v1.Admin`.
@@ -34,6 +36,13 @@ impl Admin for AdminApi {
 
     async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseResponse>, Status> {
         Ok(Response::new(self.0.diagnosis(request.into_inner().events_since_us).await))
+    }
+
+    async fn traffic(&self, request: Request<v1::TrafficRequest>) -> Result<Response<v1::TrafficResponse>, Status> {
+        let caller = guard::caller(request.extensions()).map_err(status)?;
+        caller.authorize(Action::Read, [Keys::ALL]).map_err(status)?;
+        let traffic = self.0.service.report_traffic(request.into_inner().separator, self.0.host.now_us());
+        traffic.await.map(Response::new).map_err(status)
     }
 
     async fn record_drill(

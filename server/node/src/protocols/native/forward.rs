@@ -30,7 +30,7 @@ pub(crate) const PROTOCOL: Protocol = Protocol {
 /// Returns `None` for a call that is never forwarded, such as a stream.
 fn effect(path: &str) -> Option<Effect> {
     match path.strip_prefix("/mainstay.v1.")?.split_once('/')? {
-        ("Kv", "FindPrimary" | "Get" | "History" | "KeepLeaseAlive")
+        ("Kv", "FindPrimary" | "Get" | "History" | "Usage" | "KeepLeaseAlive")
         | ("Users", "ListUsers")
         | ("Links", "ListLinks" | "ListConflicts") => Some(Effect::Read),
         ("Kv", "Write" | "GrantLease" | "RevokeLease") | ("Users", _) => Some(Effect::Write),

@@ -24,6 +24,7 @@ use crate::metrics::Request as Call;
 use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::protocols::streaming;
+use crate::service::traffic::{KeySummary, Origin};
 use crate::service::watch::Seen;
 use crate::service::{
     Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Selection, Service, Write, Written, deadline,
@@ -102,8 +103,16 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     guard::caller(request.extensions()).map_err(status)
 }
 
-/// Converts a write request. The client stops waiting at `deadline`. Times to live start at `now`.
-pub(super) fn write(r: v1::WriteRequest, caller: &Caller, deadline: Instant, now: CommitTs) -> Result<Write, Failure> {
+/// Converts a write request. The client stops waiting at `deadline`. Times to live start at `now`. Counts its operations for the busiest
+/// keys, and adds them to `keys`.
+pub(super) fn write(
+    service: &Service,
+    r: v1::WriteRequest,
+    (caller, origin): (&Caller, &Origin),
+    deadline: Instant,
+    now: CommitTs,
+    keys: &mut KeySummary,
+) -> Result<Write, Failure> {
     let ack = match v1::Ack::try_from(r.ack).map_err(|_| Failure::bad("unknown acknowledgement level"))? {
         v1::Ack::Committed => Ack::Committed,
         v1::Ack::Local => Ack::Local,
@@ -137,6 +146,8 @@ pub(super) fn write(r: v1::WriteRequest, caller: &Caller, deadline: Instant, now
             Op::DeleteRange(d) => Operation::DeleteRange(&d.start, &d.end),
         };
         write.add(op, now)?;
+        service.traffic().write(origin, op);
+        keys.add(op.target().0);
     }
     write.set_caller(|| caller.describe());
     Ok(write)
@@ -205,8 +216,10 @@ impl Kv for KvApi {
         let caller = caller(&request)?;
         let request = request.into_inner();
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
-        let write = write(request, &caller, deadline, self.service.now()).map_err(status)?;
-        let done = self.service.counted(Call::Write, self.service.write(write)).await.map_err(status)?;
+        let (origin, mut keys) = (caller.origin(), KeySummary::default());
+        let write = write(&self.service, request, (&caller, &origin), deadline, self.service.now(), &mut keys)
+            .map_err(status)?;
+        let done = self.service.write_for(origin, keys, write).await.map_err(status)?;
         Ok(Response::new(written(done)))
     }
 
@@ -255,14 +268,14 @@ impl Kv for KvApi {
         caller.authorize(Action::Read, read_keys(&r)).map_err(status)?;
         let at = get_at(&r).map_err(status)?;
         let age = age(&self.service, at);
-        let (entries, lsn, epoch) =
-            self.service.counted(Call::Get, self.service.get(&r.keys, at)).await.map_err(status)?;
+        let (entries, lsn, epoch) = self.service.get_for(caller.origin(), &r.keys, at).await.map_err(status)?;
         Ok(Response::new(found(entries, lsn, epoch, age)))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
         let caller = caller(&request)?;
         let r = request.into_inner();
+        let origin = caller.origin();
         let start = r.start.clone();
         let end = r.end.clone();
         let check = move || caller.authorize(Action::Read, [Keys::Range(&start, &end)]).map_err(status);
@@ -275,7 +288,7 @@ impl Kv for KvApi {
             reverse: r.reverse,
             keys_only: r.keys_only,
         };
-        let (pages, lsn) = self.service.counted(Call::Scan, self.service.scan(range, at)).await.map_err(status)?;
+        let (pages, lsn) = self.service.scan(origin, range, at).await.map_err(status)?;
         let pages = ReceiverStream::new(pages).map(move |page| {
             check()?;
             let entries = page.map_err(status)?.into_iter().map(key_value).collect();
@@ -289,7 +302,7 @@ impl Kv for KvApi {
         let r = request.into_inner();
         caller.authorize(Action::Read, [Keys::Range(&r.start, &r.end)]).map_err(status)?;
         let selection = Selection { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
-        let found = self.service.history(&r.start, &r.end, selection).await.map_err(status)?;
+        let found = self.service.history(caller.origin(), &r.start, &r.end, selection).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
             lsn: c.lsn.0,
@@ -301,6 +314,13 @@ impl Kv for KvApi {
         });
         let complete_since_us = found.complete_since.map_or(0, |ts| ts.0);
         Ok(Response::new(v1::HistoryResponse { changes: changes.collect(), complete_since_us, more: found.more }))
+    }
+
+    async fn usage(&self, request: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
+        let (caller, r) = (caller(&request)?, request.into_inner());
+        caller.authorize(Action::Read, [Keys::Prefix(&r.prefix)]).map_err(status)?;
+        let at = read_at(r.consistency, 0, 0, false).map_err(status)?;
+        self.service.usage(r.prefix, r.separator, r.limit, at).await.map(Response::new).map_err(status)
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {

@@ -10,6 +10,7 @@
 mod reads;
 #[cfg(test)]
 mod tests;
+mod write_keys;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -32,13 +33,16 @@ use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
 use crate::net::spawn_for_call;
 use crate::protocols::streaming;
+use crate::service::traffic::{self, Origin, SlowRequest};
 use crate::service::{Ack, Appended, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline_after};
 use reads::{Read, Reads};
+use write_keys::WriteKeys;
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
 const REQUESTS_MAX: usize = 4096;
 /// The same for the size of requests that are not executed yet, in bytes. The last message can exceed it.
 const BYTES_MAX: usize = 4 << 20;
+const _: () = assert!(2 * REQUESTS_MAX <= u16::MAX as usize, "each write in progress has a number in `WriteKeys`");
 /// Maximum number of messages that wait until the client takes them.
 const MESSAGES_MAX: usize = 2;
 
@@ -67,17 +71,23 @@ struct Ticket {
     number: u64,
     call: Call,
     arrived: Instant,
+    /// The number of a write in [`WriteKeys`]. A get has its keys until its reply.
+    keys: Option<u16>,
 }
 
 impl Ticket {
     const fn new(request: &v1::Request, arrived: Instant) -> Self {
         let call = if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write };
-        Self { number: request.number, call, arrived }
+        Self { number: request.number, call, arrived, keys: None }
     }
 
     /// Counts the request as finished. Call this when its reply is sent, so that its time includes the wait for the client.
-    fn count(self, now: Instant, service: &Service, failure: Option<Code>) {
-        service.metrics().finished(self.call, now - self.arrived, failure);
+    #[inline]
+    fn count(self, now: Instant, service: &Service, failure: Option<Code>, describe: impl FnOnce() -> SlowRequest) {
+        let took = now - self.arrived;
+        service.metrics().finished(self.call, took, failure);
+        let kind = if self.call == Call::Get { traffic::Kind::Get } else { traffic::Kind::Write };
+        service.traffic().finished(kind, now, took, || SlowRequest { error: failure.map(Code::as_str), ..describe() });
     }
 
     fn reply(self, answer: Result<Answer, Failure>) -> v1::Reply {
@@ -91,6 +101,8 @@ struct Ready {
     replies: Vec<v1::Reply>,
     /// The requests to count, with their failures.
     tickets: Vec<(Ticket, Option<Code>)>,
+    /// Also of the writes that are still in progress.
+    write_keys: WriteKeys,
 }
 
 impl Ready {
@@ -100,8 +112,16 @@ impl Ready {
     }
 
     /// Returns the replies for a message that is sent now.
-    fn take(&mut self, now: Instant, service: &Service) -> Vec<v1::Reply> {
-        self.tickets.drain(..).for_each(|(ticket, failure)| ticket.count(now, service, failure));
+    fn take(&mut self, now: Instant, service: &Service, origin: &Origin) -> Vec<v1::Reply> {
+        for (ticket, failure) in self.tickets.drain(..) {
+            let keys = || ticket.keys.map(|number| self.write_keys.get(number).clone()).unwrap_or_default();
+            ticket.count(now, service, failure, || SlowRequest {
+                origin: origin.clone(),
+                keys: keys(),
+                ..SlowRequest::default()
+            });
+            ticket.keys.into_iter().for_each(|number| self.write_keys.remove(number));
+        }
         std::mem::take(&mut self.replies)
     }
 }
@@ -122,6 +142,7 @@ struct Done {
 struct Pipeline {
     service: Service,
     pass: PipelinePass,
+    origin: Origin,
     replies: Replies,
     /// Requests that were not replied to.
     open: usize,
@@ -138,8 +159,9 @@ impl Pipeline {
     fn new(service: Service, caller: Caller, replies: Replies) -> Self {
         let writes = Unacknowledged::new(service.clone(), Ack::Committed);
         Self {
-            reads: Reads::new(service.clone()),
+            reads: Reads::new(service.clone(), caller.origin()),
             service,
+            origin: caller.origin(),
             pass: caller.into_pipeline(),
             replies,
             open: 0,
@@ -245,17 +267,22 @@ impl Pipeline {
     /// Starts admitted requests, each with its size.
     fn execute(&mut self, arrived: Instant, requests: Vec<(v1::Request, usize)>) {
         let now = self.service.now();
-        let mut writes = Vec::new();
+        let (mut tickets, mut writes) = (Vec::new(), Vec::new());
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadAt, Vec<Read>)> = Vec::new();
         for (request, bytes) in requests {
             let deadline = deadline_after(arrived, timeout(&request));
-            let ticket = Ticket::new(&request, arrived);
+            let mut ticket = Ticket::new(&request, arrived);
             let started = match request.request {
-                Some(Kind::Write(w)) => kv::write(w, self.pass.caller(), deadline, now).map(|write| {
-                    writes.push((ticket, write));
-                    write_bytes += bytes;
-                }),
+                Some(Kind::Write(w)) => {
+                    let (number, keys) = self.ready.write_keys.add();
+                    ticket.keys = Some(number);
+                    kv::write(&self.service, w, (self.pass.caller(), &self.origin), deadline, now, keys).map(|write| {
+                        tickets.push(ticket);
+                        writes.push(write);
+                        write_bytes += bytes;
+                    })
+                }
                 Some(Kind::Get(g)) => kv::get_at(&g).map(|at| {
                     let read = Read { ticket, deadline, bytes, keys: g.keys };
                     match reads.last_mut().filter(|(last, ..)| *last == at) {
@@ -270,7 +297,7 @@ impl Pipeline {
             }
         }
         if !writes.is_empty() {
-            self.run_group(write_bytes, append(self.service.clone(), writes));
+            self.run_group(write_bytes, append(self.service.clone(), tickets, writes));
         }
         for (at, group) in reads {
             self.reads.start(at, group);
@@ -322,8 +349,7 @@ fn timeout(request: &v1::Request) -> Option<Duration> {
 }
 
 /// Appends writes to the log.
-async fn append(service: Service, writes: Vec<(Ticket, Write)>) -> Done {
-    let (tickets, writes): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
+async fn append(service: Service, tickets: Vec<Ticket>, writes: Vec<Write>) -> Done {
     Done { appended: tickets.into_iter().zip(service.append(writes).await).collect(), ..Done::default() }
 }
 

@@ -65,7 +65,7 @@ impl Service {
     }
 
     /// Repeats a read that has exceeded its budget, as soon as a thread is free.
-    pub(super) async fn read_on_thread<T: Send + 'static>(
+    pub(in crate::service) async fn read_on_thread<T: Send + 'static>(
         &self,
         mut overrun: Overrun,
         mut read: impl Fn(&Self) -> T + Send + 'static,

@@ -24,6 +24,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 use super::metadata::Portable;
+use super::traffic::{Kind, Origin, Target};
 use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
@@ -368,13 +369,19 @@ impl Service {
     /// This node cannot serve the read, or too many scans are open. The receiver gets later errors.
     pub async fn scan(
         &self,
+        origin: Origin,
         range: Range,
         at: ReadAt,
     ) -> Result<(mpsc::Receiver<Result<Vec<Entry>, Failure>>, Lsn), Failure> {
-        let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
-        let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
-        let (view, _) = self.view(at).await?;
-        self.check_whole_range(&view, at, &range.start, &range.end)?;
+        let trace = self.trace(Kind::Scan, origin, [Target::Range(&range.start, &range.end)].into_iter().collect());
+        let started = async {
+            let _timer = trace.timer();
+            let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
+            let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
+            let (view, _) = self.view(at).await?;
+            self.check_whole_range(&view, at, &range.start, &range.end).map(|()| (place, view))
+        };
+        let (place, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
         let lsn = view.lsn();
         let (tx, rx) = mpsc::channel(2);
         // Keep a place for an error, so that it arrives even if the client takes no pages.
@@ -382,7 +389,11 @@ impl Service {
         let service = self.clone();
         spawn_blocking(move || {
             let _place = place;
-            if let (Err(f), Some(last)) = (pages::scan_into(&service, &view, &range, &tx), last) {
+            let result = pages::scan_into(&service, &view, &range, &trace, &tx);
+            trace.end(result.as_ref().err().map(|f| f.code));
+            // The metrics have the scan before its client sees its end.
+            drop(trace);
+            if let (Err(f), Some(last)) = (result, last) {
                 last.send(Err(f));
             }
         });

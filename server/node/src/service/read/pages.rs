@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::{Entry, Range, SharedMemory, entry};
+use crate::service::traffic::Trace;
 use crate::service::{Class, Code, Failure, Service};
 
 /// Maximum time that a scan waits until the client takes a page.
@@ -67,6 +68,7 @@ pub(super) fn scan_into(
     service: &Service,
     view: &View,
     range: &Range,
+    trace: &Trace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<(), Failure> {
     let limit = if range.limit == 0 { u64::MAX } else { range.limit };
@@ -81,12 +83,16 @@ pub(super) fn scan_into(
             break;
         }
         let mut page = Vec::new();
+        let passed_over = reader.scan.passed_over();
         end = if let PageEnd::Memory(key, bytes) = end {
-            page.extend(get_with_memory(service, view, &key, bytes, pages)?);
+            page.extend(get_with_memory(service, view, &key, bytes, trace, pages)?);
             PageEnd::LargeEntry
         } else {
+            let _timer = trace.timer();
             service.large_reads.run(|| reader.fill(&mut page).inspect(|_| reader.scan.pause()))?
         };
+        trace.examined(reader.scan.passed_over() - passed_over + page.len() as u64);
+        trace.returned_page(page.len(), page.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
         // The client needs the position of the scan, also if it finds nothing.
         if !page.is_empty() || reader.left == limit {
             send(page)?;
@@ -109,6 +115,7 @@ fn get_with_memory(
     view: &View,
     key: &[u8],
     bytes: usize,
+    trace: &Trace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<Option<Entry>, Failure> {
     let reserved = Handle::current().block_on(async {
@@ -118,6 +125,7 @@ fn get_with_memory(
         }
     });
     let Some(_reserved) = reserved else { return Ok(None) };
+    let _timer = trace.timer();
     let copy = |lsn, envelope: &[u8]| entry(&service.streams, &mut SharedMemory::default(), key, lsn, envelope, false);
     let found =
         service.large_reads.run(|| view.get_with(Keyspace::USER, key, copy)).map_err(|e| service.read_failed(e))?;
@@ -128,9 +136,12 @@ fn get_with_memory(
 #[cfg(test)]
 mod tests {
     use mainstay_tasks::spawn_blocking;
+    use tokio::time::Instant;
 
     use super::*;
-    use crate::service::testing::{TestService, soon};
+    use crate::metrics::Request;
+    use crate::service::testing::{COLD_KEYS, TestService, soon, until_held};
+    use crate::service::traffic::Origin;
     use crate::service::{Operation, ReadAt};
 
     #[tokio::test]
@@ -147,6 +158,33 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_scan_is_timed_while_it_waits_for_the_disk_and_not_while_it_waits_for_its_reader() {
+        const DISK: Duration = Duration::from_millis(50);
+        let node = TestService::start().await;
+        let (large, keys) = (vec![7; PAGE_BYTES], ["x1", "x2", "x3", "x4"]);
+        let puts = keys.map(|key| Operation::Put(key.as_bytes(), &large, None));
+        node.write(puts.into_iter().chain([Operation::Delete(b"gone")])).await.unwrap().unwrap();
+        let (stall, began) = (node.fs.stall_reads(), Instant::now());
+        let origin = Origin { user: "export".into(), address: None };
+        let (mut pages, _) = node.service.scan(origin, Range::default(), ReadAt::default()).await.unwrap();
+        until_held(&stall, 1).await;
+        tokio::time::sleep(DISK).await;
+        drop(stall);
+        // The first page ends with a large entry, so the scan then waits until it is taken.
+        let traffic = async || node.service.report_traffic(Default::default(), 0).await.unwrap();
+        while !traffic().await.busiest.iter().any(|all| all.rates.unwrap().bytes * 10.0 > PAGE_BYTES as f64) {
+            assert!(began.elapsed() < PAGE_TIMEOUT);
+        }
+        tokio::time::sleep(4 * DISK).await;
+        while pages.recv().await.is_some() {}
+        let took = Duration::from_micros(node.service.metrics().durations(Request::Scan).total_us);
+        assert!(DISK <= took && took <= began.elapsed() - 3 * DISK, "{took:?} of {:?}", began.elapsed());
+        let slow = traffic().await.slow_requests.remove(0);
+        assert_eq!((&*slow.user, &*slow.operation, slow.duration_us), ("export", "scan", took.as_micros() as u64));
+        assert_eq!((slow.returned, slow.skipped), (COLD_KEYS + 5, 1));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn scans_that_wait_for_memory_hold_up_no_other_and_keep_their_view() {
         let node = TestService::start().await;
         let large = vec![7; 300 << 10];
@@ -156,7 +194,7 @@ mod tests {
         let mut scans = Vec::new();
         for (reverse, limit) in [(false, 9), (true, 9), (false, 2), (true, 3)] {
             let range = Range { start: b"x".to_vec(), reverse, limit, ..Range::default() };
-            let (mut pages, _) = node.service.scan(range, ReadAt::default()).await.unwrap();
+            let (mut pages, _) = node.service.scan(Default::default(), range, ReadAt::default()).await.unwrap();
             let first = soon("the small entry", pages.recv()).await.unwrap().unwrap();
             assert_eq!(first.len(), 1);
             scans.push((first, pages, reverse, limit));

@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Demand, Source};
 use crate::service::metadata::Portable;
+use crate::service::traffic::Target;
 use crate::service::{Class, Code, Failure, lease};
 
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
@@ -69,6 +70,21 @@ pub enum Operation<'a> {
     Delete(&'a [u8]),
     /// Deletes all keys from the first one up to, but not including, the second one.
     DeleteRange(&'a [u8], &'a [u8]),
+}
+
+impl<'a> Operation<'a> {
+    /// Returns its keys, and its size in bytes.
+    #[inline]
+    #[must_use]
+    pub const fn target(self) -> (Target<'a>, usize) {
+        match self {
+            Self::Put(key, value, _) | Self::PutLeased(key, value, _) | Self::Rewrite { key, value, .. } => {
+                (Target::Key(key), key.len() + value.len())
+            }
+            Self::Increment(key, _) | Self::Delete(key) => (Target::Key(key), key.len()),
+            Self::DeleteRange(start, end) => (Target::Range(start, end), start.len() + end.len()),
+        }
+    }
 }
 
 /// Returns the moment when a client with this timeout stops waiting. `None` means the default timeout.

@@ -330,6 +330,62 @@ class KeyChange(_message.Message):
     last_key: bytes
     def __init__(self, key: _Optional[bytes] = ..., lsn: _Optional[int] = ..., commit_ts_us: _Optional[int] = ..., value: _Optional[bytes] = ..., value_bytes: _Optional[int] = ..., more_keys: _Optional[int] = ..., last_key: _Optional[bytes] = ...) -> None: ...
 
+class UsageRequest(_message.Message):
+    __slots__ = ("prefix", "separator", "limit", "consistency")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    SEPARATOR_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    separator: bytes
+    limit: int
+    consistency: Consistency
+    def __init__(self, prefix: _Optional[bytes] = ..., separator: _Optional[bytes] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
+
+class UsageResponse(_message.Message):
+    __slots__ = ("node_id", "children", "stored_bytes", "unlisted", "complete", "log_bytes", "log_readers")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    CHILDREN_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    UNLISTED_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    LOG_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LOG_READERS_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    children: _containers.RepeatedCompositeFieldContainer[ChildUsage]
+    stored_bytes: int
+    unlisted: int
+    complete: bool
+    log_bytes: int
+    log_readers: _containers.RepeatedCompositeFieldContainer[LogReader]
+    def __init__(self, node_id: _Optional[int] = ..., children: _Optional[_Iterable[_Union[ChildUsage, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., unlisted: _Optional[int] = ..., complete: bool = ..., log_bytes: _Optional[int] = ..., log_readers: _Optional[_Iterable[_Union[LogReader, _Mapping]]] = ...) -> None: ...
+
+class ChildUsage(_message.Message):
+    __slots__ = ("name", "is_prefix", "stored_bytes", "live_keys", "live_bytes", "counted")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LIVE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    LIVE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COUNTED_FIELD_NUMBER: _ClassVar[int]
+    name: bytes
+    is_prefix: bool
+    stored_bytes: int
+    live_keys: int
+    live_bytes: int
+    counted: bool
+    def __init__(self, name: _Optional[bytes] = ..., is_prefix: bool = ..., stored_bytes: _Optional[int] = ..., live_keys: _Optional[int] = ..., live_bytes: _Optional[int] = ..., counted: bool = ...) -> None: ...
+
+class LogReader(_message.Message):
+    __slots__ = ("kind", "description", "bytes")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    description: str
+    bytes: int
+    def __init__(self, kind: _Optional[str] = ..., description: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
+
 class WatchRequest(_message.Message):
     __slots__ = ("from_lsn", "prefix", "to_lsn", "history")
     FROM_LSN_FIELD_NUMBER: _ClassVar[int]

@@ -10,6 +10,7 @@ use crate::protocols::etcd::collect;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::Span;
 use crate::service::Failure;
+use crate::service::traffic::{KeySummary, Kind};
 
 /// Maximum number of comparisons, and of operations in a branch. A nested transaction gets what its parent leaves.
 const OPERATIONS_MAX: usize = 128;
@@ -26,6 +27,15 @@ pub(super) struct Uses<'a> {
 }
 
 impl<'a> Uses<'a> {
+    /// Returns what is kept of the transaction if it is slow: the keys that it may write, or else those that it reads.
+    pub(super) fn summary(&self) -> (Kind, KeySummary) {
+        if !self.writes.is_empty() {
+            return (Kind::Write, self.writes.iter().filter_map(|write| write.span().target()).collect());
+        }
+        let kind = if self.reads.iter().any(|span| matches!(span, Span::Between(..))) { Kind::Scan } else { Kind::Get };
+        (kind, self.reads.iter().filter_map(|span| span.target()).collect())
+    }
+
     /// Returns the keys that are not in a range. A write reads its key, too.
     pub(super) fn single_keys(&self) -> Vec<&'a [u8]> {
         let spans = self.reads.iter().copied().chain(self.writes.iter().map(|write| write.span()));

@@ -58,6 +58,8 @@ pub(super) struct Evaluated {
     pub(super) is_incomplete: bool,
     /// Whether a request for a range has deleted keys.
     pub(super) deletes_range: bool,
+    /// The number of entries that it has read in ranges.
+    pub(super) examined: u64,
 }
 
 /// Evaluates a transaction. The batch must become the record that follows the view.
@@ -77,12 +79,13 @@ pub(super) fn evaluate(
         budget,
         read_bytes: Cell::new(0),
         answer_bytes: Cell::new(0),
+        examined: Cell::new(0),
         is_incomplete: false,
         deletes_range: false,
     };
     let response = evaluation.txn(txn)?;
-    let Evaluation { is_incomplete, deletes_range, answer_bytes, .. } = evaluation;
-    Ok(Evaluated { response, bytes: answer_bytes.get(), is_incomplete, deletes_range })
+    let Evaluation { is_incomplete, deletes_range, answer_bytes, examined, .. } = evaluation;
+    Ok(Evaluated { response, bytes: answer_bytes.get(), is_incomplete, deletes_range, examined: examined.get() })
 }
 
 struct Evaluation<'a> {
@@ -94,6 +97,7 @@ struct Evaluation<'a> {
     budget: Budget,
     read_bytes: Cell<usize>,
     answer_bytes: Cell<usize>,
+    examined: Cell<u64>,
     is_incomplete: bool,
     deletes_range: bool,
 }
@@ -146,7 +150,10 @@ impl<'a> Evaluation<'a> {
                 let mut scan = view.scan(Keyspace::USER, start, end, false);
                 while let Some(found) = scan.next_entry()?
                     && visit(found.key, found.lsn, found.envelope)?
-                {}
+                {
+                    self.examined.update(|examined| examined + 1);
+                }
+                self.examined.update(|examined| examined + scan.passed_over());
             }
             Span::Nothing => {}
         }

@@ -6,6 +6,8 @@
 mod check;
 mod evaluate;
 
+use std::sync::Arc;
+
 use mainstay_engine::batch::Batch;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::request_op::Request;
@@ -16,12 +18,15 @@ use mainstay_proto::etcd::{
 use prost::Message;
 
 use super::Etcd;
+use super::collect::returned_bytes;
 use super::error::Error;
 use super::keys::Span;
 use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller, Keys};
 use crate::net::ReplyBudget;
-use crate::service::{Abort, Demand, ReadAt, Source, deadline};
+use crate::service::traffic::Trace;
+use crate::service::{Abort, Demand, Operation, ReadAt, Source, deadline};
+use check::Uses;
 use evaluate::{Budget, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
@@ -56,24 +61,66 @@ impl Etcd {
 
     /// Checks and executes a transaction.
     pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let txn = Arc::new(txn);
         let uses = check::check(&txn)?;
         let permissions = caller.permissions()?;
         caller.authorize_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
-        if uses.writes.is_empty() {
-            let (view, _) = self.service().view(ReadAt::default()).await?;
-            if let Some((start, end)) = Span::around(&uses.reads) {
-                self.service().check_whole_range(&view, ReadAt::default(), start, &end)?;
-            }
-            return self.read_only(view, txn).await;
+        if !uses.writes.is_empty() {
+            let keys = uses.writes.iter().filter_map(|write| write.span().keys());
+            caller.authorize_with(
+                &permissions,
+                Action::Write,
+                keys.chain(uses.leases.iter().copied().map(Keys::Lease)),
+            )?;
         }
-        caller.authorize_with(
-            &permissions,
-            Action::Write,
-            uses.writes
-                .iter()
-                .filter_map(|write| write.span().keys())
-                .chain(uses.leases.iter().copied().map(Keys::Lease)),
-        )?;
+        let (kind, keys) = uses.summary();
+        let trace = Arc::new(self.service().trace(kind, caller.origin(), keys));
+        // The metrics count whole calls, and a lock runs several transactions.
+        trace.skip_metrics();
+        let _timer = trace.timer();
+        let result = match uses.writes.is_empty() {
+            true => self.read_only(&txn, &uses, &trace).await,
+            false => self.read_and_write(caller, &txn, &uses, &trace).await,
+        };
+        trace.end(result.as_ref().err().map(Error::code));
+        self.count_operations(&trace, &txn, result.as_ref().ok());
+        result
+    }
+
+    /// Counts the operations of the branch that has run for the busiest keys. Without a response, that is the first branch.
+    fn count_operations(&self, trace: &Trace, txn: &TxnRequest, response: Option<&TxnResponse>) {
+        let (traffic, origin) = (self.service().traffic(), trace.origin());
+        let operations = if response.is_none_or(|r| r.succeeded) { &txn.success } else { &txn.failure };
+        for (n, operation) in operations.iter().enumerate() {
+            match (&operation.request, response.and_then(|r| r.responses.get(n)?.response.as_ref())) {
+                (Some(Request::RequestPut(put)), _) => {
+                    traffic.write(origin, Operation::Put(&put.key, &put.value, None))
+                }
+                (Some(Request::RequestDeleteRange(delete)), _) => match Span::new(&delete.key, &delete.range_end) {
+                    Span::One(key) => traffic.write(origin, Operation::Delete(key)),
+                    Span::Between(start, end) => traffic.write(origin, Operation::DeleteRange(start, end)),
+                    Span::Nothing => {}
+                },
+                (Some(Request::RequestRange(range)), Some(Response::ResponseRange(found))) => {
+                    trace.returned(found.kvs.len());
+                    let target = Span::new(&range.key, &range.range_end).target();
+                    target.into_iter().for_each(|target| traffic.read(origin, target, returned_bytes(found)));
+                }
+                (Some(Request::RequestTxn(txn)), Some(Response::ResponseTxn(done))) => {
+                    self.count_operations(trace, txn, Some(done))
+                }
+                _ => {}
+            }
+        }
+    }
+
+    async fn read_and_write(
+        &self,
+        caller: &Caller,
+        txn: &Arc<TxnRequest>,
+        uses: &Uses<'_>,
+        trace: &Arc<Trace>,
+    ) -> Result<TxnResponse, Error> {
         let answers = self.service().answers();
         let mut demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
         demand.only_deletes = uses.writes.iter().all(|write| matches!(write, check::Write::Delete(_)));
@@ -87,7 +134,8 @@ impl Etcd {
                     lacks_memory = answers.are_too_many();
                     let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
                     let view = newest.view();
-                    let done = evaluate(self, view, &txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
+                    let done = evaluate(self, view, txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
+                    trace.examined(done.examined);
                     // The response needs its memory while the write commits.
                     Ok((
                         done.response,
@@ -112,40 +160,58 @@ impl Etcd {
         if let Some(view) = incomplete {
             // Count the deleted keys now that no write waits. The client must not take an error for "not executed" [I1].
             response.responses.clear();
-            response = Box::pin(self.respond_in_turn(view, txn)).await.map_err(|_| Error::TimedOut)?;
+            response = Box::pin(self.respond_in_turn(view, txn, trace)).await.map_err(|_| Error::TimedOut)?;
         }
         Ok(TxnResponse { header: self.header(decided.lsn), ..response })
     }
 
-    async fn read_only(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
+    async fn read_only(
+        &self,
+        txn: &Arc<TxnRequest>,
+        uses: &Uses<'_>,
+        trace: &Arc<Trace>,
+    ) -> Result<TxnResponse, Error> {
+        let (view, _) = self.service().view(ReadAt::default()).await?;
+        if let Some((start, end)) = Span::around(&uses.reads) {
+            self.service().check_whole_range(&view, ReadAt::default(), start, &end)?;
+        }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let (input, budget) = ((view, txn), Budget { read: Some(SMALL_BYTES), answer });
-        let small = self.read_small(&input, move |etcd, (view, txn)| etcd.respond(view, txn, budget)).await;
-        let (view, txn) = input;
+        let (input, budget) = ((view, Arc::clone(txn), Arc::clone(trace)), Budget { read: Some(SMALL_BYTES), answer });
+        let small =
+            self.read_small(&input, move |etcd, (view, txn, trace)| etcd.respond(view, txn, budget, trace)).await;
         let response = match small {
-            Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(view, txn)).await?,
+            Err(Error::ResponseTooLarge | Error::TooManyReads) => {
+                Box::pin(self.respond_in_turn(input.0, txn, trace)).await?
+            }
             other => other?,
         };
         Ok(TxnResponse { header, ..response })
     }
 
     /// Returns the response of a transaction on a view. Writes nothing.
-    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget) -> Result<TxnResponse, Error> {
+    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget, trace: &Trace) -> Result<TxnResponse, Error> {
         match evaluate(self, view, txn, budget, &mut Batch::new()) {
-            Ok(done) => Ok(done.response),
+            Ok(done) => {
+                trace.examined(done.examined);
+                Ok(done.response)
+            }
             Err(Abort::Refused(error)) => Err(error),
             Err(Abort::Store(e)) => Err(self.service().read_failed(e).into()),
         }
     }
 
     /// The same without a limit for reads, on a thread of its own.
-    async fn respond_in_turn(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
+    async fn respond_in_turn(
+        &self,
+        view: View,
+        txn: &Arc<TxnRequest>,
+        trace: &Arc<Trace>,
+    ) -> Result<TxnResponse, Error> {
         for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
-            let view = view.clone();
-            let txn = txn.clone();
+            let (view, txn, trace) = (view.clone(), Arc::clone(txn), Arc::clone(trace));
             let budget = Budget { read: None, answer };
-            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget)).await;
+            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget, &trace)).await;
             if !matches!(result, Err(Error::ResponseTooLarge)) {
                 return result;
             }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Answer, Ready, Ticket, kv};
 use crate::net::ReplyBudget;
+use crate::service::traffic::{KeySummary, Origin, SlowRequest};
 use crate::service::{Class, Code, DISK_READS_MAX, Entry, Failure, ReadAt, Service, SharedMemory, not_arrived};
 
 /// Maximum size of the answers in a message, in bytes. A larger answer gets a message of its own.
@@ -91,6 +92,7 @@ enum Waited {
 /// The gets of one stream that have no reply yet.
 pub(super) struct Reads {
     service: Service,
+    origin: Origin,
     /// Size of their requests.
     pub(super) bytes: usize,
     /// They wait for a view, for memory or for the disk.
@@ -103,10 +105,10 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn new(service: Service) -> Self {
+    pub(super) fn new(service: Service, origin: Origin) -> Self {
         let (waiting, groups, executed) = Default::default();
         let disk_reads = Arc::new(Semaphore::new(STREAM_DISK_READS_MAX));
-        Self { service, bytes: 0, waiting, groups, executed, alone: None, disk_reads }
+        Self { service, origin, bytes: 0, waiting, groups, executed, alone: None, disk_reads }
     }
 
     /// Adds gets that have arrived together.
@@ -146,7 +148,7 @@ impl Reads {
         if let Some(executed) = self.alone.take() {
             return vec![self.reply(start, executed)];
         }
-        let mut message = ready.take(start, &self.service);
+        let mut message = ready.take(start, &self.service, &self.origin);
         let (mut now, mut bytes, mut memory) = (start, 0, SharedMemory::default());
         while now - start < TIME_SLICE && self.need_room() {
             let executed = self.executed.pop_front().or_else(|| self.execute_next(now, &mut memory));
@@ -173,7 +175,14 @@ impl Reads {
 
     fn reply(&mut self, now: Instant, Executed { read, answer, .. }: Executed) -> v1::Reply {
         self.bytes -= read.bytes;
-        read.ticket.count(now, &self.service, answer.as_ref().err().map(|f| f.code));
+        let found = answer.as_ref().map_or(&[][..], |answer| &answer.found);
+        self.service.traffic().get(&self.origin, &read.keys, found.iter().map(|kv| (&*kv.key, kv.value.len())));
+        read.ticket.count(now, &self.service, answer.as_ref().err().map(|f| f.code), || SlowRequest {
+            origin: self.origin.clone(),
+            keys: KeySummary::of_keys(&read.keys),
+            returned: found.len() as u64,
+            ..SlowRequest::default()
+        });
         read.ticket.reply(answer.map(Answer::Get))
     }
 

@@ -95,6 +95,23 @@ async fn gets_wait_for_the_disk_together_while_the_other_requests_are_answered()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_get_that_waits_for_the_disk_is_kept_with_its_key() {
+    let node = TestService::start().await;
+    let (mut client, task) = Client::connect(&node);
+    let (_task, stall) = (tokio::spawn(task), node.fs.stall_reads());
+    client.send([get(1, &cold(1))]);
+    until_held(&stall, 1).await;
+    // This is the duration of the get.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    drop(stall);
+    client.take(1).await;
+    let traffic = node.service.report_traffic("/".into(), 0).await.unwrap();
+    let [slow] = &traffic.slow_requests[..] else { panic!("{traffic:?}") };
+    assert_eq!((&*slow.operation, &*slow.key, slow.returned), ("get", cold(1).as_bytes(), 1));
+    assert!(slow.duration_us >= 20_000 && traffic.busiest[0].name == cold(1), "{traffic:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_is_read_only_while_fewer_requests_than_the_limit_lack_their_reply() {
     let node = TestService::start().await;
     let (mut client, task) = Client::connect(&node);

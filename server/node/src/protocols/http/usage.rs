@@ -1,0 +1,30 @@
+//! `GET /v1/usage`: the largest prefixes and keys on the next level of a prefix.
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::Uri;
+use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::response::{IntoResponse, Response};
+
+use super::query::Query;
+use super::scan::field;
+use crate::access::{Action, Caller, Keys};
+use crate::admin::Node;
+use crate::net::Connection;
+use crate::service::Failure;
+
+pub(super) async fn usage(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    let query = Query::new(&uri, &["prefix", "separator", "limit", "stale"])?;
+    let (prefix, separator) = (query.bytes("prefix").unwrap_or_default(), query.bytes("separator").unwrap_or(b"/"));
+    caller.authorize(Action::Read, [Keys::Prefix(prefix)])?;
+    let limit = query.number("limit")?.unwrap_or(0);
+    let usage = node.service.usage(prefix.to_vec().into(), separator.to_vec().into(), limit, query.read_at()?).await?;
+    let answer = mainstay_status::usage::json(&usage, field);
+    let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, node.service.answers().send(format!("{answer}\n").into(), &connection)).into_response())
+}

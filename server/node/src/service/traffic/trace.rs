@@ -1,0 +1,148 @@
+//! Follows a request through the tasks and threads that work for it.
+//!
+//! Its duration is the sum of its timers, so a scan leaves out the waits for its reader. When its trace is dropped, the
+//! request counts in the metrics and may be kept as a slow one. That also happens to a request that its client has canceled.
+
+use std::time::Duration;
+
+use mainstay_engine::{Epoch, Lsn};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{KeySummary, Kind, Origin, SlowRequest};
+use crate::metrics::Request;
+use crate::service::{Code, Entry, Failure, Outcome, ReadAt, Service, Write};
+
+/// The work of one request.
+#[derive(Debug)]
+pub struct Trace {
+    service: Service,
+    kind: Kind,
+    origin: Origin,
+    keys: KeySummary,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    took: Duration,
+    examined: u64,
+    /// `None` before the first page.
+    returned: Option<u64>,
+    /// `None` until the request has succeeded or failed.
+    result: Option<Result<(), Code>>,
+    skips_metrics: bool,
+}
+
+/// Adds the time until it is dropped to a trace.
+#[derive(Debug)]
+pub struct Timer<'a>(&'a Trace, Instant);
+
+impl Trace {
+    /// Starts a part of the work.
+    #[must_use]
+    pub fn timer(&self) -> Timer<'_> {
+        Timer(self, Instant::now())
+    }
+
+    /// Sets the result. A scan that has started well can still fail.
+    pub fn end(&self, failure: Option<Code>) {
+        self.progress.lock().result = Some(failure.map_or(Ok(()), Err));
+    }
+
+    /// Leaves the request out of the metrics, because it is a part of another one.
+    pub fn skip_metrics(&self) {
+        self.progress.lock().skips_metrics = true;
+    }
+
+    /// Counts entries that were read, whether they are returned or not.
+    pub fn examined(&self, entries: u64) {
+        self.progress.lock().examined += entries;
+    }
+
+    /// Counts returned entries. Returns whether they are the first.
+    pub fn returned(&self, entries: usize) -> bool {
+        let returned = &mut self.progress.lock().returned;
+        returned.replace(returned.unwrap_or(0) + entries as u64).is_none()
+    }
+
+    /// Counts a page of results, also for the busiest keys. The request must have a single key or range.
+    pub fn returned_page(&self, entries: usize, bytes: usize) {
+        self.service.traffic.reads.offer(&self.origin, self.keys.first(), self.returned(entries).into(), bytes);
+    }
+
+    /// The sender of the request.
+    #[must_use]
+    pub fn origin(&self) -> &Origin {
+        &self.origin
+    }
+}
+
+impl Drop for Timer<'_> {
+    fn drop(&mut self) {
+        self.0.progress.lock().took += self.1.elapsed();
+    }
+}
+
+impl Drop for Trace {
+    fn drop(&mut self) {
+        let Progress { took, examined, returned, result, skips_metrics } = *self.progress.get_mut();
+        let request = match self.kind {
+            Kind::Get => Some(Request::Get),
+            Kind::Write => Some(Request::Write),
+            Kind::Scan => Some(Request::Scan),
+            Kind::History => None,
+        };
+        if let Some((request, result)) = request.zip(result).filter(|_| !skips_metrics) {
+            self.service.metrics.finished(request, took, result.err());
+        }
+        self.service.traffic.finished(self.kind, Instant::now(), took, || SlowRequest {
+            origin: std::mem::take(&mut self.origin),
+            keys: std::mem::take(&mut self.keys),
+            examined,
+            returned: returned.unwrap_or(0),
+            error: result.map_or(Some("CANCELED"), |result| result.err().map(Code::as_str)),
+        });
+    }
+}
+
+impl Service {
+    /// Starts to follow a request.
+    #[must_use]
+    pub fn trace(&self, kind: Kind, origin: Origin, keys: KeySummary) -> Trace {
+        Trace { service: self.clone(), kind, origin, keys, progress: Mutex::default() }
+    }
+
+    /// [`Service::get`] for a request of a client, which is counted and timed.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn get_for(
+        &self,
+        origin: Origin,
+        keys: &[impl AsRef<[u8]>],
+        at: ReadAt,
+    ) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
+        let trace = self.trace(Kind::Get, origin, KeySummary::of_keys(keys));
+        let _timer = trace.timer();
+        let result = self.get(keys, at).await;
+        trace.end(result.as_ref().err().map(|f| f.code));
+        if let Ok((found, ..)) = &result {
+            trace.returned(found.len());
+            self.traffic.get(trace.origin(), keys, found.iter().map(|entry| (&*entry.key, entry.value.len())));
+        }
+        result
+    }
+
+    /// [`Service::write`] for a request of a client, which is counted and timed.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn write_for(&self, origin: Origin, keys: KeySummary, write: Write) -> Outcome {
+        let trace = self.trace(Kind::Write, origin, keys);
+        let _timer = trace.timer();
+        let result = self.write(write).await;
+        trace.end(result.as_ref().err().map(|f| f.code));
+        result
+    }
+}

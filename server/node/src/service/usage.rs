@@ -1,0 +1,90 @@
+//! What takes the space on this node's disk: the largest prefixes and keys, and the log.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mainstay_engine::store::Store;
+use mainstay_engine::table::Overrun;
+use mainstay_engine::tree::UsageQuery;
+use mainstay_proto::v1;
+use tokio::time::Instant;
+
+use super::{Failure, ReadAt, RoleChecks, Service};
+
+/// Default and maximum number of children in a response.
+const LIMIT: usize = 20;
+const LIMIT_MAX: usize = 1000;
+/// Time after which the response has what was found so far. Only a slow disk or tables in the repository need that long.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Service {
+    /// Returns the largest children of a prefix. A `limit` of 0 means the default.
+    ///
+    /// # Errors
+    /// This node cannot serve the read, or reading the data failed.
+    pub async fn usage(
+        &self,
+        prefix: Bytes,
+        separator: Bytes,
+        limit: u32,
+        at: ReadAt,
+    ) -> Result<v1::UsageResponse, Failure> {
+        let (view, _) = self.view(at).await?;
+        let limit = if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) };
+        let read = move |_: &Self| {
+            let began = Instant::now();
+            view.usage(UsageQuery::new(&prefix, &separator, limit), &|| began.elapsed() > TIMEOUT)
+        };
+        let usage = self.read_on_thread(Overrun::Steps, read).await?.map_err(|e| self.read_failed(e))?;
+        let children = usage.children.into_iter().map(|child| v1::ChildUsage {
+            name: child.name.into(),
+            is_prefix: child.is_prefix,
+            stored_bytes: child.stored_bytes,
+            live_keys: child.live_keys,
+            live_bytes: child.live_bytes,
+            counted: child.is_counted,
+        });
+        let store = self.driver.require_store()?;
+        Ok(v1::UsageResponse {
+            node_id: self.node_id().0,
+            children: children.collect(),
+            stored_bytes: usage.stored_bytes,
+            unlisted: usage.unlisted,
+            complete: usage.is_complete,
+            log_bytes: store.log().disk_usage().0,
+            log_readers: self.log_readers(store),
+        })
+    }
+
+    fn log_readers(&self, store: &Store) -> Vec<v1::LogReader> {
+        let slots = store.log().slots().into_iter().filter(|slot| !slot.lost);
+        let memtables = (("memtables", "writes that are not in tables yet".to_owned()), store.tree().flushed().lsn);
+        let readers = slots.map(|slot| (self.describe_slot(&slot.name), slot.at)).chain([memtables]);
+        let reader = |((kind, description), at): ((&str, String), _)| v1::LogReader {
+            kind: kind.to_owned(),
+            description,
+            bytes: store.log().lag_bytes(at),
+        };
+        let mut readers: Vec<_> = readers.map(reader).filter(|reader| reader.bytes > 0).collect();
+        readers.sort_by_key(|reader| std::cmp::Reverse(reader.bytes));
+        readers
+    }
+
+    /// Returns the kind of a slot's reader, and a text for it.
+    fn describe_slot(&self, name: &str) -> (&'static str, String) {
+        match name.split_once(['-', ' ']).unwrap_or((name, "")) {
+            ("archiver", _) => ("archive", "the archive".to_owned()),
+            ("watches", _) => ("watches", "watches of etcd clients that start in the history window".to_owned()),
+            ("link", cluster) => ("link", format!("the linked cluster {cluster}")),
+            ("seed" | "transfer", _) => ("transfer", "a node that fetches all data".to_owned()),
+            ("history", _) => ("start", "this node, until it has compared its log with that of the primary".to_owned()),
+            ("replica", disk) => {
+                let cluster = self.cluster();
+                let member =
+                    cluster.configuration.iter().flat_map(|c| c.everybody()).find(|m| m.disk.to_string() == disk);
+                ("replica", member.map_or_else(|| "a replica".to_owned(), |member| format!("node {}", member.node)))
+            }
+            _ => ("other", name.to_owned()),
+        }
+    }
+}
