@@ -21,6 +21,12 @@ const ADVICE: &[(&str, &str)] = &[
     ("ls, list, keys, range, find", "`mainstay scan [PREFIX]` lists keys; `mainstay backup list` lists backups"),
     ("incrby, decr, decrby", "`mainstay incr KEY [BY]` adds to a number; BY may be negative"),
     ("subscribe, psubscribe, monitor, tail", "`mainstay watch [PREFIX]` follows changes"),
+    (
+        "dbsize, memory, bigkeys, size, df, usage",
+        "`mainstay du [PREFIX]` shows the largest prefixes and keys, and counts their keys",
+    ),
+    ("slowlog, latency", "`mainstay top` shows the recent slow requests"),
+    ("hotkeys, client, clients, client list", "`mainstay top` shows the callers, and the busiest keys"),
     ("dump", "`mainstay export [PREFIX]` prints keys and values"),
     ("load", "`mainstay import FILE` writes the keys of a file"),
     ("rollback, revert", "`mainstay undo --write LSN` reverts a write"),

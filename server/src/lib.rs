@@ -38,7 +38,7 @@ use mainstay_status::format::time;
 
 use access::{cert, user};
 use backup::restore;
-use data::{delete, export, get, history, import, incr, put, scan, undo, watch};
+use data::{delete, du, export, get, history, import, incr, put, scan, undo, watch};
 pub use failure::Usage;
 use observe::{debug, doctor, events, incident, report, runbook, status, top};
 pub use output::Format;
@@ -135,6 +135,8 @@ pub enum Command {
     Delete(delete::DeleteArgs),
     /// List keys and values in key order
     Scan(scan::ScanArgs),
+    /// Show the prefixes and keys that take the most space
+    Du(du::DuArgs),
     /// Follow committed changes
     Watch(watch::WatchArgs),
     /// Show when and how keys were changed
@@ -147,7 +149,7 @@ pub enum Command {
     Export(export::ExportArgs),
     /// Show the nodes, what a failure would lose now, and the RPO and RTO
     Status(status::StatusArgs),
-    /// Watch the cluster in the terminal: nodes, load and events
+    /// Watch the cluster in the terminal: nodes, load, busy keys, slow requests and events
     Top(top::TopArgs),
     /// Show what has happened in the cluster
     Events(events::EventsArgs),
@@ -289,6 +291,7 @@ fn handles_signals(command: &Command) -> bool {
         | Command::Incr(_)
         | Command::Delete(_)
         | Command::Scan(_)
+        | Command::Du(_)
         | Command::Watch(_)
         | Command::History(_)
         | Command::Undo(_)
@@ -325,6 +328,7 @@ async fn dispatch(global: &Global, command: Command) -> anyhow::Result<Exit> {
         Command::Incr(args) => incr::run(global, args).await,
         Command::Delete(args) => delete::run(global, args).await,
         Command::Scan(args) => scan::run(global, args).await,
+        Command::Du(args) => du::run(global, args).await,
         Command::Watch(args) => watch::run(global, args).await,
         Command::History(args) => history::run(global, args).await,
         Command::Undo(args) => undo::run(global, args).await,

@@ -61,6 +61,11 @@ impl Notation {
         self.encode(bytes).map_or(Json::Text(Text(bytes)), Json::Encoded)
     }
 
+    /// The same as a field of a JSON object.
+    pub(super) fn field(self, name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
+        (name.to_owned(), serde_json::json!(self.json(bytes)))
+    }
+
     /// Returns the bytes for a column of a text.
     pub(super) fn column(self, bytes: &[u8]) -> String {
         self.encode(bytes).unwrap_or_else(|| escaped(bytes))

@@ -11,6 +11,7 @@ fn needs_one_cluster(command: &Command) -> bool {
         | Command::Incr(_)
         | Command::Delete(_)
         | Command::Scan(_)
+        | Command::Du(_)
         | Command::Watch(_)
         | Command::History(_)
         | Command::Undo(_)

@@ -2,6 +2,7 @@
 
 mod bulk;
 pub(super) mod delete;
+pub(super) mod du;
 pub(super) mod export;
 pub(super) mod get;
 pub(super) mod history;

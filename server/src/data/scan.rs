@@ -7,6 +7,7 @@ use clap::Args;
 use mainstay_client::{Entry, Scan};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::size;
 use mainstay_status::format::text::shell_word;
 use serde::Serialize;
 
@@ -15,6 +16,9 @@ use super::keys::{Keys, PrefixArgs};
 use crate::notation::{Json, Notation};
 use crate::output::{self, Format};
 use crate::{Global, connect};
+
+/// Maximum length of the part of a value that a terminal shows, in bytes.
+const SHOWN_BYTES_MAX: usize = 256;
 
 /// List keys and values in key order
 #[derive(Debug, Args)]
@@ -25,7 +29,9 @@ Examples:
   mainstay scan --start user/100 --end user/200 --keys-only
   mainstay scan log/ --reverse --limit 1  # the last key
   mainstay scan user/ -o json | jq .key
-  mainstay scan --hex 00ff                # keys that start with these bytes")]
+  mainstay scan --hex 00ff                # keys that start with these bytes
+
+A terminal shows the first 256 bytes of each value. A pipe, a file and JSON get all of it.")]
 pub struct ScanArgs {
     /// The keys.
     #[command(flatten)]
@@ -82,9 +88,10 @@ pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit>
     let mut entries = client.scan(scan).await?;
     let mut out = output::stdout();
     let mut is_empty = true;
+    let shown_max = if output::stdout_is_terminal() { SHOWN_BYTES_MAX } else { usize::MAX };
     while let Some(entry) = entries.next().await? {
         is_empty = false;
-        line(&mut out, global.output, notation, &entry, args.keys_only)?;
+        line(&mut out, global.output, notation, &entry, args.keys_only, shown_max)?;
     }
     out.flush()?;
     if is_empty && let Some((prefix, _)) = args.prefix.text()?.split_once('*') {
@@ -94,13 +101,27 @@ pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit>
     Ok(Exit::Ok)
 }
 
-fn line(out: &mut impl Write, format: Format, notation: Notation, e: &Entry, keys_only: bool) -> anyhow::Result<()> {
+fn line(
+    out: &mut impl Write,
+    format: Format,
+    notation: Notation,
+    e: &Entry,
+    keys_only: bool,
+    shown_max: usize,
+) -> anyhow::Result<()> {
     match format {
         Format::Json => {
             let value = (!keys_only).then(|| notation.json(&e.value));
             json_line(out, &Line { key: notation.json(&e.key), value, version: e.version })?;
         }
         Format::Table if keys_only => writeln!(out, "{}", notation.column(&e.key))?,
+        Format::Table if e.value.len() > shown_max => {
+            // Half of a character would look like binary data.
+            let is_boundary = |at: &usize| e.value[*at] & 0xc0 != 0x80;
+            let start =
+                notation.column(&e.value[..(shown_max - 3..=shown_max).rfind(is_boundary).unwrap_or(shown_max)]);
+            writeln!(out, "{}\t{start}… ({} in all)", notation.column(&e.key), size::bytes(e.value.len() as u64))?;
+        }
         Format::Table => writeln!(out, "{}\t{}", notation.column(&e.key), notation.column(&e.value))?,
     }
     Ok(())

@@ -10,7 +10,7 @@ use crate::output;
 use crate::terminal::{Line, Tone};
 
 /// Maximum number of callers on the screen.
-const ROWS_MAX: usize = 8;
+pub(super) const ROWS_MAX: usize = 8;
 
 /// The counters of the callers, by node.
 pub(super) type Counters = BTreeMap<u64, BTreeMap<String, Used>>;
@@ -49,7 +49,7 @@ pub(super) fn lines(rates: &[(String, Used)]) -> Vec<Line> {
         return Vec::new();
     }
     let number = |n: f64| format!("{:.0}", n.ceil());
-    let rows = rates.iter().take(ROWS_MAX).map(|(name, u)| {
+    let rows = rates.iter().map(|(name, u)| {
         vec![name.clone(), number(u.requests), size::bytes(u.bytes as u64), number(u.delayed), number(u.refused)]
     });
     let table = output::table(&["caller", "requests/s", "bytes/s", "delayed/s", "refused/s"], rows);

@@ -9,3 +9,4 @@ pub(super) mod report;
 pub(super) mod runbook;
 pub(super) mod status;
 pub(super) mod top;
+mod traffic;

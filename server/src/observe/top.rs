@@ -1,11 +1,11 @@
-//! `mainstay top`: a live view of the cluster in the terminal. Everything comes from the nodes' status, metrics and
-//! events, which are requested in the background, because a node that is down answers late.
+//! `mainstay top`: a live view of the cluster in the terminal. Everything comes from the nodes' status, metrics, events
+//! and traffic, which are requested in the background, because a node that is down answers late.
 
 use std::time::Duration;
 
 use clap::Args;
 use crossterm::event::KeyCode;
-use mainstay_client::Client;
+use mainstay_client::{Client, ErrorKind};
 use mainstay_node::codes::Exit;
 use mainstay_node::metrics::callers::Used;
 use mainstay_node::metrics::read::{Histogram, durations};
@@ -19,22 +19,41 @@ use tokio::time::Instant;
 
 use super::callers;
 use super::status::ask;
+use super::traffic::{self, Traffic};
 use crate::failure::usage;
+use crate::notation::Notation;
+use crate::output::Format;
 use crate::terminal::{Line, Terminal, Tone, is_interactive};
 use crate::{Global, connect, output};
 
 /// Time between two requests to the nodes.
 const ASK_EVERY: Duration = Duration::from_secs(1);
+/// Maximum number of busy keys, and of slow requests, beside the nodes and the events.
+const KEYS_MAX: usize = 8;
 
-/// Watch the cluster in the terminal: nodes, load and events
+/// Watch the cluster in the terminal: nodes, load, busy keys, slow requests and events
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   mainstay top
   mainstay top --endpoints db1:7400,db2:7400,db3:7400
+  mainstay top -o json | jq '.slow_requests[0]'
 
-Press q to quit. For scripts, use `mainstay status -o json`.")]
-pub struct TopArgs {}
+Press k for all busy keys, s for all slow requests, and q to quit. Both lists need the right to read all keys.
+With -o json, it prints them once. `mainstay status -o json` has the nodes.")]
+pub struct TopArgs {
+    /// What ends a prefix of a key
+    #[arg(long, value_name = "TEXT", default_value = "/")]
+    separator: String,
+}
+
+/// What the screen shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Page {
+    Overview,
+    BusiestKeys,
+    SlowRequests,
+}
 
 /// What is known about the cluster.
 #[derive(Debug, Default)]
@@ -44,36 +63,63 @@ struct State {
     load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
     /// What each caller uses per second, the busiest first.
     callers: Vec<(String, Used)>,
+    traffic: Traffic,
     /// Oldest first.
     events: Vec<Event>,
 }
 
-pub(crate) async fn run(global: &Global, _: TopArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &Global, args: TopArgs) -> anyhow::Result<Exit> {
+    if global.output == Format::Json {
+        return print_json(global, &args.separator).await;
+    }
     if !is_interactive() {
-        return Err(usage("`mainstay top` needs a terminal; use `mainstay status` here"));
+        return Err(usage("`mainstay top` needs a terminal; use `mainstay status` or `mainstay top -o json` here"));
     }
     // Report wrong addresses before the screen is taken over.
     ask(global).await?;
     let (sender, state) = watch::channel(State::default());
     let mut asking = JoinSet::new();
-    asking.spawn(follow(connect::client(global)?, sender));
+    asking.spawn(follow(connect::client(global)?, args.separator, sender));
     let mut terminal = Terminal::open()?;
+    let mut page = Page::Overview;
     loop {
-        let key = terminal.next_key(|_, rows| lines(&state.borrow(), rows)).await?;
-        if matches!(key, KeyCode::Char('q') | KeyCode::Esc) {
-            return Ok(Exit::Ok);
-        }
+        page = match terminal.next_key(|columns, rows| lines(&state.borrow(), page, columns, rows)).await? {
+            KeyCode::Char('q') | KeyCode::Esc => return Ok(Exit::Ok),
+            KeyCode::Char('k') if page != Page::BusiestKeys => Page::BusiestKeys,
+            KeyCode::Char('s') if page != Page::SlowRequests => Page::SlowRequests,
+            _ => Page::Overview,
+        };
     }
 }
 
+async fn print_json(global: &Global, separator: &str) -> anyhow::Result<Exit> {
+    let answers = ask(global).await?;
+    let Traffic { merged, missing } = traffic::ask(&connect::client(global)?, &answers, separator).await;
+    if let (None, Some((_, error))) = (&merged, missing.first()) {
+        return Err(error.clone().into());
+    }
+    let down = answers.into_iter().filter(|(_, answer)| answer.is_err()).map(|(addr, _)| addr);
+    let missing: Vec<_> = missing.into_iter().map(|(addr, _)| addr).chain(down).collect();
+    let json = mainstay_status::traffic::json(&merged.unwrap_or_default(), &missing, |name, bytes| {
+        Notation::default().field(name, bytes)
+    });
+    output::print(Format::Json, &json, String::new)?;
+    Ok(if missing.is_empty() { Exit::Ok } else { Exit::Warnings })
+}
+
 /// Keeps the state up to date.
-async fn follow(client: Client, state: watch::Sender<State>) {
+async fn follow(client: Client, separator: String, state: watch::Sender<State>) {
     let mut before: Option<(Instant, [Histogram; 2])> = None;
     let mut counters = callers::Counters::new();
+    let mut may_read_keys = true;
     loop {
         let answers = mainstay_status::ask(&client).await;
         let up = answers.iter().filter(|(_, answer)| answer.is_ok());
-        let details = futures::future::join_all(up.map(|(addr, _)| client.diagnose(addr, 0))).await;
+        let details = futures::future::join_all(up.map(|(addr, _)| client.diagnose(addr, 0)));
+        let traffic = traffic::ask(&client, if may_read_keys { &answers } else { &[] }, &separator);
+        let (details, traffic) = tokio::join!(details, traffic);
+        // Each refusal is an entry in the audit log.
+        may_read_keys &= !traffic.missing.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
         let details: Vec<DiagnoseResponse> = details.into_iter().flatten().collect();
         let now = (Instant::now(), ["write", "get"].map(|operation| histogram(&details, operation)));
         let load = before.iter().flat_map(|(at, old)| {
@@ -87,7 +133,7 @@ async fn follow(client: Client, state: watch::Sender<State>) {
         let old = std::mem::replace(&mut counters, callers::counters(&details));
         let callers = callers::rates(&old, &counters, before.map_or(1.0, |(at, _)| (now.0 - at).as_secs_f64()));
         before = Some(now);
-        state.send_replace(State { answers, load, callers, events: events(&details) });
+        state.send_replace(State { answers, load, callers, traffic, events: events(&details) });
         tokio::time::sleep(ASK_EVERY).await;
     }
 }
@@ -123,10 +169,70 @@ fn events(nodes: &[DiagnoseResponse]) -> Vec<Event> {
     all
 }
 
-fn lines(state: &State, rows: usize) -> Vec<Line> {
+fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
+    let quiet = |text: &str| vec![(Tone::Quiet, text.to_owned())];
     if state.answers.is_empty() {
-        return vec![vec![(Tone::Quiet, "asking the nodes…".to_owned())]];
+        return vec![quiet("asking the nodes…")];
     }
+    let (keys, slow) = state.traffic.merged.as_ref().map_or((&[][..], &[][..]), |t| (&t.busiest, &t.slow_requests));
+    let (mut out, mut hints) = (Vec::new(), vec![("q", "quit")]);
+    if state.traffic.merged.is_some() {
+        hints.extend([("k", "busiest keys"), ("s", "slow requests")]);
+        out.extend(
+            state.traffic.missing.iter().map(|(addr, _)| quiet(&format!("note: {addr} does not report its keys"))),
+        );
+    }
+    let room = rows.saturating_sub(out.len() + 3);
+    let or_none = |table: Vec<Line>, none| if table.is_empty() { vec![quiet(none), Line::new()] } else { table };
+    match page {
+        Page::BusiestKeys if hints.len() > 1 => {
+            out.extend(or_none(
+                traffic::busiest_lines(&keys[..room.min(keys.len())], columns),
+                "no requests in the last 10 seconds",
+            ));
+        }
+        Page::SlowRequests if hints.len() > 1 => {
+            out.extend(or_none(traffic::slow_lines(&slow[..room.min(slow.len())], columns), "no slow requests"));
+        }
+        _ => {
+            out.splice(0..0, cluster(state));
+            let tables =
+                [keys.len().min(KEYS_MAX), slow.len().min(KEYS_MAX), state.callers.len().min(callers::ROWS_MAX)];
+            let ([key_rows, slow_rows, caller_rows], events) =
+                share(tables, state.events.len(), rows.saturating_sub(out.len() + 2));
+            out.extend(callers::lines(&state.callers[..caller_rows]));
+            out.extend(traffic::busiest_lines(&keys[..key_rows], columns));
+            out.extend(traffic::slow_lines(&slow[..slow_rows], columns));
+            out.extend(state.events[state.events.len() - events..].iter().map(event));
+            out.push(Line::new());
+        }
+    }
+    out.push(
+        hints
+            .iter()
+            .flat_map(|(key, what)| [(Tone::Strong, (*key).to_owned()), (Tone::Quiet, format!(" {what}   "))])
+            .collect(),
+    );
+    out
+}
+
+/// Divides the lines of the screen among the rows of tables and the events, in turns. Each table gets its first row.
+fn share(tables: [usize; 3], events: usize, room: usize) -> ([usize; 3], usize) {
+    let (mut rows, mut shown_events) = (tables.map(|rows| rows.min(1)), 0);
+    // A table also has a head and an empty line.
+    let mut left = room.saturating_sub(3 * rows.iter().sum::<usize>());
+    for _ in 0..room {
+        for (shown, wanted) in rows.iter_mut().zip(tables).chain([(&mut shown_events, events)]) {
+            if *shown < wanted && left > 0 {
+                (*shown, left) = (*shown + 1, left - 1);
+            }
+        }
+    }
+    (rows, shown_events)
+}
+
+/// Returns the verdict, the nodes and their load.
+fn cluster(state: &State) -> Vec<Line> {
     let overview = Overview::new(&state.answers);
     let plain = |text: String| vec![(Tone::Plain, text)];
     let [survival, loss] = &overview.sentences;
@@ -147,12 +253,6 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
         plain(format!("{rate:>8.0} {name}/s{durations}"))
     }));
     out.push(Line::new());
-    out.extend(callers::lines(&state.callers));
-    let room = rows.saturating_sub(out.len() + 2);
-    let newest = state.events.get(state.events.len().saturating_sub(room)..).unwrap_or_default();
-    out.extend(newest.iter().map(event));
-    out.push(Line::new());
-    out.push(vec![(Tone::Strong, "q".to_owned()), (Tone::Quiet, " quit".to_owned())]);
     out
 }
 
@@ -217,10 +317,10 @@ mod tests {
         let state = State {
             answers: vec![("a:1".into(), Ok(status))],
             load: vec![("writes", 12.4, Some([0.001, f64::INFINITY]))],
-            callers: Vec::new(),
             events: (0..50).map(happened).collect(),
+            ..State::default()
         };
-        let lines = lines(&state, 20);
+        let lines = lines(&state, Page::Overview, 80, 20);
         let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
         assert_eq!(lines.len(), 20, "{text:#?}");
         assert!(text[0].starts_with("Survives no node failure now"), "{text:#?}");
