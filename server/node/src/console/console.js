@@ -12,6 +12,8 @@ const EVENTS_SHOWN = 100;
 const CALLERS_SHOWN = 10;
 const BASES_SHOWN = 5;
 const KEYS_SHOWN = 20;
+const CHILDREN_SHOWN = 50;
+const TRAFFIC_SHOWN = 5;
 const CHANGES_SHOWN = 50;
 const VALUE_BYTES_SHOWN = 65536;
 const MINUTE_US = 60e6;
@@ -23,6 +25,9 @@ const state = {
   points: [], step: 0, pointer: null,
   // The requests for the pages of keys up to the one that is shown, and the request for the next one.
   pages: [], nextPage: null,
+  // The bytes of the open folder, which the field for the prefix may show with escapes.
+  folder: new Uint8Array(),
+  traffic: null, showsAllTraffic: false, mayReadTraffic: true,
 };
 
 function element(name, text, className) {
@@ -582,7 +587,7 @@ function showCommand() {
   $("command").hidden = false;
 }
 
-// Keys. The page reads them only when the user asks, and with the user's own rights.
+// Keys. The page reads them with the user's own rights.
 
 const hex = (byte) => byte.toString(16).padStart(2, "0");
 const encode = (bytes) => Array.from(bytes, (byte) => `%${hex(byte)}`).join("");
@@ -635,13 +640,67 @@ function takeTurn(name) {
 
 // Removes what was read as another user, or from another cluster.
 function forgetKeys() {
-  ["keys", "detail"].forEach(takeTurn);
-  ["keys", "history"].forEach((id) => setRows(id, []));
-  ["value", "detail-title", "undo-text"].forEach((id) => setText(id, ""));
-  $("listing").hidden = $("detail").hidden = true;
+  ["keys", "detail", "traffic"].forEach(takeTurn);
+  ["keys", "children", "history", "busiest", "slow"].forEach((id) => setRows(id, []));
+  ["value", "detail-title", "undo-text", "path"].forEach((id) => setText(id, ""));
+  $("prefix").value = "";
+  Object.assign(state, { folder: new Uint8Array(), traffic: null, mayReadTraffic: true });
+  $("listing").hidden = $("folder").hidden = $("detail").hidden = $("traffic").hidden = true;
 }
 
 const keyButton = (bytes) => button(readable(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
+const folderButton = (bytes, text) => button(text, "link bytes", () => showFolder(bytes));
+const separator = () => new TextEncoder().encode($("separator").value);
+
+// Returns a button for each level of a prefix.
+function path(prefix) {
+  const [parts, mark] = [[folderButton(new Uint8Array(), "all keys")], separator()];
+  for (let start = 0, end = 1; end <= prefix.length; end++) {
+    const endsLevel = mark.length && end - start >= mark.length && mark.every((byte, i) => prefix[end - mark.length + i] === byte);
+    if (!endsLevel && end < prefix.length) continue;
+    parts.push(element("span", "›", "quiet"), folderButton(prefix.slice(0, end), readable(prefix.slice(start, end))));
+    start = end;
+  }
+  return parts;
+}
+
+function childRow(child, prefix, total) {
+  const bytes = bytesOf(child, "name");
+  const name = cell(child.is_prefix ? folderButton(bytes, `${readable(bytes.slice(prefix.length))}…`) : keyButton(bytes));
+  name.append(Object.assign(element("meter"), { max: total || 1, value: child.stored_bytes }));
+  const live = (text) => cell(child.counted ? text : `at least ${text}`, "number");
+  return row(name, cell(size(child.stored_bytes), "number"), live(size(child.live_bytes)), live(child.live_keys.toLocaleString()));
+}
+
+function describeFolder(usage) {
+  const rest = size(usage.children.reduce((bytes, child) => bytes - child.stored_bytes, usage.stored_bytes));
+  const unlisted = usage.complete ? usage.unlisted && `${rest} of that is in ${count(usage.unlisted, "smaller name")}.`
+    : `${rest} of that is not listed. There are too many names to read all, so these are the largest of a sample.`;
+  const readers = usage.log_readers.map((reader) => ` ${size(reader.bytes)} of it is retained for ${visible("", reader.description)}.`);
+  const stored = usage.complete && !usage.children.length ? "stores no such keys."
+    : `stores about ${size(usage.stored_bytes)} here, with old versions. Stored sizes are estimated from the indexes.`;
+  return `Node ${usage.node} ${stored} ${unlisted ? `${unlisted} To find another name, type its start. ` : ""}` +
+    `The log of all keys takes ${size(usage.log_bytes)}.${readers.join("")}`;
+}
+
+// Shows the largest prefixes and keys on the next level of a prefix.
+async function showFolder(prefix) {
+  const isNewest = takeTurn("keys");
+  const query = `prefix=${encode(prefix)}&separator=${encode(separator())}&limit=${CHILDREN_SHOWN}&stale=${!state.view.loss}`;
+  state.folder = prefix;
+  $("prefix").value = readable(prefix);
+  const usage = await request(`v1/usage?${query}`, { raw: true }).catch((error) => ({ error, children: [] }));
+  if (!isNewest()) return;
+  // The primary runs an older release.
+  if (usage.error?.status === 404) return listKeys();
+  $("path").replaceChildren(...path(prefix));
+  $("children").tBodies[0].replaceChildren(...usage.children.map((child) => childRow(child, prefix, usage.stored_bytes)));
+  $("children").hidden = !usage.children.length;
+  setText("folder-note", usage.error ? `The sizes cannot be read: ${why(usage.error)}` : describeFolder(usage));
+  $("listing").hidden = $("detail").hidden = true;
+  $("folder").hidden = false;
+  $("path").scrollIntoView({ block: "nearest" });
+}
 
 async function showKeys(pages) {
   const isNewest = takeTurn("keys");
@@ -654,6 +713,7 @@ async function showKeys(pages) {
   $("keys").tBodies[0].replaceChildren(...page.entries.map((entry) =>
     row(cell(keyButton(bytesOf(entry, "key"))), cell(`${entry.version}`, "number"))));
   $("listing").hidden = false;
+  $("folder").hidden = true;
   $("keys").hidden = !page.entries.length;
   $("pages").hidden = pages.length === 1 && !state.nextPage;
   $("previous-keys").disabled = pages.length === 1;
@@ -727,6 +787,56 @@ function showDetail(keys) {
   else setText("history-note", "Only a primary serves the history.");
 }
 
+// The busiest keys and the slow requests
+
+const caller = ({ user, address }) => visible("", [user, address].filter(Boolean).join(" at "));
+
+function busyRow(key) {
+  const bytes = bytesOf(key, "name");
+  const name = key.is_prefix ? folderButton(bytes, bytes.length ? `${readable(bytes)}…` : "any key") : keyButton(bytes);
+  const number = (n) => cell(n.toLocaleString([], { maximumFractionDigits: n < 10 ? 1 : 0 }), "number");
+  const callers = element("td");
+  callers.append(...key.callers.map((c, i) => element("span", caller(c), i ? "quiet" : "")));
+  return row(cell(name), number(key.reads_per_second), number(key.writes_per_second), cell(size(key.bytes_per_second), "number"), callers);
+}
+
+function slowRow(r) {
+  const [key, end] = [bytesOf(r, "key"), ("end" in r || "end_base64" in r) && bytesOf(r, "end")];
+  const isPrefix = end && key.length && end.length === key.length && end.every((byte, i) => byte === key[i] + (i === key.length - 1));
+  const range = !end ? readable(key) : isPrefix ? `${readable(key)}…` : end.length ? `${readable(key)} to ${readable(end)}`
+    : key.length ? `from ${readable(key)}` : "all keys";
+  const what = cell(element("span", `${visible("", r.operation)} ${range}${r.more_keys ? ` and ${r.more_keys} more` : ""}`, "bytes"));
+  if (r.error) what.append(element("span", visible("", r.error), "bad-text"));
+  return row(what, cell(duration(r.duration_us / 1000), "number"), cell(r.returned.toLocaleString(), "number"),
+    cell(r.skipped.toLocaleString(), "number"), cell(caller(r)), cell(`${time(r.time_us)} on node ${r.node}`));
+}
+
+function showTraffic() {
+  $("traffic").hidden = !state.traffic;
+  if (!state.traffic) return;
+  const { busiest, slow_requests: slow, missing } = state.traffic;
+  for (const [id, all, toRow] of [["busiest", busiest, busyRow], ["slow", slow, slowRow]]) {
+    setRows(id, all.slice(0, state.showsAllTraffic ? all.length : TRAFFIC_SHOWN).map(toRow));
+    $(id).hidden = !all.length;
+    $(`no-${id}`).hidden = all.length > 0;
+  }
+  $("traffic-note").hidden = !missing.length;
+  setText("traffic-note", `These lists lack ${visible("", missing.join(" and "))}. A node reports nothing if it is down or runs an older release.`);
+  $("more-traffic").hidden = Math.max(busiest.length, slow.length) <= TRAFFIC_SHOWN;
+  setText("all-traffic", state.showsAllTraffic ? "Show fewer" : "Show all");
+}
+
+async function updateTraffic() {
+  if (!state.mayReadTraffic) return;
+  const isNewest = takeTurn("traffic");
+  const traffic = await request(`v1/traffic?separator=${encode(separator())}`, { raw: true }).catch((error) => ({ error }));
+  if (!isNewest()) return;
+  // Each refusal would be an entry in the audit log.
+  state.mayReadTraffic = traffic.error?.status !== 403;
+  state.traffic = traffic.error ? null : traffic;
+  showTraffic();
+}
+
 // Events
 
 function showEvents({ events }) {
@@ -795,16 +905,24 @@ $("all-bases").onclick = () => {
   state.showsAllBases = !state.showsAllBases;
   showBackups();
 };
-const prefix = () => new TextEncoder().encode($("prefix").value);
+$("all-traffic").onclick = () => {
+  state.showsAllTraffic = !state.showsAllTraffic;
+  showTraffic();
+};
+const prefix = () => ($("prefix").value === readable(state.folder) ? state.folder : new TextEncoder().encode($("prefix").value));
 $("find").onsubmit = (event) => {
   event.preventDefault();
+  showFolder(prefix());
+};
+function listKeys() {
   $("detail").hidden = true;
   showKeys([`prefix=${encode(prefix())}&keys_only=true&limit=${KEYS_SHOWN}`]);
-};
+}
+$("list-keys").onclick = listKeys;
 $("next-keys").onclick = () => showKeys([...state.pages, state.nextPage]);
 $("previous-keys").onclick = () => showKeys(state.pages.slice(0, -1));
 $("list-changes").onclick = () => {
-  $("listing").hidden = true;
+  $("listing").hidden = $("folder").hidden = true;
   showDetail({ bytes: prefix(), isPrefix: true });
 };
 $("login").onsubmit = (event) => {
@@ -867,7 +985,7 @@ async function updateBackups() {
   state.backups = backups;
   showBackups();
 }
-const updateAll = () => Promise.all([update(), updateTrend("1h"), updateEvents(), updateBackups()]);
+const updateAll = () => Promise.all([update(), updateTrend("1h"), updateEvents(), updateBackups(), updateTraffic()]);
 
 function repeat(work, interval) {
   const next = async () => {
@@ -886,6 +1004,7 @@ repeat(update, VIEW_INTERVAL);
 repeat(() => updateTrend("30s"), TREND_INTERVAL);
 // The node may have copied older samples from other nodes since.
 repeat(() => updateTrend("1h"), 12 * TREND_INTERVAL);
+repeat(updateTraffic, VIEW_INTERVAL);
 repeat(updateEvents, EVENTS_INTERVAL);
 repeat(updateBackups, BACKUPS_INTERVAL);
 // The node keeps failures for a while, too, so this costs no request to the repository.
