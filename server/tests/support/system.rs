@@ -3,11 +3,13 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
+use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::pty;
+use rustix::termios::{Winsize, tcsetwinsize};
 
 use super::TestNode;
 
@@ -16,12 +18,48 @@ pub fn second_loopback() -> &'static str {
     if TcpListener::bind("127.0.0.2:0").is_ok() { "127.0.0.2" } else { "[::1]" }
 }
 
-/// Runs a command with a terminal for its questions, on which this answer is typed. Its stdout is captured as usual.
-pub fn in_terminal(command: &mut Command, answer: &str) -> Output {
+/// Opens a terminal with 80 columns and 24 rows. Returns the end of the user, and that of the program.
+fn open_terminal() -> (OwnedFd, OwnedFd) {
     let keyboard = pty::openpt(pty::OpenptFlags::RDWR | pty::OpenptFlags::NOCTTY).unwrap();
     pty::grantpt(&keyboard).and_then(|()| pty::unlockpt(&keyboard)).unwrap();
     let name = pty::ptsname(&keyboard, Vec::new()).unwrap();
     let terminal = rustix::fs::open(name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
+    tcsetwinsize(&terminal, Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
+    (keyboard, terminal)
+}
+
+/// Runs a command in a terminal, and returns its lines without their styles. If it takes over the screen, these are the first lines
+/// that it draws after "asking the nodes", and the command is ended.
+pub fn first_screen(command: &mut Command) -> Vec<String> {
+    const END_OF_UPDATE: &[u8] = b"\x1b[?2026l";
+    let (screen, terminal) = open_terminal();
+    let child =
+        command.stdin(terminal.try_clone().unwrap()).stderr(terminal.try_clone().unwrap()).stdout(terminal).spawn();
+    // Only the child may keep the terminal open, or reading would never end.
+    command.stdin(Stdio::null()).stderr(Stdio::null()).stdout(Stdio::null());
+    let (mut child, mut bytes, mut screen) = (child.unwrap(), Vec::new(), BufReader::new(File::from(screen)));
+    while screen.read_until(b'l', &mut bytes).is_ok_and(|n| n > 0) {
+        match bytes.ends_with(END_OF_UPDATE) {
+            true if bytes.windows(5).any(|word| word == b" quit") => break,
+            true => bytes.clear(),
+            false => {}
+        }
+    }
+    let _ = child.kill();
+    child.wait().unwrap();
+    let text = String::from_utf8(bytes).unwrap();
+    let mut parts = text.split("\x1b[");
+    let plain = parts.next().unwrap().to_owned()
+        + &String::from_iter(parts.map(|part| {
+            let (code, text) = part.split_at(part.find(|c: char| c.is_ascii_alphabetic()).unwrap() + 1);
+            if code.ends_with('H') { format!("\n{text}") } else { text.to_owned() }
+        }));
+    plain.lines().map(|line| line.trim_end().to_owned()).collect()
+}
+
+/// Runs a command with a terminal for its questions, on which this answer is typed. Its stdout is captured as usual.
+pub fn in_terminal(command: &mut Command, answer: &str) -> Output {
+    let (keyboard, terminal) = open_terminal();
     rustix::io::write(&keyboard, answer.as_bytes()).unwrap();
     let mut out = command.stdin(terminal.try_clone().unwrap()).stderr(terminal.try_clone().unwrap()).output().unwrap();
     // A terminal has no end while it is open, so this byte marks it.

@@ -4,7 +4,7 @@ mod access;
 mod certificates;
 mod crowds;
 mod outside_texts;
-mod plain_users;
+pub(crate) mod plain_users;
 mod ports;
 mod quotas;
 mod tls;

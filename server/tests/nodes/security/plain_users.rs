@@ -10,9 +10,9 @@ use crate::etcd::{channel, enable, prefix};
 use crate::support::web::request;
 use crate::support::{Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, tls, until};
 
-const ADMIN: &str = "0123456789abcdef0123456789abcdef";
+pub(crate) const ADMIN: &str = "0123456789abcdef0123456789abcdef";
 
-fn with_users(scratch: &Scratch, n: u64) -> Cluster {
+pub(crate) fn with_users(scratch: &Scratch, n: u64) -> Cluster {
     let file = scratch.join("admin.token");
     std::fs::write(&file, format!("{ADMIN}\n")).unwrap();
     let file = format!("access.admin_token_file={}", file.display());
@@ -23,7 +23,7 @@ fn with_users(scratch: &Scratch, n: u64) -> Cluster {
     cluster
 }
 
-fn client(cluster: &Cluster, token: &str) -> Client {
+pub(crate) fn client(cluster: &Cluster, token: &str) -> Client {
     Client::builder().endpoints(cluster.endpoints()).token(token).token_without_tls().connect().unwrap()
 }
 
