@@ -21,7 +21,7 @@ fn weighted(window: &Window, is_write: bool) -> impl Iterator<Item = WeightedSam
     window.samples.iter().map(move |sample| {
         let figures =
             if is_write { [0.0, sample.requests, sample.bytes] } else { [sample.requests, 0.0, sample.bytes] };
-        (&**sample, figures.map(|figure| figure / sample.chance / window.seconds))
+        (sample, figures.map(|figure| figure / sample.chance / window.seconds))
     })
 }
 
@@ -38,7 +38,7 @@ pub(super) fn find(reads: &Window, writes: &Window, separator: &[u8]) -> Vec<v1:
     let mut groups = BTreeMap::<_, Vec<WeightedSample<'_>>>::new();
     for (sample, rates) in weighted(reads, false).chain(weighted(writes, true)) {
         totals.iter_mut().zip(rates).for_each(|(total, rate)| *total += rate);
-        groups.entry((sample.name.len(), !sample.is_prefix, &*sample.name)).or_default().push((sample, rates));
+        groups.entry((sample.name().len(), !sample.is_prefix, sample.name())).or_default().push((sample, rates));
     }
     let mut listed = Vec::new();
     while let Some(((len, is_key, name), samples)) = groups.pop_last() {

@@ -5,7 +5,6 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -26,12 +25,14 @@ const BYTES_PER_SAMPLE_MAX: f64 = (4 << 20) as f64;
 /// The chance of a request that is always kept.
 const CERTAIN: u64 = 1 << 32;
 
-/// One operation of a request, or a further page of a scan.
-#[derive(Debug)]
+/// One operation of a request, or a further page of a scan. It contains its name, because small allocations that live long would make
+/// the allocator slower for all requests.
+#[derive(Clone, Debug)]
 pub(super) struct Sample {
     at: Instant,
     pub(super) origin: Origin,
-    pub(super) name: Box<[u8]>,
+    name: [u8; KEY_BYTES_MAX],
+    name_len: usize,
     /// Whether the name is the start of a long key, or what the keys of a range have in common.
     pub(super) is_prefix: bool,
     /// 0 for a further page.
@@ -40,10 +41,16 @@ pub(super) struct Sample {
     pub(super) chance: f64,
 }
 
+impl Sample {
+    pub(super) fn name(&self) -> &[u8] {
+        &self.name[..self.name_len]
+    }
+}
+
 /// The recent samples, and the time that they cover.
 #[derive(Debug)]
 pub(super) struct Window {
-    pub(super) samples: Vec<Arc<Sample>>,
+    pub(super) samples: Vec<Sample>,
     pub(super) seconds: f64,
 }
 
@@ -57,7 +64,7 @@ pub(super) struct Sampler {
 
 #[derive(Debug, Default)]
 struct State {
-    samples: VecDeque<Arc<Sample>>,
+    samples: VecDeque<Sample>,
     /// When the current second has begun.
     second: Option<Instant>,
     /// The estimated requests and bytes of the current second, and of the one before.
@@ -67,7 +74,8 @@ struct State {
 
 impl Default for Sampler {
     fn default() -> Self {
-        Self { request_chance: CERTAIN.into(), byte_chance: CERTAIN.into(), state: Mutex::default() }
+        let state = State { samples: VecDeque::with_capacity(SAMPLES_MAX), ..State::default() };
+        Self { request_chance: CERTAIN.into(), byte_chance: CERTAIN.into(), state: state.into() }
     }
 }
 
@@ -104,8 +112,9 @@ impl Sampler {
             Target::Range(start, end) if end.strip_suffix(&[0]) == Some(start) => (start, start.len() >= KEY_BYTES_MAX),
             Target::Range(start, end) => (common_prefix(start, end), true),
         };
-        let (at, origin, name) = (Instant::now(), origin.clone(), shortened(name).into());
-        let sample = Arc::new(Sample { at, origin, name, is_prefix, requests, bytes, chance });
+        let (at, origin, name_len) = (Instant::now(), origin.clone(), shortened(name).len());
+        let mut sample = Sample { at, origin, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
+        sample.name[..name_len].copy_from_slice(shortened(name));
         let mut state = self.state.lock();
         if state.samples.len() == SAMPLES_MAX {
             state.samples.pop_front();

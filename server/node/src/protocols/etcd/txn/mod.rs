@@ -6,8 +6,6 @@
 mod check;
 mod evaluate;
 
-use std::sync::Arc;
-
 use mainstay_engine::batch::Batch;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::request_op::Request;
@@ -27,7 +25,7 @@ use crate::net::ReplyBudget;
 use crate::service::traffic::Trace;
 use crate::service::{Abort, Demand, Operation, ReadAt, Source, deadline};
 use check::Uses;
-use evaluate::{Budget, evaluate};
+use evaluate::{Budget, Evaluated, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
 const WRITER_READS_MAX: usize = 48 << 20;
@@ -61,7 +59,6 @@ impl Etcd {
 
     /// Checks and executes a transaction.
     pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        let txn = Arc::new(txn);
         let uses = check::check(&txn)?;
         let permissions = caller.permissions()?;
         caller.authorize_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
@@ -74,7 +71,7 @@ impl Etcd {
             )?;
         }
         let (kind, keys) = uses.summary();
-        let trace = Arc::new(self.service().trace(kind, caller.origin(), keys));
+        let trace = self.service().trace(kind, caller.origin(), keys);
         // The metrics count whole calls, and a lock runs several transactions.
         trace.skip_metrics();
         let _timer = trace.timer();
@@ -117,9 +114,9 @@ impl Etcd {
     async fn read_and_write(
         &self,
         caller: &Caller,
-        txn: &Arc<TxnRequest>,
+        txn: &TxnRequest,
         uses: &Uses<'_>,
-        trace: &Arc<Trace>,
+        trace: &Trace,
     ) -> Result<TxnResponse, Error> {
         let answers = self.service().answers();
         let mut demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
@@ -160,58 +157,44 @@ impl Etcd {
         if let Some(view) = incomplete {
             // Count the deleted keys now that no write waits. The client must not take an error for "not executed" [I1].
             response.responses.clear();
-            response = Box::pin(self.respond_in_turn(view, txn, trace)).await.map_err(|_| Error::TimedOut)?;
+            let done = Box::pin(self.respond_in_turn(view, txn)).await.map_err(|_| Error::TimedOut)?;
+            trace.examined(done.examined);
+            response = done.response;
         }
         Ok(TxnResponse { header: self.header(decided.lsn), ..response })
     }
 
-    async fn read_only(
-        &self,
-        txn: &Arc<TxnRequest>,
-        uses: &Uses<'_>,
-        trace: &Arc<Trace>,
-    ) -> Result<TxnResponse, Error> {
+    async fn read_only(&self, txn: &TxnRequest, uses: &Uses<'_>, trace: &Trace) -> Result<TxnResponse, Error> {
         let (view, _) = self.service().view(ReadAt::default()).await?;
         if let Some((start, end)) = Span::around(&uses.reads) {
             self.service().check_whole_range(&view, ReadAt::default(), start, &end)?;
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let (input, budget) = ((view, Arc::clone(txn), Arc::clone(trace)), Budget { read: Some(SMALL_BYTES), answer });
-        let small =
-            self.read_small(&input, move |etcd, (view, txn, trace)| etcd.respond(view, txn, budget, trace)).await;
-        let response = match small {
-            Err(Error::ResponseTooLarge | Error::TooManyReads) => {
-                Box::pin(self.respond_in_turn(input.0, txn, trace)).await?
-            }
+        let (input, budget) = ((view, txn.clone()), Budget { read: Some(SMALL_BYTES), answer });
+        let done = match self.read_small(&input, move |etcd, (view, txn)| etcd.respond(view, txn, budget)).await {
+            Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(input.0, txn)).await?,
             other => other?,
         };
-        Ok(TxnResponse { header, ..response })
+        trace.examined(done.examined);
+        Ok(TxnResponse { header, ..done.response })
     }
 
     /// Returns the response of a transaction on a view. Writes nothing.
-    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget, trace: &Trace) -> Result<TxnResponse, Error> {
-        match evaluate(self, view, txn, budget, &mut Batch::new()) {
-            Ok(done) => {
-                trace.examined(done.examined);
-                Ok(done.response)
-            }
-            Err(Abort::Refused(error)) => Err(error),
-            Err(Abort::Store(e)) => Err(self.service().read_failed(e).into()),
-        }
+    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget) -> Result<Evaluated, Error> {
+        evaluate(self, view, txn, budget, &mut Batch::new()).map_err(|abort| match abort {
+            Abort::Refused(error) => error,
+            Abort::Store(e) => self.service().read_failed(e).into(),
+        })
     }
 
     /// The same without a limit for reads, on a thread of its own.
-    async fn respond_in_turn(
-        &self,
-        view: View,
-        txn: &Arc<TxnRequest>,
-        trace: &Arc<Trace>,
-    ) -> Result<TxnResponse, Error> {
+    async fn respond_in_turn(&self, view: View, txn: &TxnRequest) -> Result<Evaluated, Error> {
         for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
-            let (view, txn, trace) = (view.clone(), Arc::clone(txn), Arc::clone(trace));
+            let view = view.clone();
+            let txn = txn.clone();
             let budget = Budget { read: None, answer };
-            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget, &trace)).await;
+            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget)).await;
             if !matches!(result, Err(Error::ResponseTooLarge)) {
                 return result;
             }
