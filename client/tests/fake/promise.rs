@@ -237,6 +237,8 @@ async fn a_program_can_operate_a_cluster() -> Result<()> {
     let _ = spawned(client.repair_table::<futures::stream::Empty<Vec<u8>>>(at, 1, None)).await;
     let _: Result<v1::DiagnoseResponse> = spawned(client.diagnose(at, 0)).await;
     let _: Result<HistoryResponse> = spawned(client.history("a", "b", 0, 10)).await;
+    let _: Result<mainstay_client::TrafficResponse> = spawned(client.traffic(at, "/")).await;
+    let _: Result<mainstay_client::UsageResponse> = spawned(client.usage(Some(at), Default::default())).await;
 
     let _: Result<()> = spawned(client.create_user("zoe", "read-only", &[b"zoe/".to_vec()], false)).await;
     let _: Result<ListUsersResponse> = spawned(client.users()).await;

@@ -43,7 +43,21 @@ fn merge_callers(callers: Vec<BusyCaller>) -> Vec<BusyCaller> {
     all
 }
 
-/// Adds up the entries with the same name, and puts the busiest first. The slowest requests come first, but older ones count less.
+/// Puts the slowest first. Older requests count less, and so does each further one of a kind: one stall makes many writes slow.
+fn rank_slow(mut requests: Vec<SlowRequest>) -> Vec<SlowRequest> {
+    let weight = |r: &SlowRequest| r.duration_us as f64 / r.age_ms.saturating_add(HALF_AGE_MS) as f64;
+    requests.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
+    let mut counts = BTreeMap::<String, f64>::new();
+    let mut weighted = Vec::from_iter(requests.into_iter().map(|request| {
+        let place = counts.entry(request.operation.clone()).or_default();
+        *place += 1.0;
+        (weight(&request) / place.powi(2), request)
+    }));
+    weighted.sort_by(|a, b| b.0.total_cmp(&a.0));
+    weighted.into_iter().map(|(_, request)| request).collect()
+}
+
+/// Adds up the entries with the same name, and puts the busiest keys and the slowest requests first.
 pub fn merge(nodes: impl IntoIterator<Item = TrafficResponse>) -> TrafficResponse {
     let (mut keys, mut slow_requests) = (BTreeMap::<_, BusyKey>::new(), Vec::new());
     for node in nodes {
@@ -61,9 +75,7 @@ pub fn merge(nodes: impl IntoIterator<Item = TrafficResponse>) -> TrafficRespons
     let mut busiest: Vec<_> =
         keys.into_values().map(|key| BusyKey { callers: merge_callers(key.callers), ..key }).collect();
     rank(&mut busiest, |key| key.rates);
-    let weight = |r: &SlowRequest| r.duration_us as f64 / r.age_ms.saturating_add(HALF_AGE_MS) as f64;
-    slow_requests.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
-    TrafficResponse { busiest, slow_requests }
+    TrafficResponse { busiest, slow_requests: rank_slow(slow_requests) }
 }
 
 /// Returns the JSON of the traffic. `missing` has the addresses of the nodes that did not report theirs.
@@ -130,5 +142,8 @@ mod tests {
                 .eq([("a:2", 6e3), ("b:1", 4e3)])
         );
         assert!(merged.slow_requests.iter().map(|r| r.duration_us).eq([2_000_000, 12_000, 3_000_000]));
+        let scan = SlowRequest { operation: "scan".into(), ..slow(20_000, 0) };
+        let slow_requests = vec![slow(34_000, 0), slow(33_000, 0), slow(32_000, 0), scan.clone()];
+        assert_eq!(merge([TrafficResponse { busiest: Vec::new(), slow_requests }]).slow_requests[1], scan);
     }
 }

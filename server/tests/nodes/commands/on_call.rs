@@ -159,7 +159,7 @@ async fn top_names_a_client_that_scans_everything_on_any_node() {
     load.add("export", 500, scan).await;
     let screen = first_screen(&mut command(&cluster, ADMIN, &["top"]));
     assert!(rows(&screen, "BUSIEST KEYS", 3).any(|row| has(row, &["(any key)", "export at"])), "{screen:#?}");
-    // On a busy machine, writes can be slower than this small scan, so it need not be first.
+    // On a busy machine, writes can be much slower than this small scan, so the screen need not have it among the slow requests.
     let out = command(&cluster, ADMIN, &["top", "-o", "json"]).output().unwrap();
     let traffic: Value = serde_json::from_slice(&out.stdout).unwrap();
     let mut slow = traffic["slow_requests"].as_array().unwrap().iter();

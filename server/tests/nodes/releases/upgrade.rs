@@ -1,6 +1,7 @@
 //! Rolling upgrades from the releases that allow them, with the real binary of each.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::lease_client::LeaseClient;
@@ -9,8 +10,9 @@ use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
+use crate::support::system::first_screen;
 use crate::support::web::get;
-use crate::support::{BINARY, Cluster, Scratch, TestNode, json, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
 async fn replace(cluster: &mut Cluster, id: u64, binary: impl Into<PathBuf>) {
@@ -173,6 +175,27 @@ async fn a_rolling_upgrade_from_bc845af0_keeps_the_stored_settings_and_the_copy_
 #[ignore = "needs the binary of release e130c006"]
 async fn a_rolling_upgrade_from_e130c006_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
     upgrade_with_backups(super::binary("e130c006")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release e130c006"]
+async fn du_and_top_say_which_nodes_are_too_old_to_report_their_keys() {
+    let scratch = Scratch::new();
+    let mut cluster = cluster_of(&scratch, &super::binary("e130c006"));
+    cluster.start();
+    let endpoints = cluster.endpoint_list();
+    succeed(&at(&endpoints, "put key value"));
+    let top = || first_screen(Command::new(BINARY).args(at(&endpoints, "top"))).join("\n");
+    let screen = top();
+    assert!(screen.contains("primary") && !screen.contains("keys") && screen.ends_with("q quit"), "{screen}");
+    replace(&mut cluster, 1, BINARY).await;
+    lead(&cluster, 2).await;
+    check_refusal(&mainstay(&at(&endpoints, "du")), "du", 1, &["upgrade"]);
+    assert!(succeed(&at(&endpoints, &format!("du --node {}", cluster.nodes[0].client))).contains("key\n"));
+    assert!(top().contains(&format!("{} does not report its keys", cluster.nodes[1].client)));
+    assert_eq!(json(&at(&endpoints, "top"), &[3])["missing"].as_array().unwrap().len(), 2);
+    // The console then lists the keys in their order.
+    assert_eq!(get(&cluster.nodes[0], "/v1/usage").0, 404);
 }
 
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
