@@ -23,7 +23,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("subscribe, psubscribe, monitor, tail", "`mainstay watch [PREFIX]` follows changes"),
     (
         "dbsize, memory, bigkeys, size, df, usage",
-        "`mainstay du [PREFIX]` shows the largest prefixes and keys, and counts their keys",
+        "`mainstay du [PREFIX]` shows sizes and counts; `mainstay scan --keys-only` lists all keys for an exact count",
     ),
     ("slowlog, latency", "`mainstay top` shows the recent slow requests"),
     ("hotkeys, client, clients, client list", "`mainstay top` shows the callers, and the busiest keys"),

@@ -28,6 +28,15 @@ pub(crate) fn stdout_is_terminal() -> bool {
     std::io::stdout().is_terminal()
 }
 
+/// Replaces the middle of a text that has more than `width` characters. Both ends can tell keys apart.
+pub(crate) fn shortened(text: &str, width: usize) -> String {
+    let chars = Vec::from_iter(text.chars());
+    if chars.len() <= width {
+        return text.to_owned();
+    }
+    chars[..width / 2].iter().chain(&['…']).chain(&chars[chars.len() - (width - 1) / 2..]).collect()
+}
+
 /// Prints a result as one JSON document, or as the text that `table` returns.
 pub(crate) fn print(format: Format, body: &impl Serialize, table: impl FnOnce() -> String) -> anyhow::Result<()> {
     let mut out = stdout();

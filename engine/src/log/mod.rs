@@ -530,6 +530,20 @@ impl Log {
         self.shared.counters.stats(lock(&self.shared.tail).bytes())
     }
 
+    /// Returns the size of all files of the log, with the prepared and the spare segments. Waits for the disk.
+    ///
+    /// # Errors
+    /// `Io` if the directory cannot be listed.
+    pub fn file_bytes(&self) -> Result<u64> {
+        let (fs, dir) = (&self.shared.env.fs, &self.shared.log_dir);
+        let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
+        // A file may have been renamed or removed since.
+        Ok(names
+            .iter()
+            .filter_map(|name| fs.open(&dir.join(name), crate::fs::OpenMode::Read).and_then(|file| file.len()).ok())
+            .sum())
+    }
+
     /// Bytes and number of the segments in use. Prepared and spare segments are not included.
     #[must_use]
     pub fn disk_usage(&self) -> (u64, usize) {

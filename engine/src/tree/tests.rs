@@ -273,8 +273,7 @@ fn model_run(seed: u64) {
     assert_eq!(tree.applied(), head.0, "{what}");
     for view in views.into_iter().chain([tree.view()]) {
         check_view(&view, &model, &rng, &what);
-        changes::check(&view, &model, &what);
-        usage::check(&view, &model, &what);
+        [changes::check, usage::check].iter().for_each(|check| check(&view, &model, &what));
     }
     while tree.merging().0 {
         tree.compact(false, 1 << 20).unwrap();

@@ -468,10 +468,14 @@ fn the_largest_children_are_found_among_many_small_ones_with_bounded_reads() {
         assert!(hot.name == b"500000.hot" && is_near(hot.stored_bytes, 3_200_000), "{usage:?}");
         assert!(gone.name == b"700000.gone/" && is_near(gone.stored_bytes, 1_600_000), "{usage:?}");
         assert_eq!([hot, gone].map(|child| (child.live_keys, child.is_counted)), [(1, true), (0, true)]);
-        assert!(is_near(usage.stored_bytes, megabytes * 1_000_000 + 8_000_000) && !usage.is_complete, "{usage:?}");
+        assert!(
+            is_near(usage.total.stored_bytes, megabytes * 1_000_000 + 8_000_000) && !usage.is_complete,
+            "{usage:?}"
+        );
         bench.fs.class_count(OpClass::Read) - before
     });
-    assert!(reads[1] < reads[0] * 2 && reads[1] < 5_000, "{reads:?}");
+    // Counting the live keys reads all of the smaller tree, and reaches its bound in the larger one.
+    assert!(reads[1] < reads[0] * 3 && reads[1] < 5_000, "{reads:?}");
 }
 
 #[test]
@@ -491,5 +495,5 @@ fn a_few_large_prefixes_are_listed_completely_and_counted_up_to_a_bound() {
     assert_eq!((&order.name[..], order.live_keys, order.live_bytes, order.is_counted), (&b"order/"[..], 2, 174, true));
     let users = bench.tree.view().usage(UsageQuery::new(b"user/", b"/", 3), &|| false).unwrap();
     assert!(users.children.len() == 3 && !users.is_complete, "{users:?}");
-    assert!(users.stored_bytes.abs_diff(user.stored_bytes) < user.stored_bytes / 1000, "{users:?}");
+    assert!(users.total.stored_bytes.abs_diff(user.stored_bytes) < user.stored_bytes / 1000, "{users:?}");
 }

@@ -407,16 +407,16 @@ pub struct UsageResponse {
     /// The largest first, by their stored bytes.
     #[prost(message, repeated, tag = "2")]
     pub children: ::prost::alloc::vec::Vec<ChildUsage>,
-    /// The stored bytes of all keys with the prefix.
-    #[prost(uint64, tag = "3")]
-    pub stored_bytes: u64,
+    /// The prefix itself, with the children that are not listed.
+    #[prost(message, optional, tag = "3")]
+    pub total: ::core::option::Option<ChildUsage>,
     /// The number of children that were found, but are not listed.
     #[prost(uint64, tag = "4")]
     pub unlisted: u64,
     /// Whether all children were found. If not, they come from samples, which prefer the large ones.
     #[prost(bool, tag = "5")]
     pub complete: bool,
-    /// Size of the node's write-ahead log, for all keys.
+    /// Size of the node's write-ahead log, for all keys, with the segments that wait to be used.
     #[prost(uint64, tag = "6")]
     pub log_bytes: u64,
     /// Those who retain more than the newest segment of the log, the largest first. What they retain overlaps.
@@ -3964,6 +3964,9 @@ pub struct BusyKey {
     /// Those with the largest share first.
     #[prost(message, repeated, tag = "4")]
     pub callers: ::prost::alloc::vec::Vec<BusyCaller>,
+    /// Whether this stands for all requests that belong to no other entry. It then has the empty prefix.
+    #[prost(bool, tag = "5")]
+    pub is_rest: bool,
 }
 /// Per second. Each key of a request counts, and a scan counts as one read. Bytes are those of keys and values.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
@@ -3973,14 +3976,16 @@ pub struct Rates {
     #[prost(double, tag = "2")]
     pub writes: f64,
     #[prost(double, tag = "3")]
-    pub bytes: f64,
+    pub read_bytes: f64,
+    #[prost(double, tag = "4")]
+    pub written_bytes: f64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BusyCaller {
     /// The name of the user or of the certificate. Empty if the caller has none.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// IP address and port. If the caller has several connections from that address, this is the port of one of them.
+    /// IP address and port. Connections with a small share are added up, and have no port.
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]

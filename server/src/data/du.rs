@@ -1,7 +1,7 @@
 //! `mainstay du`: list the prefixes and keys that take the most space.
 
 use clap::Args;
-use mainstay_client::{ChildUsage, UsageRequest, UsageResponse};
+use mainstay_client::{ChildUsage, Error, ErrorKind, UsageRequest, UsageResponse};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::bytes;
@@ -13,6 +13,8 @@ use crate::{Global, connect};
 
 /// Maximum number of further levels in which the command looks for the source of old versions.
 const LEVELS_MAX: usize = 8;
+/// The columns of a terminal that a row needs before its name, at most.
+const FIGURES_WIDTH: usize = 50;
 
 /// Show the prefixes and keys that take the most space
 #[derive(Debug, Args)]
@@ -33,7 +35,7 @@ pub struct DuArgs {
     #[arg(long, value_name = "TEXT")]
     separator: Option<String>,
     /// Maximum number of lines
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     /// Client address of the node to ask; default: the primary
     #[arg(long, value_name = "HOST:PORT")]
@@ -49,8 +51,14 @@ pub(crate) async fn run(global: &Global, args: DuArgs) -> anyhow::Result<Exit> {
     let prefix = notation.any_key(args.prefix.text()?)?.into();
     let request = UsageRequest { prefix, separator, limit: args.limit, ..UsageRequest::default() };
     let client = connect::client(global)?;
-    let usage = client.usage(args.node.as_deref(), request.clone()).await?;
-    let mut source = usage.children.iter().find(|child| is_mostly_old(child, usage.stored_bytes)).cloned();
+    let usage = client.usage(args.node.as_deref(), request.clone()).await;
+    let usage = usage.inspect_err(|error| {
+        if args.node.is_none() && global.output == Format::Table {
+            advise(error);
+        }
+    })?;
+    let stored_bytes = usage.total.as_ref().map_or(0, |total| total.stored_bytes);
+    let mut source = usage.children.iter().find(|child| is_mostly_old(child, stored_bytes)).cloned();
     for _ in 0..LEVELS_MAX {
         let Some(prefix) = source.as_ref().filter(|child| child.is_prefix && global.output == Format::Table) else {
             break;
@@ -73,40 +81,50 @@ fn is_mostly_old(child: &ChildUsage, total: u64) -> bool {
     child.counted && old > child.live_bytes.max(total / 4).max(1 << 20)
 }
 
+/// Names what the user can do about a failure, beyond what its error says.
+fn advise(error: &Error) {
+    match error.kind() {
+        ErrorKind::PermissionDenied => output::eprint("note: a user with prefixes must name one: `mainstay du PREFIX`"),
+        ErrorKind::Unauthenticated => {}
+        _ => output::eprint("note: without --node HOST:PORT, du needs a primary that runs 0.8.0 or later"),
+    }
+}
+
+/// Its sentences fit into a terminal, and so do the names.
 fn text(usage: &UsageResponse, mostly_old: Option<&ChildUsage>, notation: Notation) -> String {
-    let row = |child: &ChildUsage| {
+    let columns = crossterm::terminal::size().ok().filter(|_| output::stdout_is_terminal());
+    let width = columns.map_or(usize::MAX, |(columns, _)| usize::from(columns).saturating_sub(FIGURES_WIDTH).max(20));
+    let name = |child: &ChildUsage| output::shortened(&notation.column(&child.name), width);
+    let row = |child: &ChildUsage, name| {
         let bound = if child.counted { "" } else { "at least " };
-        let live = [bytes(child.live_bytes), child.live_keys.to_string()].map(|text| format!("{bound}{text}"));
-        [&[bytes(child.stored_bytes)][..], &live, &[notation.column(&child.name)]].concat()
+        vec![
+            bytes(child.stored_bytes),
+            format!("{bound}{}", bytes(child.live_bytes)),
+            format!("{bound}{}", child.live_keys),
+            name,
+        ]
     };
-    let mut out = match usage.children.is_empty() {
-        true if usage.complete => format!("Node {} stores no such keys.\n", usage.node_id),
-        _ => format!(
-            "{}\n\nNode {} stores about {} for these keys, with their old versions. Stored sizes are estimated from the indexes.\n",
-            output::table(&["stored", "live", "keys", "name"], usage.children.iter().map(row)),
-            usage.node_id,
-            bytes(usage.stored_bytes)
-        ),
-    };
-    let rest = bytes(usage.stored_bytes.saturating_sub(usage.children.iter().map(|child| child.stored_bytes).sum()));
+    let total = usage.total.clone().unwrap_or_default();
+    let rows = usage.children.iter().map(|child| row(child, name(child))).chain([row(&total, "(total)".to_owned())]);
+    let mut lines = vec![output::table(&["stored", "live", "keys", "name"], rows), String::new()];
+    lines.push(format!("STORED includes old versions. It is estimated from the indexes of node {}.", usage.node_id));
     if !usage.complete {
-        out += &format!(
-            "{rest} of that is not listed. There are too many names to read all, so these are the largest of a sample.\n"
-        );
+        lines.push("There are too many names to read all, so these are the largest of a sample.".to_owned());
     } else if usage.unlisted > 0 {
-        out += &format!("{rest} of that is in {}; --limit shows more.\n", counted(usage.unlisted, "smaller name"));
+        lines.push(format!("The total includes {}; --limit shows more.", counted(usage.unlisted, "smaller name")));
     }
     if let Some(child) = mostly_old {
-        out += &format!(
-            "{} takes {}, and only {} is live. Old versions stay for the history window; `mainstay top` shows who writes.\n",
-            notation.column(&child.name),
+        lines.push(format!(
+            "{} takes {}, and only {} is live.",
+            name(child),
             bytes(child.stored_bytes),
             bytes(child.live_bytes)
-        );
+        ));
+        lines.push("Old versions stay for the history window. `mainstay top` shows who writes.".to_owned());
     }
-    out += &format!("The log of all keys takes {}.\n", bytes(usage.log_bytes));
-    out.extend(
-        usage.log_readers.iter().map(|r| format!("  {} of it is retained for {}\n", bytes(r.bytes), r.description)),
+    lines.push(format!("The log of all keys takes {}, with its unused space.", bytes(usage.log_bytes)));
+    lines.extend(
+        usage.log_readers.iter().map(|r| format!("  the last {} is retained for {}", bytes(r.bytes), r.description)),
     );
-    out
+    lines.join("\n")
 }

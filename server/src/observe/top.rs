@@ -175,9 +175,12 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
         return vec![quiet("asking the nodes…")];
     }
     let (keys, slow) = state.traffic.merged.as_ref().map_or((&[][..], &[][..]), |t| (&t.busiest, &t.slow_requests));
-    let (mut out, mut hints) = (Vec::new(), vec![("q", "quit")]);
+    let (mut out, mut hints) = (Vec::new(), vec![("q", "quit".to_owned())]);
     if state.traffic.merged.is_some() {
-        hints.extend([("k", "busiest keys"), ("s", "slow requests")]);
+        hints.extend([
+            ("k", format!("busiest keys ({})", keys.len())),
+            ("s", format!("slow requests ({})", slow.len())),
+        ]);
         out.extend(
             state.traffic.missing.iter().map(|(addr, _)| quiet(&format!("note: {addr} does not report its keys"))),
         );
@@ -196,10 +199,13 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
         }
         _ => {
             out.splice(0..0, cluster(state));
-            let tables =
-                [keys.len().min(KEYS_MAX), slow.len().min(KEYS_MAX), state.callers.len().min(callers::ROWS_MAX)];
-            let ([key_rows, slow_rows, caller_rows], events) =
-                share(tables, state.events.len(), rows.saturating_sub(out.len() + 2));
+            let wanted = [
+                keys.len().min(KEYS_MAX),
+                slow.len().min(KEYS_MAX),
+                state.callers.len().min(callers::ROWS_MAX),
+                state.events.len(),
+            ];
+            let [key_rows, slow_rows, caller_rows, events] = share(wanted, rows.saturating_sub(out.len() + 2));
             out.extend(callers::lines(&state.callers[..caller_rows]));
             out.extend(traffic::busiest_lines(&keys[..key_rows], columns));
             out.extend(traffic::slow_lines(&slow[..slow_rows], columns));
@@ -216,19 +222,19 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
     out
 }
 
-/// Divides the lines of the screen among the rows of tables and the events, in turns. Each table gets its first row.
-fn share(tables: [usize; 3], events: usize, room: usize) -> ([usize; 3], usize) {
-    let (mut rows, mut shown_events) = (tables.map(|rows| rows.min(1)), 0);
-    // A table also has a head and an empty line.
-    let mut left = room.saturating_sub(3 * rows.iter().sum::<usize>());
-    for _ in 0..room {
-        for (shown, wanted) in rows.iter_mut().zip(tables).chain([(&mut shown_events, events)]) {
-            if *shown < wanted && left > 0 {
-                (*shown, left) = (*shown + 1, left - 1);
-            }
+/// Divides the lines of the screen among the busy keys, the slow requests, the callers and the events, which want this many rows.
+fn share(wanted: [usize; 4], mut room: usize) -> [usize; 4] {
+    // Keys name the cause, and their callers with it. Without them, the callers come first.
+    let first_turns: &[usize] = if wanted[..2] == [0, 0] { &[2; callers::ROWS_MAX] } else { &[0, 1, 0, 0, 0, 1] };
+    let mut rows = [0; 4];
+    for turn in first_turns.iter().copied().chain((0..4).cycle().take(4 * room)) {
+        // A table also has a head and an empty line.
+        let lines = if rows[turn] == 0 && turn < 3 { 3 } else { 1 };
+        if rows[turn] < wanted[turn] && lines <= room {
+            (rows[turn], room) = (rows[turn] + 1, room - lines);
         }
     }
-    (rows, shown_events)
+    rows
 }
 
 /// Returns the verdict, the nodes and their load.
@@ -301,6 +307,27 @@ mod tests {
         assert_eq!(difference(&now, &now), (0.0, None));
         assert_eq!(difference(&now, &before), (0.0, None), "a node was restarted");
         assert!(histogram(&[node([1, 1, 1])], "get").is_empty());
+    }
+
+    #[test]
+    fn a_small_screen_has_room_for_four_keys_and_cuts_off_no_figure() {
+        use mainstay_client::{BusyCaller, BusyKey, SlowRequest, TrafficResponse};
+        let (name, user, address) = ("long/".repeat(50), "scheduler".to_owned(), "10.100.200.17:54321".to_owned());
+        let callers = vec![BusyCaller { user: user.clone(), address: address.clone(), rates: None }; 5];
+        let busiest = vec![BusyKey { name: name.clone().into(), callers, ..Default::default() }; 20];
+        let slow_requests =
+            vec![SlowRequest { key: name.into(), user, address, age_ms: 37_000, ..Default::default() }; 20];
+        let node = |node_id| {
+            (format!("a:{node_id}"), Ok(StatusResponse { node_id, role: "primary".into(), ..Default::default() }))
+        };
+        let traffic = Traffic { merged: Some(TrafficResponse { busiest, slow_requests }), missing: Vec::new() };
+        let state = State { answers: vec![node(1)], callers: vec![Default::default(); 8], traffic, ..State::default() };
+        let lines = lines(&state, Page::Overview, 80, 24);
+        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
+        let rows = |end: &str| {
+            text.iter().filter(|row| row.ends_with(end) && row.contains(":54321") && row.chars().count() <= 80).count()
+        };
+        assert!(text.len() <= 24 && rows(" +4") >= 4 && rows("37 s") >= 2, "{text:#?}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The tables of `mainstay top` that contain keys: the busiest keys, and the slow requests.
 
-use mainstay_client::{BusyKey, Client, Error, SlowRequest, TrafficResponse};
+use mainstay_client::{BusyKey, Client, Error, Rates, SlowRequest, TrafficResponse};
 use mainstay_node::service::prefix_end;
 use mainstay_status::Answer;
 use mainstay_status::format::size::{bytes, millis};
@@ -8,6 +8,11 @@ use mainstay_status::format::text::escaped;
 
 use crate::output;
 use crate::terminal::{Line, Tone};
+
+/// A key is not shortened to fewer characters.
+const KEY_WIDTH_MIN: usize = 16;
+/// A row names one caller for this many columns of the screen.
+const COLUMNS_PER_CALLER: usize = 60;
 
 /// The traffic of the nodes that have reported theirs, and the addresses of the others with their errors.
 #[derive(Debug, Default)]
@@ -37,21 +42,26 @@ fn prefix(name: &[u8]) -> String {
     if name.is_empty() { "(any key)".to_owned() } else { format!("{}…", escaped(name)) }
 }
 
-/// Shortens a text to what a screen with this many columns has left beside the figures. Its end often tells keys apart.
-fn shortened(text: &str, columns: usize) -> String {
-    let (chars, width) = (Vec::from_iter(text.chars()), columns.saturating_sub(60).max(26));
-    if chars.len() <= width {
-        return text.to_owned();
-    }
-    chars[..width / 2].iter().chain(&['…']).chain(&chars[chars.len() - (width - 1) / 2..]).collect()
-}
-
-/// Returns a table and an empty line, or nothing if it has no rows.
-fn table(head: &[&str], rows: Vec<Vec<String>>) -> Vec<Line> {
+/// Returns a table and an empty line, or nothing if it has no rows. The first column takes the width that the others leave. If that is too
+/// little, the columns in `optional` are left out in their order: a figure that is cut off would look like another one.
+fn table(head: &[&str], optional: &[&str], rows: Vec<Vec<String>>, columns: usize) -> Vec<Line> {
     if rows.is_empty() {
         return Vec::new();
     }
-    let table = output::table(head, rows);
+    let width = |n: usize| rows.iter().map(|row| row[n].chars().count()).fold(head[n].len(), usize::max);
+    let left = |shown: &[usize]| columns.saturating_sub(shown.iter().map(|n| width(*n) + 2).sum());
+    let mut shown = Vec::from_iter(1..head.len());
+    for name in optional {
+        if left(&shown) < width(0).min(KEY_WIDTH_MIN) {
+            shown.retain(|n| head[*n] != *name);
+        }
+    }
+    let cells = |row: &Vec<String>| {
+        let key = output::shortened(&row[0], left(&shown).max(KEY_WIDTH_MIN));
+        [key].into_iter().chain(shown.iter().map(|n| row[*n].clone())).collect()
+    };
+    let table =
+        output::table(&Vec::from_iter([&0].into_iter().chain(&shown).map(|n| head[*n])), rows.iter().map(cells));
     let line = |(i, text): (usize, &str)| vec![(if i == 0 { Tone::Quiet } else { Tone::Plain }, text.to_owned())];
     table.lines().enumerate().map(line).chain([Line::new()]).collect()
 }
@@ -59,18 +69,32 @@ fn table(head: &[&str], rows: Vec<Vec<String>>) -> Vec<Line> {
 pub(super) fn busiest_lines(keys: &[BusyKey], columns: usize) -> Vec<Line> {
     let number = |n: f64| format!("{n:.*}", usize::from(n > 0.0 && n < 10.0));
     let row = |key: &BusyKey| {
-        let (name, rates) =
-            (if key.is_prefix { prefix(&key.name) } else { escaped(&key.name) }, key.rates.unwrap_or_default());
-        let callers = Vec::from_iter(key.callers.iter().map(|c| caller(&c.user, &c.address))).join(", ");
+        let name = match key {
+            BusyKey { is_rest: true, .. } => "(other keys)".to_owned(),
+            BusyKey { is_prefix: true, .. } => prefix(&key.name),
+            _ => escaped(&key.name),
+        };
+        let Rates { reads, writes, read_bytes, written_bytes } = key.rates.unwrap_or_default();
+        let mut callers = Vec::from_iter(key.callers.iter().map(|c| caller(&c.user, &c.address)));
+        let more = callers.drain(callers.len().min((columns / COLUMNS_PER_CALLER).max(1))..).count();
         vec![
-            shortened(&name, columns),
-            number(rates.reads),
-            number(rates.writes),
-            bytes(rates.bytes.round() as u64),
-            callers,
+            name,
+            number(reads),
+            number(writes),
+            bytes((read_bytes + written_bytes).round() as u64),
+            callers.join(", ") + &plus(more as u64),
         ]
     };
-    table(&["busiest keys", "reads/s", "writes/s", "bytes/s", "callers"], keys.iter().map(row).collect())
+    table(
+        &["busiest keys", "reads/s", "writes/s", "bytes/s", "callers"],
+        &["reads/s"],
+        keys.iter().map(row).collect(),
+        columns,
+    )
+}
+
+fn plus(more: u64) -> String {
+    if more > 0 { format!(" +{more}") } else { String::new() }
 }
 
 pub(super) fn slow_lines(requests: &[SlowRequest], columns: usize) -> Vec<Line> {
@@ -83,19 +107,19 @@ pub(super) fn slow_lines(requests: &[SlowRequest], columns: usize) -> Vec<Line> 
             Some(end) if end.strip_suffix(&[0]) == Some(&r.key) => escaped(&r.key),
             Some(end) => format!("{} to {}", escaped(&r.key), escaped(end)),
         };
-        let more = if r.more_keys > 0 { format!(" +{}", r.more_keys) } else { String::new() };
-        let request = shortened(&format!("{} {keys}{more}", r.operation), columns);
-        let took = if r.error.is_empty() {
-            millis(r.duration_us / 1000)
-        } else {
-            format!("{}, {}", millis(r.duration_us / 1000), r.error)
-        };
-        let figures = [r.returned, r.skipped].map(|n| n.to_string());
-        let rest = [millis(r.age_ms), r.node_id.to_string()];
-        [&[request, took, caller(&r.user, &r.address)][..], &figures, &rest].concat()
+        let (request, took) = (format!("{} {keys}{}", r.operation, plus(r.more_keys)), millis(r.duration_us / 1000));
+        let took = if r.error.is_empty() { took } else { format!("{took}, {}", r.error) };
+        let ago = if r.age_ms < 120_000 { format!("{} s", r.age_ms / 1000) } else { millis(r.age_ms) };
+        vec![
+            request,
+            took,
+            caller(&r.user, &r.address),
+            r.returned.to_string(),
+            r.skipped.to_string(),
+            ago,
+            r.node_id.to_string(),
+        ]
     };
-    table(
-        &["slow requests", "took", "caller", "returned", "skipped", "ago", "node"],
-        requests.iter().map(row).collect(),
-    )
+    let head = ["slow requests", "took", "caller", "returned", "skipped", "ago", "node"];
+    table(&head, &["node", "returned", "skipped"], requests.iter().map(row).collect(), columns)
 }

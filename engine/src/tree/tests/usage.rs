@@ -56,6 +56,12 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
         let what = format!("{what}: {prefix:?} by {separator:?}: {usage:?}");
         assert!(usage.is_complete && usage.children.len() == want.len(), "{what}");
         assert!(usage.children.is_sorted_by(|a, b| a.stored_bytes >= b.stored_bytes), "{what}");
+        let keys = want.values().map(|(_, keys, _)| keys).sum::<u64>();
+        let first = view.usage(UsageQuery::new(prefix.as_bytes(), separator.as_bytes(), 1), &|| false).unwrap();
+        assert!(
+            usage.total.is_counted && usage.total.live_keys == keys && first.total == usage.total,
+            "{what}: {first:?}"
+        );
         for found in &usage.children {
             let (stored, keys, bytes) = want[&(found.name.clone(), found.is_prefix)];
             assert_eq!((found.live_keys, found.live_bytes, found.is_counted), (keys, bytes, true), "{what}");
@@ -80,5 +86,8 @@ fn what_was_not_read_in_time_is_not_reported_as_empty() {
         !late.is_complete && late.children.len() == 2 && !late.children.iter().any(|child| child.is_counted),
         "{late:?}"
     );
-    assert!(whole.is_complete && whole.children.len() == 4 && whole.stored_bytes == late.stored_bytes, "{whole:?}");
+    assert!(
+        whole.is_complete && whole.children.len() == 4 && whole.total.stored_bytes == late.total.stored_bytes,
+        "{whole:?}"
+    );
 }

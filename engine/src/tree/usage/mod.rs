@@ -44,8 +44,8 @@ impl<'a> UsageQuery<'a> {
 pub struct Usage {
     /// The largest children, by their stored bytes.
     pub children: Vec<ChildUsage>,
-    /// The stored bytes of all children, also of those that are not listed.
-    pub stored_bytes: u64,
+    /// The prefix itself, with the children that are not listed.
+    pub total: ChildUsage,
     /// The number of children that were found, but are not listed.
     pub unlisted: u64,
     /// Whether all children were found. If not, they come from samples, which prefer the large ones.
@@ -104,6 +104,15 @@ impl View {
             let counted = ReadBudget::with_disk(share).run(|| self.count_live(prefix, is_late));
             left -= counted.unwrap_or(Ok(share))?.min(share);
         }
+        let (children, total) = (&usage.children, &mut usage.total);
+        let listed = |figure: fn(&ChildUsage) -> u64| children.iter().map(figure).sum::<u64>();
+        if usage.is_complete && usage.unlisted == 0 {
+            total.is_counted = children.iter().all(|child| child.is_counted);
+        } else {
+            ReadBudget::with_disk(left).run(|| self.count_live(total, is_late)).unwrap_or(Ok(left))?;
+        }
+        total.live_keys = total.live_keys.max(listed(|child| child.live_keys));
+        total.live_bytes = total.live_bytes.max(listed(|child| child.live_bytes));
         Ok(usage)
     }
 

@@ -75,8 +75,9 @@ pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() ->
         ..ChildUsage::default()
     };
     let children: Vec<_> = search.sizes.largest(query.limit).into_iter().take_while(fits).map(child).collect();
+    let stored_bytes = search.sizes.total + runs.iter().map(|run| run.bytes).sum::<u64>();
     Ok(Usage {
-        stored_bytes: search.sizes.total + runs.iter().map(|run| run.bytes).sum::<u64>(),
+        total: ChildUsage { name: query.prefix.to_vec(), is_prefix: true, stored_bytes, ..ChildUsage::default() },
         unlisted: (search.sizes.len() - children.len()) as u64,
         is_complete: runs.is_empty() && search.sizes.has_all_names(),
         children,

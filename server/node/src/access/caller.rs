@@ -237,6 +237,7 @@ impl Caller {
         let user = match (self.notes.user.get(), &self.identity) {
             (Some((user, _)), _) => user.label(),
             (None, Identity::Certificate(c)) => Who::Admin(c.name.clone()).label(),
+            (None, Identity::Admin) => "admin:token".to_owned(),
             _ => String::new(),
         };
         Origin { user, address: self.remote }

@@ -14,6 +14,7 @@ const BASES_SHOWN = 5;
 const KEYS_SHOWN = 20;
 const CHILDREN_SHOWN = 50;
 const TRAFFIC_SHOWN = 5;
+const NAME_BYTES_SHOWN = 256;
 const CHANGES_SHOWN = 50;
 const VALUE_BYTES_SHOWN = 65536;
 const MINUTE_US = 60e6;
@@ -648,7 +649,8 @@ function forgetKeys() {
   $("listing").hidden = $("folder").hidden = $("detail").hidden = $("traffic").hidden = true;
 }
 
-const keyButton = (bytes) => button(readable(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
+const shortName = (bytes) => readable(bytes.subarray(0, NAME_BYTES_SHOWN), { isCut: bytes.length > NAME_BYTES_SHOWN });
+const keyButton = (bytes) => button(shortName(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
 const folderButton = (bytes, text) => button(text, "link bytes", () => showFolder(bytes));
 const separator = () => new TextEncoder().encode($("separator").value);
 
@@ -666,19 +668,21 @@ function path(prefix) {
 
 function childRow(child, prefix, total) {
   const bytes = bytesOf(child, "name");
-  const name = cell(child.is_prefix ? folderButton(bytes, `${readable(bytes.slice(prefix.length))}…`) : keyButton(bytes));
+  const name = cell(child.is_prefix ? folderButton(bytes, `${shortName(bytes.slice(prefix.length))}…`) : keyButton(bytes));
   name.append(Object.assign(element("meter"), { max: total || 1, value: child.stored_bytes }));
   const live = (text) => cell(child.counted ? text : `at least ${text}`, "number");
   return row(name, cell(size(child.stored_bytes), "number"), live(size(child.live_bytes)), live(child.live_keys.toLocaleString()));
 }
 
 function describeFolder(usage) {
-  const rest = size(usage.children.reduce((bytes, child) => bytes - child.stored_bytes, usage.stored_bytes));
+  const { total } = usage;
+  const live = `${total.counted ? "" : "at least "}${size(total.live_bytes)} in ${count(total.live_keys, "key")}`;
+  const rest = size(usage.children.reduce((bytes, child) => bytes - child.stored_bytes, total.stored_bytes));
   const unlisted = usage.complete ? usage.unlisted && `${rest} of that is in ${count(usage.unlisted, "smaller name")}.`
     : `${rest} of that is not listed. There are too many names to read all, so these are the largest of a sample.`;
-  const readers = usage.log_readers.map((reader) => ` ${size(reader.bytes)} of it is retained for ${visible("", reader.description)}.`);
+  const readers = usage.log_readers.map((reader) => ` The last ${size(reader.bytes)} is retained for ${visible("", reader.description)}.`);
   const stored = usage.complete && !usage.children.length ? "stores no such keys."
-    : `stores about ${size(usage.stored_bytes)} here, with old versions. Stored sizes are estimated from the indexes.`;
+    : `stores about ${size(total.stored_bytes)} here, with old versions; ${live} is live. Stored sizes are estimated from the indexes.`;
   return `Node ${usage.node} ${stored} ${unlisted ? `${unlisted} To find another name, type its start. ` : ""}` +
     `The log of all keys takes ${size(usage.log_bytes)}.${readers.join("")}`;
 }
@@ -694,7 +698,7 @@ async function showFolder(prefix) {
   // The primary runs an older release.
   if (usage.error?.status === 404) return listKeys();
   $("path").replaceChildren(...path(prefix));
-  $("children").tBodies[0].replaceChildren(...usage.children.map((child) => childRow(child, prefix, usage.stored_bytes)));
+  $("children").tBodies[0].replaceChildren(...usage.children.map((child) => childRow(child, prefix, usage.total.stored_bytes)));
   $("children").hidden = !usage.children.length;
   setText("folder-note", usage.error ? `The sizes cannot be read: ${why(usage.error)}` : describeFolder(usage));
   $("listing").hidden = $("detail").hidden = true;
@@ -793,7 +797,7 @@ const caller = ({ user, address }) => visible("", [user, address].filter(Boolean
 
 function busyRow(key) {
   const bytes = bytesOf(key, "name");
-  const name = key.is_prefix ? folderButton(bytes, bytes.length ? `${readable(bytes)}…` : "any key") : keyButton(bytes);
+  const name = key.is_prefix ? folderButton(bytes, bytes.length ? `${readable(bytes)}…` : key.is_rest ? "other keys" : "any key") : keyButton(bytes);
   const number = (n) => cell(n.toLocaleString([], { maximumFractionDigits: n < 10 ? 1 : 0 }), "number");
   const callers = element("td");
   callers.append(...key.callers.map((c, i) => element("span", caller(c), i ? "quiet" : "")));

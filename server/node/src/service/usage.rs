@@ -1,21 +1,28 @@
 //! What takes the space on this node's disk: the largest prefixes and keys, and the log.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::Overrun;
-use mainstay_engine::tree::UsageQuery;
+use mainstay_engine::tree::{ChildUsage, UsageQuery};
 use mainstay_proto::v1;
+use mainstay_replication::driver::RoleName;
 use tokio::time::Instant;
 
-use super::{Failure, ReadAt, RoleChecks, Service};
+use super::{Class, Code, Failure, ReadAt, RoleChecks, Service};
 
 /// Default and maximum number of children in a response.
 const LIMIT: usize = 20;
 const LIMIT_MAX: usize = 1000;
 /// Time after which the response has what was found so far. Only a slow disk or tables in the repository need that long.
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+fn message(child: ChildUsage) -> v1::ChildUsage {
+    let ChildUsage { name, is_prefix, stored_bytes, live_keys, live_bytes, is_counted, .. } = child;
+    v1::ChildUsage { name: name.into(), is_prefix, stored_bytes, live_keys, live_bytes, counted: is_counted }
+}
 
 impl Service {
     /// Returns the largest children of a prefix. A `limit` of 0 means the default.
@@ -29,31 +36,25 @@ impl Service {
         limit: u32,
         at: ReadAt,
     ) -> Result<v1::UsageResponse, Failure> {
-        let (view, _) = self.view(at).await?;
+        if self.role().borrow().role == RoleName::Witness && at.stale {
+            return Err(Failure::new(Code::Refused, Class::NeverRetry, "this node is a witness, which stores no keys"));
+        }
+        let ((view, _), store) = (self.view(at).await?, Arc::clone(self.driver.require_store()?));
         let limit = if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) };
-        let read = move |_: &Self| {
+        let read = move |service: &Self| {
             let began = Instant::now();
-            view.usage(UsageQuery::new(&prefix, &separator, limit), &|| began.elapsed() > TIMEOUT)
+            let usage = view.usage(UsageQuery::new(&prefix, &separator, limit), &|| began.elapsed() > TIMEOUT)?;
+            Ok(v1::UsageResponse {
+                node_id: service.node_id().0,
+                children: usage.children.into_iter().map(message).collect(),
+                total: Some(message(usage.total)),
+                unlisted: usage.unlisted,
+                complete: usage.is_complete,
+                log_bytes: store.log().file_bytes()?,
+                log_readers: service.log_readers(&store),
+            })
         };
-        let usage = self.read_on_thread(Overrun::Steps, read).await?.map_err(|e| self.read_failed(e))?;
-        let children = usage.children.into_iter().map(|child| v1::ChildUsage {
-            name: child.name.into(),
-            is_prefix: child.is_prefix,
-            stored_bytes: child.stored_bytes,
-            live_keys: child.live_keys,
-            live_bytes: child.live_bytes,
-            counted: child.is_counted,
-        });
-        let store = self.driver.require_store()?;
-        Ok(v1::UsageResponse {
-            node_id: self.node_id().0,
-            children: children.collect(),
-            stored_bytes: usage.stored_bytes,
-            unlisted: usage.unlisted,
-            complete: usage.is_complete,
-            log_bytes: store.log().disk_usage().0,
-            log_readers: self.log_readers(store),
-        })
+        self.read_on_thread(Overrun::Steps, read).await?.map_err(|e| self.read_failed(e))
     }
 
     fn log_readers(&self, store: &Store) -> Vec<v1::LogReader> {
@@ -74,7 +75,7 @@ impl Service {
     fn describe_slot(&self, name: &str) -> (&'static str, String) {
         match name.split_once(['-', ' ']).unwrap_or((name, "")) {
             ("archiver", _) => ("archive", "the archive".to_owned()),
-            ("watches", _) => ("watches", "watches of etcd clients that start in the history window".to_owned()),
+            ("watches", _) => ("watches", "watches of etcd clients".to_owned()),
             ("link", cluster) => ("link", format!("the linked cluster {cluster}")),
             ("seed" | "transfer", _) => ("transfer", "a node that fetches all data".to_owned()),
             ("history", _) => ("start", "this node, until it has compared its log with that of the primary".to_owned()),

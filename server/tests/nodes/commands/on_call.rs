@@ -116,7 +116,11 @@ async fn du_and_top_name_a_rewritten_key_and_its_writer() {
     assert!(screen.iter().any(|line| line.starts_with("jobs/7/state takes 20.0")), "{screen:#?}");
     assert!(screen.len() < 12 && screen.iter().any(|line| line.contains("estimated")), "{screen:#?}");
     let many = first_screen(&mut command(&cluster, ADMIN, &["du", "user/"]));
-    assert!(many.len() <= 24 && many.iter().any(|line| line.contains("is not listed")), "{many:#?}");
+    assert!(many.len() <= 24 && many.iter().any(|line| line.contains("of a sample")), "{many:#?}");
+    assert!(
+        many.iter().any(|line| has(line, &[" 40000 ", "(total)"])) && many.iter().all(|line| line.len() <= 80),
+        "{many:#?}"
+    );
 
     admin.write(Write::new().delete_prefix("jobs/")).await.unwrap();
     let screen = first_screen(&mut command(&cluster, ADMIN, &["du"]));
@@ -179,10 +183,8 @@ async fn requests_of_all_protocols_are_counted_also_if_a_replica_forwards_them()
     let cluster = crate::etcd::cluster(&scratch, 3);
     let primary = cluster.whole().await.node_id;
     let (client, replica) = (cluster.client(), cluster.nodes.iter().find(|node| node.id != primary).unwrap());
-    put_users(&client).await;
-    client.delete("user/0").await.unwrap();
     let etcd = || KvClient::new(channel(replica)).max_decoding_message_size(usize::MAX);
-    let large = vec![7; 3 << 20];
+    let large = vec![7; 8 << 20];
     let write = async |key: &'static str| match key {
         "native" => drop(client.put(key, large.clone()).await),
         "http" => drop(exchange(&replica.http, "PUT", "/v1/kv/http", &[], &large)),
@@ -198,22 +200,40 @@ async fn requests_of_all_protocols_are_counted_also_if_a_replica_forwards_them()
         let reported = async || (write(key).await, find("slow_requests", &is_slow), find("busiest", &is_busy));
         until(key, reported, |((), slow, busy)| slow.is_some() && busy.is_some()).await;
     }
-    let scan = async |how| match how {
-        "http" => drop(get(replica, "/v1/scan?prefix=user/&limit=10000&keys_only")),
-        "history" => drop(get(replica, "/v1/history?prefix=user/")),
-        "count" => drop(etcd().range(RangeRequest { count_only: true, ..prefix("user/") }).await),
-        _ => drop(etcd().range(prefix("user/")).await),
-    };
-    // Beside the live keys, there is a delete, and perhaps the value before it. A page of HTTP reads one key ahead.
-    for (how, returned, skipped) in
-        [("http", 10_001, 1), ("history", 100, USERS - 100), ("count", 0, USERS), ("parts", USERS - 1, 1)]
-    {
-        let is_wanted = |r: &Value| r["returned"] == returned && r["key"] == "user/" && r["end"] == "user0";
-        let found =
-            until(how, async || (scan(how).await, find("slow_requests", &is_wanted)).1, Option::is_some).await.unwrap();
-        assert!((skipped..=skipped + 1).contains(&found["skipped"].as_u64().unwrap()), "{how}: {found}");
+    // A fast machine needs more keys until a read is slow.
+    let mut keys = 0;
+    for how in ["history", "count", "parts"] {
+        let found = loop {
+            assert!(keys < 50 * USERS, "{how} is never slow");
+            for _ in 0..4 {
+                let write =
+                    (keys..keys + USERS / 4).fold(Write::new(), |write, n| write.put(format!("user/{n}"), [7; 100]));
+                keys += client.write(write).await.map(|_| USERS / 4).unwrap();
+            }
+            let returned = match how {
+                "history" => (get(replica, "/v1/history?prefix=user/"), 100).1,
+                "count" => (etcd().range(RangeRequest { count_only: true, ..prefix("user/") }).await.unwrap(), 0).1,
+                _ => etcd().range(prefix("user/")).await.unwrap().get_ref().kvs.len() as u64,
+            };
+            let is_wanted = |r: &Value| r["returned"] == returned && r["skipped"] == keys - returned;
+            if let Some(found) = find("slow_requests", &is_wanted) {
+                break found;
+            }
+        };
+        assert!(found["key"] == "user/" && found["end"] == "user0", "{how}: {found}");
         assert!(found["address"].as_str().unwrap().starts_with("127.0.0.1:"), "{how}: {found}");
     }
+    // This scan waits at the replica for the next write.
+    let scan = async || {
+        let next = client.put("next", "").await.unwrap().lsn + 1;
+        let (address, path) = (replica.http.clone(), format!("/v1/scan?prefix=next&stale&lsn={next}"));
+        let scanning = tokio::task::spawn_blocking(move || request(&address, "GET", &path, &[], ""));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        client.put("next", "").await.unwrap();
+        assert_eq!(scanning.await.unwrap().0, 200);
+        find("slow_requests", &|r| r["key"] == "next" && r["operation"] == "scan" && r["returned"] == 1)
+    };
+    until("a slow scan over HTTP", scan, Option::is_some).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -232,6 +252,12 @@ async fn du_says_who_retains_the_log() {
     };
     let readers = [&format!("retained for node {lost}\n"), "retained for watches of etcd clients"];
     until("a long log", du, |text| has(text, &readers)).await;
+    let log = cluster.node(primary).data.join("log");
+    let sizes = async || {
+        let files = std::fs::read_dir(&log).unwrap().filter_map(|file| file.ok()?.metadata().ok());
+        (files.map(|file| file.len()).sum::<u64>(), json(&["du", "--endpoints", &endpoints], &[0])["log_bytes"].take())
+    };
+    until("the size of the files", sizes, |(files, reported)| reported == files).await;
     // One node is left, so there is no primary.
     cluster.node(primary).kill();
     let usage = json(&["du", "--node", &cluster.node(other).client, "--hex", "--endpoints", &endpoints], &[0]);
@@ -254,7 +280,7 @@ async fn keys_reach_only_those_who_may_read_them_and_only_as_text() {
         |token: &str, path: &str| request(&node.http, "GET", path, &[&format!("authorization: Bearer {token}")], "");
     for args in [&["top"][..], &["du"], &["scan", "hid"]] {
         let screen = first_screen(&mut command(&cluster, &reader, args));
-        assert!(screen.iter().any(|line| has(line, &["hidden<b>\\", "[2J</b>"])), "{args:?}: {screen:#?}");
+        assert!(screen.iter().any(|line| has(line, &["hidden<", "[2J</b>"])), "{args:?}: {screen:#?}");
     }
     for token in [&monitor, &app] {
         let screen = first_screen(&mut command(&cluster, token, &["top"])).join("\n");

@@ -172,7 +172,7 @@ mod tests {
         drop(stall);
         // The first page ends with a large entry, so the scan then waits until it is taken.
         let traffic = async || node.service.report_traffic(Default::default(), 0).await.unwrap();
-        while !traffic().await.busiest.iter().any(|all| all.rates.unwrap().bytes * 10.0 > PAGE_BYTES as f64) {
+        while !traffic().await.busiest.iter().any(|all| all.rates.unwrap().read_bytes * 10.0 > PAGE_BYTES as f64) {
             assert!(began.elapsed() < PAGE_TIMEOUT);
         }
         tokio::time::sleep(4 * DISK).await;

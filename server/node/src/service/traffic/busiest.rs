@@ -1,7 +1,7 @@
 //! Finds the busiest keys and prefixes in the samples.
 //!
-//! The longest names come first. A name is listed if it has a notable share of the reads, the writes or the bytes. Otherwise, its samples
-//! go to its prefix. So each request counts once, and a prefix does not appear only because of one hot key.
+//! The longest names come first. A name is listed if it has a notable share of the reads or the writes, or of the bytes of either.
+//! Otherwise, its samples go to its prefix. So each request counts once, and a prefix does not appear only because of one hot key.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,25 @@ const SHARE_MIN: f64 = 0.02;
 /// An estimate must be this many times its standard error. Otherwise, a key would be blamed because it was drawn by chance.
 const ERRORS_MIN: f64 = 3.0;
 
-/// A sample, with the reads, writes and bytes per second that it stands for.
-type WeightedSample<'a> = (&'a Sample, [f64; 3]);
+/// A sample, with the reads, writes, read bytes and written bytes per second that it stands for.
+type WeightedSample<'a> = (&'a Sample, [f64; 4]);
+
+/// What a name stands for. Those of one length are decided from the last kind to the first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    /// All samples that no other name has taken. They stay apart from the scans of all keys, whose callers are the suspects.
+    Rest,
+    Prefix,
+    Key,
+}
 
 fn weighted(window: &Window, is_write: bool) -> impl Iterator<Item = WeightedSample<'_>> {
     window.samples.iter().map(move |sample| {
-        let figures =
-            if is_write { [0.0, sample.requests, sample.bytes] } else { [sample.requests, 0.0, sample.bytes] };
+        let figures = if is_write {
+            [0.0, sample.requests, 0.0, sample.bytes]
+        } else {
+            [sample.requests, 0.0, sample.bytes, 0.0]
+        };
         (sample, figures.map(|figure| figure / sample.chance / window.seconds))
     })
 }
@@ -33,29 +45,40 @@ fn parent<'a>(name: &'a [u8], separator: &[u8]) -> &'a [u8] {
 
 /// Returns an entry for each sample of a listed name. [`mainstay_status::traffic::merge`] adds them up.
 pub(super) fn find(reads: &Window, writes: &Window, separator: &[u8]) -> Vec<v1::BusyKey> {
-    let mut totals = [0.0; 3];
-    // By the length of the name, whether it is a key, and the name.
+    let mut totals = [0.0; 4];
+    // By the length of the name, its scope, and the name.
     let mut groups = BTreeMap::<_, Vec<WeightedSample<'_>>>::new();
     for (sample, rates) in weighted(reads, false).chain(weighted(writes, true)) {
         totals.iter_mut().zip(rates).for_each(|(total, rate)| *total += rate);
-        groups.entry((sample.name().len(), !sample.is_prefix, sample.name())).or_default().push((sample, rates));
+        let scope = if sample.is_prefix { Scope::Prefix } else { Scope::Key };
+        groups.entry((sample.name().len(), scope, sample.name())).or_default().push((sample, rates));
     }
     let mut listed = Vec::new();
-    while let Some(((len, is_key, name), samples)) = groups.pop_last() {
+    while let Some(((_, scope, name), samples)) = groups.pop_last() {
         let is_notable = |n: usize| {
             let sum: f64 = samples.iter().map(|(_, rates)| rates[n]).sum();
             let variance: f64 = samples.iter().map(|(sample, rates)| (1.0 - sample.chance) * rates[n].powi(2)).sum();
             sum > totals[n] * SHARE_MIN && sum >= ERRORS_MIN * variance.sqrt()
         };
-        if (0..3).any(is_notable) {
-            listed.extend(samples.into_iter().map(|(Sample { origin, .. }, [reads, writes, bytes])| {
-                let rates = Some(v1::Rates { reads, writes, bytes });
-                let callers = vec![v1::BusyCaller { user: origin.user.clone(), address: origin.address_text(), rates }];
-                v1::BusyKey { name: name.to_vec().into(), is_prefix: !is_key, rates, callers }
-            }));
-        } else if is_key || len > 0 {
+        if (0..4).any(is_notable) {
+            listed.extend(samples.into_iter().map(
+                |(Sample { origin, .. }, [reads, writes, read_bytes, written_bytes])| {
+                    let rates = Some(v1::Rates { reads, writes, read_bytes, written_bytes });
+                    let callers =
+                        vec![v1::BusyCaller { user: origin.user.clone(), address: origin.address_text(), rates }];
+                    v1::BusyKey {
+                        name: name.to_vec().into(),
+                        is_prefix: scope != Scope::Key,
+                        is_rest: scope == Scope::Rest,
+                        rates,
+                        callers,
+                    }
+                },
+            ));
+        } else if scope != Scope::Rest {
             let parent = parent(name, separator);
-            groups.entry((parent.len(), false, parent)).or_default().extend(samples);
+            let scope = if parent.is_empty() { Scope::Rest } else { Scope::Prefix };
+            groups.entry((parent.len(), scope, parent)).or_default().extend(samples);
         }
     }
     listed
@@ -81,8 +104,18 @@ mod tests {
         let merged = mainstay_status::traffic::merge([v1::TrafficResponse { busiest, ..Default::default() }]);
         let row = |key: v1::BusyKey| {
             let (name, rates) = (String::from_utf8_lossy(&key.name), key.rates.unwrap());
-            let name = format!("{name}{} by {}", if key.is_prefix { "*" } else { "" }, key.callers[0].user);
-            (name, [rates.reads, rates.writes, rates.bytes])
+            let name = format!(
+                "{name}{} by {}",
+                if key.is_rest {
+                    "rest"
+                } else if key.is_prefix {
+                    "*"
+                } else {
+                    ""
+                },
+                key.callers[0].user
+            );
+            (name, [rates.reads, rates.writes, rates.read_bytes + rates.written_bytes])
         };
         merged.busiest.into_iter().map(row).collect()
     }
@@ -119,6 +152,20 @@ mod tests {
         traffic.get(&web, &["missing", "present"], [(&b"present"[..], 93)].into_iter());
         let exact = [("missing by web", [0.1, 0.0, 0.7]), ("present by web", [0.1, 0.0, 10.0])];
         assert_eq!(report(&traffic), exact.map(|(name, rates)| (name.to_owned(), rates)).into());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scan_of_everything_hides_no_writer_and_is_not_mixed_with_others() {
+        let (traffic, [export, web, rewriter]) = (Traffic::default(), ["export", "web", "rewriter"].map(user));
+        traffic.read(&export, Target::Range(b"", b""), 1 << 30);
+        for n in 0..10_000 {
+            traffic.write(&web, Operation::Delete(format!("session:{n}").as_bytes()));
+            if n % 1_000 == 0 {
+                traffic.write(&rewriter, Operation::Put(b"state", &[0; 1 << 18], None));
+            }
+            advance(Duration::from_millis(1)).await;
+        }
+        assert_eq!(Vec::from_iter(report(&traffic).into_keys()), ["* by export", "rest by web", "state by rewriter"]);
     }
 
     #[tokio::test(start_paused = true)]

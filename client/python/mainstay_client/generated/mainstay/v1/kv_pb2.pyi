@@ -343,22 +343,22 @@ class UsageRequest(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., separator: _Optional[bytes] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class UsageResponse(_message.Message):
-    __slots__ = ("node_id", "children", "stored_bytes", "unlisted", "complete", "log_bytes", "log_readers")
+    __slots__ = ("node_id", "children", "total", "unlisted", "complete", "log_bytes", "log_readers")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CHILDREN_FIELD_NUMBER: _ClassVar[int]
-    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
     UNLISTED_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     LOG_BYTES_FIELD_NUMBER: _ClassVar[int]
     LOG_READERS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     children: _containers.RepeatedCompositeFieldContainer[ChildUsage]
-    stored_bytes: int
+    total: ChildUsage
     unlisted: int
     complete: bool
     log_bytes: int
     log_readers: _containers.RepeatedCompositeFieldContainer[LogReader]
-    def __init__(self, node_id: _Optional[int] = ..., children: _Optional[_Iterable[_Union[ChildUsage, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., unlisted: _Optional[int] = ..., complete: bool = ..., log_bytes: _Optional[int] = ..., log_readers: _Optional[_Iterable[_Union[LogReader, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., children: _Optional[_Iterable[_Union[ChildUsage, _Mapping]]] = ..., total: _Optional[_Union[ChildUsage, _Mapping]] = ..., unlisted: _Optional[int] = ..., complete: bool = ..., log_bytes: _Optional[int] = ..., log_readers: _Optional[_Iterable[_Union[LogReader, _Mapping]]] = ...) -> None: ...
 
 class ChildUsage(_message.Message):
     __slots__ = ("name", "is_prefix", "stored_bytes", "live_keys", "live_bytes", "counted")
