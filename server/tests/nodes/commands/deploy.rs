@@ -9,6 +9,7 @@ use mainstay_node::config::KEYS;
 use mainstay_proto::v1::WriteRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 
+use crate::support::system::first_screen;
 use crate::support::web::http;
 use crate::support::{BINARY, Cluster, Scratch, TestNode, mainstay, succeed, until};
 use clap::Parser;
@@ -169,7 +170,7 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
         let primary = cluster.whole().await.node_id;
         let node = cluster.node(primary);
         let data = node.data.to_str().unwrap().to_owned();
-        let http = http(node);
+        let (http, node_address) = (http(node), node.client.clone());
         let blocks = text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
         // `tests/procedures.sh` runs the blocks that need a node's machine, or that change the cluster.
         let is_disaster = ["all-nodes-lost.md", "backups-deleted.md"].contains(&file.as_str());
@@ -180,8 +181,12 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
             .map(str::trim)
             .filter(|line| !line.is_empty())
         {
-            let command = line.replace("localhost:7402", &http);
-            let command = command.replace("/var/lib/mainstay/data", &data);
+            if line.split('#').next().unwrap().trim() == "mainstay top" {
+                let screen = first_screen(Command::new(BINARY).args(["top", "--endpoints", &node_address]));
+                assert!(screen.iter().any(|line| line.contains("busiest keys")), "{file}: {screen:#?}");
+                continue;
+            }
+            let command = line.replace("localhost:7402", &http).replace("/var/lib/mainstay/data", &data);
             let out = Command::new("sh")
                 .args(["-c", &command])
                 .current_dir(scratch.path())
