@@ -96,7 +96,7 @@ fn fails(args: &[&str], why: &[&str]) {
 
 #[test]
 fn a_load_that_the_machine_cannot_take_is_lowered() {
-    let (code, report) = drill(&["primary-crash", "--writes-per-second", "20000"]);
+    let (code, report) = drill(&["primary-crash", "--writes-per-second", "100000"]);
     assert!(report["runs"][0]["reasons"].to_string().contains("so the drill went on with"), "{report:#}");
     has_passed(code, &report);
 }
