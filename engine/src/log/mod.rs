@@ -533,15 +533,16 @@ impl Log {
     /// Returns the size of all files of the log, with the prepared and the spare segments. Waits for the disk.
     ///
     /// # Errors
-    /// `Io` if the directory cannot be listed.
+    /// `Io` if the directory or a file cannot be read.
     pub fn file_bytes(&self) -> Result<u64> {
         let (fs, dir) = (&self.shared.env.fs, &self.shared.log_dir);
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-        // A file may have been renamed or removed since.
-        Ok(names
-            .iter()
-            .filter_map(|name| fs.open(&dir.join(name), crate::fs::OpenMode::Read).and_then(|file| file.len()).ok())
-            .sum())
+        let bytes = |path: PathBuf| match fs.open(&path, crate::fs::OpenMode::Read).and_then(|file| file.len()) {
+            // It was renamed or removed meanwhile.
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            other => other.map_err(|e| Error::io("measure", &path, e)),
+        };
+        names.iter().map(|name| bytes(dir.join(name))).sum()
     }
 
     /// Bytes and number of the segments in use. Prepared and spare segments are not included.
