@@ -176,7 +176,8 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
     }
     let (keys, slow) = state.traffic.merged.as_ref().map_or((&[][..], &[][..]), |t| (&t.busiest, &t.slow_requests));
     let (mut out, mut hints) = (Vec::new(), vec![("q", "quit".to_owned())]);
-    if state.traffic.merged.is_some() {
+    let has_traffic = state.traffic.merged.is_some();
+    if has_traffic {
         hints.extend([
             ("k", format!("busiest keys ({})", keys.len())),
             ("s", format!("slow requests ({})", slow.len())),
@@ -188,13 +189,13 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
     let room = rows.saturating_sub(out.len() + 3);
     let or_none = |table: Vec<Line>, none| if table.is_empty() { vec![quiet(none), Line::new()] } else { table };
     match page {
-        Page::BusiestKeys if hints.len() > 1 => {
+        Page::BusiestKeys if has_traffic => {
             out.extend(or_none(
                 traffic::busiest_lines(&keys[..room.min(keys.len())], columns),
-                "no requests in the last 10 seconds",
+                "no key is busy enough to be listed",
             ));
         }
-        Page::SlowRequests if hints.len() > 1 => {
+        Page::SlowRequests if has_traffic => {
             out.extend(or_none(traffic::slow_lines(&slow[..room.min(slow.len())], columns), "no slow requests"));
         }
         _ => {

@@ -100,7 +100,7 @@ impl<'a> FromIterator<Target<'a>> for KeySummary {
     }
 }
 
-/// The samples and the slow requests of a node. Protocols report a request only after they have authorized it.
+/// The samples and the slow requests of a node. Protocols sample a request only after they have authorized it.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// Reads and writes are sampled separately, so that many of one kind do not hide the other.
