@@ -91,6 +91,27 @@ pub fn from_memory<T>(read: impl FnOnce() -> T) -> Result<T, NotInMemory> {
     })
 }
 
+/// Runs a function that reads, and subtracts its steps from `steps`. They also count for the budget of this thread.
+///
+/// Returns `None` if it needs more than `steps`. The function got an error then, but the thread can go on within its budget.
+pub fn within_steps<T>(steps: &mut u64, read: impl FnOnce() -> T) -> Option<T> {
+    let Ok(outer) = LEFT.get() else { return Some(read()) };
+    let allowed = outer.steps.min(*steps);
+    let mut restore = Restore(LEFT.replace(Ok(ReadBudget { steps: allowed, ..outer })));
+    let result = read();
+    let (used, result) = match LEFT.get() {
+        Ok(left) => (allowed - left.steps, Some(result)),
+        Err(Overrun::Steps) if allowed == *steps => (allowed, None),
+        overrun => {
+            restore.0 = overrun;
+            return Some(result);
+        }
+    };
+    *steps -= used;
+    restore.0 = Ok(ReadBudget { steps: outer.steps - used, ..outer });
+    result
+}
+
 /// Runs work that does not count for the budget of this thread.
 pub(crate) fn exempt<T>(work: impl FnOnce() -> T) -> T {
     let _restore = Restore(LEFT.replace(Ok(ReadBudget::UNLIMITED)));
@@ -115,4 +136,23 @@ pub(super) fn read(file: &dyn File, out: &mut [u8], offset: u64) -> io::Result<(
         Err(_) => {}
     }
     Err(io::ErrorKind::WouldBlock.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_for_some_reads_is_shared_by_them_and_stays_within_the_budget() {
+        let reads = |budget, mut limit: u64, steps: [u64; 2], later| {
+            ReadBudget::with_disk(budget).run(|| {
+                let fit = steps.map(|steps| within_steps(&mut limit, || spend(steps)).is_some());
+                (fit, limit, spend(later).is_ok())
+            })
+        };
+        assert_eq!(reads(100, 10, [4, 5], 91), Ok(([true, true], 1, true)));
+        assert_eq!(reads(100, 10, [4, 7], 90), Ok(([true, false], 0, true)));
+        assert_eq!(reads(100, 10, [4, 5], 92), Err(Overrun::Steps));
+        assert_eq!(reads(8, 10, [4, 5], 0), Err(Overrun::Steps));
+    }
 }

@@ -55,7 +55,7 @@ pub(crate) mod times;
 pub(crate) mod verify;
 
 pub(crate) use block::head_of;
-pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory};
+pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory, within_steps};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
