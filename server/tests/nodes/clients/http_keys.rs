@@ -89,6 +89,15 @@ fn a_batch_is_atomic_and_is_executed_once_for_each_idempotency_key() {
     assert_eq!(call(&node, "DELETE /v1/kv/sold", &["idempotency-key: 1"], "").0, 422);
     assert_eq!(call(&node, "GET /v1/kv/sold?settled=true", &[], ""), (200, json!(-3)));
     assert!(call(&node, "GET /v1/scan?prefix=order", &[], "").1["entries"][0]["expiry_us"].is_u64());
+    // A version can be an ETag, with or without its quotes.
+    let lsn = &first.1["lsn"];
+    for (version, code) in
+        [(format!("\"{lsn}\""), 200), (lsn.to_string(), 200), ("\"1\"".into(), 412), ("*".into(), 400)]
+    {
+        let conditions = json!([{"key": "order", "version": version}]);
+        let batch = json!({"conditions": conditions, "operations": [{"op": "delete", "key": "other"}]});
+        assert_eq!(call(&node, "POST /v1/batch", &[], &batch.to_string()).0, code, "{version}");
+    }
 }
 
 #[test]

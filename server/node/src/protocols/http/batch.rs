@@ -12,10 +12,11 @@ use axum::response::{IntoResponse, Response};
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 use mainstay_status::format::text::unbase64;
-use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::de::{Error as _, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::failure::Refused;
+use super::kv::parse_tag;
 use super::query::Query;
 use super::write::{execute, position, receive};
 use crate::access::{Caller, Keys};
@@ -41,9 +42,34 @@ struct JsonCondition {
     key: Option<String>,
     key_base64: Option<String>,
     exists: Option<bool>,
-    version: Option<u64>,
+    version: Option<Version>,
     value: Option<String>,
     value_base64: Option<String>,
+}
+
+/// A version as a number, or as the text of an ETag.
+struct Version(u64);
+
+impl<'de> Deserialize<'de> for Version {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        struct NumberOrTag;
+        impl Visitor<'_> for NumberOrTag {
+            type Value = u64;
+
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a version or an ETag")
+            }
+
+            fn visit_u64<E>(self, version: u64) -> Result<u64, E> {
+                Ok(version)
+            }
+
+            fn visit_str<E: serde::de::Error>(self, tag: &str) -> Result<u64, E> {
+                parse_tag(tag).ok_or_else(|| E::invalid_value(Unexpected::Str(tag), &self))
+            }
+        }
+        json.deserialize_any(NumberOrTag).map(Self)
+    }
 }
 
 #[derive(Deserialize)]
@@ -111,13 +137,14 @@ fn convert<T, U>(list: &str, items: Vec<T>, one: fn(T) -> Result<U, String>) -> 
 
 fn condition(json: JsonCondition) -> Result<Condition, String> {
     let key = bytes("key", json.key, json.key_base64)?.ok_or("the key is missing")?;
-    let expect = match (json.exists, json.version, bytes("value", json.value, json.value_base64)?) {
-        (Some(true), None, None) => Expect::Exists,
-        (Some(false), None, None) | (None, Some(0), None) => Expect::Absent,
-        (None, Some(version), None) => Expect::Version(Lsn(version)),
-        (None, None, Some(value)) => Expect::Value(value),
-        _ => return Err("a condition takes exactly one of exists, version and value".into()),
-    };
+    let expect =
+        match (json.exists, json.version.map(|version| version.0), bytes("value", json.value, json.value_base64)?) {
+            (Some(true), None, None) => Expect::Exists,
+            (Some(false), None, None) | (None, Some(0), None) => Expect::Absent,
+            (None, Some(version), None) => Expect::Version(Lsn(version)),
+            (None, None, Some(value)) => Expect::Value(value),
+            _ => return Err("a condition takes exactly one of exists, version and value".into()),
+        };
     Ok(Condition { keyspace: Keyspace::USER, key, expect })
 }
 

@@ -118,6 +118,11 @@ async fn write(
     })
 }
 
+/// Returns the version in an ETag. Scans and batches return versions as numbers, so the quotes are optional.
+pub(super) fn parse_tag(tag: &str) -> Option<u64> {
+    tag.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(tag).parse().ok()
+}
+
 /// Returns what the headers require of the key.
 fn expectation(headers: &HeaderMap) -> Result<Option<Expect>, Failure> {
     let text = |name| headers.get(name).map(|v| v.to_str().unwrap_or_default());
@@ -126,9 +131,7 @@ fn expectation(headers: &HeaderMap) -> Result<Option<Expect>, Failure> {
         (Some("*"), None) => Ok(Some(Expect::Exists)),
         (None, Some("*")) => Ok(Some(Expect::Absent)),
         (Some(tag), None) => {
-            // Scans and batches return versions as numbers, so the quotes are optional.
-            let version = tag.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(tag).parse();
-            let version = version.map_err(|_| Failure::bad("If-Match must be *, a version, or an ETag"))?;
+            let version = parse_tag(tag).ok_or_else(|| Failure::bad("If-Match must be *, a version, or an ETag"))?;
             Ok(Some(Expect::Version(Lsn(version))))
         }
         _ => Err(Failure::bad("a write takes either If-Match, or If-None-Match: *")),
