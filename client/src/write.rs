@@ -36,7 +36,7 @@ pub struct Condition(v1::Condition);
 
 impl Condition {
     fn new(key: impl Into<Vec<u8>>, expect: Expect) -> Self {
-        Self(v1::Condition { key: key.into().into(), expect: Some(expect) })
+        Self(v1::Condition { key: key.into().into(), expect: Some(expect), range: None })
     }
 
     /// The key has a value.

@@ -150,6 +150,9 @@ pub struct DeleteRange {
 pub struct Condition {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
+    /// Instead of `expect`: a range of keys, which starts at `key`, is unchanged. Releases up to 0.7.0 reject this with BAD_REQUEST.
+    #[prost(message, optional, tag = "5")]
+    pub range: ::core::option::Option<ScannedRange>,
     #[prost(oneof = "condition::Expect", tags = "2, 3, 4")]
     pub expect: ::core::option::Option<condition::Expect>,
 }
@@ -167,6 +170,20 @@ pub mod condition {
         #[prost(bytes, tag = "4")]
         Value(::prost::bytes::Bytes),
     }
+}
+/// What a scan has found. The condition is met if the range has this many keys, and none was written after `lsn`. If checking the
+/// ranges of a write takes too long, the write fails with LIMIT, or with OVERLOADED if deleted keys are the cause.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScannedRange {
+    /// End of the range. The range does not include this key. Empty means the end of the keyspace.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    /// Position of the scan.
+    #[prost(uint64, tag = "2")]
+    pub lsn: u64,
+    /// Number of keys that the scan has returned from this range.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
@@ -506,7 +523,7 @@ pub struct ErrorDetail {
     #[prost(string, tag = "6")]
     pub message: ::prost::alloc::string::String,
 }
-/// The committed state of a key after a write was rejected because of it.
+/// The committed state of a key after a write was rejected because of it. For a range, only `condition` is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CurrentKey {
     /// Number of the condition in the request, from 0.

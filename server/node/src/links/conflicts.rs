@@ -23,7 +23,7 @@ use super::Links;
 use crate::service::stamps::encoding::{self, Item, ItemReader};
 use crate::service::stamps::item::{Origin, Part, Stamp};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Ack, Class, Code, Failure, Operation, Write, deadline};
+use crate::service::{Ack, Class, Code, Failure, Operation, Precondition, Write, deadline};
 
 const KIND: u8 = SystemKey::Conflict as u8;
 /// Length of the key of an entry before the user's key: the kind, the stamp, and whether increments were lost.
@@ -337,7 +337,7 @@ impl Links {
             }
             let expect = local.map_or(Expect::Absent, |local| Expect::Version(local.lsn));
             let unchanged = (!force).then(|| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
-            let mut write = Write::new(Vec::from_iter(unchanged), Ack::Committed, deadline(None), WriteId::default());
+            let mut write = Write::new(Vec::from_iter(unchanged.map(Precondition::Key)), Ack::Committed, deadline(None), WriteId::default());
             let ttl = conflict.expiry_us.map(|expiry| Duration::from_micros(expiry.saturating_sub(now.0)));
             let operation = match lost_sum(&conflict, lost) {
                 Some(by) => Operation::Increment(&key, by),

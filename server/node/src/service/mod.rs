@@ -49,8 +49,8 @@ pub use read::{Entry, Range, ReadAt, SharedMemory};
 pub(crate) use role::RoleChecks;
 pub use watch::{Change, Changed};
 pub use write::{
-    Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
-    deadline, deadline_after, put_next_version,
+    Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Precondition, Rejected, ScannedRange, Source,
+    Unacknowledged, Write, Written, deadline, deadline_after, put_next_version,
 };
 pub(crate) use write::{AckHistory, Archiving};
 

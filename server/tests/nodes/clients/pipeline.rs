@@ -94,7 +94,8 @@ async fn every_request_of_a_message_gets_its_own_result() {
     let lsn = |r: &Reply| if let Reply::Write(w) = r { w.lsn } else { panic!("{r:?}") };
     assert!(written.values().map(lsn).is_sorted(), "the writes of a message are in the log in their order");
 
-    let missed = v1::Condition { key: b"k1"[..].into(), expect: Some(v1::condition::Expect::Exists(false)) };
+    let missed =
+        v1::Condition { key: b"k1"[..].into(), expect: Some(v1::condition::Expect::Exists(false)), range: None };
     let Request::Write(conditional) = put(b"k1", b"new") else { panic!() };
     let requests = [
         get(b"k1"),
@@ -124,7 +125,8 @@ async fn an_attempt_that_arrives_after_the_refusal_of_a_later_one_is_not_execute
     let mut node = started(&scratch, &[]);
     let client = Client::connect([&node.client]).unwrap();
     let Request::Write(lock) = put(b"lock", b"mine") else { panic!() };
-    let absent = v1::Condition { key: b"lock"[..].into(), expect: Some(v1::condition::Expect::Exists(false)) };
+    let absent =
+        v1::Condition { key: b"lock"[..].into(), expect: Some(v1::condition::Expect::Exists(false)), range: None };
     let lock = v1::WriteRequest { conditions: vec![absent], session: 7, sequence: 1, ..lock };
     let attempt = async |node: &TestNode, unanswered| {
         let mut pipeline = Pipeline::open(&node.client).await;

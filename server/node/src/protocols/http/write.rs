@@ -12,7 +12,7 @@ use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
 use crate::net::Connection;
 use crate::protocols::body;
-use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
+use crate::service::{Ack, Code, Failure, Operation, Precondition, Write, Written, deadline};
 
 /// Whether the write may have fewer copies than the mode intends.
 const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
@@ -42,6 +42,7 @@ pub(super) async fn execute(
     let keys = operations.iter().map(|(keys, _)| *keys);
     caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
     let (ack, replicated) = level(headers)?;
+    let conditions = conditions.into_iter().map(Precondition::Key).collect();
     let mut write = Write::new(conditions, ack, deadline(None), id(caller, headers)?);
     if replicated {
         write.wait_for_replicas();

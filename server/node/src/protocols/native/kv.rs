@@ -27,7 +27,8 @@ use crate::protocols::streaming;
 use crate::service::traffic::{KeySummary, Origin};
 use crate::service::watch::Seen;
 use crate::service::{
-    Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Selection, Service, Write, Written, deadline,
+    Ack, Change, Changed, Entry, Failure, Lease, Operation, Precondition, Range, ReadAt, ScannedRange, Selection,
+    Service, Write, Written, deadline,
 };
 
 /// Implements `mainstay.v1.Kv`.
@@ -44,7 +45,13 @@ pub struct KvApi {
 type Answer<T> = Result<Response<T>, Status>;
 type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
-fn condition(c: v1::Condition) -> Result<Condition, Failure> {
+fn condition(c: v1::Condition) -> Result<Precondition, Failure> {
+    if let Some(v1::ScannedRange { end, lsn, keys }) = c.range {
+        if c.expect.is_some() {
+            return Err(Failure::bad("a condition has both a range and an expectation for a key; choose one"));
+        }
+        return Ok(Precondition::Range(ScannedRange { start: c.key.to_vec(), end: end.to_vec(), lsn: Lsn(lsn), keys }));
+    }
     let expect = match c.expect {
         Some(v1::condition::Expect::Exists(true)) => Expect::Exists,
         Some(v1::condition::Expect::Exists(false)) => Expect::Absent,
@@ -52,7 +59,7 @@ fn condition(c: v1::Condition) -> Result<Condition, Failure> {
         Some(v1::condition::Expect::Value(v)) => Expect::Value(v.to_vec()),
         None => return Err(Failure::bad("the condition has no expectation")),
     };
-    Ok(Condition { keyspace: Keyspace::USER, key: c.key.to_vec(), expect })
+    Ok(Precondition::Key(Condition { keyspace: Keyspace::USER, key: c.key.to_vec(), expect }))
 }
 
 /// Returns the consistency and the position of a get.
@@ -95,7 +102,11 @@ pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = Keys<'_
         Some(Op::Put(p)) if std::mem::replace(&mut last, p.lease) != p.lease => Some(Keys::Lease(p.lease)),
         _ => None,
     });
-    r.conditions.iter().map(|c| Keys::Prefix(&c.key)).chain(operations).chain(leases)
+    let conditions = r.conditions.iter().map(|condition| match &condition.range {
+        Some(range) => Keys::Range(&condition.key, &range.end),
+        None => Keys::Prefix(&condition.key),
+    });
+    conditions.chain(operations).chain(leases)
 }
 
 /// Returns the caller of a request.

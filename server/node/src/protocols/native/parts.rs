@@ -203,7 +203,7 @@ mod tests {
             ..Default::default()
         };
         let operation = v1::Operation { op: Some(v1::operation::Op::Put(put)) };
-        let condition = v1::Condition { key: b"k"[..].into(), expect: None };
+        let condition = v1::Condition { key: b"k"[..].into(), ..Default::default() };
         let conditions = vec![condition, v1::Condition::default()];
         let operations = vec![operation, v1::Operation::default(), v1::Operation::default()];
         let write = v1::WriteRequest { conditions, operations, session: u64::MAX, ..Default::default() };

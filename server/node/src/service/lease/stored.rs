@@ -17,7 +17,7 @@ use mainstay_engine::{Error, Lsn};
 use super::Owner;
 use crate::service::metadata::EtcdField;
 use crate::service::system_keys::SystemKey;
-use crate::service::{Write, prefix_end};
+use crate::service::{Precondition, Write, prefix_end};
 
 /// First byte of the key of a lease. Its value is the time to live in milliseconds, and its metadata the owner, if it has one.
 const LIVE: u8 = SystemKey::Lease as u8;
@@ -92,6 +92,7 @@ pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u
     write.batch.put_with(Keyspace::USER, key, &Value { metadata: &metadata, ..Value::plain(value) })?;
     attach(&mut write.batch, key, id)?;
     let condition = Condition { keyspace: Keyspace::SYSTEM, key: lease_key(LIVE, id), expect: Expect::Exists };
+    let condition = Precondition::Key(condition);
     if write.conditions.last() != Some(&condition) {
         write.conditions.push(condition);
     }

@@ -434,9 +434,13 @@ fn failure_at_time(e: Error) -> Failure {
 
 /// See [`Service::oldest_readable`].
 pub(super) fn oldest_readable(store: &Store) -> Lsn {
+    store.tree().history_floor().max(first_lsn_of_timeline(store))
+}
+
+/// Returns the LSN with which a restore or a forced failover has started the present timeline, or 0 for the first one.
+pub(super) fn first_lsn_of_timeline(store: &Store) -> Lsn {
     let tree = store.tree();
-    let restored = tree.timeline().filter(|t| t.parent != TimelineId(0)).map(|t| tree.first_lsn_after(t.fork));
-    tree.history_floor().max(restored.unwrap_or(Lsn::ZERO))
+    tree.timeline().filter(|t| t.parent != TimelineId(0)).map_or(Lsn::ZERO, |t| tree.first_lsn_after(t.fork))
 }
 
 /// Returns the failure for an error while reading a table. Even for a write it is never indeterminate, because a write

@@ -10,7 +10,8 @@ use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
 use super::Rejected;
 use super::acknowledge::unknown;
-use super::request::Results;
+use super::ranges::RangeChecker;
+use super::request::{Precondition, Results};
 use super::session::{self, Attempt};
 use super::transaction::etcd_field;
 use crate::service::metadata::Portable;
@@ -34,6 +35,7 @@ impl Service {
         write: &Write,
         attempt: Attempt,
     ) -> Result<(Position, Results), Rejected> {
+        let mut ranges = RangeChecker::prepare(store, epoch, write)?;
         let absent_at = rewritten_keys_absent_at(store, write);
         let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
             if attempt == Attempt::Unknown
@@ -41,6 +43,7 @@ impl Service {
             {
                 return Ok((Some(position), earlier_results(newest, write, &position)?));
             }
+            check_conditions(newest, write, &mut ranges)?;
             let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
             Ok((None, execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?))
         })?;
@@ -65,12 +68,31 @@ fn rewritten_keys_absent_at(store: &Store, write: &Write) -> Option<Lsn> {
     write.rewrites.iter().all(|rewrite| is_absent(write.rewritten(&rewrite.key))).then(|| view.lsn())
 }
 
-/// Whether a write was refused because of the state of a key or a lease.
+/// Whether a write was refused because of the state of keys or a lease. A limit can depend on how many keys a range has.
 const fn depends_on_data(failure: &Failure) -> bool {
-    matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone)
+    matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone | Code::Limit)
 }
 
-/// Checks the conditions of a write, and fills the batch. Its results are stored until `expiry`.
+/// Refuses a write with the first of its conditions that is not met.
+fn check_conditions(newest: &Newest, write: &Write, ranges: &mut RangeChecker) -> Result<(), Abort> {
+    ranges.begin(newest);
+    for (number, condition) in (0..).zip(&write.conditions) {
+        match condition {
+            Precondition::Key(condition) => match newest.check(std::slice::from_ref(condition)) {
+                Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
+                other => other?,
+            },
+            Precondition::Range(range) if ranges.holds(newest, range)? => {}
+            Precondition::Range(_) => {
+                let current = Current { condition: number, version: Lsn::ZERO, value: None };
+                return Err(Abort::Refused(condition_failed(current, "a scanned range has changed")));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fills the batch of a write. Its results are stored until `expiry`.
 fn execute(
     newest: &Newest,
     write: &Write,
@@ -79,12 +101,6 @@ fn execute(
     expiry: CommitTs,
     batch: &mut Batch,
 ) -> Result<Results, Abort> {
-    for (number, condition) in (0..).zip(&write.conditions) {
-        match newest.check(std::slice::from_ref(condition)) {
-            Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
-            other => other?,
-        }
-    }
     batch.clone_from(&write.batch);
     batch.reserve(write.rewrites.iter().map(|r| r.key.len() + r.value.len() + REWRITE_OVERHEAD).sum());
     let skipped = rewrite(newest, write, absent_at, batch)?;
@@ -132,12 +148,16 @@ fn not_met(newest: &Newest, number: u32, condition: &Condition) -> Result<Failur
     };
     let found = newest.get_with(condition.keyspace, &condition.key, read)?.transpose()?;
     let text = match &found {
-        Some((version, _)) => format!("a condition is not met: the key has a value with version {version}"),
-        None => "a condition is not met: the key does not exist".to_owned(),
+        Some((version, _)) => format!("the key has a value with version {version}"),
+        None => "the key does not exist".to_owned(),
     };
     let (version, value) = found.unwrap_or_default();
-    let current = Some(Box::new(Current { condition: number, version, value }));
-    Ok(Failure { current, ..Failure::new(Code::ConditionFailed, Class::NeverRetry, text) })
+    Ok(condition_failed(Current { condition: number, version, value }, &text))
+}
+
+fn condition_failed(current: Current, why: &str) -> Failure {
+    let failure = Failure::new(Code::ConditionFailed, Class::NeverRetry, format!("a condition is not met: {why}"));
+    Failure { current: Some(Box::new(current)), ..failure }
 }
 
 /// Adds the rewrites of a write. Returns the numbers of those whose lease has ended.

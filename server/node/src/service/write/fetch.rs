@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
     use crate::service::testing::{HOT, TestService, cold, soon, until_held};
-    use crate::service::{Ack, Class, Operation, ReadAt, Write, deadline};
+    use crate::service::{Ack, Class, Operation, Precondition, ReadAt, Write, deadline};
 
     fn rewrite(key: &String) -> Operation<'_> {
         Operation::Rewrite { key: key.as_bytes(), value: b"new", ttl: None, lease: 0, fields: b"" }
@@ -136,7 +136,8 @@ mod tests {
     /// Returns a write that counts if a cold key exists.
     fn conditional(number: u64, timeout: Option<Duration>) -> Write {
         let exists = Condition { keyspace: Keyspace::USER, key: cold(number).into(), expect: Expect::Exists };
-        let mut write = Write::new(vec![exists], Ack::Committed, deadline(timeout), WriteId::default());
+        let mut write =
+            Write::new(vec![Precondition::Key(exists)], Ack::Committed, deadline(timeout), WriteId::default());
         write.add(Operation::Increment(b"sum", 1), Default::default()).unwrap();
         write
     }

@@ -10,6 +10,7 @@ use mainstay_engine::{CommitTs, Error, Lsn, expiry};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::ranges::ScannedRange;
 use super::{Demand, Source};
 use crate::service::metadata::Portable;
 use crate::service::traffic::Target;
@@ -42,6 +43,15 @@ impl Ack {
             Ack::Archived => "archived",
         }
     }
+}
+
+/// A condition for executing a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Precondition {
+    /// A key has this state.
+    Key(Condition),
+    /// A range is unchanged.
+    Range(ScannedRange),
 }
 
 /// One operation of a write.
@@ -122,7 +132,7 @@ pub struct Write {
     source: Source,
     only_deletes: bool,
     pub(in crate::service) batch: Batch,
-    pub(in crate::service) conditions: Vec<Condition>,
+    pub(in crate::service) conditions: Vec<Precondition>,
     /// The numbers to increment, and by how much.
     pub(super) increments: Vec<(Vec<u8>, i64)>,
     pub(super) rewrites: Vec<Rewrite>,
@@ -145,7 +155,7 @@ impl Write {
     /// Creates a write without operations. If `id` contains a session, the write is executed only once, even if the
     /// client sends it several times. See [`deadline`].
     #[must_use]
-    pub fn new(conditions: Vec<Condition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
+    pub fn new(conditions: Vec<Precondition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
         let mut write = Self {
             source: Source::Client,
             only_deletes: true,
@@ -163,13 +173,18 @@ impl Write {
             range_deleter: None,
         };
         for condition in &conditions {
-            let (kind, value) = match &condition.expect {
-                Expect::Exists => (b'e', &[][..]),
-                Expect::Absent => (b'a', &[][..]),
-                Expect::Version(lsn) => (b'v', &lsn.0.to_le_bytes()[..]),
-                Expect::Value(value) => (b'=', &value[..]),
-            };
-            write.note(kind, &condition.key, value);
+            match condition {
+                Precondition::Key(Condition { key, expect, .. }) => match expect {
+                    Expect::Exists => write.note(b'e', key, b""),
+                    Expect::Absent => write.note(b'a', key, b""),
+                    Expect::Version(lsn) => write.note(b'v', key, &lsn.0.to_le_bytes()),
+                    Expect::Value(value) => write.note(b'=', key, value),
+                },
+                Precondition::Range(ScannedRange { start, end, lsn, keys }) => {
+                    write.note(b's', start, end);
+                    write.note(b'n', &lsn.0.to_le_bytes(), &keys.to_le_bytes());
+                }
+            }
         }
         write.conditions = conditions;
         write
@@ -200,11 +215,8 @@ impl Write {
 
     /// Also replaces a system key. The write fails with `LEASE_GONE` if that no longer has this version.
     pub(crate) fn replace_system_key(&mut self, key: &[u8], version: Lsn, value: &Value<'_>) -> Result<(), Error> {
-        self.conditions.push(Condition {
-            keyspace: Keyspace::SYSTEM,
-            key: key.to_vec(),
-            expect: Expect::Version(version),
-        });
+        let condition = Condition { keyspace: Keyspace::SYSTEM, key: key.to_vec(), expect: Expect::Version(version) };
+        self.conditions.push(Precondition::Key(condition));
         Ok(self.batch.put_with(Keyspace::SYSTEM, key, value).map(drop)?)
     }
 
@@ -229,9 +241,20 @@ impl Write {
 
     /// Returns the keys of users that the write reads first.
     pub(super) fn read_keys(&self) -> impl Iterator<Item = &[u8]> {
-        let conditions = self.conditions.iter().filter(|c| c.keyspace == Keyspace::USER).map(|c| &*c.key);
+        let conditions = self.conditions.iter().filter_map(|condition| match condition {
+            Precondition::Key(Condition { keyspace: Keyspace::USER, key, .. }) => Some(&**key),
+            _ => None,
+        });
         let rewrites = self.rewrites.iter().map(|rewrite| self.rewritten(&rewrite.key));
         conditions.chain(rewrites).chain(self.increments.iter().map(|(key, _)| &**key))
+    }
+
+    /// Returns the ranges of its conditions.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = &ScannedRange> {
+        self.conditions.iter().filter_map(|condition| match condition {
+            Precondition::Range(range) => Some(range),
+            Precondition::Key(_) => None,
+        })
     }
 
     pub(super) fn demand(&self) -> Demand {

@@ -133,16 +133,28 @@ class DeleteRange(_message.Message):
     def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("key", "exists", "version", "value")
+    __slots__ = ("key", "exists", "version", "value", "range")
     KEY_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     exists: bool
     version: int
     value: bytes
-    def __init__(self, key: _Optional[bytes] = ..., exists: bool = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    range: ScannedRange
+    def __init__(self, key: _Optional[bytes] = ..., exists: bool = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., range: _Optional[_Union[ScannedRange, _Mapping]] = ...) -> None: ...
+
+class ScannedRange(_message.Message):
+    __slots__ = ("end", "lsn", "keys")
+    END_FIELD_NUMBER: _ClassVar[int]
+    LSN_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    end: bytes
+    lsn: int
+    keys: int
+    def __init__(self, end: _Optional[bytes] = ..., lsn: _Optional[int] = ..., keys: _Optional[int] = ...) -> None: ...
 
 class WriteRequest(_message.Message):
     __slots__ = ("conditions", "operations", "ack", "session", "sequence", "replicated", "unanswered")
