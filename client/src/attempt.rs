@@ -9,10 +9,11 @@ use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::kv_client::KvClient;
 use prost::Message;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use crate::messages::Operation;
 use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
+use crate::read::newest_lsn;
 use crate::route::{Primary, ask_to_forward};
 use crate::token::Connection;
 
@@ -78,6 +79,19 @@ impl Attempt {
             return alone.await.map(tonic::Response::into_inner);
         }
         self.pipeline.call(Operation::Get, (request, bytes), self.end).await
+    }
+
+    /// Starts a scan at the node.
+    pub(crate) async fn scan(&self, mut request: v1::ScanRequest) -> Result<Streaming<v1::ScanPage>, Status> {
+        if self.primary.is_relay {
+            // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
+            let position = v1::GetRequest { at_lsn: request.at_lsn, ..newest_lsn() };
+            request.at_lsn = self.get(&position).await?.lsn;
+            (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
+        }
+        let pages = self.kv().scan(self.request(request)).await?;
+        self.pipeline.check(pages.metadata())?;
+        Ok(pages.into_inner())
     }
 }
 

@@ -95,6 +95,14 @@ impl Error {
         self
     }
 
+    /// Numbers the condition that was not met as if the write had lacked the first `count` conditions.
+    pub(crate) fn without_first_conditions(mut self, count: usize) -> Self {
+        if let Some(current) = &mut self.current {
+            current.condition -= count;
+        }
+        self
+    }
+
     pub(crate) fn with_note(self, note: &str) -> Self {
         Self { message: format!("{}; {note}", self.message), ..self }
     }
@@ -203,6 +211,12 @@ impl Error {
         }
         self
     }
+}
+
+/// Returns the status of a request that the client itself has not sent, in the form in which a node refuses one.
+pub(crate) fn refusal(code: &str, class: &str, text: impl Into<String>) -> Status {
+    let detail = ErrorDetail { code: code.to_owned(), class: class.to_owned(), ..ErrorDetail::default() };
+    Status::with_details(Code::Unavailable, text, detail.encode_to_vec().into())
 }
 
 /// Whether the client has a wrong port or the wrong kind of connection. Asking again does not help then.

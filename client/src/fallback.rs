@@ -15,6 +15,8 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::Kind;
 use crate::switch::{Period, Switch};
 use crate::task::Task;
+use crate::transaction::Origin;
+use crate::write::Write;
 
 /// The code of an error that means that the client now uses its other cluster.
 pub(crate) const CLUSTER_CHANGED: &str = "CLUSTER_CHANGED";
@@ -107,14 +109,8 @@ impl Fallback {
         }
     }
 
-    /// Executes a write. `lease` is the period of the oldest lease that it uses.
-    pub(crate) async fn write(
-        &self,
-        request: &v1::WriteRequest,
-        lease: Option<Period>,
-        kind: Kind,
-        end: Instant,
-    ) -> Result<v1::WriteResponse> {
+    /// Executes a write.
+    pub(crate) async fn write(&self, write: &Write, kind: Kind, end: Instant) -> Result<v1::WriteResponse> {
         // Number of attempts that were sent, and not rejected.
         let open = &AtomicU32::new(0);
         let call = |client, period: Period| async move {
@@ -123,12 +119,12 @@ impl Fallback {
                             write, the write appears in the other cluster, possibly only when the lost one returns";
                 return Err(Error::new(ErrorClass::Indeterminate, "INDETERMINATE", text));
             }
-            if lease.is_some_and(|lease| lease != period) {
+            if write.lease.is_some_and(|lease| lease != period) {
                 let text = "the lease has ended, because the client has changed its cluster; create a new one";
                 return Err(Error::new(ErrorClass::NeverRetry, "LEASE_GONE", text));
             }
             let side = period.side;
-            let done = write_at(client, for_side(request, side), kind, end, open).await;
+            let done = write_at(client, period, write, kind, end, open).await;
             let done = done.map_err(|e| e.with_version(|version| side.convert(version)))?;
             Ok(v1::WriteResponse { lsn: side.convert(done.lsn), ..done })
         };
@@ -142,12 +138,15 @@ fn is_outage(e: &Error) -> bool {
     e.class() == ErrorClass::NotExecuted && codes.contains(&e.code())
 }
 
-/// Converts the versions in the conditions of a write.
+/// Converts the LSNs in the conditions of a write.
 fn for_side(request: &v1::WriteRequest, side: Side) -> v1::WriteRequest {
     let mut request = request.clone();
     for condition in &mut request.conditions {
         if let Some(Expect::Version(version)) = &mut condition.expect {
             *version = side.convert(*version);
+        }
+        if let Some(range) = &mut condition.range {
+            range.lsn = side.convert(range.lsn);
         }
     }
     request
@@ -156,13 +155,15 @@ fn for_side(request: &v1::WriteRequest, side: Side) -> v1::WriteRequest {
 /// Executes a write at one cluster, and counts in `open` the attempts that may have been executed.
 async fn write_at(
     client: &Client,
-    request: v1::WriteRequest,
+    period: Period,
+    write: &Write,
     kind: Kind,
     end: Instant,
     open: &AtomicU32,
 ) -> Result<v1::WriteResponse> {
-    let request = &request;
+    let request = &for_side(&write.request, period.side);
     let call = |a: Attempt| async move {
+        Origin::check(write.origin, period, &a)?;
         open.fetch_add(1, Ordering::Relaxed);
         a.write(request).await.inspect_err(|status| {
             if Error::from_status(&a.primary.addr, status, true).class() != ErrorClass::Indeterminate {

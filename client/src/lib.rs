@@ -31,6 +31,11 @@
 //! There is one exception: if a [condition](Condition) was not met and the response is lost, the retry checks the
 //! condition again. It may be met by then. Once you get `CONDITION_FAILED`, no attempt is executed, not even a delayed one.
 //!
+//! # Transactions
+//!
+//! [`Client::transaction`] runs a function that reads and writes several keys, and repeats it after a conflict. Transactions are
+//! serializable.
+//!
 //! # Slow and failing nodes
 //!
 //! The client limits the calls in progress ([`Limits`]), stops calling a node that does not answer ([`Breaker`]), and keeps
@@ -101,6 +106,7 @@ mod task;
 mod tls;
 mod tls_files;
 mod token;
+mod transaction;
 mod users;
 mod watch;
 mod write;
@@ -133,5 +139,6 @@ pub use rewrite::Metadata;
 pub use stats::{InProgress, NodeStats, Stats};
 pub use switch::Switching;
 pub use tls::{Tls, tls_failure};
+pub use transaction::Transaction;
 pub use watch::{Change, Changes, LostChanges, Operation, Watch};
 pub use write::{Ack, Condition, Write, Written};

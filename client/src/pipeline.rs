@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use futures::Stream;
-use mainstay_proto::{frames, v1};
+use mainstay_proto::frames;
 use prost::Message;
 use prost::bytes::BytesMut;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::error::is_connect_error;
+use crate::error::{is_connect_error, refusal};
 use crate::frames::{Frames, Way};
 use crate::messages::{Operation, Replies, Reply, Requests};
 use crate::task::Task;
@@ -173,11 +173,11 @@ fn not_sent(why: &Status) -> Status {
     if is_connect_error(why) {
         return why.clone();
     }
-    let code = "UNREACHABLE".to_owned();
-    let class = "not_executed".to_owned();
-    let detail = v1::ErrorDetail { code, class, ..v1::ErrorDetail::default() };
-    let text = format!("the connection broke before the request was sent: {}", why.message());
-    Status::with_details(Code::Unavailable, text, detail.encode_to_vec().into())
+    refusal(
+        "UNREACHABLE",
+        "not_executed",
+        format!("the connection broke before the request was sent: {}", why.message()),
+    )
 }
 
 /// The requests of one stream, as messages.
@@ -458,6 +458,8 @@ impl Drop for Call<'_> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_proto::v1;
+
     use super::*;
     use crate::error::{Error, ErrorClass};
 

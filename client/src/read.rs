@@ -126,8 +126,8 @@ pub(crate) fn prefix_range(start: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
 /// The range and the options of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
-    request: v1::ScanRequest,
-    options: ReadOptions,
+    pub(crate) request: v1::ScanRequest,
+    pub(crate) options: ReadOptions,
 }
 
 impl Scan {
@@ -417,18 +417,7 @@ impl Client {
         request.settled = unsettled.is_some();
         let request = &request;
         // The timeout covers only the start of the scan. Reading the entries may take longer.
-        let call = |a: Attempt| async move {
-            let mut request = request.clone();
-            if a.primary.is_relay {
-                // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
-                let position = v1::GetRequest { at_lsn: request.at_lsn, ..newest_lsn() };
-                request.at_lsn = a.get(&position).await?.lsn;
-                (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
-            }
-            let pages = a.kv().scan(a.request(request)).await?;
-            a.pipeline.check(pages.metadata())?;
-            Ok((pages.into_inner(), a.primary.addr.to_string()))
-        };
+        let call = |a: Attempt| async move { Ok((a.scan(request.clone()).await?, a.primary.addr.to_string())) };
         let ((pages, endpoint), place) = match scan.options.consistency {
             Consistency::Primary => self.open_at_primary(Kind::Scan, end, call).await?,
             Consistency::Stale | Consistency::MaxLag(_) => self.at_any(Kind::Scan, end, call).await?,

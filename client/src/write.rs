@@ -8,6 +8,7 @@ use mainstay_proto::v1::condition::Expect;
 use mainstay_proto::v1::operation::Op;
 
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
@@ -16,6 +17,7 @@ use crate::nodes::Kind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::read::prefix_range;
 use crate::switch::Period;
+use crate::transaction::Origin;
 
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,9 +74,11 @@ pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
 /// Operations that are executed atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
-    request: v1::WriteRequest,
+    pub(crate) request: v1::WriteRequest,
     /// The period in which the oldest of its leases was created.
     pub(crate) lease: Option<Period>,
+    /// Set for the commit of a transaction that has read something. It must not go anywhere else.
+    pub(crate) origin: Option<Origin>,
 }
 
 impl Write {
@@ -190,7 +194,7 @@ impl Client {
     /// # Errors
     /// [`crate::Error::class`] tells whether the write was executed.
     pub async fn write(&self, write: Write) -> Result<Written> {
-        Ok(self.write_skipping(write).await?.0)
+        Ok(self.write_until(write, self.end()).await?.0)
     }
 
     /// The same as [`Client::write`], but also returns which [rewrites](Write::rewrite) were skipped because their lease
@@ -199,10 +203,14 @@ impl Client {
     /// # Errors
     /// The same as [`Client::write`].
     pub async fn write_skipping(&self, write: Write) -> Result<(Written, Vec<usize>)> {
+        self.write_until(write, self.end()).await
+    }
+
+    /// The same for a call that times out at `end`.
+    pub(crate) async fn write_until(&self, mut write: Write, end: Instant) -> Result<(Written, Vec<usize>)> {
         let session = self.sessions().take();
-        let mut request = write.request;
-        (request.session, request.sequence) = (session.id, session.sequence);
-        let request = &request;
+        (write.request.session, write.request.sequence) = (session.id, session.sequence);
+        let (request, origin) = (&write.request, write.origin);
         let kind = if request.ack() == v1::Ack::Archived { Kind::ArchivedWrite } else { Kind::Write };
         let bytes = request.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {
@@ -212,9 +220,13 @@ impl Client {
             );
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
+        let send = |a| async move {
+            Origin::check(origin, Period::default(), &a)?;
+            a.write(request).await
+        };
         let mut done = match self.fallback() {
-            None => self.at_primary(kind, |a| async move { a.write(request).await }).await?,
-            Some(fallback) => Box::pin(fallback.write(request, write.lease, kind, self.end())).await?,
+            None => self.at_primary_until(kind, end, send).await?,
+            Some(fallback) => Box::pin(fallback.write(&write, kind, end)).await?,
         };
         // The LSNs of the second cluster are marked, and its epochs are its own.
         let is_here = self.fallback().is_none() || Side::First.position(done.lsn).is_ok();

@@ -8,7 +8,7 @@ use mainstay_proto::v1::condition::Expect;
 use crate::node::{Act, Fake, unused_addr};
 use crate::resilience::until;
 
-const FALLBACK_BIT: u64 = 1 << 56;
+pub(crate) const FALLBACK_BIT: u64 = 1 << 56;
 
 fn node(addr: &str, cluster: &'static str, linked: &[&str]) -> Fake {
     let node = Fake::start_at(addr, "replica", 1, Act::Serve);
@@ -18,11 +18,11 @@ fn node(addr: &str, cluster: &'static str, linked: &[&str]) -> Fake {
     node
 }
 
-fn regions() -> (Fake, Fake) {
+pub(crate) fn regions() -> (Fake, Fake) {
     (node("127.0.0.1:0", "eu/1/1", &["us"]), node("127.0.0.1:0", "us/1/1", &["eu"]))
 }
 
-fn client(first: &str, fallback: &str, timeout_s: u64) -> Client {
+pub(crate) fn client(first: &str, fallback: &str, timeout_s: u64) -> Client {
     let switching = Switching { return_after: Duration::ZERO, ..Switching::default() };
     let builder = Client::builder().endpoints([first]).fallback([fallback]).switching(switching);
     builder.timeout(Duration::from_secs(timeout_s)).connect().unwrap()

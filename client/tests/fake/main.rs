@@ -12,6 +12,7 @@ mod resilience;
 mod runtimes;
 mod timing;
 mod tls;
+mod transactions;
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};

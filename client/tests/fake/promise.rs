@@ -13,7 +13,7 @@ use mainstay_client::{
     CreateBackupProgress, CreateTokenResponse, Current, DamagedTable, Entries, Entry, Error, ErrorClass,
     HistoryResponse, InProgress, KeyChange, Lease, Limits, ListDamageResponse, ListUsersResponse, LostChanges,
     LostWrites, Member, NodeStats, Operation, PromoteResponse, Read, ReadOptions, RepairTableResponse, Result, Retry,
-    Scan, ScrubProgress, Scrubbing, Stats, StatusResponse, Tls, Write, Written, tls_failure,
+    Scan, ScrubProgress, Scrubbing, Stats, StatusResponse, Tls, Transaction, Write, Written, tls_failure,
 };
 use mainstay_proto::v1;
 
@@ -203,6 +203,32 @@ async fn a_program_can_read_and_write() -> Result<()> {
     spawned(client.revoke_all()).await?;
     let _: Stats = client.clone().stats();
     client.forget_cluster();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_can_run_a_transaction() -> Result<()> {
+    cloned::<Transaction>();
+    let node = Fake::start("primary", 1, Act::Serve);
+    let client = Client::connect([&node.addr])?;
+    let lease = client.lease(Duration::from_secs(10)).await?;
+    let function = async |tx: Transaction| {
+        let _: (Option<Entry>, bool, Vec<Entry>) =
+            (tx.get("a").await?, tx.contains_key("a").await?, tx.get_many(["a"]).await?);
+        let _: Option<Entry> = futures::TryStreamExt::try_next(&mut tx.scan(Scan::all())).await?;
+        tx.put("a", vec![1]);
+        tx.put_ttl("b", "2", Duration::from_secs(1));
+        tx.put_leased("c", "3", &lease);
+        tx.delete("d");
+        tx.delete_range("e", "f");
+        tx.delete_prefix("g");
+        tx.condition(Condition::exists("a"));
+        tx.ack(Ack::Committed);
+        tx.replicated();
+        Ok::<_, Error>(tx.lsn())
+    };
+    assert_eq!(spawned(client.transaction(function)).await?, Some(1));
+    let _: (Option<u64>, Option<Written>) = spawned(client.transaction_written(function)).await?;
     Ok(())
 }
 

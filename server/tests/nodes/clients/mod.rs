@@ -15,5 +15,7 @@ mod outcome;
 mod pipeline;
 mod relay;
 mod rewrites;
+mod serializable;
 mod stale_reads;
+mod transactions;
 mod watches;

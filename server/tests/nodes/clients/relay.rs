@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
 use mainstay_drill::system::connection_owner;
 
@@ -47,6 +48,12 @@ async fn a_replica_forwards_for_a_client_until_the_primary_answers() {
     assert_eq!(client.increment("n", 1).await.unwrap(), 1);
     assert_eq!(client.scan(Scan::prefix("n")).await.unwrap().next().await.unwrap().unwrap().value, b"1");
     assert!(changes.next().await.unwrap().is_some());
+    let copy = client.transaction(async |tx| {
+        let found = tx.scan(Scan::prefix("n")).try_next().await?.unwrap();
+        tx.put("copy", found.value);
+        tx.get("n").await
+    });
+    assert_eq!(copy.await.unwrap().unwrap().value, b"1");
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     client.revoke(lease).await.unwrap();
     assert!(client.links().await.unwrap().links.is_empty());

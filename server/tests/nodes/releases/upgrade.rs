@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use futures::TryStreamExt;
+use mainstay_client::{Error, Scan, Transaction};
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::lease_client::LeaseClient;
 use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
@@ -196,6 +198,32 @@ async fn du_and_top_say_which_nodes_are_too_old_to_report_their_keys() {
     assert_eq!(json(&at(&endpoints, "top"), &[3])["missing"].as_array().unwrap().len(), 2);
     // The console then lists the keys in their order.
     assert_eq!(get(&cluster.nodes[0], "/v1/usage").0, 404);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release e130c006"]
+async fn an_older_primary_commits_transactions_unless_they_scan() {
+    let scratch = Scratch::new();
+    let mut cluster = cluster_of(&scratch, &super::binary("e130c006"));
+    cluster.start();
+    let client = cluster.client();
+    let transact = async |scans: bool| {
+        let function = async |tx: Transaction| {
+            tx.get("key").await?;
+            if scans {
+                tx.scan(Scan::all()).try_next().await?;
+            }
+            tx.put("key", scans.to_string());
+            Ok::<_, Error>(())
+        };
+        client.transaction(function).await
+    };
+    transact(false).await.unwrap();
+    assert!(transact(true).await.unwrap_err().to_string().contains("upgrade the cluster"));
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, b"false");
+    replace(&mut cluster, 1, BINARY).await;
+    lead(&cluster, 1).await;
+    transact(true).await.unwrap();
 }
 
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.

@@ -86,6 +86,8 @@ async fn check_isolated(cluster: &mut Cluster, id: u64, lost: &str, lease: &Leas
         alone.get(lost).await.is_err(),
         "a read must neither miss an acknowledged write nor show one that is not safe"
     );
+    let both = alone.transaction(async |tx| tx.get("kept").await.and(tx.get(lost).await));
+    assert!(both.await.is_err(), "neither may a transaction that first reads another key");
     let recent = ReadOptions { consistency: Consistency::MaxLag(Duration::from_millis(1)), at_lsn: 0 };
     assert!(alone.get_with(lost, recent).await.is_err(), "the data is as old as the write that it lacks");
     assert!(alone.write(Write::new().put_leased("lock", "1", lease)).await.is_err(), "a lock waits for its commit");
@@ -154,8 +156,10 @@ async fn check_reports(cluster: &mut Cluster, old: u64, lost: &str) {
     if now.epoch == before.epoch && before.failover_loss.is_some_and(|l| l.node_id == old) {
         assert!(status.contains(bound), "{status}");
         assert_eq!(before.failover_loss.unwrap().records, None);
-        assert!(now.failover_loss.unwrap().records >= Some(1), "{now:?}");
+        // The primary learns the size after the old one has reported it.
         until("the event", || async { admin(cluster, &["events"]) }, |text| text.contains("records were lost")).await;
+        let now = cluster.primary().await;
+        assert!(now.epoch != before.epoch || now.failover_loss.unwrap().records >= Some(1), "{now:?}");
     }
     let list = admin(cluster, &["cluster", "lost-writes"]);
     assert!(list.contains("possibly") && !list.contains("never"), "{list}");

@@ -1,0 +1,159 @@
+//! Serializable transactions: a function reads at one LSN, and its writes are committed if nothing that it has read has changed.
+//!
+//! This file runs the function and commits. `handle` has what the function calls, `view` its reads, and `scan` its scans.
+//! The function must never run again if its commit may have been executed.
+
+mod handle;
+mod scan;
+mod view;
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::error::{Error, ErrorClass, Result};
+use crate::fallback::CLUSTER_CHANGED;
+use crate::nodes::CALL_TIME_MIN;
+use crate::retry::random_part;
+use crate::write::Written;
+use handle::Run;
+pub use handle::Transaction;
+pub(crate) use view::Origin;
+
+/// The pause after a conflict is a multiple of the duration of the run, within these bounds. A run can also include a failover.
+const RUN_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+/// The maximum of that multiple. About this many transactions can take turns with few conflicts.
+const PAUSE_RUNS_MAX: u32 = 128;
+/// Maximum time that is reserved for another run. A commit that times out would have an unknown outcome.
+const RESERVE_MAX: Duration = Duration::from_secs(1);
+
+/// How a run of the function has ended, unless it has failed.
+enum RunEnd<T> {
+    Done(T, Option<Written>),
+    /// Nothing was written, and another run can succeed.
+    Conflict(Error),
+}
+
+impl Client {
+    /// Runs a function that reads and writes keys, as if no other write came in between. Its writes are committed together if it
+    /// returns `Ok`, and not at all if it fails.
+    ///
+    /// If a key or a range that it has read changes before the commit, **the function runs again** after a random pause. So it
+    /// should have no other effects. The [timeout](crate::Builder::timeout) of the client covers all runs.
+    ///
+    /// ```no_run
+    /// # async fn example(client: mainstay_client::Client) -> Result<(), mainstay_client::Error> {
+    /// use futures::TryStreamExt;
+    /// use mainstay_client::{Error, Scan};
+    ///
+    /// let job = client.transaction(async |tx| {
+    ///     let Some(job) = tx.scan(Scan::prefix("queue/")).try_next().await? else { return Ok(None) };
+    ///     tx.delete(job.key.clone());
+    ///     tx.put("running", job.value.clone());
+    ///     Ok::<_, Error>(Some(job))
+    /// }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of the function, and of [`Client::write`]. `TIMEOUT` with the class [`ErrorClass::NotExecuted`] if each run had a
+    /// conflict. Only after [`ErrorClass::Indeterminate`] may the writes of the last run have been committed.
+    // Not `AsyncFnMut`: the compiler cannot prove that its future is `Send` if the function borrows anything.
+    pub async fn transaction<T, E, F>(&self, function: impl FnMut(Transaction) -> F) -> std::result::Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = std::result::Result<T, E>>,
+    {
+        Ok(self.transaction_written(function).await?.0)
+    }
+
+    /// The same as [`Client::transaction`], but also returns the acknowledgement of the commit, or `None` if there were no writes.
+    ///
+    /// # Errors
+    /// The same as [`Client::transaction`].
+    pub async fn transaction_written<T, E, F>(
+        &self,
+        mut function: impl FnMut(Transaction) -> F,
+    ) -> std::result::Result<(T, Option<Written>), E>
+    where
+        E: From<Error>,
+        F: Future<Output = std::result::Result<T, E>>,
+    {
+        let end = self.end();
+        let mut runs = 0;
+        loop {
+            let began = Instant::now();
+            let tx = Transaction::new(self.clone(), end, runs > 0);
+            let result = function(tx.clone()).await;
+            let conflict = match tx.finish() {
+                // The function may have wrapped this error, or ignored it.
+                Err(lost_view) => lost_view,
+                Ok(run) => match self.commit(result?, run, end).await? {
+                    RunEnd::Done(value, written) => return Ok((value, written)),
+                    RunEnd::Conflict(conflict) => conflict,
+                },
+            };
+            runs += 1;
+            let Some(pause) = pause_after(runs, began.elapsed(), end.saturating_duration_since(Instant::now())) else {
+                return Err(timed_out().with_note(&format!("run {runs} has failed: {conflict}")).into());
+            };
+            self.counters().retries.add();
+            tokio::time::sleep(pause.mul_f64(random_part())).await;
+        }
+    }
+
+    async fn commit<T>(&self, value: T, run: Run, end: Instant) -> Result<RunEnd<T>> {
+        let has_ranges = !run.ranges.is_empty();
+        let Some((write, reads)) = run.into_write() else { return Ok(RunEnd::Done(value, None)) };
+        check_time(end)?;
+        let error = match self.write_until(write, end).await {
+            Ok((written, _)) => return Ok(RunEnd::Done(value, Some(written))),
+            Err(error) if error.class() != ErrorClass::NeverRetry => return Err(error),
+            Err(error) => error,
+        };
+        match error.code() {
+            "CONDITION_FAILED" if error.current().is_some_and(|current| current.condition >= reads) => {
+                Err(error.without_first_conditions(reads))
+            }
+            "CONDITION_FAILED" | CLUSTER_CHANGED => Ok(RunEnd::Conflict(error)),
+            "BAD_REQUEST" if has_ranges && error.to_string().contains("no expectation") => {
+                let text = "the primary is too old for a transaction that scans and writes; upgrade the cluster";
+                Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text))
+            }
+            _ => Err(error),
+        }
+    }
+}
+
+/// Returns the longest pause after this many runs, of which the last one has taken `took`. Returns `None` if it is too late for another.
+fn pause_after(runs: u32, took: Duration, left: Duration) -> Option<Duration> {
+    let spare = left.checked_sub(CALL_TIME_MIN + (took * 2).min(RESERVE_MAX))?;
+    let multiple = 4_u32.saturating_pow(runs).min(PAUSE_RUNS_MAX);
+    Some((took.clamp(RUN_TIME.0, RUN_TIME.1) * multiple).min(spare / 4))
+}
+
+/// Fails if it is too late to send a request. Its timeout would count against the node, and make the outcome of a commit unknown.
+fn check_time(end: Instant) -> Result<()> {
+    if Instant::now() + CALL_TIME_MIN < end { Ok(()) } else { Err(timed_out()) }
+}
+
+fn timed_out() -> Error {
+    Error::new(ErrorClass::NotExecuted, "TIMEOUT", "the transaction has timed out, and has written nothing")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_with_the_runs_and_leave_time_for_the_next_one() {
+        let ms = Duration::from_millis;
+        let pauses = [1, 2, 3, 4, 99].map(|runs| pause_after(runs, ms(5), ms(30_000)));
+        assert_eq!(pauses, [20, 80, 320, 640, 640].map(|pause| Some(ms(pause))));
+        assert_eq!(pause_after(1, ms(20_000), ms(10_000)), Some(ms(200)), "after a failover");
+        assert_eq!(pause_after(9, ms(5), ms(120)), Some(ms(25)));
+        assert_eq!(pause_after(1, ms(100), ms(200)), None);
+    }
+}

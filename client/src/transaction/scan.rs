@@ -1,0 +1,168 @@
+//! The scans of a transaction. They merge the stored keys with its own writes, and note how far the function has read.
+//!
+//! Each page is a request of its own. So a scan continues after a failover, and holds nothing at the node while the function works.
+
+use std::collections::VecDeque;
+use std::ops::Bound;
+
+use futures::Stream;
+use mainstay_proto::v1;
+use prost::bytes::Bytes;
+use tonic::Status;
+
+use super::Transaction;
+use super::handle::{Changes, is_within, unsent_entry};
+use super::view::{Page, ReadAt};
+use crate::attempt::Attempt;
+use crate::error::{Error, ErrorClass, Result};
+use crate::nodes::Kind;
+use crate::read::{Entry, ReadOptions, Scan};
+
+/// Number of entries in the first page of a scan without a limit. Many functions take only the first entry.
+const FIRST_PAGE_ENTRIES: u64 = 16;
+/// Each page has this many times the entries of the one before.
+const PAGE_GROWTH: u64 = 8;
+const PAGE_ENTRIES_MAX: u64 = 8192;
+/// Size from which a page takes no further entries, in bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+struct Cursor {
+    tx: Transaction,
+    /// The whole range. Its limit is that of the next page.
+    request: v1::ScanRequest,
+    /// The start and the end of the part that was not fetched yet.
+    unfetched: Option<(Bytes, Bytes)>,
+    fetched: VecDeque<v1::KeyValue>,
+    /// The writes from before the scan. It removes each key that it passes.
+    changes: Changes,
+    /// Number of entries that the scan may still return.
+    left: u64,
+    /// The LSN of the stored keys, and how many of them the scan has passed.
+    lsn: u64,
+    passed: u64,
+    /// Where the condition of this scan is in the run.
+    index: Option<usize>,
+}
+
+impl Transaction {
+    /// Iterates over a range of keys, with the writes that this run has made before. Read it with `try_next` or `try_collect` of
+    /// [`futures::TryStreamExt`].
+    ///
+    /// Only the part up to the last entry that you have taken can cause a conflict. That includes keys that are added to it.
+    ///
+    /// # Errors
+    /// The stream has those of [`Transaction::get`], and `BAD_REQUEST` if the scan has [options](Scan::read).
+    pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<Entry>> + Send + Unpin + use<> {
+        let Scan { request, options } = scan;
+        let (start, end) = (request.start.clone(), request.end.clone());
+        let own = &self.run().changes;
+        let keys = own.keys.range((Bound::Included(start.clone()), Bound::Unbounded));
+        let keys =
+            keys.take_while(|(key, _)| is_within(key, &start, &end)).map(|(key, put)| (key.clone(), put.clone()));
+        let changes = Changes { keys: keys.collect(), deleted_ranges: own.deleted_ranges.clone() };
+        let (left, limit) = match request.limit {
+            0 => (u64::MAX, FIRST_PAGE_ENTRIES),
+            limit => (limit, limit.min(PAGE_ENTRIES_MAX)),
+        };
+        let cursor = Cursor {
+            tx: self.clone(),
+            request: v1::ScanRequest { limit, ..request },
+            unfetched: Some((start, end)),
+            fetched: VecDeque::new(),
+            changes,
+            left,
+            lsn: 0,
+            passed: 0,
+            index: None,
+        };
+        Box::pin(futures::stream::try_unfold(cursor, move |mut cursor| async move {
+            if options != ReadOptions::default() {
+                let text =
+                    "a scan in a transaction reads from the primary at the transaction's LSN; remove its options";
+                return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
+            }
+            Ok(cursor.next().await?.map(|entry| (entry, cursor)))
+        }))
+    }
+}
+
+/// Returns the first key after `key`.
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+impl Cursor {
+    async fn next(&mut self) -> Result<Option<Entry>> {
+        while self.left > 0 {
+            if self.fetched.is_empty() {
+                self.fetch().await?;
+            }
+            let Some(key) = self.next_key() else {
+                self.note_read(self.request.start.clone(), self.request.end.clone());
+                break;
+            };
+            let stored =
+                if self.fetched.front().is_some_and(|e| e.key == key) { self.fetched.pop_front() } else { None };
+            self.passed += u64::from(stored.is_some());
+            let entry = match self.changes.keys.remove(&key) {
+                Some(put) => put.as_ref().map(unsent_entry),
+                None => stored.filter(|_| !self.changes.is_in_deleted_range(&key)).map(Entry::from),
+            };
+            let Some(entry) = entry else { continue };
+            self.left -= 1;
+            match self.request.reverse {
+                true => self.note_read(key, self.request.end.clone()),
+                false => self.note_read(self.request.start.clone(), successor(&key)),
+            }
+            return Ok(Some(if self.request.keys_only { Entry { value: Vec::new(), ..entry } } else { entry }));
+        }
+        Ok(None)
+    }
+
+    /// Returns the next key that is stored, or that the run has written.
+    fn next_key(&self) -> Option<Bytes> {
+        let (stored, mut own) = (self.fetched.front().map(|entry| &entry.key).into_iter(), self.changes.keys.keys());
+        if self.request.reverse { stored.chain(own.next_back()).max() } else { stored.chain(own.next()).min() }.cloned()
+    }
+
+    /// Makes the commit depend on this part of the range.
+    fn note_read(&mut self, start: Bytes, end: Bytes) {
+        let range = Some(v1::ScannedRange { end, lsn: self.lsn, keys: self.passed });
+        let condition = v1::Condition { key: start, expect: None, range };
+        let ranges = &mut self.tx.run().ranges;
+        let index = *self.index.get_or_insert(ranges.len());
+        match ranges.get_mut(index) {
+            Some(earlier) => *earlier = condition,
+            None => ranges.push(condition),
+        }
+    }
+
+    async fn fetch(&mut self) -> Result<()> {
+        let Some((start, end)) = self.unfetched.take() else { return Ok(()) };
+        let request = v1::ScanRequest { start: start.clone(), end: end.clone(), ..self.request.clone() };
+        let page = self.tx.read(Kind::Scan, |a, at| fetch_page(a, request.clone(), at)).await?;
+        self.unfetched = page.entries.last().filter(|_| !page.is_last).and_then(|last| match request.reverse {
+            // An empty end would mean all keys.
+            true => (!last.key.is_empty()).then(|| (start, last.key.clone())),
+            false => Some((successor(&last.key), end)),
+        });
+        self.request.limit = (request.limit * PAGE_GROWTH).min(PAGE_ENTRIES_MAX);
+        (self.fetched, self.lsn) = (page.entries.into(), page.lsn);
+        Ok(())
+    }
+}
+
+async fn fetch_page(a: Attempt, request: v1::ScanRequest, at: ReadAt) -> std::result::Result<Page, Status> {
+    let limit = request.limit;
+    let mut stream = a.scan(v1::ScanRequest { at_lsn: at.at_lsn, settled: at.settled, ..request }).await?;
+    let (mut page, mut bytes) = (Page { entries: Vec::new(), lsn: 0, is_last: false }, 0);
+    while bytes < PAGE_BYTES {
+        let Some(part) = stream.message().await? else {
+            return Ok(Page { is_last: (page.entries.len() as u64) < limit, ..page });
+        };
+        bytes += part.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum::<usize>();
+        page.entries.extend(part.entries);
+        page.lsn = part.lsn;
+    }
+    Ok(page)
+}

@@ -1,0 +1,141 @@
+//! The reads of a transaction. The first one fixes the cluster, the timeline and the LSN of all others, and of the commit.
+
+use mainstay_proto::v1;
+use prost::bytes::Bytes;
+use tonic::Status;
+
+use super::{Transaction, check_time};
+use crate::attempt::Attempt;
+use crate::client::Client;
+use crate::error::{Error, ErrorClass, Result, refusal};
+use crate::fallback::CLUSTER_CHANGED;
+use crate::nodes::Kind;
+use crate::switch::Period;
+
+/// The cluster and the timeline of a read. Its LSN and its versions mean nothing elsewhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    period: Period,
+    /// When the timeline began.
+    timeline: u64,
+}
+
+impl Origin {
+    fn of(period: Period, attempt: &Attempt) -> Self {
+        Self { period, timeline: (attempt.primary.term >> 64) as u64 }
+    }
+
+    /// Fails if an attempt would go to another cluster or timeline than `origin`.
+    pub(crate) fn check(origin: Option<Self>, period: Period, attempt: &Attempt) -> std::result::Result<(), Status> {
+        if origin.is_some_and(|origin| origin != Self::of(period, attempt)) {
+            let text = "the client has changed to another cluster or timeline during the transaction";
+            return Err(refusal(CLUSTER_CHANGED, "never_retry", text));
+        }
+        Ok(())
+    }
+}
+
+/// The data that a run reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct View {
+    pub(super) origin: Origin,
+    /// As its cluster counts.
+    pub(super) lsn: u64,
+}
+
+impl View {
+    /// Converts an LSN of the cluster to the one that the application sees.
+    pub(super) const fn convert(self, lsn: u64) -> u64 {
+        self.origin.period.side.convert(lsn)
+    }
+}
+
+/// The fields that say which data a request reads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadAt {
+    pub(super) at_lsn: u64,
+    pub(super) settled: bool,
+}
+
+/// What a node has returned.
+pub(super) struct Page {
+    pub(super) entries: Vec<v1::KeyValue>,
+    pub(super) lsn: u64,
+    /// Whether the request has no further entries.
+    pub(super) is_last: bool,
+}
+
+impl Transaction {
+    pub(super) async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<v1::KeyValue>> {
+        let get = |a: Attempt, ReadAt { at_lsn, settled }| async move {
+            // In mode `async`, a get waits only for the acknowledged writes of its own keys, unless it names a time.
+            let at_time_us = if at_lsn == 0 { u64::MAX } else { 0 };
+            let request = v1::GetRequest { keys: keys.to_vec(), at_lsn, at_time_us, settled, ..Default::default() };
+            let read = a.get(&request).await?;
+            Ok(Page { entries: read.found, lsn: read.lsn, is_last: true })
+        };
+        Ok(self.read(Kind::Read, get).await?.entries)
+    }
+
+    /// Reads from the view. Returns the LSNs as the application sees them.
+    pub(super) async fn read<F>(&self, kind: Kind, call: impl Fn(Attempt, ReadAt) -> F) -> Result<Page>
+    where
+        F: Future<Output = std::result::Result<Page, Status>>,
+    {
+        loop {
+            let known = self.readable_view()?;
+            let at = |client, period| self.read_at(client, period, known, kind, &call);
+            let read = match self.client.fallback() {
+                None => at(&self.client, Period::default()).await,
+                Some(fallback) => Box::pin(fallback.repeat(self.end, at)).await,
+            };
+            let (mut page, view) = read.inspect_err(|error| {
+                if matches!(error.code(), "HISTORY_GONE" | CLUSTER_CHANGED) {
+                    self.run().lost = Some(error.clone());
+                }
+            })?;
+            // Of concurrent first reads, the fastest one counts, and the others are repeated.
+            if *self.run().view.get_or_insert(view) == view {
+                page.entries.iter_mut().for_each(|entry| entry.version = view.convert(entry.version));
+                return Ok(Page { lsn: view.convert(page.lsn), ..page });
+            }
+        }
+    }
+
+    fn readable_view(&self) -> Result<Option<View>> {
+        let run = self.run();
+        if run.is_finished {
+            let text = "the function of this transaction has already returned";
+            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
+        }
+        check_time(self.end)?;
+        run.lost.clone().map_or(Ok(run.view), Err)
+    }
+
+    async fn read_at<F>(
+        &self,
+        client: &Client,
+        period: Period,
+        known: Option<View>,
+        kind: Kind,
+        call: &impl Fn(Attempt, ReadAt) -> F,
+    ) -> Result<(Page, View)>
+    where
+        F: Future<Output = std::result::Result<Page, Status>>,
+    {
+        let unsettled = client.outcomes().unsettled().filter(|_| known.is_none());
+        // After a conflict, wait for the writes that are being committed. Otherwise, a client that writes without a pause always wins.
+        let settled = known.is_none() && (self.is_repeated || unsettled.is_some());
+        let at = ReadAt { at_lsn: known.map_or(0, |view| view.lsn), settled };
+        let attempt = |a: Attempt| async move {
+            Origin::check(known.map(|view| view.origin), period, &a)?;
+            let origin = Origin::of(period, &a);
+            let page = call(a, at).await?;
+            let view = known.unwrap_or(View { origin, lsn: page.lsn });
+            Ok((page, view))
+        };
+        let (read, _) = client.open_at_primary(kind, self.end, attempt).await?;
+        client.outcomes().settle(unsettled);
+        Ok(read)
+    }
+}
