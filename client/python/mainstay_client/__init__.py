@@ -6,8 +6,8 @@ with Client("db1:7400,db2:7400,db3:7400") as db:
 `AsyncClient` has the same calls for asyncio.
 """
 
-from ._async_client import AsyncChanges, AsyncClient, AsyncEntries, AsyncLease, AsyncLock
-from ._client import Changes, Client, Entries, Lease, Lock
+from ._async_client import AsyncChanges, AsyncClient, AsyncEntries, AsyncLease, AsyncLock, AsyncTransaction
+from ._client import Changes, Client, Entries, Lease, Lock, Transaction
 from ._errors import ConditionFailed, Current, Error, Indeterminate, NeverRetry, NotExecuted
 from ._read import Entry
 from ._tls import Tls
@@ -23,6 +23,7 @@ __all__ = [
     "AsyncEntries",
     "AsyncLease",
     "AsyncLock",
+    "AsyncTransaction",
     "Change",
     "Changes",
     "Client",
@@ -42,6 +43,7 @@ __all__ = [
     "Operation",
     "Put",
     "Tls",
+    "Transaction",
     "Write",
     "Written",
 ]

@@ -1,23 +1,27 @@
 """The client for asyncio, and the objects that its calls return."""
 
 import asyncio
+import inspect
 import os
-from collections.abc import AsyncIterator, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from typing import Any, TypeVar
 
 from ._asyncio import AsyncShell, check_fork
 from ._core import Core
 from ._lease import BaseLease
 from ._lock import BaseLock
-from ._read import Entry, Scan
+from ._overlay import Cursor
+from ._read import Entry, Scan, scan_request
 from ._route import Route
 from ._settings import Settings
 from ._tls import Tls
+from ._transaction import BaseTransaction
 from ._values import Bytes, Seconds
 from ._watch import Change, Watch
 from ._write import Ack, Condition, Sessions, Write, Written, only_if
 
 Held = TypeVar("Held", "AsyncLease", "AsyncLock")
+Result = TypeVar("Result")
 
 
 class AsyncClient:
@@ -55,14 +59,16 @@ class AsyncClient:
     def __repr__(self) -> str:
         return f"AsyncClient({','.join(self._settings.endpoints)!r})"
 
-    async def get(self, key: Bytes, *, timeout: Seconds | None = None) -> Entry | None:
-        """Reads a key from the primary. Returns `None` if it does not exist."""
-        found = await self._core().get_many([key], timeout)
+    async def get(self, key: Bytes, *, at_lsn: int | None = None, timeout: Seconds | None = None) -> Entry | None:
+        """Reads a key from the primary, now or as of `at_lsn`. Returns `None` if it does not exist."""
+        found = await self._core().get_many([key], at_lsn, timeout)
         return found[0] if found else None
 
-    async def get_many(self, keys: Iterable[Bytes], *, timeout: Seconds | None = None) -> list[Entry]:
+    async def get_many(
+        self, keys: Iterable[Bytes], *, at_lsn: int | None = None, timeout: Seconds | None = None
+    ) -> list[Entry]:
         """Reads several keys at the same position. Returns those that exist, in the order of `keys`."""
-        return await self._core().get_many(keys, timeout)
+        return await self._core().get_many(keys, at_lsn, timeout)
 
     async def put(
         self,
@@ -98,19 +104,40 @@ class AsyncClient:
         """Executes a batch atomically if its conditions are met. It is executed once, however often it is sent."""
         return await self._core().write(write, ack, timeout)
 
+    async def transaction(
+        self,
+        function: Callable[["AsyncTransaction"], Awaitable[Result]],
+        *,
+        ack: Ack = "committed",
+        timeout: Seconds | None = None,
+    ) -> Result:
+        """Like `Client.transaction`, for an async function. After a cancellation, its writes may be committed."""
+        runs = self._core().transaction(ack, timeout)
+        while True:
+            with runs.running() as current:
+                pending = function(AsyncTransaction(current))
+                if not inspect.isawaitable(pending):
+                    raise TypeError("the function of a transaction must be async for an AsyncClient")
+                result = await pending
+            if await runs.finish(current):
+                return result
+
     def scan(
         self,
         prefix: Bytes = b"",
         *,
-        start: Bytes = b"",
-        end: Bytes = b"",
+        start: Bytes | None = b"",
+        end: Bytes | None = b"",
+        after: Bytes | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        at_lsn: int | None = None,
         timeout: Seconds | None = None,
     ) -> "AsyncEntries":
         """Like `Client.scan`. The scan starts when you await the result, or iterate over it."""
-        return AsyncEntries(self._core().scan(prefix, start, end, limit, reverse, keys_only, timeout))
+        request = scan_request(prefix, start, end, after, limit, reverse, keys_only)
+        return AsyncEntries(self._core().scan(request, at_lsn, timeout))
 
     def watch(
         self, prefix: Bytes = b"", *, after: int | None = None, until: int | None = None, timeout: Seconds | None = None
@@ -185,6 +212,43 @@ class _Loops:
             if loop is not own and loop.is_running():
                 asyncio.run_coroutine_threadsafe(core.close(), loop)
         await self.core(is_closed=True).close()
+
+
+class AsyncTransaction(BaseTransaction):
+    """One run of the function of `AsyncClient.transaction`. Await its reads, but not its writes."""
+
+    async def get(self, key: Bytes) -> Entry | None:
+        """Reads a key. Returns `None` if it does not exist."""
+        found = await self.get_many([key])
+        return found[0] if found else None
+
+    async def get_many(self, keys: Iterable[Bytes]) -> list[Entry]:
+        """Reads several keys with one request. Returns those that exist, in the order of `keys`."""
+        return await self._run.get_many(keys)
+
+    def scan(
+        self,
+        prefix: Bytes = b"",
+        *,
+        start: Bytes | None = b"",
+        end: Bytes | None = b"",
+        after: Bytes | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> AsyncIterator[Entry]:
+        """Like `Transaction.scan`. Use it with `async for` or `anext`."""
+        return _AsyncCursor(self._run.scan(scan_request(prefix, start, end, after, limit, reverse, keys_only)))
+
+
+class _AsyncCursor(AsyncIterator[Entry]):
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+
+    async def __anext__(self) -> Entry:
+        if entry := await self._cursor.next():
+            return entry
+        raise StopAsyncIteration
 
 
 class AsyncEntries(AsyncIterator[Entry]):

@@ -9,14 +9,14 @@ from typing import Generic
 
 import grpc
 
-from ._errors import Error, Indeterminate, NotExecuted, can_retry, combine, from_status, unanswered
+from ._errors import Error, Indeterminate, NeverRetry, NotExecuted, can_retry, combine, from_status, unanswered
 from ._route import Primary, Route
 from ._shell import Call, Canceled, Method, NotSent, Request, Response, Shell, Signal
 from ._watchdog import Wait, Watchdog
 
 PAUSE_MIN, _PAUSE_MAX = 0.02, 0.5
 # No retry is sent with less time than this.
-_CALL_TIME_MIN = 0.01
+CALL_TIME_MIN = 0.01
 
 
 class Caller:
@@ -49,7 +49,7 @@ class Caller:
                 term, longest, pause = primary.term, 0.0, 0.0
             begun = time.monotonic()
             # An attempt that times out would make the outcome unknown, although so far the call was not executed.
-            needed = max(2 * longest if isinstance(failed, NotExecuted) else 0, _CALL_TIME_MIN)
+            needed = max(2 * longest if isinstance(failed, NotExecuted) else 0, CALL_TIME_MIN)
             if failed is not None and deadline - begun < needed:
                 raise failed
             try:
@@ -74,6 +74,15 @@ class Attempt:
     writes: bool
     unanswered: int
     """Number of earlier attempts whose outcome is unknown."""
+
+    @property
+    def timeline(self) -> int:
+        return self.primary.term[0]
+
+    def check_timeline(self, timeline: int | None) -> None:
+        """The LSNs and versions that a transaction has read mean nothing in another timeline."""
+        if timeline not in (None, self.timeline):
+            raise NeverRetry("the cluster has started a new timeline during the transaction", "CLUSTER_CHANGED")
 
     async def send(self, method: Method[Request, Response], request: Request) -> Response:
         timeout = max(self.deadline - time.monotonic(), 0)

@@ -1,18 +1,23 @@
 """The blocking client, and the objects that its calls return."""
 
+import inspect
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
 from ._core import Core
 from ._lease import BaseLease
 from ._lock import BaseLock
-from ._read import Entry, Scan
+from ._read import Entry, Scan, scan_request
 from ._settings import Settings
 from ._threads import ThreadShell, run
 from ._tls import Tls
+from ._transaction import BaseTransaction
 from ._values import Bytes, Seconds
 from ._watch import Change, Watch
 from ._write import Ack, Condition, Sessions, Write, Written, only_if
+
+Result = TypeVar("Result")
 
 
 class Client:
@@ -60,14 +65,17 @@ class Client:
     def __repr__(self) -> str:
         return f"Client({','.join(self._settings.endpoints)!r})"
 
-    def get(self, key: Bytes, *, timeout: Seconds | None = None) -> Entry | None:
-        """Reads a key from the primary. Returns `None` if it does not exist."""
-        found = self.get_many([key], timeout=timeout)
+    def get(self, key: Bytes, *, at_lsn: int | None = None, timeout: Seconds | None = None) -> Entry | None:
+        """Reads a key from the primary, now or as of `at_lsn`. Returns `None` if it does not exist."""
+        # An override of `get_many` need not know `at_lsn`.
+        found = self.get_many([key], timeout=timeout, **({} if at_lsn is None else {"at_lsn": at_lsn}))
         return found[0] if found else None
 
-    def get_many(self, keys: Iterable[Bytes], *, timeout: Seconds | None = None) -> list[Entry]:
+    def get_many(
+        self, keys: Iterable[Bytes], *, at_lsn: int | None = None, timeout: Seconds | None = None
+    ) -> list[Entry]:
         """Reads several keys at the same position. Returns those that exist, in the order of `keys`."""
-        return run(self._core().get_many(keys, timeout))
+        return run(self._core().get_many(keys, at_lsn, timeout))
 
     def put(
         self,
@@ -101,22 +109,45 @@ class Client:
         """Executes a batch atomically if its conditions are met. It is executed once, however often it is sent."""
         return run(self._core().write(write, ack, timeout))
 
+    def transaction(
+        self, function: Callable[["Transaction"], Result], *, ack: Ack = "committed", timeout: Seconds | None = None
+    ) -> Result:
+        """Calls `function(tx)`, which reads and writes as if no other write came in between, and returns its result.
+
+        Its writes are committed together when it returns, and not at all if it raises an exception. If something that
+        it has read changes before the commit, **it runs again** after a random pause. So it should have no other
+        effects. The timeout covers all runs. Only after `Indeterminate` may the last one have been committed.
+        """
+        runs = self._core().transaction(ack, timeout)
+        while True:
+            with runs.running() as current:
+                result = function(Transaction(current))
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("the function of a transaction is async; use AsyncClient, or a plain function")
+            if run(runs.finish(current)):
+                return result
+
     def scan(
         self,
         prefix: Bytes = b"",
         *,
-        start: Bytes = b"",
-        end: Bytes = b"",
+        start: Bytes | None = b"",
+        end: Bytes | None = b"",
+        after: Bytes | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        at_lsn: int | None = None,
         timeout: Seconds | None = None,
     ) -> "Entries":
         """Returns the keys with a prefix in their order, from `start` up to, but not including, `end`.
 
-        All entries are from the moment of this call. The timeout applies to each page.
+        All entries are from the moment of this call, or from `at_lsn`. To continue a scan that had a `limit`, pass its
+        last key as `after`. The timeout applies to each page.
         """
-        return Entries(self._core().scan(prefix, start, end, limit, reverse, keys_only, timeout))
+        request = scan_request(prefix, start, end, after, limit, reverse, keys_only)
+        return Entries(self._core().scan(request, at_lsn, timeout))
 
     def watch(
         self, prefix: Bytes = b"", *, after: int | None = None, until: int | None = None, timeout: Seconds | None = None
@@ -153,6 +184,40 @@ class Client:
         return self._cores.get(process) or self._cores.setdefault(
             process, Core(self._settings, ThreadShell(), Sessions(), is_closed=self._is_closed)
         )
+
+
+class Transaction(BaseTransaction):
+    """One run of the function of `Client.transaction`.
+
+    Its reads see the data at the LSN of the first read, and its own writes. Those have the version 0 and no expiry.
+    """
+
+    def get(self, key: Bytes) -> Entry | None:
+        """Reads a key. Returns `None` if it does not exist."""
+        found = self.get_many([key])
+        return found[0] if found else None
+
+    def get_many(self, keys: Iterable[Bytes]) -> list[Entry]:
+        """Reads several keys with one request. Returns those that exist, in the order of `keys`."""
+        return run(self._run.get_many(keys))
+
+    def scan(
+        self,
+        prefix: Bytes = b"",
+        *,
+        start: Bytes | None = b"",
+        end: Bytes | None = b"",
+        after: Bytes | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> Iterator[Entry]:
+        """Like `Client.scan`, with the writes that this run has made before.
+
+        Only the part up to the last entry that you have taken can cause a conflict, also by a key that is added to it.
+        """
+        cursor = self._run.scan(scan_request(prefix, start, end, after, limit, reverse, keys_only))
+        return iter(lambda: run(cursor.next()), None)
 
 
 class Entries(Iterator[Entry]):

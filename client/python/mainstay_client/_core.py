@@ -5,15 +5,15 @@ import time
 from collections.abc import Iterable
 
 from ._call import Caller
-from ._errors import NeverRetry
 from ._lease import KeptLease, Leases, to_lease_ttl
 from ._lock import Held, Locker
-from ._node import GET, MESSAGE_BYTES_MAX
-from ._read import Entry, Scan, to_entry
+from ._node import GET
+from ._read import Entry, Scan, get_request, to_entry
 from ._route import Route
 from ._settings import Settings
 from ._shell import Shell
-from ._values import WAIT_MAX, Bytes, Seconds, prefix_end, to_bytes, to_integer, to_seconds, to_timeout
+from ._transaction import Runs
+from ._values import WAIT_MAX, Bytes, Seconds, to_bytes, to_integer, to_seconds, to_timeout
 from ._watch import Watch
 from ._write import Ack, Sessions, Write, Written, execute
 from .generated.mainstay.v1 import kv_pb2 as kv
@@ -37,12 +37,9 @@ class Core:
             await self.route.close()
         await self._caller.shell.finish()
 
-    async def get_many(self, keys: Iterable[Bytes], timeout: Seconds | None) -> list[Entry]:
-        if isinstance(keys, Bytes):
-            raise TypeError("expected a list of keys, not one key")
-        request = kv.GetRequest(keys=[to_bytes(key, "key") for key in keys])
-        if request.ByteSize() >= MESSAGE_BYTES_MAX - 2:
-            raise NeverRetry(f"the keys have more than {MESSAGE_BYTES_MAX} bytes; read fewer at once", "LIMIT")
+    async def get_many(self, keys: Iterable[Bytes], at_lsn: int | None, timeout: Seconds | None) -> list[Entry]:
+        request = get_request(keys)
+        request.at_lsn = _to_lsn(at_lsn)
         with self._sessions.settling() as request.settled:
             read = await self._caller.at_primary(self._deadline(timeout), lambda attempt: attempt.send(GET, request))
         return [to_entry(found) for found in read.found]
@@ -50,24 +47,11 @@ class Core:
     async def write(self, write: Write, ack: Ack, timeout: Seconds | None) -> Written:
         return await execute(self._caller, self._sessions, write, ack, self._deadline(timeout))
 
-    def scan(
-        self,
-        prefix: Bytes,
-        start: Bytes,
-        end: Bytes,
-        limit: int | None,
-        reverse: bool,
-        keys_only: bool,
-        timeout: Seconds | None,
-    ) -> Scan:
-        first = to_bytes(prefix, "prefix")
-        request = kv.ScanRequest(
-            start=max(first, to_bytes(start, "start")),
-            end=min(filter(None, [prefix_end(first), to_bytes(end, "end")]), default=b""),
-            limit=0 if limit is None else to_integer(limit, "limit", 1),
-            reverse=reverse,
-            keys_only=keys_only,
-        )
+    def transaction(self, ack: Ack, timeout: Seconds | None) -> Runs:
+        return Runs(self._caller, self._sessions, ack, self._deadline(timeout))
+
+    def scan(self, request: kv.ScanRequest, at_lsn: int | None, timeout: Seconds | None) -> Scan:
+        request.at_lsn = _to_lsn(at_lsn)
         return Scan(self._caller, self._sessions, request, to_timeout(timeout, self._timeout))
 
     def watch(self, prefix: Bytes, after: int | None, until: int | None, timeout: Seconds | None) -> Watch:
@@ -93,3 +77,7 @@ class Core:
 
     def _deadline(self, timeout: Seconds | None) -> float:
         return time.monotonic() + to_timeout(timeout, self._timeout)
+
+
+def _to_lsn(at_lsn: int | None) -> int:
+    return 0 if at_lsn is None else to_integer(at_lsn, "at_lsn", 1)

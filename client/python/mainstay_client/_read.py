@@ -1,14 +1,14 @@
 """Entries and scans. All entries of a scan are from one position in the log, also across a failover."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
 from ._call import Attempt, Caller, Stream, Turns
-from ._errors import Error, can_retry
-from ._node import GET, SCAN
-from ._values import from_unix_us
+from ._errors import Error, NeverRetry, can_retry
+from ._node import GET, MESSAGE_BYTES_MAX, SCAN
+from ._values import Bytes, from_unix_us, prefix_end, to_bytes, to_integer
 from ._write import Sessions
 from .generated.mainstay.v1 import kv_pb2 as kv
 
@@ -33,6 +33,59 @@ _EXPIRY_US_MAX = 253_402_300_799_000_000
 def to_entry(found: kv.KeyValue) -> Entry:
     expires_at = from_unix_us(min(found.expiry_us, _EXPIRY_US_MAX)) if found.expiry_us else None
     return Entry(found.key, found.value, found.version, expires_at)
+
+
+def get_request(keys: Iterable[Bytes]) -> kv.GetRequest:
+    if isinstance(keys, Bytes):
+        raise TypeError("expected a list of keys, not one key")
+    request = kv.GetRequest(keys=[to_bytes(key, "key") for key in keys])
+    if request.ByteSize() >= MESSAGE_BYTES_MAX - 2:
+        raise NeverRetry(f"the keys have more than {MESSAGE_BYTES_MAX} bytes; read fewer at once", "LIMIT")
+    return request
+
+
+def scan_request(
+    prefix: Bytes,
+    start: Bytes | None,
+    end: Bytes | None,
+    after: Bytes | None,
+    limit: int | None,
+    reverse: bool,
+    keys_only: bool,
+) -> kv.ScanRequest:
+    first = to_bytes(prefix, "prefix")
+    request = kv.ScanRequest(
+        start=max(first, b"" if start is None else to_bytes(start, "start")),
+        end=min(filter(None, [prefix_end(first), None if end is None else to_bytes(end, "end")]), default=b""),
+        limit=0 if limit is None else to_integer(limit, "limit", 1),
+        reverse=reverse,
+        keys_only=keys_only,
+    )
+    if after is not None:
+        continue_after(request, to_bytes(after, "key in after"))
+    return request
+
+
+def continue_after(request: kv.ScanRequest, key: bytes) -> None:
+    """Reduces a range to the keys that follow `key` in the order of the scan."""
+    if not request.reverse:
+        request.start = max(request.start, key + b"\0")
+    elif key:
+        request.end = min(request.end or key, key)
+    else:
+        # An empty end would mean all keys.
+        request.start = request.end = request.start + b"\0"
+
+
+async def open_scan(attempt: Attempt, wanted: kv.ScanRequest) -> tuple[Stream[kv.ScanPage], kv.ScanPage]:
+    request = kv.ScanRequest()
+    request.CopyFrom(wanted)
+    if attempt.primary.is_relay:
+        # A relay forwards no streams. It reads its own data, as of an LSN that the primary has confirmed.
+        position = kv.GetRequest(at_lsn=request.at_lsn, settled=True)
+        request.at_lsn = (await attempt.send(GET, position)).lsn
+        request.consistency, request.settled = kv.CONSISTENCY_STALE, False
+    return await attempt.open(SCAN, request)
 
 
 class Scan:
@@ -86,7 +139,7 @@ class Scan:
                 if not (can_retry(error) or error.code == "LIMIT") or time.monotonic() >= deadline:
                     raise
         if self._stream is None:
-            self._stream, page = await self._caller.at_primary(deadline, self._open)
+            self._stream, page = await self._caller.at_primary(deadline, lambda at: open_scan(at, self._request))
         if page is None:
             self._is_complete = True
             return
@@ -97,21 +150,7 @@ class Scan:
         if not page.entries:
             self._is_complete = True
             return
-        last = page.entries[-1].key
-        if request.reverse:
-            request.end = last
-        else:
-            request.start = last + b"\0"
-        # In a request, an empty end and a limit of 0 would both mean all keys.
-        self._is_complete = (request.reverse and not last) or request.limit == len(page.entries)
+        continue_after(request, page.entries[-1].key)
+        # In a request, a limit of 0 would mean all keys.
+        self._is_complete = request.limit == len(page.entries)
         request.limit = max(request.limit - len(page.entries), 0)
-
-    async def _open(self, attempt: Attempt) -> tuple[Stream[kv.ScanPage], kv.ScanPage]:
-        request = kv.ScanRequest()
-        request.CopyFrom(self._request)
-        if attempt.primary.is_relay:
-            # A relay forwards no streams. It reads its own data, as of an LSN that the primary has confirmed.
-            position = kv.GetRequest(at_lsn=request.at_lsn, settled=True)
-            request.at_lsn = (await attempt.send(GET, position)).lsn
-            request.consistency, request.settled = kv.CONSISTENCY_STALE, False
-        return await attempt.open(SCAN, request)

@@ -159,11 +159,18 @@ class Sessions:
         self._settled = unknown
 
 
-async def execute(caller: Caller, sessions: Sessions, write: Write, ack: Ack, deadline: float) -> Written:
-    if not isinstance(write, Write):
-        raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
+def check_ack(ack: Ack) -> None:
     if ack not in _ACKS:
         raise ValueError(f"ack must be one of {', '.join(_ACKS)}, not {ack!r}")
+
+
+async def execute(
+    caller: Caller, sessions: Sessions, write: Write, ack: Ack, deadline: float, timeline: int | None = None
+) -> Written:
+    """Sends a write, and only to `timeline` if that is given."""
+    if not isinstance(write, Write):
+        raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
+    check_ack(ack)
     # A copy, because other threads may send the same write.
     request = kv.WriteRequest(ack=_ACKS[ack], replicated=ack == "replicated")
     request.MergeFrom(write._request)
@@ -173,6 +180,7 @@ async def execute(caller: Caller, sessions: Sessions, write: Write, ack: Ack, de
         raise NeverRetry(text, "LIMIT")
 
     def send(attempt: Attempt) -> Awaitable[kv.WriteResponse]:
+        attempt.check_timeline(timeline)
         request.unanswered = attempt.unanswered
         return attempt.send(WRITE, request)
 

@@ -4,12 +4,13 @@ import asyncio
 import contextlib
 import inspect
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from nodes import until
 
-from mainstay_client import AsyncChanges, AsyncClient, AsyncEntries, AsyncLease, AsyncLock
+from mainstay_client import AsyncClient, AsyncLease, AsyncLock, AsyncTransaction
 
 
 @contextlib.contextmanager
@@ -45,8 +46,17 @@ class _Bridge:
             return await result if inspect.isawaitable(result) else result
 
         result = asyncio.run_coroutine_threadsafe(call(), self._loop).result()
-        is_async = isinstance(result, AsyncClient | AsyncChanges | AsyncEntries | AsyncLease | AsyncLock)
+        is_async = issubclass(type(result), AsyncClient | AsyncIterator | AsyncLease | AsyncLock | AsyncTransaction)
         return _Bridge(self._loop, result) if is_async else result
+
+    def transaction(self, function: Callable[[Any], object], **options: object) -> Any:
+        """Runs the function on a thread of its own. The loop's default pool would limit the concurrent ones."""
+
+        async def on_thread(tx: AsyncTransaction) -> object:
+            with ThreadPoolExecutor(1) as thread:
+                return await self._loop.run_in_executor(thread, function, _Bridge(self._loop, tx))
+
+        return self._call(self._inner.transaction, on_thread, **options)
 
     def __getattr__(self, name: str) -> Any:
         member = getattr(self._inner, name)

@@ -107,6 +107,13 @@ def test_the_largest_keys_and_values_work(db: Client) -> None:
         (lambda db: db.write(Write()), NeverRetry, "no operation"),
         (lambda db: db.get_many("text"), TypeError, "list"),
         (lambda db: db.scan(limit=0), ValueError, "limit"),
+        (lambda db: db.scan(after=7), TypeError, "key in after"),
+        (lambda db: db.get("a", at_lsn=0), ValueError, "at_lsn"),
+        (lambda db: db.get("a", at_lsn=1 << 40), NeverRetry, "has not applied"),
+        (lambda db: db.transaction(lambda tx: tx.get("a"), ack="all"), ValueError, "archived"),
+        (lambda db: db.transaction(lambda tx: (tx.put("a", "1"), tx.put("b", 2))), TypeError, "str or bytes"),
+        (lambda db: db.transaction(lambda tx: tx).put("a", "1"), RuntimeError, "already returned"),
+        (lambda db: next(db.transaction(lambda tx: tx.scan())), RuntimeError, "already returned"),
         (lambda db: db.watch().poll(-1), ValueError, "timeout"),
         (lambda db: db.lock("a", 0.5), ValueError, "at least 1 second"),
         (lambda db: db.try_lock("a", timedelta(days=2)), ValueError, "at most 86400"),
@@ -148,6 +155,21 @@ def test_a_scan_returns_its_range(db: Client) -> None:
     assert db.scan("nothing").lsn >= last.lsn
     db.delete_prefix("k/")
     assert keys(db) == [b"a", b"k0", b"\xff\xff"]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_the_pages_of_a_scan_show_one_moment(db: Client, reverse: bool) -> None:
+    stored = [b"", b"a", b"a\0", b"b", b"c"]
+    for key in stored:
+        lsn = db.put(key, "old").lsn
+    db.write(Write().delete("a").put("b", "new").put("bb", "new"))
+    pages: list[Entry] = []
+    while page := list(db.scan(end=None, after=pages[-1].key if pages else None, limit=2, reverse=reverse, at_lsn=lsn)):
+        pages += page
+    assert [(entry.key, entry.value) for entry in pages] == [(key, b"old") for key in sorted(stored, reverse=reverse)]
+    assert keys(db, "b", after="", reverse=reverse) == ([] if reverse else [b"b", b"bb"])
+    assert [entry.value for entry in db.get_many(["a", "b", "bb"], at_lsn=lsn)] == [b"old", b"old"]
+    assert db.get("a", at_lsn=lsn) and not db.get("a")
 
 
 def test_a_scan_that_is_left_early_ends(db: Client) -> None:
@@ -217,10 +239,15 @@ def test_closing_ends_a_watch_of_another_thread(db: Client) -> None:
 def test_both_clients_have_the_same_calls() -> None:
     def calls(kind: type) -> dict[str, object]:
         members = {name: getattr(kind, name) for name in dir(kind) if not name.startswith("_")}
-        return {name: callable(each) and inspect.signature(each).parameters for name, each in members.items()}
+        return {name: callable(each) and parameters(each) for name, each in members.items()}
+
+    def parameters(call: Callable[..., object]) -> list[inspect.Parameter]:
+        # The function of a transaction is async only for the async client.
+        found = inspect.signature(call).parameters.values()
+        return [each.replace(annotation=Callable) if each.name == "function" else each for each in found]
 
     assert inspect.signature(Client) == inspect.signature(mainstay_client.AsyncClient)
-    for name in ("Client", "Changes", "Lease", "Lock"):
+    for name in ("Client", "Changes", "Lease", "Lock", "Transaction"):
         assert calls(getattr(mainstay_client, name)) == calls(getattr(mainstay_client, f"Async{name}"))
 
 
