@@ -163,6 +163,33 @@ async fn a_function_runs_again_if_its_history_is_gone_whatever_it_returns() {
     assert_eq!((client.transaction(function).await.unwrap(), runs.into_inner()), (1, 2));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_the_largest_values_is_within_the_limits_of_a_commit_and_two_are_not() {
+    let scratch = Scratch::new();
+    let (mut cluster, client) = started(&scratch, 1, &[]);
+    for key in ["j1", "j2", "j3"] {
+        client.put(key, vec![7; mainstay_engine::limits::VALUE_BYTES_MAX]).await.unwrap();
+    }
+    // In the memtable, and then in a table.
+    for _ in 0..2 {
+        let all = Scan::prefix("j").keys_only();
+        for (scan, is_within) in [
+            (all.clone().limit(1), true),
+            (all.clone().reverse().limit(1), true),
+            (Scan::range("j2", "j3").keys_only(), true),
+            (all.limit(2), false),
+        ] {
+            let function = async |tx: Transaction| {
+                tx.put("result", "");
+                tx.scan(scan.clone()).try_collect::<Vec<_>>().await
+            };
+            let error = client.transaction(function).await.err();
+            assert_eq!(error.as_ref().map(Error::code), (!is_within).then_some("LIMIT"), "{scan:?}: {error:?}");
+        }
+        cluster.node(1).restart_with_merged_tables(64 << 20);
+    }
+}
+
 /// Sends a write that depends on a range. Returns the code of its error.
 async fn refusal(
     node: &str,

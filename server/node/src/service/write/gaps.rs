@@ -11,9 +11,10 @@ use mainstay_engine::log::Reader;
 use mainstay_engine::record::Kind;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::table::within_steps;
-use mainstay_engine::tree::View;
+use mainstay_engine::tree::{ScanEntry, View};
 use mainstay_engine::{Epoch, Lsn, Result};
 
+use super::Write;
 use super::ranges::ScannedRange;
 
 /// Number of steps from which skipping a gap is cheaper than stepping over it.
@@ -21,6 +22,12 @@ const GAP_STEPS_MIN: u64 = 1024;
 /// Maximum number of gaps, and of the steps to find them. That takes a thread for about a second.
 const GAPS_MAX: usize = 1000;
 const SEARCH_STEPS_MAX: u64 = 50_000_000;
+
+/// Returns the most steps that a scan needs for live values of this size. It reads, decompresses and copies a large value, and does so
+/// again if the value had to wait for its turn.
+pub(super) const fn steps_for(bytes: usize) -> u64 {
+    bytes as u64 / 32
+}
 
 /// Whether a key is before the end of a range. An empty end is the end of the keyspace.
 fn is_before(key: &[u8], end: &[u8]) -> bool {
@@ -37,13 +44,14 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
-    /// Finds the gaps in the ranges of a write. It ignores errors, because the write meets them again.
-    pub(super) fn find<'a>(store: &Store, epoch: Epoch, mut ranges: impl Iterator<Item = &'a ScannedRange>) -> Self {
+    /// Finds the gaps in the ranges of a write, up to the first change. It also ends when `accepts` returns false for the size of a
+    /// live key with its value. It ignores errors, because the write meets them again.
+    pub(super) fn find(store: &Store, epoch: Epoch, write: &Write, mut accepts: impl FnMut(usize) -> bool) -> Self {
         let mut gaps = Self::default();
         let newest = |newest: &Newest| Ok((None::<Batch>, newest.view().clone()));
         let Ok(view) = store.transact(WriteId::default(), epoch, newest).map(|done| done.result) else { return gaps };
         let mut steps = SEARCH_STEPS_MAX;
-        let _ = ranges.try_for_each(|range| gaps.search(&view, range, &mut steps));
+        let _ = write.ranges().try_for_each(|range| gaps.search(&view, range, &mut steps, &mut accepts));
         if !gaps.ends.is_empty() {
             gaps.log = store.log().reader(view.lsn().next()).ok();
             gaps.read_log(store.log().last().lsn, |_| true);
@@ -52,7 +60,13 @@ impl Gaps {
     }
 
     /// Adds the gaps of a range. Returns `None` if the search must end.
-    fn search(&mut self, view: &View, range: &ScannedRange, steps: &mut u64) -> Option<()> {
+    fn search(
+        &mut self,
+        view: &View,
+        range: &ScannedRange,
+        steps: &mut u64,
+        accepts: &mut impl FnMut(usize) -> bool,
+    ) -> Option<()> {
         let parts: Vec<_> =
             self.parts(&range.start, &range.end).map(|(start, end)| (start.to_vec(), end.to_vec())).collect();
         let mut keys = 0;
@@ -60,15 +74,16 @@ impl Gaps {
             let mut scan = view.scan(Keyspace::USER, &from, &end, false);
             loop {
                 let before = *steps;
-                let key = within_steps(steps, || scan.next_entry())?.ok()?.map(|entry| entry.key);
+                let entry = within_steps(steps, || scan.next_entry())?.ok()?;
+                let key = entry.map(|entry| entry.key);
                 let is_empty = key.map_or(!is_before(&from, &end), |key| key == from);
-                if before - *steps >= GAP_STEPS_MIN && !is_empty && self.ends.len() < GAPS_MAX {
+                let needed = steps_for(entry.map_or(0, |entry| entry.envelope.len()));
+                if before - *steps >= GAP_STEPS_MIN + needed && !is_empty && self.ends.len() < GAPS_MAX {
                     self.ends.insert(from.clone(), key.unwrap_or(&end).to_vec());
                 }
-                let Some(key) = key else { break };
+                let Some(ScanEntry { key, lsn, envelope }) = entry else { break };
                 keys += 1;
-                // The check ends at that key, too.
-                (keys <= range.keys).then_some(())?;
+                (keys <= range.keys && lsn <= range.lsn && accepts(key.len() + envelope.len())).then_some(())?;
                 key.clone_into(&mut from);
                 from.push(0);
             }

@@ -10,17 +10,16 @@ use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::table::within_steps;
 use mainstay_engine::{Epoch, Error, Lsn};
 
-use super::gaps::Gaps;
+use super::gaps::{Gaps, steps_for};
 use crate::service::read::first_lsn_of_timeline;
 use crate::service::{Abort, Class, Code, Failure, Write};
 
 /// Maximum number of ranges in a write, and of their keys. Each range needs a seek in each table.
 const RANGES_MAX: usize = 1_000;
 const KEYS_MAX: u64 = 100_000;
-/// Maximum size of these keys and their values, in bytes.
-const BYTES_MAX: usize = 16 << 20;
-/// Maximum steps of the check, which include deleted and overwritten keys outside of [`Gaps`]. The live ones need two thirds of that.
-/// It also keeps the check below 64 MiB, which is what a transaction can read from the disk before it takes the lock.
+/// Maximum size of these keys and their values, in bytes. The largest value fits.
+const BYTES_MAX: usize = 17 << 20;
+/// Maximum steps of the check beside those for the live values. They include deleted and overwritten keys outside of [`Gaps`].
 const STEPS_MAX: u64 = 250_000;
 
 /// What a scan has found.
@@ -42,9 +41,9 @@ pub(super) struct RangeChecker {
     /// The first LSN of this timeline. A restore may have undone what an earlier scan has seen.
     first_lsn: Lsn,
     gaps: Gaps,
-    steps_left: u64,
-    /// Size of the live keys and values so far.
+    /// Size of the live keys and values. It depends on the data, so it must not refuse a write that an earlier attempt has appended.
     bytes: usize,
+    steps_left: u64,
 }
 
 impl RangeChecker {
@@ -53,24 +52,33 @@ impl RangeChecker {
         let keys = write.ranges().fold(0_u64, |keys, range| keys.saturating_add(range.keys));
         match write.ranges().count() {
             0 => Ok(Self::default()),
-            1..=RANGES_MAX if keys <= KEYS_MAX => {
-                let gaps = Gaps::find(store, epoch, write.ranges());
-                Ok(Self { first_lsn: first_lsn_of_timeline(store), gaps, ..Self::default() })
+            _ if keys > KEYS_MAX => Err(too_large(&format!("{KEYS_MAX} keys"))),
+            1..=RANGES_MAX => {
+                let mut bytes = 0;
+                let gaps = Gaps::find(store, epoch, write, |size| {
+                    bytes += size;
+                    bytes <= BYTES_MAX
+                });
+                Ok(Self { first_lsn: first_lsn_of_timeline(store), gaps, bytes, steps_left: 0 })
             }
-            _ => Err(too_large()),
+            _ => Err(too_large(&format!("{RANGES_MAX} ranges"))),
         }
     }
 
     /// Starts a check of the newest state, with all its steps.
     pub(super) fn begin(&mut self, newest: &Newest) {
         self.gaps.update(newest);
-        (self.steps_left, self.bytes) = (STEPS_MAX, 0);
+        self.steps_left = STEPS_MAX + steps_for(self.bytes);
     }
 
     /// Returns whether a range is unchanged.
     pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, Abort> {
         if !(self.first_lsn..=newest.view().lsn()).contains(&range.lsn) {
             return Ok(false);
+        }
+        if self.bytes > BYTES_MAX {
+            let limit = format!("{} MiB of keys and values, also if it takes only the keys", BYTES_MAX >> 20);
+            return Err(Abort::Refused(too_large(&limit)));
         }
         let compared = within_steps(&mut self.steps_left, || -> Result<bool, Error> {
             let mut found = 0;
@@ -81,14 +89,16 @@ impl RangeChecker {
                         return Ok(false);
                     }
                     found += 1;
-                    self.bytes += entry.key.len() + entry.envelope.len();
+                    // Looking for a further key could load a large value beyond the end.
+                    if end.strip_suffix(&[0]) == Some(entry.key) {
+                        break;
+                    }
                 }
             }
             Ok(found == range.keys)
         });
         match compared {
             Some(holds) => Ok(holds?),
-            None if self.bytes > BYTES_MAX => Err(Abort::Refused(too_large())),
             None => {
                 let text = "the scanned ranges have too many deleted or overwritten keys between their keys; scan less, or try \
                             again when compaction has removed them";
@@ -98,11 +108,10 @@ impl RangeChecker {
     }
 }
 
-fn too_large() -> Failure {
+fn too_large(limit: &str) -> Failure {
     let text = format!(
-        "a transaction that writes can scan {RANGES_MAX} ranges with {KEYS_MAX} keys and about {} MiB, because other writes wait \
-         while they are checked; split it into smaller transactions",
-        BYTES_MAX >> 20
+        "a transaction that writes can scan at most {limit}, because other writes wait while they are checked; split it into \
+         smaller transactions"
     );
     Failure::new(Code::Limit, Class::NeverRetry, text)
 }
@@ -112,6 +121,7 @@ mod tests {
     use std::time::Duration;
 
     use mainstay_engine::batch::Batch;
+    use mainstay_engine::rng::{Rng, SeededRng};
     use mainstay_engine::store::WriteId;
 
     use super::*;
@@ -190,7 +200,8 @@ mod tests {
         let keys = Vec::from_iter((0..1000).map(|n| format!("k/{n}")));
         let lsn = written(&node, keys.iter().map(|key| Operation::Put(key.as_bytes(), &[7; 1000], None))).await;
         let (all, empty) = (range("k", "l", lsn, 1000), range("x", "y", lsn, 0));
-        assert_eq!(refusal(&node, &vec![all.clone(); 16]).await, None);
+        assert_eq!(refusal(&node, &vec![all.clone(); 17]).await, None);
+        assert_eq!(refusal(&node, &vec![all.clone(); 18]).await, Some(Code::Limit));
         assert_eq!(refusal(&node, &vec![empty.clone(); RANGES_MAX]).await, None);
         assert_eq!(refusal(&node, &vec![empty; RANGES_MAX + 1]).await, Some(Code::Limit));
         assert_eq!(refusal(&node, &[range("x", "y", lsn, KEYS_MAX + 1)]).await, Some(Code::Limit));
@@ -202,6 +213,19 @@ mod tests {
         };
         assert_eq!(attempt(1).await.code, Code::Limit);
         assert!(attempt(0).await.message.contains("arrived after a later one was refused"));
+    }
+
+    /// A scan reads a large value more than once if it has to wait for its turn.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn large_values_in_overlapping_tables_are_within_the_steps() {
+        let (node, rng) = (TestService::start().await, SeededRng::new(1));
+        let value = Vec::from_iter((0..420_000).map(|_| b'a' + (rng.next_u64() % 4) as u8));
+        let mut lsn = Lsn::ZERO;
+        for n in 0..42 {
+            lsn = written(&node, [Operation::Put(format!("k/{}/{n}", n % 14).as_bytes(), &value, None)]).await;
+        }
+        let (held, steps) = check(&node, &[range("k", "l", lsn, 42)], async {}).await;
+        assert_eq!(held, Ok(true), "after {steps} steps");
     }
 
     /// Returns whether the ranges hold, and the steps that other writes wait for. `between` runs before the check takes the lock.
@@ -217,7 +241,7 @@ mod tests {
                 failed => Ok((None, Ok(failed.is_none()))),
             }
         });
-        (checked.unwrap().result, STEPS_MAX - checker.steps_left)
+        (checked.unwrap().result, STEPS_MAX + steps_for(checker.bytes) - checker.steps_left)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
