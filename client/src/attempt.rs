@@ -11,6 +11,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use crate::error::refusal;
 use crate::messages::Operation;
 use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
 use crate::read::newest_lsn;
@@ -74,6 +75,10 @@ impl Attempt {
     /// Sends a read to the node.
     pub(crate) async fn get(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Status> {
         let bytes = request.encoded_len();
+        if bytes > MESSAGE_BYTES_MAX {
+            let text = format!("the keys have more than {MESSAGE_BYTES_MAX} bytes; read fewer at once");
+            return Err(refusal("LIMIT", "never_retry", text));
+        }
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
             let alone = Box::pin(async { self.kv().get(self.request(request.clone())).await });
             return alone.await.map(tonic::Response::into_inner);

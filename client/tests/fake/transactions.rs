@@ -72,3 +72,15 @@ async fn a_commit_never_goes_to_another_timeline() {
     };
     assert_eq!((transact(&early, between).await, new.writes()), ((Ok(9), 2), 1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_that_no_node_would_accept_fails_at_once() {
+    let node = Fake::start("primary", 1, Act::Serve);
+    let c = crate::node::client(&[&node.addr], 60_000);
+    let keys = || std::iter::repeat_n(vec![7; 60_000], 450);
+    let in_transaction = c.transaction(async |tx| tx.get_many(keys()).await).await;
+    for read in [in_transaction, c.get_many(keys(), Default::default()).await] {
+        assert_eq!(read.map_err(|e| (e.class(), e.code() == "LIMIT")), Err((ErrorClass::NeverRetry, true)));
+    }
+    assert_eq!(c.stats().retries, 0);
+}
