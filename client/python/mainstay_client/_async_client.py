@@ -245,6 +245,11 @@ class _AsyncCursor(AsyncIterator[Entry]):
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
 
+    def __await__(self) -> Generator[Any, None, "_AsyncCursor"]:
+        """A program can await it like a scan of the client."""
+        yield from ()
+        return self
+
     async def __anext__(self) -> Entry:
         if entry := await self._cursor.next():
             return entry

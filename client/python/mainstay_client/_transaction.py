@@ -86,7 +86,7 @@ class Runs:
     @contextmanager
     def running(self) -> Iterator[Run]:
         """Yields the next run. If that loses its view, no exception of the function counts."""
-        view = View(self._caller, self._sessions, self._deadline, is_repeated=self._count > 0)
+        view = View(self._caller, self._sessions, self._deadline, conflicts=self._count)
         self._count += 1
         try:
             yield Run(view)
@@ -105,7 +105,7 @@ class Runs:
         took = now - run.began
         spare = self._deadline - now - CALL_TIME_MIN - min(2 * took, _RESERVE_MAX)
         if spare < 0:
-            raise NotExecuted(f"{TIMED_OUT}; run {self._count} has failed: {conflict}", "TIMEOUT")
+            raise NotExecuted(f"{TIMED_OUT.format(self._count)}; the last one: {conflict}", "TIMEOUT")
         pause = min(max(took, _RUN_TIME_MIN), _RUN_TIME_MAX) * min(4**self._count, _PAUSE_RUNS_MAX)
         # Not from `random` itself: programs seed it, and their workers would then conflict again and again.
         await self._caller.shell.sleep(random.SystemRandom().uniform(0, min(pause, spare / 4)))

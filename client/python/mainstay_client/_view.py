@@ -12,8 +12,7 @@ from ._read import open_scan
 from ._write import Sessions
 from .generated.mainstay.v1 import kv_pb2 as kv
 
-TIMED_OUT = "the transaction has timed out, and has written nothing"
-FINISHED = "the function of this transaction has already returned"
+TIMED_OUT = "the transaction has timed out, and has written nothing; {} of its runs had a conflict"
 
 # Size from which a page takes no further entries.
 _PAGE_BYTES = 1 << 20
@@ -37,14 +36,14 @@ class Page:
 class View:
     """The data that one run of a function reads."""
 
-    def __init__(self, caller: Caller, sessions: Sessions, deadline: float, *, is_repeated: bool) -> None:
+    def __init__(self, caller: Caller, sessions: Sessions, deadline: float, *, conflicts: int) -> None:
         self.caller = caller
         self.lost: NeverRetry | None = None
         """Why it can no longer be read."""
         self.is_finished = False
         self._sessions = sessions
         self._deadline = deadline
-        self._is_repeated = is_repeated
+        self._conflicts = conflicts
         # `setdefault` fixes it in one operation.
         self._position: dict[None, Position] = {}
 
@@ -54,12 +53,12 @@ class View:
 
     def check_running(self) -> None:
         if self.is_finished:
-            raise RuntimeError(FINISHED)
+            raise RuntimeError("the function of this transaction has already returned")
 
     def check_time(self) -> None:
         """A request that times out would make the outcome of a commit unknown."""
         if self._deadline - time.monotonic() < CALL_TIME_MIN:
-            raise NotExecuted(TIMED_OUT, "TIMEOUT")
+            raise NotExecuted(TIMED_OUT.format(self._conflicts), "TIMEOUT")
 
     async def get(self, request: kv.GetRequest) -> Page:
         async def get(attempt: Attempt) -> Page:
@@ -102,7 +101,7 @@ class View:
                 request.at_lsn = known.lsn if known else 0
                 # After a conflict, wait for the writes that are being committed. Otherwise, a client that writes
                 # without a pause always wins.
-                request.settled = is_unsettled or (self._is_repeated and not known)
+                request.settled = is_unsettled or (self._conflicts > 0 and not known)
                 page, position = await self.caller.at_primary(self._deadline, read)
         except NeverRetry as error:
             if error.code in ("HISTORY_GONE", "CLUSTER_CHANGED"):

@@ -29,7 +29,8 @@ pub struct Transaction {
     pub(super) client: Client,
     /// When the transaction times out.
     pub(super) end: Instant,
-    pub(super) is_repeated: bool,
+    /// Number of earlier runs.
+    pub(super) conflicts: u32,
     run: Arc<Mutex<Run>>,
 }
 
@@ -118,8 +119,8 @@ impl Run {
 }
 
 impl Transaction {
-    pub(super) fn new(client: Client, end: Instant, is_repeated: bool) -> Self {
-        Self { client, end, is_repeated, run: Arc::default() }
+    pub(super) fn new(client: Client, end: Instant, conflicts: u32) -> Self {
+        Self { client, end, conflicts, run: Arc::default() }
     }
 
     pub(super) fn run(&self) -> MutexGuard<'_, Run> {
@@ -127,7 +128,7 @@ impl Transaction {
     }
 
     /// Ends the run. Fails if it has lost its view.
-    pub(super) fn finish(self) -> Result<Run> {
+    pub(super) fn finish(&self) -> Result<Run> {
         let mut run = self.run();
         let finished = Run { is_finished: true, view: run.view, ..Run::default() };
         let mut run = std::mem::replace(&mut *run, finished);

@@ -85,30 +85,37 @@ impl Client {
         let mut runs = 0;
         loop {
             let began = Instant::now();
-            let tx = Transaction::new(self.clone(), end, runs > 0);
+            let tx = Transaction::new(self.clone(), end, runs);
             let result = function(tx.clone()).await;
             let conflict = match tx.finish() {
                 // The function may have wrapped this error, or ignored it.
                 Err(lost_view) => lost_view,
-                Ok(run) => match self.commit(result?, run, end).await? {
+                Ok(run) => match tx.commit(result?, run).await? {
                     RunEnd::Done(value, written) => return Ok((value, written)),
                     RunEnd::Conflict(conflict) => conflict,
                 },
             };
             runs += 1;
             let Some(pause) = pause_after(runs, began.elapsed(), end.saturating_duration_since(Instant::now())) else {
-                return Err(timed_out().with_note(&format!("run {runs} has failed: {conflict}")).into());
+                return Err(timed_out(runs).with_note(&format!("the last one: {conflict}")).into());
             };
             self.counters().retries.add();
             tokio::time::sleep(pause.mul_f64(random_part())).await;
         }
     }
+}
 
-    async fn commit<T>(&self, value: T, run: Run, end: Instant) -> Result<RunEnd<T>> {
+impl Transaction {
+    /// Fails if it is too late to send a request. Its timeout would count against the node, and make the outcome of a commit unknown.
+    fn check_time(&self) -> Result<()> {
+        if Instant::now() + CALL_TIME_MIN < self.end { Ok(()) } else { Err(timed_out(self.conflicts)) }
+    }
+
+    async fn commit<T>(&self, value: T, run: Run) -> Result<RunEnd<T>> {
         let has_ranges = !run.ranges.is_empty();
         let Some((write, reads)) = run.into_write() else { return Ok(RunEnd::Done(value, None)) };
-        check_time(end)?;
-        let error = match self.write_until(write, end).await {
+        self.check_time()?;
+        let error = match self.client.write_until(write, self.end).await {
             Ok((written, _)) => return Ok(RunEnd::Done(value, Some(written))),
             Err(error) if error.class() != ErrorClass::NeverRetry => return Err(error),
             Err(error) => error,
@@ -134,13 +141,10 @@ fn pause_after(runs: u32, took: Duration, left: Duration) -> Option<Duration> {
     Some((took.clamp(RUN_TIME.0, RUN_TIME.1) * multiple).min(spare / 4))
 }
 
-/// Fails if it is too late to send a request. Its timeout would count against the node, and make the outcome of a commit unknown.
-fn check_time(end: Instant) -> Result<()> {
-    if Instant::now() + CALL_TIME_MIN < end { Ok(()) } else { Err(timed_out()) }
-}
-
-fn timed_out() -> Error {
-    Error::new(ErrorClass::NotExecuted, "TIMEOUT", "the transaction has timed out, and has written nothing")
+fn timed_out(conflicts: u32) -> Error {
+    let text =
+        format!("the transaction has timed out, and has written nothing; {conflicts} of its runs had a conflict");
+    Error::new(ErrorClass::NotExecuted, "TIMEOUT", text)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use mainstay_proto::v1;
 use prost::bytes::Bytes;
 use tonic::Status;
 
-use super::{Transaction, check_time};
+use super::Transaction;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result, refusal};
@@ -108,7 +108,7 @@ impl Transaction {
             let text = "the function of this transaction has already returned";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
         }
-        check_time(self.end)?;
+        self.check_time()?;
         run.lost.clone().map_or(Ok(run.view), Err)
     }
 
@@ -125,7 +125,7 @@ impl Transaction {
     {
         let unsettled = client.outcomes().unsettled().filter(|_| known.is_none());
         // After a conflict, wait for the writes that are being committed. Otherwise, a client that writes without a pause always wins.
-        let settled = known.is_none() && (self.is_repeated || unsettled.is_some());
+        let settled = known.is_none() && (self.conflicts > 0 || unsettled.is_some());
         let at = ReadAt { at_lsn: known.map_or(0, |view| view.lsn), settled };
         let attempt = |a: Attempt| async move {
             Origin::check(known.map(|view| view.origin), period, &a)?;
