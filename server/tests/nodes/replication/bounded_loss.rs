@@ -86,8 +86,8 @@ async fn check_isolated(cluster: &mut Cluster, id: u64, lost: &str, lease: &Leas
         alone.get(lost).await.is_err(),
         "a read must neither miss an acknowledged write nor show one that is not safe"
     );
-    let both = alone.transaction(async |tx| tx.get("kept").await.and(tx.get(lost).await));
-    assert!(both.await.is_err(), "neither may a transaction that first reads another key");
+    let other = alone.transaction(async |tx| tx.get("kept").await);
+    assert!(other.await.is_err(), "the later reads of a transaction would miss the acknowledged write");
     let recent = ReadOptions { consistency: Consistency::MaxLag(Duration::from_millis(1)), at_lsn: 0 };
     assert!(alone.get_with(lost, recent).await.is_err(), "the data is as old as the write that it lacks");
     assert!(alone.write(Write::new().put_leased("lock", "1", lease)).await.is_err(), "a lock waits for its commit");
