@@ -43,7 +43,8 @@ async fn a_transaction_never_runs_again_if_the_lost_cluster_may_have_committed_i
     let c = client(&eu.addr, &us.addr, 60);
     let lose = async {
         until("the commit to arrive", async || eu.writes() > 0).await;
-        step_down(&eu);
+        // The node must not refuse the commit, which it may not have looked at yet.
+        eu.script.status.send_modify(|s| s.role = "replica".into());
     };
     let ((result, runs), ()) = tokio::join!(transact(&c, async || eu.set(Act::Hang)), lose);
     assert_eq!((result.unwrap_err().class(), runs, us.writes()), (ErrorClass::Indeterminate, 1, 0));
