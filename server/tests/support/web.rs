@@ -141,7 +141,9 @@ impl Browser {
     /// Clicks on an element as a user would. Fails if the element is not visible.
     pub fn click(&self, selector: &str) {
         // The driver clicks at a position, and misses if the page has moved in that moment. A new page has no `missed`.
-        let listen = "window.missed = true; arguments[0].addEventListener('click', () => window.missed = false)";
+        // The driver itself scrolls only as far as the edge of the window, where a status bar can cover the element.
+        let listen = "arguments[0].scrollIntoView({block: 'center'});
+                      window.missed = true; arguments[0].addEventListener('click', () => window.missed = false)";
         for _ in 0..5 {
             let found = self.in_session("element", json!({"using": "css selector", "value": selector}));
             self.in_session("execute/sync", json!({"script": listen, "args": [found]}));
