@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::Kind;
 use crate::switch::{Period, Switch};
 use crate::task::Task;
-use crate::transaction::Origin;
+use crate::transaction::ClusterTimeline;
 use crate::write::Write;
 
 /// The code of an error that means that the client now uses its other cluster.
@@ -163,7 +163,7 @@ async fn write_at(
 ) -> Result<v1::WriteResponse> {
     let request = &for_side(&write.request, period.side);
     let call = |a: Attempt| async move {
-        Origin::check(write.origin, period, &a)?;
+        ClusterTimeline::check(write.timeline, period, &a)?;
         open.fetch_add(1, Ordering::Relaxed);
         a.write(request).await.inspect_err(|status| {
             if Error::from_status(&a.primary.addr, status, true).class() != ErrorClass::Indeterminate {

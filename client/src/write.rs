@@ -17,7 +17,7 @@ use crate::nodes::Kind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::read::prefix_range;
 use crate::switch::Period;
-use crate::transaction::Origin;
+use crate::transaction::ClusterTimeline;
 
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct Write {
     /// The period in which the oldest of its leases was created.
     pub(crate) lease: Option<Period>,
     /// Set for the commit of a transaction that has read something. It must not go anywhere else.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) timeline: Option<ClusterTimeline>,
 }
 
 impl Write {
@@ -210,7 +210,7 @@ impl Client {
     pub(crate) async fn write_until(&self, mut write: Write, end: Instant) -> Result<(Written, Vec<usize>)> {
         let session = self.sessions().take();
         (write.request.session, write.request.sequence) = (session.id, session.sequence);
-        let (request, origin) = (&write.request, write.origin);
+        let (request, timeline) = (&write.request, write.timeline);
         let kind = if request.ack() == v1::Ack::Archived { Kind::ArchivedWrite } else { Kind::Write };
         let bytes = request.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {
@@ -221,7 +221,7 @@ impl Client {
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
         let send = |a| async move {
-            Origin::check(origin, Period::default(), &a)?;
+            ClusterTimeline::check(timeline, Period::default(), &a)?;
             a.write(request).await
         };
         let mut done = match self.fallback() {

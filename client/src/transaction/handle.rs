@@ -104,7 +104,7 @@ impl Run {
     /// Returns the commit, and how many of its first conditions are for the reads. Returns `None` if the run has written nothing.
     pub(super) fn into_write(self) -> Option<(Write, usize)> {
         let mut write = self.commit;
-        write.origin = self.view.map(|view| view.origin);
+        write.timeline = self.view.map(|view| view.timeline);
         write.request.operations = self.changes.into_operations();
         let reads = self.versions.len() + self.ranges.len();
         let keys = self.versions.into_iter().map(|(key, version)| v1::Condition {

@@ -19,7 +19,7 @@ use crate::retry::random_part;
 use crate::write::Written;
 use handle::Run;
 pub use handle::Transaction;
-pub(crate) use view::Origin;
+pub(crate) use view::ClusterTimeline;
 
 /// The pause after a conflict is a multiple of the duration of the run, within these bounds. A run can also include a failover.
 const RUN_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));

@@ -14,20 +14,20 @@ use crate::switch::Period;
 
 /// The cluster and the timeline of a read. Its LSN and its versions mean nothing elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Origin {
+pub(crate) struct ClusterTimeline {
     period: Period,
     /// When the timeline began.
-    timeline: u64,
+    start: u64,
 }
 
-impl Origin {
+impl ClusterTimeline {
     fn of(period: Period, attempt: &Attempt) -> Self {
-        Self { period, timeline: (attempt.primary.term >> 64) as u64 }
+        Self { period, start: (attempt.primary.term >> 64) as u64 }
     }
 
-    /// Fails if an attempt would go to another cluster or timeline than `origin`.
-    pub(crate) fn check(origin: Option<Self>, period: Period, attempt: &Attempt) -> std::result::Result<(), Status> {
-        if origin.is_some_and(|origin| origin != Self::of(period, attempt)) {
+    /// Fails if an attempt would go to a cluster or timeline other than the given one.
+    pub(crate) fn check(timeline: Option<Self>, period: Period, attempt: &Attempt) -> std::result::Result<(), Status> {
+        if timeline.is_some_and(|timeline| timeline != Self::of(period, attempt)) {
             let text = "the client has changed to another cluster or timeline during the transaction";
             return Err(refusal(CLUSTER_CHANGED, "never_retry", text));
         }
@@ -38,7 +38,7 @@ impl Origin {
 /// The data that a run reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct View {
-    pub(super) origin: Origin,
+    pub(super) timeline: ClusterTimeline,
     /// As its cluster counts.
     pub(super) lsn: u64,
 }
@@ -46,7 +46,7 @@ pub(super) struct View {
 impl View {
     /// Converts an LSN of the cluster to the one that the application sees.
     pub(super) const fn convert(self, lsn: u64) -> u64 {
-        self.origin.period.side.convert(lsn)
+        self.timeline.period.side.convert(lsn)
     }
 }
 
@@ -128,10 +128,10 @@ impl Transaction {
         let settled = known.is_none() && (self.conflicts > 0 || unsettled.is_some());
         let at = ReadAt { at_lsn: known.map_or(0, |view| view.lsn), settled };
         let attempt = |a: Attempt| async move {
-            Origin::check(known.map(|view| view.origin), period, &a)?;
-            let origin = Origin::of(period, &a);
+            ClusterTimeline::check(known.map(|view| view.timeline), period, &a)?;
+            let timeline = ClusterTimeline::of(period, &a);
             let page = call(a, at).await?;
-            let view = known.unwrap_or(View { origin, lsn: page.lsn });
+            let view = known.unwrap_or(View { timeline, lsn: page.lsn });
             Ok((page, view))
         };
         let (read, _) = client.open_at_primary(kind, self.end, attempt).await?;
