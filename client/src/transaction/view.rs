@@ -39,7 +39,7 @@ impl ClusterTimeline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct View {
     pub(super) timeline: ClusterTimeline,
-    /// As its cluster counts.
+    /// The LSN as the node has returned it, without the mark of a fallback.
     pub(super) lsn: u64,
 }
 

@@ -171,8 +171,9 @@ pub mod condition {
         Value(::prost::bytes::Bytes),
     }
 }
-/// What a scan has found. The condition is met if the range has this many keys, and none was written after `lsn`. If checking the
-/// ranges of a write takes too long, the write fails with LIMIT, or with OVERLOADED if deleted keys are the cause.
+/// What a scan has found. The condition is met if the range has this many keys, and none was written after `lsn`. It is not met if
+/// `lsn` is from an earlier timeline, or beyond the end of the log. If the ranges of a write are too large, it fails with LIMIT. If
+/// deleted keys make their check too long, it fails with OVERLOADED.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScannedRange {
     /// End of the range. The range does not include this key. Empty means the end of the keyspace.

@@ -19,7 +19,7 @@ use super::ranges::ScannedRange;
 
 /// Number of steps from which skipping a gap is cheaper than stepping over it.
 const GAP_STEPS_MIN: u64 = 1024;
-/// Maximum number of gaps, and of the steps to find them. That takes a thread for about a second.
+/// Maximum number of gaps, and of the steps to find them. The search holds up no other write, but it occupies a thread.
 const GAPS_MAX: usize = 1000;
 const SEARCH_STEPS_MAX: u64 = 50_000_000;
 
