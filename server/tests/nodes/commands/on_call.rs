@@ -114,7 +114,10 @@ async fn du_and_top_name_a_rewritten_key_and_its_writer() {
     let [jobs, users] = &Vec::from_iter(rows(&screen, "STORED", 2))[..] else { panic!("{screen:#?}") };
     assert!(has(jobs, &["20.0", "256.03 KiB", " 2 ", "jobs/"]) && has(users, &["40000", "user/"]), "{screen:#?}");
     assert!(screen.iter().any(|line| line.starts_with("jobs/7/state takes 20.0")), "{screen:#?}");
-    assert!(screen.len() < 12 && screen.iter().any(|line| line.contains("estimated")), "{screen:#?}");
+    // The archive, the flush and the watches each have a line only while they are behind.
+    let readers = screen.iter().filter(|line| line.contains("is retained for")).count();
+    assert!(readers <= 3 && screen.len() == 9 + readers, "{screen:#?}");
+    assert!(screen.iter().any(|line| line.contains("estimated")), "{screen:#?}");
     let many = first_screen(&mut command(&cluster, ADMIN, &["du", "user/"]));
     assert!(many.len() <= 24 && many.iter().any(|line| line.contains("of a sample")), "{many:#?}");
     assert!(
