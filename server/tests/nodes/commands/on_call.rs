@@ -177,7 +177,8 @@ async fn top_names_a_client_that_scans_everything_on_any_node() {
     let metrics = request(&node.http, "GET", "/metrics", &[&format!("authorization: Bearer {ADMIN}")], "").1;
     let sum =
         metrics.lines().find_map(|l| l.strip_prefix("mainstay_request_duration_seconds_sum{operation=\"scan\"} "));
-    assert!(sum.unwrap().parse::<f64>().unwrap() * 1e6 >= scan["duration_us"].as_f64().unwrap(), "{sum:?}: {scan}");
+    let sum_us = (sum.unwrap().parse::<f64>().unwrap() * 1e6).round();
+    assert!(sum_us >= scan["duration_us"].as_f64().unwrap(), "{sum:?}: {scan}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
