@@ -10,6 +10,7 @@ mod forwarding;
 mod frames;
 mod http_keys;
 mod leases;
+mod locks;
 mod one_name;
 mod outcome;
 mod pipeline;
