@@ -13,6 +13,7 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::{Fallback, Side};
 use crate::latency::Percentile;
 use crate::leases::Leases;
+use crate::lock_queue::LockQueues;
 use crate::nearest::Nearest;
 use crate::nodes::{Limits, Nodes};
 use crate::outcomes::Outcomes;
@@ -201,6 +202,7 @@ impl Builder {
             outcomes: Outcomes::default(),
             doubts: Doubts::default(),
             leases: Leases::default(),
+            lock_queues: LockQueues::default(),
             budget: Budget::new(),
             read_latency: Percentile::new(SILENCE),
             nearest: Nearest::default(),
@@ -222,6 +224,7 @@ struct Inner {
     outcomes: Outcomes,
     doubts: Doubts,
     leases: Leases,
+    lock_queues: LockQueues,
     budget: Budget,
     /// 95th percentile of the time that reads from any node take.
     read_latency: Percentile,
@@ -290,6 +293,10 @@ impl Client {
 
     pub(crate) fn leases(&self) -> &Leases {
         &self.inner.leases
+    }
+
+    pub(crate) fn lock_queues(&self) -> &LockQueues {
+        &self.inner.lock_queues
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -79,7 +79,11 @@ impl Lease {
     /// Whether the lease certainly still exists.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        clock::now() < *self.until.borrow()
+        !self.time_left().is_zero()
+    }
+
+    pub(crate) fn time_left(&self) -> Duration {
+        self.until.borrow().saturating_sub(clock::now())
     }
 
     /// Waits until the lease may have ended. Another client may then write the keys. A lost lease never comes back: create a

@@ -87,6 +87,7 @@ mod lease;
 mod leases;
 mod links;
 mod lock;
+mod lock_queue;
 mod messages;
 mod nearest;
 mod nodes;

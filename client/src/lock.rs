@@ -1,10 +1,18 @@
 //! Locks: a key with a lease, which only one client at a time can create.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, ErrorClass, Result};
 use crate::{Changes, Condition, ErrorKind, Lease, Operation, Watch, Write};
+
+/// The times to live that a node accepts, which gets them in whole milliseconds. A waiter must not learn of an invalid one only
+/// when its turn comes.
+const TTLS: Range<Duration> = Duration::from_secs(1)..Duration::from_millis(86_400_001);
+
+/// Minimum time between two reads of a waiter whose turn has not come.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A lock that is held. Dropping it releases the lock in the background.
 ///
@@ -39,6 +47,13 @@ impl Lock {
         self.lease.lost().await;
     }
 
+    /// Returns how long the lock's lease certainly lasts, even if no further renewal succeeds. Use it to stop work in time that
+    /// cannot stop at once. The client renews the lease when two thirds of the time to live are left.
+    #[must_use]
+    pub fn time_left(&self) -> Duration {
+        self.lease.time_left()
+    }
+
     /// Releases the lock, and waits until others can take it. Use this before the program ends.
     ///
     /// # Errors
@@ -51,19 +66,39 @@ impl Lock {
 impl Client {
     /// Takes the lock with this key. If this client dies, the lock is free again after `ttl`, from one second to one day.
     ///
-    /// This waits for as long as others hold it, and waiters have no order. To give up, drop the future, as
-    /// [`tokio::time::timeout`] does.
+    /// This waits for as long as others hold it. The waiters of a client and its clones get the lock in the order in which they
+    /// were first polled, and those of separate clients have no order. To give up, drop the future, as [`tokio::time::timeout`]
+    /// does. If you keep it without polling it, it holds up the later waiters.
     ///
     /// # Errors
-    /// Those of [`Client::lease`], [`Client::write`] and [`Client::watch_with`].
+    /// Those of [`Client::lease`], [`Client::get`], [`Client::write`] and [`Client::watch_with`].
     pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock> {
+        if !TTLS.contains(&ttl) {
+            let text = "the time to live of a lock must be from one second to one day";
+            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
+        }
         let key = key.into();
+        let waiter = self.lock_queues().join(&key);
+        let mut turn = tokio::select! {
+            biased;
+            turn = waiter.turn() => turn,
+            error = self.until_unavailable(&key) => return Err(error),
+        };
+        // Only a waiter that has got the lock passes on its watch. Any other may have consumed the release.
+        let mut changes = turn.take();
         let mut lease = self.lease(ttl).await?;
-        // It starts before an attempt, so that it cannot miss the release.
-        let mut changes = None;
+        if let Some(inherited) = changes {
+            changes = until_deleted(inherited, &key).await;
+        }
         loop {
+            if !lease.is_alive() {
+                lease = self.lease(ttl).await?;
+            }
             match self.claim(&key, &lease).await {
-                Ok(Some(token)) => return Ok(Lock { client: self.clone(), key, token, lease }),
+                Ok(Some(token)) => {
+                    *turn = changes;
+                    return Ok(Lock { client: self.clone(), key, token, lease });
+                }
                 Ok(None) => {}
                 Err(e) if e.kind() == ErrorKind::LeaseGone => {
                     lease = self.lease(ttl).await?;
@@ -72,16 +107,24 @@ impl Client {
                 Err(e) => return Err(e),
             }
             changes = match changes {
+                // The holder may leave before the watch starts, so another claim follows.
                 None => Some(self.watch_with(Watch::prefix(key.clone())).await?),
                 Some(changes) => until_deleted(changes, &key).await,
             };
-            if !lease.is_alive() {
-                lease = self.lease(ttl).await?;
+        }
+    }
+
+    /// Returns when a read fails. Without this, the waiters of an unavailable cluster would time out one after the other.
+    async fn until_unavailable(&self, key: &[u8]) -> Error {
+        loop {
+            tokio::time::sleep(self.timeout().max(CHECK_INTERVAL_MIN)).await;
+            if let Err(error) = self.get(key).await {
+                return error;
             }
         }
     }
 
-    /// [`Client::lock`] without waiting: returns `None` if another holds it.
+    /// [`Client::lock`] without waiting: returns `None` if another holds it. It can overtake waiters.
     ///
     /// # Errors
     /// Those of [`Client::lease`] and [`Client::write`].

@@ -169,13 +169,14 @@ class Client:
     def lock(self, key: Bytes, ttl: Seconds, *, timeout: Seconds | None = None) -> "Lock":
         """Takes the lock with this key. If this client dies, it is free after `ttl`, from one second to one day.
 
-        This waits for as long as others hold the lock, and waiters have no order. After `timeout`, it raises
-        `NotExecuted`. Without one, it does so if there is no primary for the timeout of the client.
+        This waits for as long as others hold the lock. After `timeout`, it raises `NotExecuted`. Without one, it does
+        so if there is no primary for the timeout of the client. The waiters of one client get the lock in the order of
+        their calls, and those of separate clients have no order.
         """
         return Lock(run(self._core().lock(key, ttl, timeout)))
 
     def try_lock(self, key: Bytes, ttl: Seconds, *, timeout: Seconds | None = None) -> "Lock | None":
-        """Takes the lock like `lock`, but returns `None` at once if it has a holder."""
+        """Takes the lock like `lock`, but returns `None` at once if it has a holder. It can overtake waiters."""
         held = run(self._core().try_lock(key, ttl, timeout))
         return None if held is None else Lock(held)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from ._call import Caller
 from ._lease import KeptLease, Leases, to_lease_ttl
 from ._lock import Held, Locker
+from ._lock_queue import LockQueues
 from ._node import GET
 from ._read import Entry, Scan, get_request, to_entry
 from ._route import Route
@@ -29,6 +30,7 @@ class Core:
         self._sessions = sessions
         self._caller = Caller(shell, self.route)
         self._leases = Leases(self._caller, settings.timeout)
+        self._lock_queues = LockQueues(shell)
 
     async def close(self) -> None:
         try:
@@ -67,7 +69,7 @@ class Core:
 
     async def lock(self, key: Bytes, ttl: Seconds, timeout: Seconds | None) -> Held:
         seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", WAIT_MAX)
-        return await self._locker(key, ttl, time.monotonic() + seconds).lock()
+        return await self._locker(key, ttl, time.monotonic() + seconds).lock(self._lock_queues)
 
     async def try_lock(self, key: Bytes, ttl: Seconds, timeout: Seconds | None) -> Held | None:
         return await self._locker(key, ttl, self._deadline(timeout)).try_lock()

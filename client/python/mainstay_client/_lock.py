@@ -6,10 +6,14 @@ from typing import NamedTuple
 
 from ._errors import ConditionFailed, Error, Indeterminate, NeverRetry, NotExecuted
 from ._lease import BaseLease, KeptLease, Leases
+from ._lock_queue import LockQueues, Waiter
 from ._values import TIMEOUT_MAX
 from ._watch import Delete, DeleteRange, Watch
 from ._write import Condition, Sessions, Write, execute
 from .generated.mainstay.v1 import kv_pb2 as kv
+
+# Minimum time between two checks for a primary by a waiter whose turn has not come.
+_CHECK_INTERVAL_MIN = 1.0
 
 
 class Held(NamedTuple):
@@ -51,6 +55,7 @@ class Locker:
         self._key, self._ttl, self._deadline = key, ttl, deadline
         self._lease: KeptLease | None = None
         self._watch: Watch | None = None
+        self._has_waited = False
 
     async def try_lock(self) -> Held | None:
         try:
@@ -58,20 +63,39 @@ class Locker:
         finally:
             self._clean_up()
 
-    async def lock(self) -> Held:
-        is_taken = False
+    async def lock(self, queues: LockQueues) -> Held:
+        waiter = queues.waiter(self._key)
         try:
-            while (held := await self._claim()) is None:
-                is_taken = True
+            waiter.join()
+            await self._until_first(waiter)
+            if inherited := waiter.take_watch():
+                self._watch, self._has_waited = inherited, True
+                inherited.timeout = self._call_deadline() - time.monotonic()
+                # With its lease ready, this waiter is as quick as those of other clients.
+                await self._live_lease()
                 await self._until_released()
+            while (held := await self._claim()) is None:
+                self._has_waited = True
+                await self._until_released()
+            # Only a waiter that has got the lock passes on its watch. Any other may have consumed the release.
+            watch, self._watch = self._watch, None
+            waiter.pass_on(watch)
             return held
         except NotExecuted as error:
-            if not is_taken or time.monotonic() < self._deadline:
+            if not self._has_waited or time.monotonic() < self._deadline:
                 raise
             text = f"the timeout has passed while waiting for the holder of the lock {self._key!r}"
             raise NotExecuted(text, "TIMEOUT") from error
         finally:
+            waiter.leave()
             self._clean_up()
+
+    async def _until_first(self, waiter: Waiter) -> None:
+        while not waiter.is_first():
+            # Without this, the waiters of an unavailable cluster would time out one after the other.
+            await self._leases.caller.route.primary(self._call_deadline(), lambda: False)
+            self._has_waited = True
+            await waiter.wait(min(self._deadline - time.monotonic(), max(self._leases.timeout, _CHECK_INTERVAL_MIN)))
 
     def _clean_up(self) -> None:
         if self._lease:
@@ -85,12 +109,15 @@ class Locker:
             raise NotExecuted(f"the lock {self._key!r} was not taken in time", "TIMEOUT")
         return min(self._deadline, now + (self._leases.timeout if self._deadline == math.inf else TIMEOUT_MAX))
 
+    async def _live_lease(self) -> KeptLease:
+        if self._lease is None or not self._lease.is_alive():
+            self._lease = await self._leases.grant(self._ttl, self._call_deadline())
+        return self._lease
+
     async def _claim(self) -> Held | None:
         """Returns `None` if the key exists."""
         while True:
-            if self._lease is None or not self._lease.is_alive():
-                self._lease = await self._leases.grant(self._ttl, self._call_deadline())
-            lease = self._lease
+            lease = await self._live_lease()
             claim = Write().put(self._key, b"", lease=BaseLease(lease)).condition(Condition.absent(self._key))
             try:
                 # A failover must not lose the claim, also in mode `async`.

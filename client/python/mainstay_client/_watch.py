@@ -60,8 +60,8 @@ class Watch:
 
     def __init__(self, caller: Caller, request: kv.WatchRequest, timeout: float) -> None:
         self.is_closed = False
+        self.timeout = timeout
         self._caller = caller
-        self._timeout = timeout
         # Always the request for the changes that were not returned yet.
         self._request = request
         self._stream: Stream[kv.WatchEvent] | None = None
@@ -178,7 +178,7 @@ class Watch:
     async def _connect(self) -> None:
         try:
             self._stream, start = await self._caller.at_primary(
-                time.monotonic() + self._timeout,
+                time.monotonic() + self.timeout,
                 lambda attempt: attempt.open(WATCH, self._request),
                 is_canceled=lambda: self.is_closed,
             )

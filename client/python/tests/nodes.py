@@ -68,6 +68,10 @@ class Node:
         finally:
             connection.close()
 
+    def metric(self, name: str) -> float:
+        """A counter appears only after its first event."""
+        return sum(float(line.removeprefix(name)) for line in self.metrics() if line.startswith(f"{name} "))
+
     def pause(self) -> None:
         assert self._process
         self._process.send_signal(signal.SIGSTOP)

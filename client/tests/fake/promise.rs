@@ -207,6 +207,20 @@ async fn a_program_can_read_and_write() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_can_take_a_lock() -> Result<()> {
+    anywhere::<mainstay_client::Lock>();
+    let node = Fake::start("primary", 1, Act::Serve);
+    let (client, ttl) = (Client::connect([&node.addr])?, Duration::from_secs(600));
+    let lock = spawned(client.lock("k", ttl)).await?;
+    let _: (u64, Condition) = (lock.token(), lock.condition());
+    assert!((ttl / 2..=ttl).contains(&lock.time_left()));
+    assert!(tokio::time::timeout(Duration::ZERO, spawned(lock.lost())).await.is_err());
+    spawned(lock.unlock()).await?;
+    assert!(spawned(client.try_lock("k", ttl)).await?.is_some());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_can_run_a_transaction() -> Result<()> {
     cloned::<Transaction>();
     let node = Fake::start("primary", 1, Act::Serve);

@@ -1,0 +1,80 @@
+//! The calls of one client that wait for the same lock. Only the first one claims the key, so a release costs one claim for
+//! each client, however many waiters it has.
+//!
+//! The queue only saves requests. The claim alone decides who holds the lock.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::Changes;
+use crate::fork::process_id;
+
+/// The right to claim the key. It contains the watch of the previous waiter, if that one has got the lock.
+type Turn<'a> = tokio::sync::MutexGuard<'a, Option<Changes>>;
+
+/// The process and the key. A forked process must not wait for the calls of its parent.
+type QueueId = (u32, Vec<u8>);
+
+/// The queues of a client. Each exists for as long as it has waiters.
+#[derive(Debug, Default)]
+pub(crate) struct LockQueues(Mutex<BTreeMap<QueueId, Queue>>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    waiters: usize,
+    /// Tokio's mutex serves its callers in order, and skips those that are dropped.
+    turn: Arc<tokio::sync::Mutex<Option<Changes>>>,
+}
+
+/// A call that waits for a lock. It leaves the queue on drop.
+pub(crate) struct Waiter<'a> {
+    queues: &'a LockQueues,
+    id: QueueId,
+    turn: Arc<tokio::sync::Mutex<Option<Changes>>>,
+}
+
+impl LockQueues {
+    pub(crate) fn join(&self, key: &[u8]) -> Waiter<'_> {
+        let (id, mut all) = ((process_id(), key.to_vec()), self.all());
+        let queue = all.entry(id.clone()).or_default();
+        queue.waiters += 1;
+        Waiter { queues: self, id, turn: Arc::clone(&queue.turn) }
+    }
+
+    fn all(&self) -> MutexGuard<'_, BTreeMap<QueueId, Queue>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Waiter<'_> {
+    /// Waits until each earlier waiter has got the lock or has given up.
+    pub(crate) async fn turn(&self) -> Turn<'_> {
+        self.turn.lock().await
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut all = self.queues.all();
+        let Some(queue) = all.get_mut(&self.id) else { return };
+        queue.waiters -= 1;
+        if queue.waiters == 0 {
+            all.remove(&self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_ends_with_its_last_waiter() {
+        let queues = LockQueues::default();
+        let (first, second, other) = (queues.join(b"a"), queues.join(b"a"), queues.join(b"b"));
+        drop((first, other));
+        assert!(queues.all().len() == 1 && Arc::ptr_eq(&second.turn, &queues.join(b"a").turn));
+        drop(second);
+        assert!(queues.all().is_empty());
+    }
+}
