@@ -85,6 +85,7 @@ fn code(e: &anyhow::Error, exit: Exit) -> &str {
         (Some(client), _) => client.code(),
         (None, Exit::Usage) => "USAGE",
         (None, Exit::NotFound) => "NOT_FOUND",
+        (None, Exit::ConditionNotMet) => "CONDITION_FAILED",
         (None, Exit::Unavailable) => "UNREACHABLE",
         (None, _) => "FAILED",
     }

@@ -12,7 +12,8 @@ use super::failure::Hint;
 /// What users type, separated by commas, and the advice for it.
 const ADVICE: &[(&str, &str)] = &[
     ("set, mset, write, insert", "`mainstay put KEY VALUE` writes a key"),
-    ("setnx, lock", "`mainstay put KEY VALUE --if-absent` writes a key unless it exists"),
+    ("setnx", "`mainstay put KEY VALUE --if-absent` writes a key unless it exists"),
+    ("flock, elect, unlock", "`mainstay lock KEY -- COMMAND` holds a lock until the command ends"),
     ("setex, expire, ttl, lease", "`mainstay put KEY VALUE --ttl 30m` writes a key that expires"),
     ("txn, cas", "`mainstay put KEY VALUE --if-version LSN` writes a key only if it is unchanged"),
     ("read, cat, mget, exists", "`mainstay get KEY` reads a key"),

@@ -10,7 +10,7 @@ use super::Cli;
 /// The groups of commands. `docs/reference/cli.md` has a section for each.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Nodes and cluster", &["server", "status", "cluster", "link"]),
-    ("Data", &["put", "get", "incr", "delete", "scan", "du", "watch", "history", "undo", "import", "export"]),
+    ("Data", &["put", "get", "incr", "delete", "scan", "du", "watch", "history", "undo", "import", "export", "lock"]),
     ("Backup and restore", &["backup", "restore"]),
     ("Drills", &["drill", "demo", "bench"]),
     ("Monitoring", &["top", "events", "runbook", "incident", "report", "debug"]),

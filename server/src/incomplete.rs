@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::CommandFactory;
 use mainstay_node::codes::Exit;
 use mainstay_tasks::spawn_blocking;
+use signal_hook::consts::SIGHUP;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::Cli;
 use crate::data::import::INCOMPLETE;
-use crate::drill::signals::heeds_hangup;
+use crate::system::heeds;
 
 /// Maximum wait for the reader of the output after a failure.
 const MARK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ pub(crate) async fn mark_output_in_time() {
 /// Runs an export, and marks its output if it fails or a signal ends it.
 pub(crate) async fn guard(export: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
     let (sender, mut signaled) = mpsc::channel(1);
-    for kind in [Some(SignalKind::terminate()), heeds_hangup().then(SignalKind::hangup)].into_iter().flatten() {
+    for kind in [Some(SignalKind::terminate()), heeds(SIGHUP).then(SignalKind::hangup)].into_iter().flatten() {
         // A shell shows this exit code for a process that the signal has ended.
         let (mut signals, sender, code) = (signal(kind)?, sender.clone(), 128 + kind.as_raw_value());
         // The export blocks its thread while the reader takes nothing.

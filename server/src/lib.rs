@@ -15,6 +15,7 @@ mod help;
 mod incomplete;
 mod inspect;
 mod link;
+mod lock;
 mod notation;
 mod observe;
 mod one_cluster;
@@ -147,6 +148,8 @@ pub enum Command {
     Import(import::ImportArgs),
     /// Export keys and values as JSON Lines
     Export(export::ExportArgs),
+    /// Run a command while holding a lock
+    Lock(lock::LockArgs),
     /// Show the nodes, what a failure would lose now, and the RPO and RTO
     Status(status::StatusArgs),
     /// Watch the cluster in the terminal: nodes, load, busy keys, slow requests and events
@@ -216,6 +219,10 @@ pub fn main() -> ExitCode {
         // Only help and errors need the layout, so other commands do not pay for it.
         Err(e) => return explain(&help::command().try_get_matches().err().unwrap_or(e)),
     };
+    // The command of a lock would inherit the limit, and programs that use `select` fail with a high one.
+    if !matches!(cli.command, Command::Lock(_)) {
+        raise_open_files();
+    }
     if cli.end_with_stdin {
         #[expect(clippy::disallowed_methods, reason = "a command has no executor, and this only waits")]
         std::thread::spawn(|| {
@@ -283,7 +290,12 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
 /// a new command must decide.
 fn handles_signals(command: &Command) -> bool {
     match command {
-        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) | Command::Drill(_) => true,
+        Command::Server(_)
+        | Command::Import(_)
+        | Command::Restore(_)
+        | Command::Bench(_)
+        | Command::Drill(_)
+        | Command::Lock(_) => true,
         // The demo ends its scratch cluster when it is dropped.
         Command::Demo(_)
         | Command::Put(_)
@@ -333,6 +345,7 @@ async fn dispatch(global: &Global, command: Command) -> anyhow::Result<Exit> {
         Command::History(args) => history::run(global, args).await,
         Command::Undo(args) => undo::run(global, args).await,
         Command::Export(args) => export::run(global, args).await,
+        Command::Lock(args) => lock::run(global, args).await,
         Command::Status(args) => status::run(global, args).await,
         Command::Top(args) => top::run(global, args).await,
         Command::Events(args) => events::run(global, args).await,

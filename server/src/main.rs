@@ -6,6 +6,5 @@ fn main() -> ExitCode {
     mainstay_node::limit_retained_memory();
     // All TLS connections use the default provider of the process. Installing it fails only if there is one already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    mainstay_cli::raise_open_files();
     mainstay_cli::main()
 }

@@ -17,6 +17,7 @@ fn needs_one_cluster(command: &Command) -> bool {
         | Command::Undo(_)
         | Command::Import(_)
         | Command::Export(_)
+        | Command::Lock(_)
         | Command::Bench(_)
         | Command::User(_)
         | Command::Link(_) => true,

@@ -1,10 +1,11 @@
 //! What differs between operating systems.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
+use signal_hook::consts::SIGHUP;
 
 /// Raises the soft limit of open files as far as the system allows. The usual one of 1024 or 256 is too low, because every table
 /// and every connection needs an open file. If this fails, the process keeps the limit that it has.
@@ -48,12 +49,21 @@ fn watch_parent() -> io::Result<()> {
     std::thread::Builder::new().spawn(watch).map(drop)
 }
 
-/// Whether this process ignores SIGHUP. `None` without Linux's `/proc`.
-pub(crate) fn ignores_hangup() -> Option<bool> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+/// Whether a signal may get a handler, which would undo what `nohup` or a shell has done to ignore it. Only Linux's `/proc` tells that.
+/// Elsewhere, a terminal shows that `nohup` is not in use.
+pub(crate) fn heeds(signal: i32) -> bool {
+    let ignored = || {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
+    };
     // The lowest bit stands for signal 1.
-    Some(mask.trim().chars().last()?.to_digit(16)? & 1 == 1)
+    ignored().map_or_else(|| signal != SIGHUP || io::stderr().is_terminal(), |mask| mask >> (signal - 1) & 1 == 0)
+}
+
+/// Makes this process the parent of each descendant whose own parent ends. Only Linux can do that.
+pub(crate) fn adopt_orphans() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }
 
 /// Where a file system keeps its files.

@@ -24,6 +24,8 @@ pub enum Exit {
     Unavailable,
     /// The process was interrupted by a signal.
     Interrupted,
+    /// The code of a command that this process has run, or one that the user has chosen.
+    Command(u8),
 }
 
 impl Exit {
@@ -41,6 +43,7 @@ impl Exit {
             Exit::Unknown => 7,
             Exit::Unavailable => 8,
             Exit::Interrupted => 130,
+            Exit::Command(code) => code,
         }
     }
 }

@@ -25,4 +25,4 @@ mod sim;
 mod system;
 
 pub use shell::{PORTS, PortEntry, run};
-pub use system::limit_retained_memory;
+pub use system::{limit_retained_memory, own_binary};

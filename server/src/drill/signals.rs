@@ -1,9 +1,8 @@
 //! Signals that end a drill. A drill must clean up first, because it has started nodes or written keys.
 
-use std::io::IsTerminal;
-
 use mainstay_drill::Verdict;
 use mainstay_node::codes::Exit;
+use signal_hook::consts::SIGHUP;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -17,15 +16,10 @@ pub(super) async fn signaled(kind: SignalKind) {
     }
 }
 
-/// Whether SIGHUP may get a handler, which would undo what `nohup` has done. Where that is unknown, a terminal shows that it is not in use.
-pub(crate) fn heeds_hangup() -> bool {
-    system::ignores_hangup().map_or_else(|| std::io::stderr().is_terminal(), |ignores| !ignores)
-}
-
 /// Runs `work`. A signal cancels `stop`, so that the work can end its fault and delete its keys. A second signal
 /// abandons the work, and `None` is returned. The flag says whether there was a signal.
 pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<(T, bool)> {
-    let heeds_hangup = heeds_hangup();
+    let heeds_hangup = system::heeds(SIGHUP);
     let any = || async {
         tokio::select! {
             () = signaled(SignalKind::interrupt()) => {}

@@ -19,7 +19,7 @@ pub fn second_loopback() -> &'static str {
 }
 
 /// Opens a terminal with 80 columns and 24 rows. Returns the end of the user, and that of the program.
-fn open_terminal() -> (OwnedFd, OwnedFd) {
+pub fn open_terminal() -> (OwnedFd, OwnedFd) {
     let keyboard = pty::openpt(pty::OpenptFlags::RDWR | pty::OpenptFlags::NOCTTY).unwrap();
     pty::grantpt(&keyboard).and_then(|()| pty::unlockpt(&keyboard)).unwrap();
     let name = pty::ptsname(&keyboard, Vec::new()).unwrap();

@@ -10,7 +10,8 @@ pub(crate) use allocator::trim_memory;
 /// Returns a path that starts this program again.
 ///
 /// With `/proc`, that is the running binary, even if another version has been installed since. Otherwise, it is the installed one.
-pub(crate) fn own_binary() -> PathBuf {
+#[must_use]
+pub fn own_binary() -> PathBuf {
     let running = PathBuf::from("/proc/self/exe");
     if running.exists() {
         return running;

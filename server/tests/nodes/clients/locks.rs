@@ -54,7 +54,7 @@ async fn waiters_take_a_lock_in_turn_through_a_failover() {
 }
 
 /// Returns the number of claims that the node has refused.
-fn refused_claims(node: &TestNode) -> usize {
+pub(crate) fn refused_claims(node: &TestNode) -> usize {
     let name = r#"mainstay_requests_total{operation="write",result="CONDITION_FAILED"} "#;
     web::get(node, "/metrics").1.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0)
 }

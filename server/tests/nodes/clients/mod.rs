@@ -10,7 +10,7 @@ mod forwarding;
 mod frames;
 mod http_keys;
 mod leases;
-mod locks;
+pub(crate) mod locks;
 mod one_name;
 mod outcome;
 mod pipeline;

@@ -13,6 +13,7 @@ mod hooks;
 mod http;
 mod input;
 mod inspect;
+mod lock;
 mod on_call;
 mod readiness;
 mod round_trip;

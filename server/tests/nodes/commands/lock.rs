@@ -1,0 +1,263 @@
+//! `mainstay lock`, with scripts as its commands.
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::time::Duration;
+
+use mainstay_client::Client;
+use rustix::process::{Pid, kill_process};
+
+use crate::clients::locks::refused_claims;
+use crate::support::proxy::{Fault, Proxy};
+use crate::support::system::{has_ended, open_terminal};
+use crate::support::{BINARY, Cluster, Scratch, Signal, TestNode, check_refusal, json, mainstay, until};
+
+/// A lock that only a release can free during a test.
+const HOUR: &[&str] = &["--ttl", "1h"];
+
+/// Prints the IDs of a shell, of its child, and of an orphan in another session. All ignore SIGTERM.
+const STUBBORN: &str = "trap '' TERM; echo $$; sleep 600 & echo $!; (setsid sleep 600 & echo $!); wait";
+
+fn start(scratch: &Scratch, args: &[&str]) -> TestNode {
+    let mut node = TestNode::new(scratch, 1, args);
+    node.start();
+    node
+}
+
+/// Runs `mainstay lock` with a script, after the words of `launcher`.
+fn command(launcher: &[&str], endpoints: &str, flags: &[&str], script: &str) -> Command {
+    let lock = [BINARY, "lock", "lock/a", "--endpoints", endpoints, "--timeout", "60s"];
+    let words = [launcher, &lock, flags, &["--", "sh", "-c", script]].concat();
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+fn run(endpoints: &str, flags: &[&str], script: &str) -> Output {
+    command(&[], endpoints, flags, script).output().unwrap()
+}
+
+/// A running `mainstay lock`. It is killed on drop.
+struct Holder {
+    process: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Holder {
+    fn start(endpoints: &str, flags: &[&str], script: &str) -> Self {
+        Self::spawn(&mut command(&[], endpoints, flags, script))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let mut process = command.spawn().unwrap();
+        Self { lines: BufReader::new(process.stdout.take().unwrap()).lines(), process }
+    }
+
+    fn line(&mut self) -> String {
+        self.lines.next().unwrap().unwrap()
+    }
+
+    fn pids<const N: usize>(&mut self) -> [u32; N] {
+        std::array::from_fn(|_| self.line().parse().unwrap())
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    /// Ends the input, and waits for the exit.
+    fn finish(&mut self) -> Output {
+        let status = self.process.wait().unwrap();
+        let stderr = std::io::read_to_string(self.process.stderr.take().unwrap()).unwrap().into_bytes();
+        Output { status, stdout: Vec::new(), stderr }
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn is_free(node: &TestNode) -> bool {
+    node.run(&["get", "lock/a"]).status.code() == Some(5)
+}
+
+/// Waits until a client has been refused this often. A command that waits has had three refusals.
+async fn until_refused(node: &TestNode, claims: usize) {
+    until("a waiter", || async { refused_claims(node) }, |count| *count >= claims).await;
+}
+
+#[test]
+fn the_command_gets_the_token_and_the_input_and_decides_the_exit_code() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let script = "echo $MAINSTAY_LOCK_KEY; echo $MAINSTAY_LOCK_TOKEN; ulimit -n; read code; exit $code";
+    let launcher = ["sh", "-c", "ulimit -S -n 200; exec \"$@\"", "sh"];
+    let mut holder = Holder::spawn(&mut command(&launcher, &node.client, HOUR, script));
+    let (key, token, open_files) = (holder.line(), holder.line(), holder.line());
+    let entry = json(&["get", &key, "--endpoints", &node.client], &[0]);
+    assert_eq!((entry["version"].to_string(), open_files.as_str()), (token, "200"));
+    holder.process.stdin.as_ref().unwrap().write_all(b"42\n").unwrap();
+    let out = holder.finish();
+    assert_eq!((out.status.code(), out.stderr.as_slice()), (Some(42), &b""[..]));
+    assert!(is_free(&node));
+
+    assert_eq!(run(&node.client, HOUR, "kill -KILL $$").status.code(), Some(137));
+    let lock = |args: &[&str]| mainstay(&[&["lock", "--endpoints", &node.client], args].concat());
+    check_refusal(&lock(&["lock/a", "--ttl", "1h", "--", "no-such-program", "-x"]), "missing", 127, &["sh -c"]);
+    check_refusal(&lock(&["lock/a", "--ttl", "1h", "--", "/dev/null"]), "no program", 126, &["executable"]);
+    assert!(is_free(&node));
+    check_refusal(&lock(&["a"]), "no command", 2, &["<KEY> -- <COMMAND>"]);
+    check_refusal(&lock(&["a", "true"]), "no dashes", 2, &["<KEY> -- <COMMAND>"]);
+    check_refusal(&lock(&["", "--", "true"]), "no key", 2, &["empty"]);
+    check_refusal(&lock(&["a", "--ttl", "999ms", "--", "true"]), "a short TTL", 2, &["from 1s to 1d"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_command_gives_up_or_waits() {
+    let scratch = Scratch::new();
+    let mut node = start(&scratch, &[]);
+    let client = Client::connect([&node.client]).unwrap();
+    let held = client.lock("lock/a", Duration::from_secs(3600)).await.unwrap();
+    let mut interrupted = Holder::start(&node.client, HOUR, "echo ran");
+    until_refused(&node, 3).await;
+    let mut waiter = Holder::start(&node.client, &["--wait", "10m"], "echo $MAINSTAY_LOCK_TOKEN");
+    until_refused(&node, 6).await;
+    for flags in [&["--no-wait"][..], &["--wait", "0s"], &["--wait", "300ms"]] {
+        check_refusal(&run(&node.client, flags, "exit 1"), "a held lock", 6, &["holds the lock", "not started"]);
+    }
+    let quiet = run(&node.client, &["-n", "-E", "0"], "echo ran");
+    assert!(quiet.status.success() && quiet.stdout.is_empty() && quiet.stderr.is_empty(), "{quiet:?}");
+    interrupted.signal(Signal::TERM);
+    assert!(interrupted.finish().status.code() == Some(143) && interrupted.lines.next().is_none());
+
+    let token = held.token();
+    held.unlock().await.unwrap();
+    assert!(waiter.line().parse::<u64>().unwrap() > token && waiter.finish().status.success());
+    node.kill();
+    let down = mainstay(&["lock", "a", "-nE0", "--timeout=300ms", "--endpoints", &node.client, "--", "true"]);
+    check_refusal(&down, "no cluster", 8, &["not started"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_run_one_at_a_time_through_a_failover() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
+    cluster.start();
+    let (primary, endpoints, log) = (cluster.settled().await.node_id, cluster.endpoint_list(), scratch.join("log"));
+    let script = format!("echo $MAINSTAY_LOCK_TOKEN | tee -a {log:?}; cat; echo $MAINSTAY_LOCK_TOKEN >>{log:?}");
+    let mut first = Holder::start(&endpoints, HOUR, &script);
+    first.line();
+    let mut others = [(); 4].map(|()| Holder::spawn(command(&[], &endpoints, HOUR, &script).stdin(Stdio::null())));
+    until_refused(cluster.node(primary), 12).await;
+    cluster.node(primary).kill();
+    cluster.client().put("failover", "done").await.unwrap();
+    for holder in [&mut first].into_iter().chain(&mut others) {
+        let out = holder.finish();
+        assert!(out.status.success(), "{out:?}");
+    }
+    let tokens: Vec<u64> = std::fs::read_to_string(log).unwrap().lines().map(|line| line.parse().unwrap()).collect();
+    assert!(tokens.len() == 10 && tokens.is_sorted(), "{tokens:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn signals_reach_the_command_which_keeps_the_lock_until_it_ends() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let traps = "for s in HUP INT QUIT TERM USR1 USR2; do trap \"echo $s\" $s; done; echo ready";
+    let script = format!("{traps}; until [ -e {:?} ]; do sleep 0.02; done", scratch.join("end"));
+    // The tests may run in the background of a shell, which ignores some signals.
+    let mut holder = Holder::spawn(&mut command(&["env", "--default-signal"], &node.client, HOUR, &script));
+    assert_eq!(holder.line(), "ready");
+    let signals = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+    for (signal, name) in signals.into_iter().zip(["HUP", "INT", "QUIT", "TERM", "USR1", "USR2"]) {
+        holder.signal(signal);
+        assert_eq!(holder.line(), name);
+    }
+    assert!(!is_free(&node));
+    std::fs::write(scratch.join("end"), "").unwrap();
+    assert!(holder.finish().status.success() && is_free(&node));
+
+    // The shell dies of SIGTERM, but not of the SIGHUP before. Its child must not go on without the lock.
+    let mut holder = Holder::spawn(&mut command(&["nohup"], &node.client, HOUR, "sleep 600 & echo $!; wait"));
+    let [child] = holder.pids();
+    holder.signal(Signal::HUP);
+    holder.signal(Signal::TERM);
+    assert!(holder.finish().status.code() == Some(143) && has_ended(child) && is_free(&node));
+
+    // A command that ends by itself may have started a service.
+    let mut holder = Holder::start(&node.client, HOUR, "sleep 600 >/dev/null 2>&1 & echo $!");
+    let [service] = holder.pids();
+    assert!(holder.finish().status.success() && !has_ended(service));
+    kill_process(Pid::from_raw(service.cast_signed()).unwrap(), Signal::KILL).unwrap();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn the_command_reads_the_terminal_and_dies_of_ctrl_c() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let launcher = ["env", "--default-signal", "setsid", "--ctty"];
+    // A command in another process group gets no signals from the terminal.
+    for sleep in ["exec sh", "exec setsid sh"] {
+        let (keyboard, terminal) = open_terminal();
+        let script = format!("read name </dev/tty; {sleep} -c 'echo $0; exec sleep 600' $name");
+        let mut holder = Holder::spawn(command(&launcher, &node.client, HOUR, &script).stdin(terminal));
+        rustix::io::write(&keyboard, b"Ada\n").unwrap();
+        assert_eq!(holder.line(), "Ada");
+        rustix::io::write(&keyboard, b"\x03").unwrap();
+        assert_eq!(holder.finish().status.signal(), Some(Signal::INT.as_raw()));
+        assert!(is_free(&node));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn all_processes_of_a_holder_that_is_cut_off_end_before_the_next_one_starts() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &Proxy::args());
+    let proxy = Proxy::start(&node.client);
+    let mut holder = Holder::start(&proxy.addr, &[], STUBBORN);
+    let pids: [u32; 3] = holder.pids();
+    proxy.set(Fault::Drop);
+    let _next = Client::connect([&node.client]).unwrap().lock("lock/a", Duration::from_secs(60)).await.unwrap();
+    assert_eq!(pids.map(has_ended), [true; 3]);
+    check_refusal(&holder.finish(), "a lost lock", 7, &["could not be renewed", "was ended"]);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn the_command_may_clean_up_after_its_key_was_deleted() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    // The shell has an older child, which is none of the command's.
+    let launcher = ["sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!; exec \"$@\"", "sh"];
+    let script = "trap 'echo cleaned; exit 0' TERM; sleep 600 & echo $!; wait";
+    let mut holder = Holder::spawn(&mut command(&launcher, &node.client, HOUR, script));
+    let [older, child] = holder.pids();
+    assert!(node.run(&["put", "lock/ab", "another key"]).status.success());
+    assert!(node.run(&["delete", "lock/a"]).status.success());
+    assert_eq!(holder.line(), "cleaned");
+    check_refusal(&holder.finish(), "a deleted key", 7, &["was deleted"]);
+    assert!(has_ended(child) && !has_ended(older));
+    kill_process(Pid::from_raw(older.cast_signed()).unwrap(), Signal::KILL).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn the_command_ends_if_mainstay_lock_is_killed() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let script = "trap '' TERM; echo $$; sleep 600 & echo $!; trap 'echo supervised' USR1; echo ready; wait; wait";
+    let mut holder = Holder::start(&node.client, HOUR, script);
+    let pids: [u32; 2] = holder.pids();
+    assert_eq!(holder.line(), "ready");
+    holder.signal(Signal::USR1);
+    assert_eq!(holder.line(), "supervised");
+    holder.signal(Signal::KILL);
+    until("the end of the command", || async { pids.map(has_ended) }, |ended| *ended == [true; 2]).await;
+}
