@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from mainstay_client.testing import TemporaryNode
+
 ROOT = Path(__file__).resolve().parents[3]
 BINARY = os.path.abspath(os.environ.get("MAINSTAY_BINARY", ROOT / "target/debug/mainstay"))
 TIMEOUT = 120
@@ -37,6 +39,8 @@ def mainstay(*args: object, directory: Path | None = None) -> str:
 
 
 class Node:
+    """A node that keeps its ports and its data when it is restarted."""
+
     def __init__(self, directory: Path, number: int) -> None:
         # While these sockets are bound, the system gives their ports to no other program. A node can still listen.
         self._reserved = [socket.socket(), socket.socket(), socket.socket()]
@@ -48,15 +52,13 @@ class Node:
         self.data = directory / f"node{number}"
         self.log = directory / f"node{number}.log"
         self.args: list[object] = []
-        self._process: subprocess.Popen[bytes] | None = None
+        self._running: TemporaryNode | None = None
 
     def start(self) -> None:
         """Returns when the node is ready for clients."""
         ports = ["--listen", self.endpoint, "--peer-listen", self.peer, "--http-listen", self.http]
-        command = [BINARY, "server", "--node-id", self.number, "--data", self.data, *ports, *self.args]
-        with self.log.open("ab") as log:
-            self._process = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=log)
-        assert self._process.stdout and self._process.stdout.readline(), self.log.read_text()
+        flags = ["--node-id", self.number, "--data", self.data, *ports, *self.args]
+        self._running = TemporaryNode(*map(str, flags), binary=BINARY, timeout=TIMEOUT)
 
     def metrics(self) -> list[str]:
         connection = http.client.HTTPConnection(self.http, timeout=5)
@@ -73,19 +75,20 @@ class Node:
         return sum(float(line.removeprefix(name)) for line in self.metrics() if line.startswith(f"{name} "))
 
     def pause(self) -> None:
-        assert self._process
-        self._process.send_signal(signal.SIGSTOP)
-        os.waitpid(self._process.pid, os.WUNTRACED)
+        assert self._running
+        os.kill(self._running.pid, signal.SIGSTOP)
+        os.waitpid(self._running.pid, os.WUNTRACED)
 
     def resume(self) -> None:
-        assert self._process
-        self._process.send_signal(signal.SIGCONT)
+        assert self._running
+        os.kill(self._running.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        if self._process:
-            self._process.kill()
-            self._process.communicate()
-            self._process = None
+        if running := self._running:
+            self._running = None
+            running.close()
+            with self.log.open("a") as log:
+                log.write(running.log())
 
 
 class Cluster:

@@ -106,4 +106,4 @@ def test_wrong_settings_fail_at_once_and_say_what_to_change(
         with connect(endpoint, tls=settings, timeout=3600) as db, pytest.raises(NotExecuted, match=says):
             db.put("a", "1")
     with pytest.raises(ValueError, match="PEM"):
-        Tls(node.log)
+        Tls(Path(__file__))
