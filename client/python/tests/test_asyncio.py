@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+from importlib.metadata import version
 
 import pytest
 from nodes import TIMEOUT, Cluster, until
@@ -217,6 +218,27 @@ assert not lock.is_alive and asyncio.run(db.get("lock")) is None
 
 def test_one_client_serves_several_loops_and_workers(empty: Cluster) -> None:
     run(empty, "-c", LOOPS)
+
+
+THREADS = """
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from mainstay_client import AsyncClient
+
+db = AsyncClient(timeout=120)
+
+async def count():
+    return [await db.increment("n") for _ in range(100)]
+
+with ThreadPoolExecutor(4) as threads:
+    sums = [n for sums in threads.map(lambda _: asyncio.run(count()), range(8)) for n in sums]
+assert sorted(sums) == list(range(1, 801)), sums
+"""
+
+
+@pytest.mark.skipif([*map(int, version("grpcio").split(".")[:2])] < [1, 80], reason="the guide requires grpcio 1.80")
+def test_loops_in_several_threads_log_no_tracebacks(empty: Cluster) -> None:
+    run(empty, "-c", THREADS)
 
 
 FORKED = """
