@@ -1,16 +1,11 @@
 """Whole programs: workers that are forked, programs that exit, and the examples of the manual."""
 
-import contextlib
 import re
-import signal
-import socket
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from conftest import NewCluster
-from nodes import ROOT, TIMEOUT, Cluster, Node, until
-from programs import PACKAGE, Programs, run
+from nodes import ROOT, TIMEOUT, Cluster
+from programs import PACKAGE, run
 
 import mainstay_client
 from mainstay_client import Client
@@ -98,43 +93,14 @@ def test_a_watch_continues_after_an_interrupt(empty: Cluster) -> None:
     run(empty, "-c", INTERRUPTED)
 
 
-SERVICE = "# service.py"
-
-
 def examples(page: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 @pytest.mark.parametrize("page", ["client/python/README.md", "docs/guides/python.md"])
 def test_the_examples_of_a_page_run(empty: Cluster, page: str) -> None:
-    program = "\n".join(block for block in examples(page) if not block.startswith(SERVICE))
+    program = "\n".join(examples(page))
     assert "b'order/1' b'paid'\n" in run(empty, "-c", program)
-
-
-def test_the_service_of_the_guide_survives_its_leader_and_the_primary(new_cluster: NewCluster, tmp_path: Path) -> None:
-    cluster = new_cluster(3).start()
-    (service,) = (block for block in examples("docs/guides/python.md") if block.startswith(SERVICE))
-    # These nodes never start. They only reserve ports.
-    reserved = [Node(tmp_path, number) for number in range(2)]
-    ports = [int(node.endpoint.rpartition(":")[2]) for node in reserved]
-
-    def ask(port: int, text: str) -> str | None:
-        with contextlib.suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port), TIMEOUT) as s:
-            s.sendall(f"{text}\n".encode())
-            return s.makefile().read()
-        return None
-
-    with Programs(cluster) as programs, ThreadPoolExecutor(20) as threads:
-        first = programs.start("-c", service, str(ports[0]))
-        assert first.line().startswith("leading")
-        second = programs.start("-c", service, str(ports[1]))
-        assert until(lambda: ask(ports[1], "hello")) == "HELLO\n"
-        primary = cluster.primary()
-        answers = threads.map(lambda number: ask(ports[1], f"job {number}"), range(100))
-        first.send_signal(signal.SIGKILL)
-        primary.kill()
-        assert list(answers) == [f"JOB {number}\n" for number in range(100)]
-        assert second.line().startswith("leading")
 
 
 def test_the_example_sells_each_seat_once(empty: Cluster) -> None:
