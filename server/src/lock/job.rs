@@ -35,8 +35,10 @@ impl Job {
         let tree = ProcessTree::of_later_children()?;
         let child = command.spawn().map_err(|e| {
             let (code, next) = match e.kind() {
-                ErrorKind::NotFound => (127, "check its name; for a line of the shell, pass `sh -c 'LINE'`"),
-                _ => (126, "check that it is an executable file"),
+                ErrorKind::NotFound => {
+                    (127, "check its name and its #! line; to run a line of the shell, pass `sh -c 'LINE'`")
+                }
+                _ => (126, "check that it is an executable file; a script needs a #! line"),
             };
             let what = format!("cannot run {:?}: {e}", command.get_program());
             Hint { what, next: next.to_owned(), exit: Exit::Command(code) }

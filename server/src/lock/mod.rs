@@ -35,11 +35,14 @@ const NOTICE_MAX: Duration = Duration::from_secs(5);
 /// Time between two looks at the lease. A timer would not count the time for which the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Pause after the watch of the key has failed.
-const WATCH_PAUSE: Duration = Duration::from_millis(500);
+/// Pause after a call has failed despite the client's retries.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait for the release. Otherwise, the lock expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same for a claim that may be on its way when the wait ends.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run a command while holding a lock
 #[derive(Debug, Args)]
@@ -109,8 +112,7 @@ pub(crate) async fn run(global: &Global, args: LockArgs) -> anyhow::Result<Exit>
             result
         }
         Err(result) => {
-            // A claim may be on its way.
-            let _ = timeout(RELEASE_TIMEOUT, client.revoke_all()).await;
+            let _ = timeout(CANCEL_TIMEOUT, client.revoke_all()).await;
             result
         }
     };
@@ -125,24 +127,33 @@ pub(crate) async fn run(global: &Global, args: LockArgs) -> anyhow::Result<Exit>
 async fn take(client: &Client, args: &LockArgs, format: Format) -> mainstay_client::Result<Option<Lock>> {
     let wait = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let end = wait.and_then(|wait| Instant::now().checked_add(wait));
-    // This attempt has its whole timeout, so that a cluster without a primary does not pass for a holder.
-    let first = client.try_lock(args.key.as_str(), args.ttl).await?;
+    // The first and the last attempt have their whole timeout, so that an unavailable cluster does not pass for a holder.
+    let attempt = || client.try_lock(args.key.as_str(), args.ttl);
+    let first = attempt().await?;
     if first.is_some() || end.is_some_and(|end| end <= Instant::now()) {
         return Ok(first);
     }
     if format != Format::Json && std::io::stderr().is_terminal() {
         output::eprint(format!("waiting for the lock {:?}", args.key));
     }
-    let lock = client.lock(args.key.as_str(), args.ttl);
-    match end {
-        Some(end) => timeout_at(end, lock).await.ok().transpose(),
-        None => lock.await.map(Some),
+    let waiting = async {
+        loop {
+            match client.lock(args.key.as_str(), args.ttl).await {
+                Err(e) if e.class() != ErrorClass::NeverRetry => sleep(RETRY_PAUSE).await,
+                result => return result.map(Some),
+            }
+        }
+    };
+    let Some(end) = end else { return waiting.await };
+    match timeout_at(end, waiting).await {
+        Ok(result) => result,
+        Err(_) => attempt().await,
     }
 }
 
 fn give_up(args: &LockArgs) -> anyhow::Result<Exit> {
     let what = format!("another client holds the lock {:?}, so the command was not started", args.key);
-    let next = "try again later, or wait longer with --wait".to_owned();
+    let next = "wait longer with --wait; if the key was written with `mainstay put`, delete it".to_owned();
     args.conflict_exit_code.map(Exit::Command).ok_or_else(|| Hint { what, next, exit: Exit::ConditionNotMet }.into())
 }
 
@@ -174,27 +185,34 @@ async fn hold(
     let mut lost = std::pin::pin!(async {
         tokio::select! {
             biased;
-            () = until_time_left(lock, notice) => "could not be renewed in time",
-            () = until_key_changed(client, &args.key, lock.token()) => "was deleted or overwritten",
+            () = until_time_left(lock, notice) => {
+                ("could not be renewed", "; look at `mainstay status`, and name all nodes in --endpoints")
+            }
+            () = until_key_changed(client, &args.key, lock.token()) => ("was deleted or overwritten", ""),
         }
     });
+    let mut is_stopping = false;
     loop {
         tokio::select! {
             biased;
-            why = &mut lost => {
+            (why, advice) = &mut lost => {
                 job.terminate(grace()).await;
                 let what = format!("the lock {:?} {why}, so the command was ended", args.key);
-                let next = "check how far the command has come before you run it again".to_owned();
+                let next = format!("check how far the command has come before you run it again{advice}");
                 return Err(Hint { what, next, exit: Exit::Unknown }.into());
             }
+            // This comes first, because the command may already have ended after the same Ctrl-C.
+            Some(origin) = signals.next() => {
+                is_stopping |= ![SIGUSR1, SIGUSR2].contains(&origin.signal);
+                job.forward(&origin);
+            }
             status = job.wait() => {
-                // A shell that dies of a signal leaves its current command running.
-                if status.code().is_none() {
+                // A shell that a signal has stopped leaves its children running, even if it has a trap.
+                if is_stopping || status.code().is_none() {
                     job.terminate(grace()).await;
                 }
                 return Ok(exit_of(status));
             }
-            Some(origin) = signals.next() => job.forward(&origin),
         }
     }
 }
@@ -215,7 +233,7 @@ async fn until_key_changed(client: &Client, key: &str, token: u64) {
         Ok(())
     };
     while follow().await.is_err() {
-        sleep(WATCH_PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -143,6 +143,39 @@ async fn a_second_command_gives_up_or_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_outlasts_an_outage_and_does_not_take_it_for_a_holder() {
+    let scratch = Scratch::new();
+    let mut node = start(&scratch, &[]);
+    assert!(node.run(&["put", "lock/a", "taken"]).status.success());
+    let wait = |flags| {
+        let mut command = Command::new(BINARY);
+        command.args([
+            "lock",
+            "lock/a",
+            "--endpoints",
+            &node.client,
+            "--timeout",
+            "5s",
+            "-E0",
+            flags,
+            "--",
+            "echo",
+            "ran",
+        ]);
+        Holder::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))
+    };
+    let mut patient = wait("--wait=10m");
+    until_refused(&node, 3).await;
+    let mut brief = wait("--wait=10s");
+    until_refused(&node, 4).await;
+    node.kill();
+    check_refusal(&brief.finish(), "an outage", 8, &["not started"]);
+    node.start();
+    assert!(node.run(&["delete", "lock/a"]).status.success());
+    assert_eq!(patient.line(), "ran");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_run_one_at_a_time_through_a_failover() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
@@ -188,6 +221,11 @@ async fn signals_reach_the_command_which_keeps_the_lock_until_it_ends() {
     holder.signal(Signal::HUP);
     holder.signal(Signal::TERM);
     assert!(holder.finish().status.code() == Some(143) && has_ended(child) && is_free(&node));
+
+    let mut holder = Holder::start(&node.client, HOUR, "trap 'exit 1' TERM; sleep 600 & echo $!; wait");
+    let [child] = holder.pids();
+    holder.signal(Signal::TERM);
+    assert!(holder.finish().status.code() == Some(1) && has_ended(child));
 
     // A command that ends by itself may have started a service.
     let mut holder = Holder::start(&node.client, HOUR, "sleep 600 >/dev/null 2>&1 & echo $!");
