@@ -22,8 +22,8 @@ _ANY_PORT = "127.0.0.1:0"
 class TemporaryNode:
     """Starts a node with an empty directory and free ports, and waits until it is ready.
 
-    `close`, or the end of a `with` block, kills the node and deletes its directory. The node also ends if this process
-    dies. It gets none of the `MAINSTAY_…` variables, so that it cannot reach a real cluster or repository.
+    `close`, or the end of a `with` block, kills the node and deletes its directory. If this process dies, so does the
+    node, but its directory stays. The node gets no `MAINSTAY_…` variables, so it cannot reach a real repository.
 
     Args:
         flags: Further arguments of `mainstay server`, such as `"--repository", url`.

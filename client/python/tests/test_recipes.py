@@ -118,6 +118,17 @@ def test_a_worker_that_has_lost_its_claim_commits_nothing(db: Client, empty: Clu
     assert [entry.value for entry in db.scan("result/")] == [b"in time", b"late"]
 
 
+def test_jobs_that_fail_do_not_stop_the_queue(db: Client, empty: Cluster) -> None:
+    jobs = recipes.load("jobs")
+    payloads = [b"raises"] * 50 + [b"returns nothing", b"good"]
+    for payload in payloads:
+        jobs.enqueue(db, payload)
+    with ThreadPoolExecutor() as threads, Client(empty.endpoints, timeout=TIMEOUT) as worker:
+        threads.submit(jobs.work, worker, lambda _, payload: {b"good": "done", b"returns nothing": None}[payload], 3600)
+        until(lambda: not list(db.scan("queue/")))
+    assert sorted(entry.value for entry in db.scan()) == sorted([*payloads[:-1], b"done"])
+
+
 def test_a_session_slides_and_never_comes_back(db: Client, empty: Cluster) -> None:
     sessions = recipes.load("sessions")
     token = sessions.log_in(db, "ada")
@@ -149,6 +160,7 @@ def test_the_daily_job_succeeds_on_one_machine(db: Client, empty: Cluster, files
     os.environ["PATH"] = f"{files}:{os.environ['PATH']}"
     job = ["report", "sh", "-c", 'echo "$0" >>runs; echo started; read code; exit $code', "two words"]
     with Programs(empty) as programs:
+        assert programs.start("report", executable=files / "daily.sh").wait(TIMEOUT) != 0
         failing = programs.start(*job, executable=files / "daily.sh")
         assert failing.line() == "started"
         others = [programs.start(*job, executable=files / "daily.sh") for _ in range(3)]
