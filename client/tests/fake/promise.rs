@@ -288,3 +288,111 @@ async fn a_program_can_operate_a_cluster() -> Result<()> {
     let _: Result<()> = spawned(client.confirm_users(&["zoe".to_owned()])).await;
     Ok(())
 }
+
+#[test]
+fn more_types_implement_the_promised_traits() {
+    use mainstay_client::{Cache, History, InDoubt, LossPolicy, Metadata, Side, Switching, Watch};
+    use mainstay_client::{ErrorKind, Level, Mode, Part, Role, UserRole};
+    cloned::<(Cache, History, Metadata, Watch)>();
+    copied::<(InDoubt, LossPolicy, Side, Switching, ErrorKind, Level, Mode, Part, Role, UserRole)>();
+    equal::<(InDoubt, LossPolicy, Side, Switching, ErrorKind, Level, Mode, Part, Role, UserRole)>();
+    equal::<(Metadata, Watch)>();
+    default::<(History, Metadata, Side, Switching, Watch)>();
+    let (Side::First | Side::Fallback) = Side::First;
+    let (LossPolicy::Never | LossPolicy::Auto) = LossPolicy::Never;
+    let Switching { leave_after: _, return_after: _ } = Switching::default();
+    let Metadata { lease: _, fields: _ } = Metadata { lease: 0, fields: Vec::new() };
+    let _: (Role, Mode) = (StatusResponse::default().role(), StatusResponse::default().mode());
+    let _: (Part, UserRole) = (Member::default().part(), v1::User::default().role());
+    let _: [Option<std::time::SystemTime>; 2] =
+        [KeyChange::default().commit_time(), HistoryResponse::default().complete_since()];
+    let _: [&'static str; 2] = [ErrorKind::NotPrimary.as_str(), Level::Local.as_str()];
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_can_name_a_fallback() -> Result<()> {
+    use mainstay_client::{ErrorKind, Side, Switching};
+    const fn switched(builder: Builder, switching: Switching) -> Builder {
+        builder.switching(switching).token_without_tls()
+    }
+    let _: [std::io::Result<Tls>; 2] = [Tls::from_files("", "", ""), Tls::from_ca_file("")];
+    let builder = switched(Client::builder(), Switching::default()).fallback(["node2:7400"]);
+    let _: Builder = builder.fallback_tls(Tls::new("ca")).fallback_token("secret");
+
+    let node = Fake::start("primary", 1, Act::Serve);
+    let client = Client::connect([&node.addr])?;
+    assert_eq!(client.cluster(), Side::First);
+    assert_eq!(spawned(client.cluster_changed(Side::Fallback)).await, Side::First);
+    assert_eq!(spawned(client.check_fallback()).await.unwrap_err().kind(), ErrorKind::BadRequest);
+    let _: Vec<String> = spawned(client.compare_endpoints()).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_can_copy_and_follow_keys() -> Result<()> {
+    use mainstay_client::{Cache, InDoubt, Level, Metadata, Watch};
+    use std::time::SystemTime;
+    let node = Fake::start("primary", 1, Act::Serve);
+    let client = Client::connect([&node.addr])?;
+    client.settle_next_read();
+    let mut entries = client.scan(Scan::all().read(const { ReadOptions::new(Consistency::Primary) })).await?;
+    assert_eq!(spawned(entries.position()).await?, 9);
+    let (entry, metadata): (Entry, Metadata) = spawned(entries.next_with_metadata()).await?.unwrap();
+    let _: Option<SystemTime> = entry.expires_at();
+    let write = Write::new().rewrite(entry.key, entry.value, None, &metadata).delete_prefix("a/").replicated();
+    let (written, _): (Written, Vec<usize>) = spawned(client.write_skipping(write)).await?;
+    let _: (Level, SystemTime) = (written.level(), written.commit_time());
+    let _: Written = spawned(client.delete_prefix("a/")).await?;
+    let _: Vec<InDoubt> = spawned(client.confirm_writes()).await?;
+    let _: Option<(u64, u64)> = client.take_writes_in_doubt().pop().map(|doubt| (doubt.first_lsn, doubt.last_lsn));
+    let _: Result<()> = spawned(client.ensure_lease(7, Duration::from_secs(10))).await;
+    spawned(client.revoke_id(7)).await?;
+
+    let _ = Watch::prefix("a/");
+    let change = spawned(client.watch_with(Watch::all().after(1).until(2))).await?.next().await?.unwrap();
+    let _: (SystemTime, Option<Duration>) = (change.commit_time(), change.operations[0].ttl());
+    let _: Cache = spawned(client.cache_up_to("", 1 << 20)).await?;
+    let cache: Cache = spawned(client.cache("")).await?;
+    let _: (Result<Read>, Result<(Vec<Entry>, Duration)>) = (cache.get([0]), cache.entries());
+    let _: Read = spawned(cache.get_or_cached([0])).await?;
+    Ok(())
+}
+
+/// The fake node does not implement these calls, so this only shows that they end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_can_manage_members_history_and_links() -> Result<()> {
+    use mainstay_client::{CorrectTimeResponse, History, Invitation, JoinLinkResponse, LossPolicy, MaxLag, Quota};
+    use mainstay_client::{ListConflictsResponse, ListLinksResponse, TakeConflictResponse};
+    let node = Fake::start("primary", 1, Act::Serve);
+    let (at, now) = (node.addr.as_str(), std::time::SystemTime::now());
+    let client = once(Client::builder().endpoints([at])).connect()?;
+    let _: Result<()> = spawned(client.set_async_mode(MaxLag::default(), LossPolicy::Auto)).await;
+    let _: Result<()> = spawned(client.prefer_zones(&["a".to_owned()])).await;
+    let _: Result<()> = spawned(client.add_voter(4)).await;
+    let _: Result<()> = spawned(client.replace_member(3, 4)).await;
+    let _: Result<()> = spawned(client.set_spare_after(Duration::from_secs(60))).await;
+    let _: Result<CorrectTimeResponse> = spawned(client.correct_time(true)).await;
+    let _: Result<()> = spawned(client.turn_off_backups()).await;
+    let _: Result<PromoteResponse> = spawned(client.promote_after(at, 1, &[2])).await;
+    let _: Result<PromoteResponse> = spawned(client.promote_as_exercise(at)).await;
+    let _: Result<(PromoteResponse, Vec<String>)> = spawned(client.promote_with_notes(at, Default::default())).await;
+    let _: Result<()> = spawned(client.record_drill(at, &mainstay_client::RecordDrillRequest::default())).await;
+    let _: Result<Quota> = spawned(client.set_quota(mainstay_client::SetQuotaRequest::default())).await;
+    let _: Result<()> = spawned(client.set_password("zoe", "secret")).await;
+
+    let _ = (History::key("a"), History::prefix("a/"));
+    let history = History::range("a", "b").since(now).limit(10).group_deletes();
+    let _: Result<HistoryResponse> = spawned(client.history_with(history)).await;
+    let _: Result<HistoryResponse> = spawned(client.grouped_history("a", "b", 0, 10)).await;
+    let _: Result<Option<u64>> = spawned(client.lsn_at_time(now)).await;
+    let _: Result<u64> = spawned(client.drop_history()).await;
+
+    let _: Result<Invitation> = spawned(client.invite_link("eu", &[at.to_owned()])).await;
+    let _: Result<JoinLinkResponse> = spawned(client.join_link(Invitation::default(), "us", &[], false)).await;
+    let _: Result<ListLinksResponse> = spawned(client.links()).await;
+    let _: Result<()> = spawned(client.compare_link("eu")).await;
+    let _: Result<ListConflictsResponse> = spawned(client.conflicts(b"a/", b"")).await;
+    let _: Result<TakeConflictResponse> = spawned(client.take_conflict("id", false)).await;
+    let _: Result<()> = spawned(client.remove_link("eu")).await;
+    Ok(())
+}
