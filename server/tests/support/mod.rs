@@ -12,6 +12,7 @@ pub mod web;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use mainstay_client::{Client, ErrorClass, StatusResponse, Tls};
@@ -19,12 +20,16 @@ use mainstay_drill::process::NodeProcess;
 pub use mainstay_drill::process::Signal;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Env, Options};
+use tokio::runtime::Runtime;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_mainstay");
 
 /// Maximum time to wait for an expected event.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The runtime of proxies and HTTP requests. It also runs while a test blocks, or has no runtime.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// Returns an unused port that no other test in this process gets.
 pub fn free_port() -> u16 {

@@ -1,24 +1,21 @@
 //! A proxy that delays, holds, loses and resets what passes it, on the way to a node or to any other server.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 
+use super::RUNTIME;
 use super::system::second_loopback;
-
-/// Proxies also work while their test blocks, or has no runtime.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// What happens to the bytes between the clients and the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::LazyLock;
 
 use super::Scratch;
+use super::web::request;
 
 /// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
 /// a process without credentials would otherwise get those of the machine.
@@ -66,13 +67,7 @@ impl S3 {
 
     /// Creates a bucket with an unsigned request. Returns false if the server rejects it.
     pub fn create_bucket(&self, name: &str) -> bool {
-        let mut server = TcpStream::connect(&self.endpoint).unwrap();
-        let host = &self.endpoint;
-        write!(server, "PUT /{name} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-            .unwrap();
-        let mut answer = String::new();
-        BufReader::new(server).read_line(&mut answer).unwrap();
-        answer.contains(" 200 ")
+        request(&self.endpoint, "PUT", &format!("/{name}"), &[], "").0 == 200
     }
 }
 

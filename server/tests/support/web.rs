@@ -1,15 +1,15 @@
 //! Sends HTTP requests, and controls a browser with the WebDriver protocol.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use mainstay_client::Tls;
+use reqwest::header::HeaderValue;
+use reqwest::{Certificate, ClientBuilder, Identity, redirect};
 use serde_json::{Value, json};
 
-use super::{TestNode, free_port, until};
+use super::{RUNTIME, TestNode, free_port, until};
 
 const JSON: &str = "content-type: application/json";
 
@@ -18,9 +18,9 @@ pub fn http(node: &TestNode) -> String {
     node.http.clone()
 }
 
-/// Sends a request. Returns the status code, the headers and the body.
+/// Sends a request. Returns the status code, the headers as lines in lower case, and the body.
 pub fn exchange(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> (u16, String, Vec<u8>) {
-    exchange_over(TcpStream::connect(address).unwrap(), address, method, path, headers, body)
+    send(ClientBuilder::new().tls_certs_only([]), method, &format!("http://{address}{path}"), headers, body)
 }
 
 /// Sends a request such as `GET /metrics` over TLS. `user` names a certificate in the directory `certs`.
@@ -32,54 +32,34 @@ pub fn secure(
     headers: &[&str],
     body: &str,
 ) -> (u16, String) {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(certs.join("ca.crt")).unwrap()).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let config = match user.map(|name| certs.join(name)) {
-        Some(file) => {
-            let chain = vec![CertificateDer::from_pem_file(file.with_extension("crt")).unwrap()];
-            config
-                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file.with_extension("key")).unwrap())
-                .unwrap()
-        }
-        None => config.with_no_client_auth(),
-    };
-    let tls =
-        rustls::ClientConnection::new(config.into(), mainstay_client::Tls::NODE_NAME.try_into().unwrap()).unwrap();
-    let stream = rustls::StreamOwned::new(tls, TcpStream::connect(address).unwrap());
-    let (method, path) = line.split_once(' ').unwrap();
-    let (code, _, body) = exchange_over(stream, address, method, path, headers, body.as_bytes());
+    let read = |file: &str| std::fs::read(certs.join(file)).unwrap();
+    let mut client = ClientBuilder::new().tls_certs_only([Certificate::from_pem(&read("ca.crt")).unwrap()]);
+    if let Some(user) = user {
+        let pem = [read(&format!("{user}.crt")), read(&format!("{user}.key"))].concat();
+        client = client.identity(Identity::from_pem(&pem).unwrap());
+    }
+    let (address, (method, path)) = (address.parse::<SocketAddr>().unwrap(), line.split_once(' ').unwrap());
+    let url = format!("https://{}:{}{path}", Tls::NODE_NAME, address.port());
+    let (code, _, body) = send(client.resolve(Tls::NODE_NAME, address), method, &url, headers, body.as_bytes());
     (code, String::from_utf8(body).unwrap())
 }
 
-fn exchange_over(
-    mut stream: impl Read + Write,
-    address: &str,
-    method: &str,
-    path: &str,
-    headers: &[&str],
-    body: &[u8],
-) -> (u16, String, Vec<u8>) {
-    let host =
-        if headers.iter().any(|h| h.starts_with("host:")) { String::new() } else { format!("host: {address}\r\n") };
-    let headers: String = headers.iter().map(|h| format!("{h}\r\n")).collect();
-    let length = body.len();
-    let head =
-        format!("{method} {path} HTTP/1.1\r\n{host}connection: close\r\ncontent-length: {length}\r\n{headers}\r\n");
-    stream.write_all(head.as_bytes()).unwrap();
-    stream.write_all(body).unwrap();
-    let mut stream = BufReader::new(stream);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        assert!(stream.read_line(&mut head).unwrap() > 0, "{method} {path}: the answer ended after {head:?}");
+/// Sends one request on a new connection. It blocks, also in an asynchronous test.
+fn send(client: ClientBuilder, method: &str, url: &str, headers: &[&str], body: &[u8]) -> (u16, String, Vec<u8>) {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = client.no_proxy().redirect(redirect::Policy::none()).http1_only().build().unwrap();
+    let mut request = client.request(method.parse().unwrap(), url).header("content-length", body.len());
+    for (name, value) in headers.iter().map(|header| header.split_once(':').unwrap()) {
+        request = request.header(name, value.trim());
     }
-    let head = head.to_lowercase();
-    // Chromedriver keeps the connection open, so the end of the stream is not the end of the answer.
-    let length = head.lines().find_map(|l| l.strip_prefix("content-length:")?.trim().parse().ok());
-    let mut body = Vec::new();
-    stream.take(length.unwrap_or(u64::MAX)).read_to_end(&mut body).unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), head, body)
+    let exchange = async {
+        let response = request.body(body.to_vec()).send().await?;
+        let line = |(name, value): (_, &HeaderValue)| format!("{name}: {}\n", value.to_str().unwrap().to_lowercase());
+        let headers = response.headers().iter().map(line).collect();
+        reqwest::Result::Ok((response.status().as_u16(), headers, response.bytes().await?.to_vec()))
+    };
+    // A thread that runs a runtime cannot block on another one.
+    std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(exchange)).join()).unwrap().unwrap()
 }
 
 /// Sends a request. Returns the status code and the body.

@@ -66,11 +66,11 @@ async fn a_forwarded_request_gets_the_same_answer_as_a_direct_one() {
     assert!(request(&replica, "GET", &path, &[], "").1 == value);
     for (method, path) in [("GET", &*path), ("HEAD", &path), ("PUT", &path), ("GET", "/v1/scan?limit=0")] {
         let [direct, forwarded] = [0, 1].map(|n| {
-            let (_, head, body) = exchange(&http(&cluster.nodes[n]), method, path, &["if-match: \"1\""], b"");
+            let (code, head, body) = exchange(&http(&cluster.nodes[n]), method, path, &["if-match: \"1\""], b"");
             let changes = |line: &&str| line.starts_with("date:") || line.starts_with("mainstay-lsn:");
             let mut head: Vec<_> = head.lines().filter(|line| !changes(line)).map(str::to_owned).collect();
             head.sort();
-            (head, blake3::hash(&body))
+            (code, head, blake3::hash(&body))
         });
         assert_eq!(direct, forwarded, "{method}");
     }

@@ -2,14 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::web::secure;
 use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, system, tls, until};
 use mainstay_client::{Client, Condition, Error, ErrorClass, Operation, ReadOptions, Scan, Tls, Write};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A node with TLS, its administrator, and its CA.
 struct Place {
@@ -63,37 +60,16 @@ fn refused<T>(what: &str, code: &str, answer: Result<T, Error>) {
 }
 
 /// Sends a request such as `/metrics` or `PUT /v1/kv/key` to the HTTP port. Returns the status code.
-async fn http(place: &Place, path: &str, token: Option<&str>) -> u16 {
-    http_as(place, path, token, None).await
+fn http(place: &Place, path: &str, token: Option<&str>) -> u16 {
+    http_as(place, path, token, None)
 }
 
 /// Does the same with a certificate.
-async fn http_as(place: &Place, path: &str, token: Option<&str>, user: Option<&str>) -> u16 {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(&place.ca()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let config = config.with_root_certificates(roots);
-    let config = Arc::new(match user.map(|name| place.certs.join(name)) {
-        Some(file) => {
-            let chain = CertificateDer::pem_file_iter(file.with_extension("crt")).unwrap().map(Result::unwrap);
-            let key = PrivateKeyDer::from_pem_file(file.with_extension("key")).unwrap();
-            config.with_client_auth_cert(chain.collect(), key).unwrap()
-        }
-        None => config.with_no_client_auth(),
-    });
-    let addr = place.node.ready.split_whitespace().find_map(|word| word.strip_prefix("http=")).unwrap();
-    let tcp = tokio::net::TcpStream::connect(addr).await.unwrap();
-    let name = ServerName::try_from(Tls::NODE_NAME).unwrap();
-    let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, tcp).await.unwrap();
-    let token = token.map_or_else(String::new, |t| format!("authorization: Bearer {t}\r\n"));
-    let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
-    let request = format!("{method} {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{token}\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    // The node may close the connection without a TLS goodbye.
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).split(' ').nth(1).unwrap().parse().unwrap()
+fn http_as(place: &Place, path: &str, token: Option<&str>, user: Option<&str>) -> u16 {
+    let token = token.map(|token| format!("authorization: Bearer {token}"));
+    let headers: Vec<_> = token.as_deref().into_iter().chain(["host: node"]).collect();
+    let line = if path.contains(' ') { path.to_owned() } else { format!("GET {path}") };
+    secure(&place.node.http, &place.certs, user, &line, &headers, "").0
 }
 
 #[tokio::test]
@@ -196,10 +172,10 @@ async fn roles_and_prefixes_limit_every_way_in() {
     for (path, code) in
         [("/v1/kv/app/1", 200), ("/v1/kv/secret", 403), ("PUT /v1/kv/app/4", 204), ("PUT /v1/kv/secret", 403)]
     {
-        assert_eq!(http(&place, path, Some(token)).await, code, "{path}");
+        assert_eq!(http(&place, path, Some(token)), code, "{path}");
     }
     for (query, code) in [("key=app/1", 200), ("prefix=app/", 200), ("key=secret", 403), ("prefix=", 403), ("", 400)] {
-        assert_eq!(http(&place, &format!("/v1/history?{query}"), Some(token)).await, code, "{query}");
+        assert_eq!(http(&place, &format!("/v1/history?{query}"), Some(token)), code, "{query}");
     }
     assert_eq!(place.admin.get("secret").await.unwrap().unwrap().value, b"2");
 
@@ -221,7 +197,7 @@ async fn roles_and_prefixes_limit_every_way_in() {
         ("/v1/kv/", Some(token), 404),
         ("POST /v1/cluster", None, 401),
     ] {
-        assert_eq!(http(&place, path, token).await, code, "{path} {}", token.is_some());
+        assert_eq!(http(&place, path, token), code, "{path} {}", token.is_some());
     }
 }
 
@@ -241,7 +217,7 @@ async fn a_node_that_does_not_know_the_users_answers_only_for_itself() {
         ("alice", "/v1/events", 503),
         ("admin", "/v1/cluster", 200),
     ] {
-        assert_eq!(http_as(&place, path, None, Some(user)).await, code, "{user} {path}");
+        assert_eq!(http_as(&place, path, None, Some(user)), code, "{user} {path}");
     }
 }
 
@@ -315,7 +291,7 @@ async fn secrets_appear_nowhere() {
         .output();
     check_refusal(&by_variable.unwrap(), "a revoked token in a variable", 1, &["revoked"]);
 
-    assert_eq!(http(&place, "/v1/kv/private-key", None).await, 401);
+    assert_eq!(http(&place, "/v1/kv/private-key", None), 401);
 
     let audit = place.audit();
     let has = |who: Option<&str>, what: &str, result: &str| {

@@ -11,7 +11,7 @@ use mainstay_proto::etcd::{PutRequest, WatchRequest};
 use prost::Message;
 
 use crate::etcd::{bytes, channel, cluster, enable, prefix, url};
-use crate::support::web::{exchange, get};
+use crate::support::web::get;
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, succeed, until};
 
 /// Asserts that the metrics and the events of a node name a limit and its setting.
@@ -133,7 +133,13 @@ fn a_client_that_sends_too_much_can_read_the_refusal() {
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
-    assert_eq!(exchange(&node.http, "PUT", "/v1/kv/k", &[], &vec![7; 40 << 20]).0, 413);
+    // Unlike reqwest, this client sends the whole body before it reads.
+    let (mut socket, body, mut response) = (TcpStream::connect(&node.http).unwrap(), vec![7; 40 << 20], String::new());
+    let headers = format!("host: localhost\r\nconnection: close\r\ncontent-length: {}", body.len());
+    write!(socket, "PUT /v1/kv/k HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+    socket.write_all(&body).unwrap();
+    socket.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 413"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
