@@ -1,17 +1,21 @@
 //! Object stores for tests: a real S3 server, and a server that denies every request.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::sync::LazyLock;
+
+use mainstay_bucket::{Answer, Bucket};
 
 use super::Scratch;
 use super::web::request;
 
+/// The body with which S3 denies a request.
+pub const ACCESS_DENIED: &str = "<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
+
 /// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
 /// a process without credentials would otherwise get those of the machine.
 pub fn no_cloud() -> [(&'static str, String); 6] {
-    static ADDRESS: LazyLock<String> = LazyLock::new(forbidding);
-    let url = format!("http://{}", *ADDRESS);
+    static SERVER: LazyLock<Bucket> = LazyLock::new(|| forbidding(ACCESS_DENIED));
+    let url = SERVER.endpoint();
+    let address = url.replace("http://", "");
     let inherited = |name: &'static str| (name, std::env::var(name).unwrap_or_else(|_| "not-a-key".to_owned()));
     [
         // Only a key takes precedence over the role of a container, which has another address.
@@ -19,8 +23,8 @@ pub fn no_cloud() -> [(&'static str, String); 6] {
         inherited("AWS_SECRET_ACCESS_KEY"),
         ("AWS_METADATA_ENDPOINT", url.clone()),
         ("IDENTITY_ENDPOINT", url),
-        ("GCE_METADATA_HOST", ADDRESS.clone()),
-        ("GCE_METADATA_IP", ADDRESS.clone()),
+        ("GCE_METADATA_HOST", address.clone()),
+        ("GCE_METADATA_IP", address),
     ]
 }
 
@@ -89,38 +93,9 @@ pub fn shown(url: &str) -> &str {
     url.split('?').next().unwrap()
 }
 
-/// Starts an S3 server that answers every request with 403. Returns its address. Its threads end
-/// with the test process.
-pub fn forbidding() -> String {
-    forbidding_with("<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>")
-}
-
-/// The same as [`forbidding`], with this body in each answer.
-pub fn forbidding_with(body: &'static str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            std::thread::spawn(move || forbid(client, body));
-        }
-    });
-    address
-}
-
-/// Reads one request, answers with 403, and closes the connection.
-fn forbid(mut client: TcpStream, body: &str) -> Option<()> {
-    let mut request = BufReader::new(client.try_clone().ok()?);
-    let mut line = String::new();
-    let mut length = 0;
-    let mut head_only = false;
-    while request.read_line(&mut line).ok()? > 2 {
-        head_only |= line.starts_with("HEAD ");
-        if let Some(n) = line.to_lowercase().strip_prefix("content-length:") {
-            length = n.trim().parse().ok()?;
-        }
-        line.clear();
-    }
-    request.read_exact(&mut vec![0; length]).ok()?;
-    let head = format!("Content-Type: application/xml\r\nContent-Length: {}\r\nConnection: close", body.len());
-    write!(client, "HTTP/1.1 403 Forbidden\r\n{head}\r\n\r\n{}", if head_only { "" } else { body }).ok()
+/// Starts a bucket that denies every request with this body. It stops on drop.
+pub fn forbidding(body: &'static str) -> Bucket {
+    let bucket = Bucket::start();
+    bucket.answer(move |_| Some(Answer::new(403, body).with("content-type", "application/xml")));
+    bucket
 }

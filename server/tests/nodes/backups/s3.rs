@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use crate::support::proxy::{Fault, Proxy};
-use crate::support::stores::{S3, any_store, forbidding, shown, unique};
+use crate::support::stores::{ACCESS_DENIED, S3, any_store, forbidding, shown, unique};
 use crate::support::{
     BINARY, Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
 };
@@ -335,7 +335,8 @@ fn with_data(scratch: &Scratch, url: &str) -> TestNode {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_denies_access_is_reported_and_writes_continue() {
     let scratch = Scratch::new();
-    let url = format!("s3://private/backups?endpoint=http://{}&region=us-east-1", forbidding());
+    let bucket = forbidding(ACCESS_DENIED);
+    let url = format!("s3://private/backups?endpoint={}&region=us-east-1", bucket.endpoint());
     let env = [("AWS_ACCESS_KEY_ID", "nobody"), ("AWS_SECRET_ACCESS_KEY", "a-secret-that-stays-one")];
     let mut node = with_data(&scratch, &url);
     node.env = env.map(|(k, v)| (k.to_owned(), v.to_owned())).to_vec();

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::stores::forbidding_with;
+use crate::support::stores::forbidding;
 use crate::support::{BINARY, Scratch, TestNode, check_refusal, mainstay, succeed, until};
 
 const PAGE: &str = "Refused\x1b[2J\u{9b}1m\u{202e}\r\nforged <img src=x> ![a](b)";
@@ -22,7 +22,8 @@ fn assert_escaped(text: &str) {
 #[tokio::test]
 async fn the_answer_of_an_object_store_is_escaped_everywhere() {
     let scratch = Scratch::new();
-    let url = format!("s3://bucket/path?endpoint=http://{}&region=r", forbidding_with(PAGE));
+    let bucket = forbidding(PAGE);
+    let url = format!("s3://bucket/path?endpoint={}&region=r", bucket.endpoint());
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     succeed(&["put", "key", PAGE, "--endpoints", &node.client]);
