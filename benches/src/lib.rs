@@ -16,6 +16,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 pub use mainstay_drill::process::Signal;
 use mainstay_drill::process::{self, NodeProcess};
+use parking_lot::Mutex;
+use tempfile::TempDir;
 
 use usage::Usage;
 
@@ -46,24 +48,47 @@ pub fn binary() -> anyhow::Result<PathBuf> {
     Ok(dir.join("mainstay"))
 }
 
-/// Running nodes. They are killed on drop.
-#[derive(Debug)]
+/// Running nodes of Mainstay or of another system. They are killed on drop.
+#[derive(Debug, Default)]
 pub struct Nodes {
-    children: Vec<NodeProcess>,
+    /// The command of each node, and its process unless the node was killed.
+    children: Vec<Mutex<(Command, Option<NodeProcess>)>>,
     /// Addresses for clients.
     pub endpoints: Vec<String>,
     /// Addresses of the HTTP ports, if these are nodes of Mainstay.
     http: Vec<String>,
-    dir: tempfile::TempDir,
+    /// The parent of the logs and the data directories.
+    dir: PathBuf,
+    /// Removes `dir` on drop, if it is temporary.
+    _temporary: Option<TempDir>,
 }
 
 fn free_addr() -> anyhow::Result<String> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
+fn free_addrs(count: usize) -> anyhow::Result<Vec<String>> {
+    (0..count).map(|_| free_addr()).collect()
+}
+
 impl Nodes {
+    /// Returns an empty set of nodes with a temporary directory.
     fn none() -> anyhow::Result<Self> {
-        Ok(Self { children: Vec::new(), endpoints: Vec::new(), http: Vec::new(), dir: tempfile::tempdir()? })
+        let dir = tempfile::tempdir()?;
+        Ok(Self { dir: dir.path().to_owned(), _temporary: Some(dir), ..Self::default() })
+    }
+
+    /// Returns an empty set of nodes with a directory that outlives them.
+    fn in_dir(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), ..Self::default() }
+    }
+
+    fn data(&self, node: usize) -> PathBuf {
+        self.dir.join(format!("node{}", node + 1))
+    }
+
+    fn log(&self, node: usize) -> PathBuf {
+        self.data(node).with_extension("log")
     }
 
     /// Returns what the nodes have cost so far.
@@ -75,7 +100,7 @@ impl Nodes {
     }
 
     fn processes(&self) -> Vec<u32> {
-        self.children.iter().map(NodeProcess::id).collect()
+        self.children.iter().filter_map(|child| child.lock().1.as_ref().map(NodeProcess::id)).collect()
     }
 
     /// Returns how often a node has synced its log, on average. `None` for other systems.
@@ -83,14 +108,7 @@ impl Nodes {
     /// # Errors
     /// A node does not answer.
     pub fn syncs(&self) -> anyhow::Result<Option<f64>> {
-        let count = |addr: &String| {
-            let mut stream = TcpStream::connect(addr)?;
-            write!(stream, "GET /metrics HTTP/1.0\r\nHost: {addr}\r\n\r\n")?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text)?;
-            let line = text.lines().find(|line| line.starts_with("mainstay_sync_duration_seconds_count"));
-            anyhow::Ok(line.and_then(|line| line.rsplit(' ').next()).context("no count of syncs")?.parse::<f64>()?)
-        };
+        let count = |addr: &String| metric(addr, "mainstay_sync_duration_seconds_count");
         let sum = self.http.iter().map(count).sum::<anyhow::Result<f64>>()?;
         Ok((!self.http.is_empty()).then(|| sum / self.http.len() as f64))
     }
@@ -100,7 +118,7 @@ impl Nodes {
     /// # Errors
     /// A node has ended.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        self.children.iter().try_for_each(|child| child.signal(signal))
+        self.children.iter().try_for_each(|child| child.lock().1.as_ref().context("a node was killed")?.signal(signal))
     }
 
     /// Starts a cluster of `n` nodes on the loopback interface and waits until all are ready.
@@ -116,7 +134,7 @@ impl Nodes {
     /// # Errors
     /// A node does not start.
     pub async fn with_etcd_port(binary: &Path, n: usize) -> anyhow::Result<(Self, String)> {
-        let addrs = (0..n).map(|_| free_addr()).collect::<anyhow::Result<Vec<_>>>()?;
+        let addrs = free_addrs(n)?;
         let nodes = Self::start_with(binary, n, "quorum", &addrs)?;
         mainstay_client::Client::connect(&nodes.endpoints)?.put("ready", "").await?;
         let urls: Vec<_> = addrs.iter().map(|addr| format!("http://{addr}")).collect();
@@ -125,22 +143,31 @@ impl Nodes {
 
     fn start_with(binary: &Path, n: usize, mode: &str, etcd_addrs: &[String]) -> anyhow::Result<Self> {
         let mut nodes = Self::none()?;
-        let addrs = (0..n).map(|_| Ok((free_addr()?, free_addr()?))).collect::<anyhow::Result<Vec<_>>>()?;
-        let peers: Vec<String> = addrs.iter().enumerate().map(|(i, (_, p))| format!("{}={p}", i + 1)).collect();
-        for (i, (client, peer)) in addrs.iter().enumerate() {
-            let id = (i + 1).to_string();
-            let mut args = vec!["--node-id", &id, "--peer-listen", peer, "--mode", mode];
-            let peers = peers.join(",");
+        nodes.spawn_cluster(binary, n, |node| {
+            let etcd = etcd_addrs.get(node).into_iter().flat_map(|addr| ["--etcd-listen", addr]);
+            etcd.chain(["--mode", mode]).collect()
+        })?;
+        nodes.ready()
+    }
+
+    /// Starts `n` nodes of Mainstay without waiting for them. `args` returns the additional arguments of a node.
+    fn spawn_cluster<'a>(
+        &mut self,
+        binary: &Path,
+        n: usize,
+        args: impl Fn(usize) -> Vec<&'a str>,
+    ) -> anyhow::Result<()> {
+        let (clients, peers) = (free_addrs(n)?, free_addrs(n)?);
+        let all: Vec<_> = peers.iter().zip(1..).map(|(addr, id)| format!("{id}={addr}")).collect();
+        for (node, (client, peer)) in clients.into_iter().zip(&peers).enumerate() {
+            let mut command = server(binary, &self.data(node), &client, peer);
+            command.args(["--node-id", &(node + 1).to_string()]).args(args(node));
             if n > 1 {
-                args.extend(["--peers", &peers]);
+                command.args(["--peers", &all.join(",")]);
             }
-            if let Some(addr) = etcd_addrs.get(i) {
-                args.extend(["--etcd-listen", addr]);
-            }
-            let data = nodes.dir.path().join(&id);
-            nodes.launch(Command::new(binary), &data, client, &args)?;
+            self.spawn(command, client).context("starting a node")?;
         }
-        Ok(nodes)
+        Ok(())
     }
 
     /// Starts a node with an existing or new data directory.
@@ -148,28 +175,60 @@ impl Nodes {
     /// # Errors
     /// The node does not start.
     pub fn alone(binary: &Path, data: &Path, args: &[&str]) -> anyhow::Result<Self> {
-        let mut nodes = Self::none()?;
-        let peer = free_addr()?;
-        nodes.launch(Command::new(binary), data, &free_addr()?, &[&["--peer-listen", &peer], args].concat())?;
-        Ok(nodes)
+        Self::alone_with(binary, data, |command| command.args(args))
     }
 
-    /// Starts a node and waits until it is ready.
-    fn launch(&mut self, mut command: Command, data: &Path, client: &str, args: &[&str]) -> anyhow::Result<()> {
-        command.args(["server", "--listen", client, "--data"]).arg(data).args(args);
-        command.envs(BUCKET_CREDENTIALS);
-        let ready = self.spawn(&mut command).context("starting a node")?.blocking_ready(READY_TIMEOUT);
-        let ready = ready.with_context(|| format!("the node at {client} did not start"))?;
-        self.endpoints.push(client.to_owned());
-        self.http.extend(process::address(&ready, "http").map(str::to_owned));
+    /// Starts a node whose command `adjust` has changed, and waits until it is ready.
+    fn alone_with(
+        binary: &Path,
+        data: &Path,
+        adjust: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> anyhow::Result<Self> {
+        let (mut nodes, client) = (Self::none()?, free_addr()?);
+        let mut command = server(binary, data, &client, &free_addr()?);
+        adjust(&mut command);
+        nodes.spawn(command, client).context("starting a node")?;
+        nodes.ready()
+    }
+
+    /// Waits until all nodes of Mainstay are ready.
+    fn ready(mut self) -> anyhow::Result<Self> {
+        for (child, client) in self.children.iter_mut().zip(&self.endpoints) {
+            let ready = child.get_mut().1.as_mut().context("a node was killed")?.blocking_ready(READY_TIMEOUT);
+            let ready = ready.with_context(|| format!("the node at {client} did not start"))?;
+            self.http.extend(process::address(&ready, "http").map(str::to_owned));
+        }
+        Ok(self)
+    }
+
+    /// Adds and starts a node of any system, which serves clients at `endpoint`.
+    fn spawn(&mut self, command: Command, endpoint: String) -> std::io::Result<()> {
+        self.children.push(Mutex::new((command, None)));
+        self.endpoints.push(endpoint);
+        self.start_node(self.children.len() - 1)
+    }
+
+    /// Adds an argument for the next starts of a node.
+    fn add_argument(&self, node: usize, argument: &str) {
+        self.children[node].lock().0.arg(argument);
+    }
+
+    /// Starts a node that is not running.
+    fn start_node(&self, node: usize) -> std::io::Result<()> {
+        let (command, process) = &mut *self.children[node].lock();
+        *process = Some(NodeProcess::spawn(command, &self.log(node))?);
         Ok(())
     }
 
-    /// Starts a node of Mainstay or of another system.
-    fn spawn(&mut self, command: &mut Command) -> std::io::Result<&mut NodeProcess> {
-        let at = self.children.len();
-        self.children.push(NodeProcess::spawn(command, &self.dir.path().join(format!("node{at}.log")))?);
-        Ok(&mut self.children[at])
+    fn kill(&self, node: usize) {
+        self.children[node].lock().1 = None;
+    }
+
+    /// Fails if a node has ended by itself.
+    fn check(&self, node: usize) -> anyhow::Result<()> {
+        let ended = self.children[node].lock().1.as_mut().and_then(NodeProcess::exit_status);
+        ensure!(ended.is_none(), "a node has ended:\n{}", std::fs::read_to_string(self.log(node))?);
+        Ok(())
     }
 
     /// Returns the most memory that a node has used so far, in bytes.
@@ -177,8 +236,27 @@ impl Nodes {
     /// # Errors
     /// The nodes have ended.
     pub fn most_memory(&self) -> anyhow::Result<u64> {
-        self.children.iter().map(|c| most_memory(c.id())).try_fold(0, |most, next| Ok(most.max(next?)))
+        self.processes().into_iter().map(most_memory).try_fold(0, |most, next| Ok(most.max(next?)))
     }
+}
+
+/// Returns the command of a node of Mainstay that listens at the addresses `client` and `peer`.
+fn server(binary: &Path, data: &Path, client: &str, peer: &str) -> Command {
+    let mut command = Command::new(binary);
+    command.args(["server", "--listen", client, "--peer-listen", peer, "--data"]).arg(data).envs(BUCKET_CREDENTIALS);
+    command
+}
+
+/// Returns the value of a metric of the node whose HTTP port is at `http`.
+///
+/// # Errors
+/// The node does not respond, or has no such metric.
+pub fn metric(http: &str, name: &str) -> anyhow::Result<f64> {
+    let (mut stream, mut text) = (TcpStream::connect(http)?, String::new());
+    write!(stream, "GET /metrics HTTP/1.0\r\nHost: {http}\r\n\r\n")?;
+    stream.read_to_string(&mut text)?;
+    let line = text.lines().find_map(|l| l.strip_prefix(name)).with_context(|| format!("no {name} in {text}"))?;
+    Ok(line.rsplit(' ').next().context("no value")?.parse()?)
 }
 
 /// Returns the most memory that a process has used so far, in bytes.

@@ -4,7 +4,6 @@
 
 mod etcd;
 
-use std::net::TcpListener;
 use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-use crate::Nodes;
+use crate::{Nodes, free_addr};
 pub use etcd::Etcd;
 
 /// A client of a key-value store. Clones share its connection.
@@ -35,18 +34,13 @@ impl Store for mainstay_client::Client {
     }
 }
 
-fn port() -> anyhow::Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
-}
-
-/// Starts a process, or returns `None` if the program is not installed.
-fn start(nodes: &mut Nodes, program: &str, args: &[String]) -> anyhow::Result<Option<()>> {
-    match nodes.spawn(Command::new(program).args(args)) {
-        Ok(_) => {}
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e).context(format!("starting {program}")),
+/// Starts a node of any system. Returns false if its program is not installed.
+fn start(nodes: &mut Nodes, command: Command, endpoint: String) -> anyhow::Result<bool> {
+    let program = command.get_program().to_owned();
+    match nodes.spawn(command, endpoint) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        started => started.map(|()| true).with_context(|| format!("starting {}", program.display())),
     }
-    Ok(Some(()))
 }
 
 /// A client of Redis. Tasks that share it send their commands together.
@@ -92,24 +86,20 @@ impl Redis {
     /// The nodes do not start.
     pub async fn start() -> anyhow::Result<Option<(Nodes, String)>> {
         let mut nodes = Nodes::none()?;
-        let primary = port()?;
-        for port in [primary, port()?, port()?] {
-            let dir = nodes.dir.path().join(port.to_string());
-            std::fs::create_dir(&dir)?;
-            let dir = dir.display().to_string();
-            let port_text = port.to_string();
-            let mut args = vec!["--port", &port_text, "--dir", &dir, "--bind", "127.0.0.1", "--save", ""];
-            args.extend(["--appendonly", "yes", "--appendfsync", "always"]);
-            let of = primary.to_string();
-            if port != primary {
-                args.extend(["--replicaof", "127.0.0.1", &of]);
+        let addr = free_addr()?;
+        for (node, own) in [addr.clone(), free_addr()?, free_addr()?].into_iter().enumerate() {
+            let (host, port) = own.split_once(':').context("no port")?;
+            std::fs::create_dir(nodes.data(node))?;
+            let mut command = Command::new("redis-server");
+            command.args(["--bind", host, "--port", port, "--dir"]).arg(nodes.data(node));
+            command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
+            if own != addr {
+                command.arg("--replicaof").args(addr.split(':'));
             }
-            let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
-            if start(&mut nodes, "redis-server", &args)?.is_none() {
+            if !start(&mut nodes, command, own)? {
                 return Ok(None);
             }
         }
-        let addr = format!("127.0.0.1:{primary}");
         for _ in 0..600 {
             if let Ok(client) = Self::connect(&addr).await
                 && tokio::time::timeout(Duration::from_secs(20), client.put(b"ready".to_vec(), Vec::new()))

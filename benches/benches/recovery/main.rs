@@ -7,8 +7,7 @@
 
 mod far;
 
-use std::io::{Read, Write as _};
-use std::net::TcpStream;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
-use mainstay_benches::{BUCKET_CREDENTIALS, Nodes, binary, figure, most_memory};
+use mainstay_benches::{BUCKET_CREDENTIALS, Nodes, binary, figure, metric, most_memory};
 use mainstay_client::{Client, Write};
 
 const VALUE_BYTES: usize = 1024;
@@ -317,15 +316,6 @@ fn sample(http: &str, has_ended: &AtomicBool) -> anyhow::Result<(Histogram<u64>,
         std::thread::sleep(Duration::from_millis(100));
     }
     Ok((lags, times))
-}
-
-fn metric(http: &str, name: &str) -> anyhow::Result<f64> {
-    let mut stream = TcpStream::connect(http)?;
-    let mut text = String::new();
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n")?;
-    stream.read_to_string(&mut text)?;
-    let line = text.lines().find_map(|l| l.strip_prefix(name)).with_context(|| format!("no {name} in {text}"))?;
-    Ok(line.rsplit(' ').next().context("no value")?.parse()?)
 }
 
 /// Waits until everything is in the repository.

@@ -1,14 +1,13 @@
 //! Measures the gets of one client from a node whose disk takes 1 ms for each read.
 
 use std::path::Path;
-use std::process::Command;
 
 use mainstay_client::Client;
 
 use super::{System, data, mainstay};
 use crate::load::{Rate, repeat};
 use crate::peers::Store;
-use crate::{Nodes, counts, figure, free_addr};
+use crate::{Nodes, counts, figure};
 
 /// Size of the data. It is 16 times the memory of the node.
 const GIB: f64 = 0.5;
@@ -27,9 +26,9 @@ pub async fn run(binary: &Path, json: Option<&Path>) -> anyhow::Result<()> {
     data::import(keys, |pairs| mainstay::Cluster::put_all(&client, pairs)).await?;
     drop(node);
 
-    let (mut node, mut command) = (Nodes::none()?, Command::new(binary));
-    command.env("LD_PRELOAD", counts::compile("day/slow_disk.c", dir.path())?);
-    node.launch(command, &data, &free_addr()?, &["--peer-listen", &free_addr()?, "--set", MEMORY])?;
+    let slow_disk = counts::compile("day/slow_disk.c", dir.path())?;
+    let node =
+        Nodes::alone_with(binary, &data, |command| command.env("LD_PRELOAD", slow_disk).args(["--set", MEMORY]))?;
     let client = Client::connect(&node.endpoints)?;
     let get = move |client: Client, _| async move { Store::get(&client, data::key(fastrand::u64(..keys))).await };
     // The first gets load the indexes.

@@ -1,7 +1,6 @@
 //! Three nodes of etcd. Its backup is a copy of its file, so a restore lacks the writes after that.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use mainstay_proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
 
-use super::System;
 use super::data::{Expected, Pairs};
-use super::members::{COUNT, Members, addresses, output};
+use super::{System, output};
+use crate::Nodes;
 use crate::peers::{Etcd, Store};
 
 /// Time for a call with its retries, as in Mainstay's client.
@@ -71,10 +70,9 @@ impl Store for Client {
 }
 
 pub(super) struct Cluster {
-    urls: Vec<String>,
     peers: Vec<String>,
     backup: PathBuf,
-    members: Members,
+    nodes: Nodes,
 }
 
 impl System for Cluster {
@@ -82,29 +80,21 @@ impl System for Cluster {
     type Client = Client;
 
     async fn start(_: &Path, dir: &Path) -> anyhow::Result<Self> {
-        let [urls, peers] =
-            [addresses()?, addresses()?].map(|all| Vec::from_iter(all.iter().map(|addr| format!("http://{addr}"))));
-        let all: Vec<_> = (0..COUNT).map(|node| format!("n{node}={}", peers[node])).collect();
-        let members = Members::new(dir, |node, data| {
-            let mut command = Command::new("etcd");
-            command.args(["--name", &format!("n{node}"), "--initial-cluster", &all.join(","), "--data-dir"]).arg(data);
-            command.args(["--listen-client-urls", &urls[node], "--advertise-client-urls", &urls[node]]);
-            command.args(["--listen-peer-urls", &peers[node], "--initial-advertise-peer-urls", &peers[node]]);
-            // It would log each slow request.
-            command.args(["--quota-backend-bytes", &(8_u64 << 30).to_string(), "--log-level", "error"]);
-            command
-        })?;
-        Ok(Self { urls, peers, backup: dir.join("backup"), members })
+        let mut nodes = Nodes::in_dir(dir);
+        // It would log each slow request.
+        let args = ["--quota-backend-bytes", &(8_u64 << 30).to_string(), "--log-level", "error"];
+        let peers = Etcd::spawn(&mut nodes, &args)?.context("etcd is not installed")?;
+        Ok(Self { peers, backup: dir.join("backup"), nodes })
     }
 
-    fn members(&self) -> &Members {
-        &self.members
+    fn nodes(&self) -> &Nodes {
+        &self.nodes
     }
 
     async fn client(&self) -> anyhow::Result<Client> {
-        let primary = Arc::new(Etcd::connect(&Etcd::primary(&self.urls).await?)?);
+        let primary = Arc::new(Etcd::connect(&Etcd::primary(&self.nodes.endpoints).await?)?);
         Ok(Client {
-            urls: self.urls.clone().into(),
+            urls: self.nodes.endpoints.clone().into(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             primary: Arc::new(Mutex::new(primary)),
         })
@@ -122,28 +112,29 @@ impl System for Cluster {
     }
 
     async fn primary(&self) -> anyhow::Result<usize> {
-        let primary = Etcd::primary(&self.urls).await?;
-        self.urls.iter().position(|url| *url == primary).context("there is no primary")
+        let primary = Etcd::primary(&self.nodes.endpoints).await?;
+        self.nodes.endpoints.iter().position(|url| *url == primary).context("there is no primary")
     }
 
     async fn has(&self, node: usize, key: &str) -> bool {
-        let get = ["get", key, "--consistency=s", "--command-timeout=1s", "--endpoints", &self.urls[node]];
+        let get = ["get", key, "--consistency=s", "--command-timeout=1s", "--endpoints", &self.nodes.endpoints[node]];
         etcdctl(&get).await.is_ok_and(|found| !found.is_empty())
     }
 
     async fn back_up(&self) -> anyhow::Result<()> {
-        let primary = Etcd::primary(&self.urls).await?;
+        let primary = Etcd::primary(&self.nodes.endpoints).await?;
         etcdctl(&["snapshot", "save", &self.backup.to_string_lossy(), "--endpoints", &primary]).await.map(drop)
     }
 
     async fn replace(&self, node: usize) -> anyhow::Result<()> {
-        let (primary, name) = (format!("--endpoints={}", Etcd::primary(&self.urls).await?), format!("n{node}"));
+        let (primary, name) =
+            (format!("--endpoints={}", Etcd::primary(&self.nodes.endpoints).await?), format!("n{node}"));
         let list: Value = serde_json::from_slice(&etcdctl(&["member", "list", "-w=json", &primary]).await?)?;
         let member = list["members"].as_array().into_iter().flatten().find(|member| member["name"] == name);
         let id = member.and_then(|member| member["ID"].as_u64()).context("the node is not a member")?;
         etcdctl(&["member", "remove", &format!("{id:x}"), &primary]).await?;
         etcdctl(&["member", "add", &name, "--peer-urls", &self.peers[node], &primary]).await?;
-        self.members.add_argument(node, "--initial-cluster-state=existing");
+        self.nodes.add_argument(node, "--initial-cluster-state=existing");
         Ok(())
     }
 

@@ -1,23 +1,20 @@
 //! Three nodes of Mainstay with the default settings, and a repository in a directory.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, ensure};
 use mainstay_client::{Client, Scan, Write};
 use serde_json::Value;
 
-use super::System;
 use super::data::{Expected, Pairs, number_of, value};
-use super::members::{Members, addresses, output};
+use super::{NODES, System, output};
 use crate::Nodes;
 
 pub(super) struct Cluster {
     binary: PathBuf,
     repository: String,
-    endpoints: Vec<String>,
     admin: Client,
-    members: Members,
+    nodes: Nodes,
 }
 
 impl Cluster {
@@ -32,27 +29,18 @@ impl System for Cluster {
     type Client = Client;
 
     async fn start(binary: &Path, dir: &Path) -> anyhow::Result<Self> {
-        let (endpoints, peers) = (addresses()?, addresses()?);
-        let all: Vec<_> = peers.iter().zip(1..).map(|(addr, id)| format!("{id}={addr}")).collect();
-        let repository = format!("file://{}", dir.join("repository").display());
-        let members = Members::new(dir, |node, data| {
-            let mut command = Command::new(binary);
-            command
-                .args(["server", "--node-id", &(node + 1).to_string(), "--repository", &repository, "--data"])
-                .arg(data);
-            command.args(["--listen", &endpoints[node], "--peer-listen", &peers[node], "--peers", &all.join(",")]);
-            command
-        })?;
-        let admin = Client::connect(&endpoints)?;
-        Ok(Self { binary: binary.to_owned(), repository, endpoints, admin, members })
+        let (mut nodes, repository) = (Nodes::in_dir(dir), format!("file://{}", dir.join("repository").display()));
+        nodes.spawn_cluster(binary, NODES, |_| vec!["--repository", &repository])?;
+        let admin = Client::connect(&nodes.endpoints)?;
+        Ok(Self { binary: binary.to_owned(), repository, admin, nodes })
     }
 
-    fn members(&self) -> &Members {
-        &self.members
+    fn nodes(&self) -> &Nodes {
+        &self.nodes
     }
 
     async fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::connect(&self.endpoints)?)
+        Ok(Client::connect(&self.nodes.endpoints)?)
     }
 
     async fn put_all(client: &Client, pairs: Pairs) -> anyhow::Result<()> {
@@ -66,7 +54,7 @@ impl System for Cluster {
     }
 
     async fn has(&self, node: usize, key: &str) -> bool {
-        let at = &self.endpoints[node];
+        let at = &self.nodes.endpoints[node];
         let Ok(status) = self.admin.status(at).await else { return false };
         status.role != "joining"
             && status.members.iter().all(|member| member.part == "voter")
@@ -74,7 +62,7 @@ impl System for Cluster {
     }
 
     async fn back_up(&self) -> anyhow::Result<()> {
-        self.command(&["backup", "create", "--endpoints", &self.endpoints.join(",")]).await.map(drop)
+        self.command(&["backup", "create", "--endpoints", &self.nodes.endpoints.join(",")]).await.map(drop)
     }
 
     /// The node takes its old place by itself.

@@ -10,7 +10,6 @@ mod data;
 mod etcd;
 mod load;
 mod mainstay;
-mod members;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -18,12 +17,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
+use crate::Nodes;
 use crate::peers::Store;
 use data::{Expected, Pairs};
 use load::Load;
-use members::Members;
 use report::Phase;
 
+/// Number of nodes in a cluster.
+const NODES: usize = 3;
 /// etcd takes part up to this size. It recommends no more than 8 GiB for its file, which is much larger than the data.
 const ETCD_GIB_MAX: f64 = 1.0;
 /// Maximum time of a phase.
@@ -36,7 +37,7 @@ trait System: Sized {
 
     /// Starts the nodes with the data in `dir`, if it has any.
     async fn start(binary: &Path, dir: &Path) -> anyhow::Result<Self>;
-    fn members(&self) -> &Members;
+    fn nodes(&self) -> &Nodes;
     /// Returns a client with a connection of its own, which retries through a failover.
     async fn client(&self) -> anyhow::Result<Self::Client>;
     async fn put_all(client: &Self::Client, pairs: Pairs) -> anyhow::Result<()>;
@@ -96,13 +97,13 @@ impl Day {
     async fn with<S: System>(&self, dir: &Path) -> anyhow::Result<usize> {
         let (keys, imported, restored) = (data::keys_in(self.gib), dir.join("imported"), dir.join("restored"));
         std::fs::create_dir_all(dir)?;
-        members::remove(&restored).await?;
+        remove(&restored).await?;
         let system = S::start(&self.binary, dir).await?;
-        let (client, members) = (system.client().await?, system.members());
+        let (client, nodes) = (system.client().await?, system.nodes());
         let first = if imported.exists() {
             "after a restart"
         } else {
-            Phase::run("import", members, data::import(keys, |pairs| S::put_all(&client, pairs))).await?;
+            Phase::run("import", nodes, data::import(keys, |pairs| S::put_all(&client, pairs))).await?;
             std::fs::write(imported, "")?;
             "after the import"
         };
@@ -113,54 +114,65 @@ impl Day {
         };
         let crash = async {
             let node = system.primary().await?;
-            members.kill(node);
+            nodes.kill(node);
             rest(self.phase / 6).await?;
             rejoin(&system, &client, node).await?;
             rest(self.phase / 6).await
         };
         let new_disk = async {
-            let node = (system.primary().await? + 1) % members::COUNT;
-            members.kill(node);
+            let node = (system.primary().await? + 1) % NODES;
+            nodes.kill(node);
             // Deleting gigabytes would load the disk of the other nodes, so that waits until the end.
             let lost = tempfile::tempdir_in(dir)?;
-            std::fs::rename(members.data(node), lost.path().join("data"))?;
+            std::fs::rename(nodes.data(node), lost.path().join("data"))?;
             system.replace(node).await?;
             rejoin(&system, &client, node).await.map(|()| lost)
         };
         let (mut phases, mut _lost) = (Vec::new(), None);
         let all = async {
-            phases.push(Phase::run(first, members, rest(self.phase)).await?);
-            phases.push(Phase::run("steady", members, rest(self.phase * 2)).await?);
-            phases.push(Phase::run("base backup", members, system.back_up()).await?);
-            phases.push(Phase::run("primary crash", members, crash).await?);
-            phases
-                .push(Phase::run("new disk", members, async { new_disk.await.map(|lost| _lost = Some(lost)) }).await?);
+            phases.push(Phase::run(first, nodes, rest(self.phase)).await?);
+            phases.push(Phase::run("steady", nodes, rest(self.phase * 2)).await?);
+            phases.push(Phase::run("base backup", nodes, system.back_up()).await?);
+            phases.push(Phase::run("primary crash", nodes, crash).await?);
+            phases.push(Phase::run("new disk", nodes, async { new_disk.await.map(|lost| _lost = Some(lost)) }).await?);
             let expected = Expected { imported: keys, acknowledged: load.acknowledged() };
-            phases.push(Phase::run("restore", members, system.restore(&restored)).await?);
+            phases.push(Phase::run("restore", nodes, system.restore(&restored)).await?);
             anyhow::Ok(expected)
         };
         // If a phase fails, the figures of the earlier ones are still printed.
         let expected = all.await;
         let samples = load.stop().await;
-        (0..members::COUNT).for_each(|node| members.kill(node));
+        (0..NODES).for_each(|node| nodes.kill(node));
         let failed = report::print(self, S::NAME, &phases, &samples)?;
         system.verify(&restored, expected?).await?;
-        members::remove(&restored).await?;
+        remove(&restored).await?;
         Ok(failed)
     }
 }
 
 /// Starts a node, and waits until it has a new write. Then waits for a second one, so that it also has those of the meantime.
 async fn rejoin<S: System>(system: &S, client: &S::Client, node: usize) -> anyhow::Result<()> {
-    system.members().start(node)?;
+    system.nodes().start_node(node).context("starting a node")?;
     for _ in 0..2 {
         let (key, mut is_written) = (format!("marker/{}", fastrand::u64(..)), false);
         while !(is_written && system.has(node, &key).await) {
-            system.members().check(node)?;
+            system.nodes().check(node)?;
             // An overloaded cluster fails this call, too. The load counts such errors.
             is_written = is_written || client.put(key.clone().into_bytes(), b"1".to_vec()).await.is_ok();
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
     Ok(())
+}
+
+/// Removes a directory if it exists.
+async fn remove(dir: &Path) -> std::io::Result<()> {
+    if dir.exists() { tokio::fs::remove_dir_all(dir).await } else { Ok(()) }
+}
+
+/// Runs a command that must succeed, and returns what it has printed.
+async fn output(command: &mut tokio::process::Command) -> anyhow::Result<Vec<u8>> {
+    let out = command.kill_on_drop(true).output().await?;
+    ensure!(out.status.success(), "{:?} has failed: {}", command.as_std(), String::from_utf8_lossy(&out.stderr));
+    Ok(out.stdout)
 }

@@ -1,13 +1,16 @@
 //! Times the phases, and prints their figures.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 use super::load::{Kind, Sample};
-use super::members::Members;
-use super::{Day, PHASE_TIMEOUT};
+use super::{Day, NODES, PHASE_TIMEOUT};
+use crate::Nodes;
 
 const KINDS: [(Kind, &str); 4] =
     [(Kind::Put, "put"), (Kind::Get, "get"), (Kind::LightPut, "light put"), (Kind::Sync, "fdatasync")];
@@ -24,13 +27,13 @@ pub(super) struct Phase {
 impl Phase {
     pub(super) async fn run(
         name: &'static str,
-        members: &Members,
+        nodes: &Nodes,
         work: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Self> {
         let (began, mut disk, mut memory) = (Instant::now(), 0, 0);
         let watch = async {
             loop {
-                let now = members.usage();
+                let now = footprint(nodes);
                 (disk, memory) = (disk.max(now.0), memory.max(now.1));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -45,6 +48,23 @@ impl Phase {
         println!("{name}: {seconds:.1} s, up to {disk_gib:.2} GiB of disk and {memory_mib:.0} MiB of memory on a node");
         Ok(Self { name, time: began..Instant::now(), disk_gib, memory_mib })
     }
+}
+
+/// Returns the disk space and the resident memory of the node that uses most of each, in bytes.
+fn footprint(nodes: &Nodes) -> (u64, u64) {
+    let disk = (0..NODES).map(|node| allocated(&nodes.data(node), &mut BTreeSet::new()));
+    let memory = nodes.processes().into_iter().filter_map(|pid| crate::memory(pid, "VmRSS:").ok());
+    (disk.max().unwrap_or(0), memory.max().unwrap_or(0))
+}
+
+/// Returns the disk space of a directory. A file with several names counts once, and files may disappear meanwhile.
+fn allocated(dir: &Path, seen: &mut BTreeSet<u64>) -> u64 {
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => allocated(&entry.path(), seen),
+        Ok(found) if seen.insert(found.ino()) => found.blocks() * 512,
+        _ => 0,
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
 }
 
 /// Prints the table of a system. Returns the number of failed calls.

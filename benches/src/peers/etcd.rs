@@ -1,5 +1,6 @@
 //! Starts etcd, and connects to servers of its API.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -8,8 +9,8 @@ use mainstay_proto::etcd::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcd::{PutRequest, RangeRequest, StatusRequest};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{Store, port, start};
-use crate::Nodes;
+use super::{Store, start};
+use crate::{Nodes, free_addrs};
 
 /// A client of etcd.
 #[derive(Clone, Debug)]
@@ -22,27 +23,29 @@ impl Etcd {
     /// The nodes do not start.
     pub async fn start() -> anyhow::Result<Option<(Nodes, String)>> {
         let mut nodes = Nodes::none()?;
-        let ports = (0..3).map(|_| Ok((port()?, port()?))).collect::<anyhow::Result<Vec<_>>>()?;
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let all: Vec<String> = ports.iter().map(|(_, peer)| format!("n{peer}={}", url(*peer))).collect();
-        for (client, peer) in &ports {
-            let dir = nodes.dir.path().join(peer.to_string()).display().to_string();
-            let args = [
-                ("--name", format!("n{peer}")),
-                ("--data-dir", dir),
-                ("--listen-client-urls", url(*client)),
-                ("--advertise-client-urls", url(*client)),
-                ("--listen-peer-urls", url(*peer)),
-                ("--initial-advertise-peer-urls", url(*peer)),
-                ("--initial-cluster", all.join(",")),
-            ];
-            let args: Vec<String> = args.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect();
-            if start(&mut nodes, "etcd", &args)?.is_none() {
+        if Self::spawn(&mut nodes, &[])?.is_none() {
+            return Ok(None);
+        }
+        let primary = Self::primary(&nodes.endpoints).await?;
+        Ok(Some((nodes, primary)))
+    }
+
+    /// Starts three nodes named `n0` to `n2` with additional arguments. Returns their peer URLs, or `None` if etcd is not installed.
+    pub(crate) fn spawn(nodes: &mut Nodes, args: &[&str]) -> anyhow::Result<Option<Vec<String>>> {
+        let [urls, peers] =
+            [free_addrs(3)?, free_addrs(3)?].map(|all| Vec::from_iter(all.iter().map(|addr| format!("http://{addr}"))));
+        let all: Vec<_> = peers.iter().enumerate().map(|(node, peer)| format!("n{node}={peer}")).collect();
+        for (node, (url, peer)) in urls.into_iter().zip(&peers).enumerate() {
+            let mut command = Command::new("etcd");
+            command.args(["--name", &format!("n{node}"), "--initial-cluster", &all.join(",")]);
+            command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+            command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
+            command.arg("--data-dir").arg(nodes.data(node)).args(args);
+            if !start(nodes, command, url)? {
                 return Ok(None);
             }
         }
-        let urls: Vec<_> = ports.iter().map(|(client, _)| url(*client)).collect();
-        Ok(Some((nodes, Self::primary(&urls).await?)))
+        Ok(Some(peers))
     }
 
     /// Waits until one of these nodes is the primary, and returns its URL.
