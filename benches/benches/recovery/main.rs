@@ -310,11 +310,15 @@ fn sample(http: &str, has_ended: &AtomicBool) -> anyhow::Result<(Histogram<u64>,
     let mut times = Histogram::new(3)?;
     while !has_ended.load(Ordering::Relaxed) {
         let start = Instant::now();
-        let lag = metric(http, "mainstay_archive_lag_seconds")?;
-        times.record(u64::try_from(start.elapsed().as_micros())?)?;
-        lags.record((lag * 1e6) as u64)?;
+        let lag = metric(http, "mainstay_archive_lag_seconds");
+        // A node that has just started does not know its lag yet.
+        if lag.is_ok() || !lags.is_empty() {
+            times.record(u64::try_from(start.elapsed().as_micros())?)?;
+            lags.record((lag? * 1e6) as u64)?;
+        }
         std::thread::sleep(Duration::from_millis(100));
     }
+    ensure!(!lags.is_empty(), "the node has never reported the lag of its archive");
     Ok((lags, times))
 }
 
