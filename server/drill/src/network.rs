@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_tasks::spawn_blocking;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -152,6 +152,20 @@ impl Network {
         Ok(proxy_address)
     }
 
+    /// Copies one direction of a connection from the site `from` to the site `to`, with the delay, rate and cuts of their line.
+    ///
+    /// # Errors
+    /// Fails if the connection breaks.
+    pub async fn copy(
+        &self,
+        source: impl AsyncRead + Unpin,
+        sink: OwnedWriteHalf,
+        from: u32,
+        to: u32,
+    ) -> anyhow::Result<()> {
+        copy(source, sink, Route { from, to, lines: self.lines.subscribe() }).await
+    }
+
     /// Disconnects these sites from the others, and reconnects the rest.
     pub fn cut(&self, cuts: impl IntoIterator<Item = Cut>) {
         self.lines.send_modify(|lines| lines.cuts = cuts.into_iter().collect());
@@ -231,7 +245,7 @@ async fn forward(near: TcpStream, address: &str, mut there: Route) -> anyhow::Re
 }
 
 /// Copies one direction of a connection. The end of the stream and a failed read are delayed like bytes.
-async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Route) -> anyhow::Result<()> {
+async fn copy(mut source: impl AsyncRead + Unpin, mut sink: OwnedWriteHalf, mut route: Route) -> anyhow::Result<()> {
     // Reading continues while a chunk waits, so that the delays do not add up.
     let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
     let entry = route.clone();

@@ -1,21 +1,23 @@
 //! A proxy that delays, holds, loses and resets what passes it, on the way to a node or to any other server.
+//! It routes and counts connections. The drill's [`Network`] carries their bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use mainstay_drill::network::{Cut, Direction, Network};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 
 use super::RUNTIME;
 use super::system::second_loopback;
+
+/// The two sites of a proxy's network.
+const CLIENTS: u32 = 0;
+const NODE: u32 = 1;
 
 /// What happens to the bytes between the clients and the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +31,7 @@ pub enum Fault {
     HoldRequests,
     /// Requests are executed, but responses do not arrive.
     HoldResponses,
-    /// Everything that is sent gets lost. When the fault is over, connections that have lost data are closed.
+    /// Everything that is sent gets lost. When the fault is over, all connections are closed.
     Drop,
     /// All connections break, and new ones too.
     Reset,
@@ -39,12 +41,13 @@ pub enum Fault {
 pub struct Proxy {
     /// Address for clients.
     pub addr: String,
-    fault: watch::Sender<Fault>,
+    network: Arc<Network>,
     routes: Arc<Mutex<Routes>>,
     _connections: JoinSet<()>,
 }
 
 struct Routes {
+    fault: Fault,
     /// Where the next connection leads.
     node: String,
     /// Whether a new connection from this address passes.
@@ -81,25 +84,24 @@ impl Proxy {
         let addr = listener.local_addr().unwrap().to_string();
         listener.set_nonblocking(true).unwrap();
         let listener = TcpListener::from_std(listener).unwrap();
-        let fault = watch::Sender::new(Fault::None);
-        let routes = Routes { node: node.to_owned(), admits: Box::new(|_| true), connections: Vec::new() };
-        let routes = Arc::new(Mutex::new(routes));
-        let shared = Arc::clone(&routes);
-        let faults = fault.subscribe();
+        let routes =
+            Routes { fault: Fault::None, node: node.to_owned(), admits: Box::new(|_| true), connections: Vec::new() };
+        let (routes, network) = (Arc::new(Mutex::new(routes)), Arc::new(Network::new(Duration::ZERO)));
+        let (shared, line) = (Arc::clone(&routes), Arc::clone(&network));
         let mut all = JoinSet::new();
         all.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((near, from)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
                 let (mut routes, sent) = (shared.lock(), Arc::default());
-                if !(routes.admits)(from) {
+                if routes.fault == Fault::Reset || !(routes.admits)(from) {
                     continue;
                 }
-                let task = connections.spawn(connect(near, routes.node.clone(), faults.clone(), Arc::clone(&sent)));
+                let task = connections.spawn(connect(near, routes.node.clone(), Arc::clone(&line), Arc::clone(&sent)));
                 routes.connections.push((task, sent));
             }
         });
-        Self { addr, fault, routes, _connections: all }
+        Self { addr, network, routes, _connections: all }
     }
 
     /// Closes further connections at once, unless `admits` accepts the address of their client.
@@ -123,71 +125,41 @@ impl Proxy {
     }
 
     pub fn set(&self, fault: Fault) {
-        self.fault.send_replace(fault);
+        let mut routes = self.routes.lock();
+        if fault == Fault::Reset || (routes.fault == Fault::Drop && fault != Fault::Drop) {
+            routes.connections.iter().for_each(|(task, _)| task.abort());
+        }
+        routes.fault = fault;
+        let (delay, rate, cut) = match fault {
+            Fault::None => (Duration::ZERO, 0, None),
+            Fault::Delay(time) => (time, 0, None),
+            Fault::Slow(rate) => (Duration::ZERO, rate, None),
+            Fault::HoldRequests => (Duration::ZERO, 0, Some(Direction::To)),
+            Fault::HoldResponses => (Duration::ZERO, 0, Some(Direction::From)),
+            Fault::Drop | Fault::Reset => (Duration::ZERO, 0, Some(Direction::Both)),
+        };
+        self.network.cut(cut.map(|direction| Cut { site: NODE, direction }));
+        self.network.set_round_trip(NODE, 2 * delay);
+        self.network.set_rate(CLIENTS, rate);
+        self.network.set_rate(NODE, rate);
     }
 
     /// Waits until there is no connection.
     pub async fn until_idle(&self) {
-        // Each connection has receivers, and the listener has one.
-        super::until("the end of all connections", async || self.fault.receiver_count(), |n| *n == 1).await;
+        let is_idle = async || self.routes.lock().connections.iter().all(|(task, _)| task.is_finished());
+        super::until("the end of all connections", is_idle, |is_idle| *is_idle).await;
     }
 }
 
-async fn connect(near: TcpStream, node: String, mut faults: watch::Receiver<Fault>, sent: Arc<AtomicUsize>) {
+async fn connect(near: TcpStream, node: String, network: Arc<Network>, sent: Arc<AtomicUsize>) {
     let Ok(far) = TcpStream::connect(node).await else { return };
     near.set_nodelay(true).unwrap();
     far.set_nodelay(true).unwrap();
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
     let near_in = InspectReader::new(near_in, |bytes| _ = sent.fetch_add(bytes.len(), Relaxed));
-    let requests = faults.clone();
-    let responses = faults.clone();
     tokio::select! {
-        () = copy(near_in, far_out, requests, Fault::HoldRequests) => {}
-        () = copy(far_in, near_out, responses, Fault::HoldResponses) => {}
-        _ = faults.wait_for(|f| *f == Fault::Reset) => {}
-    }
-}
-
-async fn copy(mut from: impl AsyncRead + Unpin, to: OwnedWriteHalf, faults: watch::Receiver<Fault>, hold: Fault) {
-    // As on a long cable, several pieces are on their way at the same time.
-    let (pieces, arriving) = mpsc::channel(16);
-    let read = async move {
-        let mut buffer = vec![0; 64 << 10];
-        while let Ok(n @ 1..) = from.read(&mut buffer).await
-            && pieces.send((Instant::now(), buffer[..n].to_vec())).await.is_ok()
-        {}
-        drop(pieces);
-        std::future::pending().await
-    };
-    tokio::select! {
-        () = read => {}
-        () = deliver(arriving, to, faults, hold) => {}
-    }
-}
-
-async fn deliver(
-    mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
-    mut to: OwnedWriteHalf,
-    mut faults: watch::Receiver<Fault>,
-    hold: Fault,
-) {
-    while let Some((sent, piece)) = pieces.recv().await {
-        let fault = *faults.borrow();
-        match fault {
-            Fault::Delay(time) => tokio::time::sleep_until(sent + time).await,
-            Fault::Slow(rate) => {
-                let time = Duration::from_secs(piece.len() as u64) / rate;
-                let _ = tokio::time::timeout(time, faults.wait_for(|f| *f != fault)).await;
-            }
-            Fault::Drop => {
-                let _ = faults.wait_for(|f| *f != Fault::Drop).await;
-                return;
-            }
-            _ => {}
-        }
-        if faults.wait_for(|f| *f != hold && *f != Fault::Reset).await.is_err() || to.write_all(&piece).await.is_err() {
-            return;
-        }
+        _ = network.copy(near_in, far_out, CLIENTS, NODE) => {}
+        _ = network.copy(far_in, near_out, NODE, CLIENTS) => {}
     }
 }
