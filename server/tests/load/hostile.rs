@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, until, web};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -146,16 +146,6 @@ async fn send(
     channel.call(request).await
 }
 
-/// Asserts that an HTTP port answers a health check.
-async fn check_health(node: &TestNode) {
-    let http = node.ready.split_whitespace().find_map(|word| word.strip_prefix("http=")).unwrap();
-    let mut stream = TcpStream::connect(http).await.unwrap();
-    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer:?}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_clients_keep_working_beside_hostile_ones() {
     let scratch = Scratch::new();
@@ -198,7 +188,7 @@ async fn other_clients_keep_working_beside_hostile_ones() {
         assert!(client.get(key).await.unwrap().is_some());
         calls += 1;
     }
-    check_health(node).await;
+    assert_eq!(web::get(node, "/livez").0, 200);
     json(&["status", "--endpoints", &node.client], &[0, 3]);
     let peak = node.peak_mib();
     println!("{calls} calls, {peak} MiB at most");
@@ -233,7 +223,7 @@ async fn administration_works_while_too_many_requests_are_in_progress() {
     client.put("k", "during").await.unwrap();
     let mut admin = AdminClient::new(connect(&node.client).await);
     admin.status(v1::StatusRequest::default()).await.unwrap();
-    check_health(&node).await;
+    assert_eq!(web::get(&node, "/livez").0, 200);
     drop(watches);
     let kv = KvClient::new(connect(&node.client).await);
     let get = || {
