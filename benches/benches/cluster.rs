@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use hdrhistogram::Histogram;
-use mainstay_benches::compare::Comparison;
+use mainstay_benches::compare::{Comparison, key, value};
 use mainstay_benches::day::{Day, cold_gets};
 use mainstay_benches::{Nodes, binary, counts, figure, load};
 use mainstay_client::{Client, Condition, Scan, Write};
@@ -95,10 +95,6 @@ fn main() -> anyhow::Result<()> {
         runtime.block_on(measure(&plan, &nodes, name))?;
     }
     Ok(())
-}
-
-fn key(i: u64) -> Vec<u8> {
-    format!("key-{i:012}").into_bytes()
 }
 
 async fn measure(plan: &Plan, nodes: &Nodes, name: &str) -> anyhow::Result<()> {
@@ -190,9 +186,7 @@ async fn one(
     next: Arc<AtomicU64>,
 ) -> anyhow::Result<Histogram<u64>> {
     let mut latencies = Histogram::new(3)?;
-    // Half of the value can be compressed.
-    let value: Vec<u8> =
-        (0..1024u32).map(|i| if i % 2 == 0 { b'v' } else { (i.wrapping_mul(2_654_435_761) >> 24) as u8 }).collect();
+    let value = value(1024);
     while start.elapsed() < seconds {
         let i = next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
         let before = Instant::now();

@@ -226,13 +226,14 @@ impl Comparison {
     }
 }
 
-fn key(i: u64) -> Vec<u8> {
+/// Returns the key with this number. It has 16 bytes.
+pub fn key(i: u64) -> Vec<u8> {
     format!("key-{i:012}").into_bytes()
 }
 
-/// Half of the value can be compressed.
-fn value() -> Vec<u8> {
-    (0..100u32).map(|i| if i % 2 == 0 { b'v' } else { (i.wrapping_mul(2_654_435_761) >> 24) as u8 }).collect()
+/// Returns a value of this size. Half of it can be compressed.
+pub fn value(bytes: u32) -> Vec<u8> {
+    (0..bytes).map(|i| if i % 2 == 0 { b'v' } else { (i.wrapping_mul(2_654_435_761) >> 24) as u8 }).collect()
 }
 
 /// Writes all keys once.
@@ -244,7 +245,7 @@ async fn fill(clients: &[Any]) -> anyhow::Result<()> {
             if i >= KEYS {
                 return anyhow::Ok(());
             }
-            client.put(key(i), value()).await?;
+            client.put(key(i), value(100)).await?;
         }
     });
     try_join_all(writers).await.map(drop)
@@ -290,7 +291,7 @@ async fn send(client: Any, load: Load, end: Instant, next: Arc<AtomicU64>) -> an
     while now < end {
         let i = next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % KEYS;
         match load.writes {
-            true => client.put(key(i), value()).await?,
+            true => client.put(key(i), value(100)).await?,
             false => client.get(key(i)).await?,
         }
         let began = std::mem::replace(&mut now, Instant::now());

@@ -78,10 +78,7 @@ impl Bench {
         // Otherwise, the first base backup would run during the load.
         self.create_backup(&node).await?;
         let has_ended = Arc::new(AtomicBool::new(false));
-        let metrics = tokio::task::spawn_blocking({
-            let (http, has_ended) = (http.to_owned(), Arc::clone(&has_ended));
-            move || sample(&http, &has_ended)
-        });
+        let metrics = sample(http, &has_ended);
         let gib = self.gib.min(GIB_MAX);
         let start = Instant::now();
         let filled = fill_at(&client, 0, gib, WRITE_RATE).await;

@@ -18,6 +18,7 @@ use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
 use mainstay_benches::{BUCKET_CREDENTIALS, Nodes, binary, figure, metric, most_memory};
 use mainstay_client::{Client, Write};
+use tokio::task::JoinHandle;
 
 const VALUE_BYTES: usize = 1024;
 /// Writes per second while backups and the archive are measured.
@@ -142,11 +143,7 @@ impl Bench {
     /// Writes all data as fast as the node takes it, and measures how far the archive falls behind.
     async fn fill(&self, client: &Client, http: &str) -> anyhow::Result<()> {
         let has_ended = Arc::new(AtomicBool::new(false));
-        let metrics = tokio::task::spawn_blocking({
-            let http = http.to_owned();
-            let has_ended = Arc::clone(&has_ended);
-            move || sample(&http, &has_ended)
-        });
+        let metrics = sample(http, &has_ended);
         let start = Instant::now();
         let filled = fill(client, 0, self.gib).await;
         let seconds = start.elapsed().as_secs_f64();
@@ -213,11 +210,7 @@ impl Bench {
         let has_ended = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> =
             (0..TASKS).map(|n| tokio::spawn(paced(client.clone(), n, Arc::clone(&has_ended)))).collect();
-        let metrics = tokio::task::spawn_blocking({
-            let http = http.to_owned();
-            let has_ended = Arc::clone(&has_ended);
-            move || sample(&http, &has_ended)
-        });
+        let metrics = sample(http, &has_ended);
         end.await;
         has_ended.store(true, Ordering::Relaxed);
         let mut writes = Histogram::<u64>::new(3)?;
@@ -304,22 +297,24 @@ async fn paced(client: Client, writer: u32, has_ended: Arc<AtomicBool>) -> anyho
     Ok(latencies)
 }
 
-/// Reads the metrics ten times per second. Returns the lag of the archive and the time of each request in microseconds.
-fn sample(http: &str, has_ended: &AtomicBool) -> anyhow::Result<(Histogram<u64>, Histogram<u64>)> {
-    let mut lags = Histogram::new(3)?;
-    let mut times = Histogram::new(3)?;
-    while !has_ended.load(Ordering::Relaxed) {
-        let start = Instant::now();
-        let lag = metric(http, "mainstay_archive_lag_seconds");
-        // A node that has just started does not know its lag yet.
-        if lag.is_ok() || !lags.is_empty() {
-            times.record(u64::try_from(start.elapsed().as_micros())?)?;
-            lags.record((lag? * 1e6) as u64)?;
+/// Reads the metrics ten times per second, in a thread. Returns the lag of the archive and the time of each request in microseconds.
+fn sample(http: &str, has_ended: &Arc<AtomicBool>) -> JoinHandle<anyhow::Result<(Histogram<u64>, Histogram<u64>)>> {
+    let (http, has_ended) = (http.to_owned(), Arc::clone(has_ended));
+    tokio::task::spawn_blocking(move || {
+        let (mut lags, mut times) = (Histogram::new(3)?, Histogram::new(3)?);
+        while !has_ended.load(Ordering::Relaxed) {
+            let start = Instant::now();
+            let lag = metric(&http, "mainstay_archive_lag_seconds");
+            // A node that has just started does not know its lag yet.
+            if lag.is_ok() || !lags.is_empty() {
+                times.record(u64::try_from(start.elapsed().as_micros())?)?;
+                lags.record((lag? * 1e6) as u64)?;
+            }
+            std::thread::sleep(Duration::from_millis(100));
         }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    ensure!(!lags.is_empty(), "the node has never reported the lag of its archive");
-    Ok((lags, times))
+        ensure!(!lags.is_empty(), "the node has never reported the lag of its archive");
+        Ok((lags, times))
+    })
 }
 
 /// Waits until everything is in the repository.
