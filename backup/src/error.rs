@@ -543,8 +543,8 @@ impl From<tokio::task::JoinError> for Error {
     }
 }
 
-impl From<mainstay_tasks::Aborted> for Error {
-    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+impl From<mainstay_tasks::AbortError> for Error {
+    fn from(aborted: mainstay_tasks::AbortError) -> Self {
         aborted.0.into()
     }
 }

@@ -16,7 +16,7 @@ use tonic::Streaming;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 
 /// Maximum time for a status call.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,7 +193,7 @@ impl Client {
     /// The cluster has no primary.
     pub async fn correct_time(&self, dry_run: bool) -> Result<CorrectTimeResponse> {
         let call = |a: Attempt| async move { a.admin().correct_time(a.request(CorrectTimeRequest { dry_run })).await };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 
     /// Makes all nodes give up the old versions of keys, to free their disk space. Returns the oldest LSN that stays readable.
@@ -203,7 +203,7 @@ impl Client {
     /// The cluster has no primary, or the primary runs a release before 0.4.0.
     pub async fn drop_history(&self) -> Result<u64> {
         let call = |a: Attempt| async move { a.admin().drop_history(a.request(DropHistoryRequest {})).await };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner().lsn)
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner().lsn)
     }
 
     /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
@@ -212,7 +212,7 @@ impl Client {
     /// `REFUSED` if the primary has a repository in its own settings.
     pub async fn turn_off_backups(&self) -> Result<()> {
         let call = |a: Attempt| async move { a.admin().turn_off_backups(a.request(TurnOffBackupsRequest {})).await };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     async fn change_cluster(&self, change: change_cluster_request::Change) -> Result<()> {
@@ -221,7 +221,7 @@ impl Client {
             let request = request.clone();
             async move { a.admin().change_cluster(a.request(request)).await }
         };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Makes a node the primary if the cluster cannot elect one by itself. Nodes in `destroyed` are removed from the
@@ -326,7 +326,7 @@ impl Client {
     /// `NO_REPOSITORY`, or `ARCHIVE` if it takes too long.
     pub async fn wait_archived(&self) -> Result<u64> {
         let answer =
-            self.at_primary(Kind::Query, |a| async move {
+            self.at_primary(CallKind::Query, |a| async move {
                 a.admin().wait_archived(a.request(WaitArchivedRequest {})).await
             })
             .await?;

@@ -15,7 +15,7 @@ use crate::error::refusal;
 use crate::messages::Operation;
 use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
 use crate::read::newest_lsn;
-use crate::route::{Primary, ask_to_forward};
+use crate::route::{KnownPrimary, ask_to_forward};
 use crate::token::Connection;
 
 /// Maximum size of a request in bytes. Larger ones would hold up the others, so they get a call of their own.
@@ -29,7 +29,7 @@ const RECEIVE_TIME: Duration = Duration::from_millis(200);
 /// One attempt of a call.
 pub(crate) struct Attempt {
     /// The node that the call is sent to. The term is 0 if it need not be the primary.
-    pub(crate) primary: Primary,
+    pub(crate) primary: KnownPrimary,
     pub(crate) pipeline: Arc<Pipeline>,
     /// When the call times out.
     pub(crate) end: Instant,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::Term;
+use crate::cluster::PrimaryRank;
 
 /// Number of recent calls that decide whether a circuit opens.
 const RECENT: u32 = 20;
@@ -55,8 +55,8 @@ pub(crate) enum CallHealth {
 
 /// A call that the circuit let through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Admission {
-    term: Term,
+pub(crate) struct AdmittedCall {
+    term: PrimaryRank,
     begun: Instant,
     is_probe: bool,
 }
@@ -65,7 +65,7 @@ pub(crate) struct Admission {
 #[derive(Debug, Default)]
 pub(crate) struct Circuit {
     /// The term of the primary to which the calls were sent. A node that becomes the primary again starts with a closed circuit.
-    term: Term,
+    term: PrimaryRank,
     state: CircuitState,
     /// One bit for each recent call; 1 means failed.
     recent: u32,
@@ -82,7 +82,7 @@ impl Circuit {
     }
 
     /// Whether [`Circuit::admit`] would let a call through.
-    pub(crate) fn would_admit(&self, term: Term, now: Instant) -> bool {
+    pub(crate) fn would_admit(&self, term: PrimaryRank, now: Instant) -> bool {
         term > self.term
             || match self.state {
                 CircuitState::Closed => true,
@@ -92,7 +92,7 @@ impl Circuit {
     }
 
     /// Lets a call through, or not. `term` is that of the primary, or 0 if the call does not need the primary.
-    pub(crate) fn admit(&mut self, term: Term, now: Instant) -> Option<Admission> {
+    pub(crate) fn admit(&mut self, term: PrimaryRank, now: Instant) -> Option<AdmittedCall> {
         if !self.would_admit(term, now) {
             return None;
         }
@@ -103,11 +103,11 @@ impl Circuit {
         if is_probe {
             self.state = CircuitState::HalfOpen;
         }
-        Some(Admission { term: self.term, begun: now, is_probe })
+        Some(AdmittedCall { term: self.term, begun: now, is_probe })
     }
 
     /// Takes the result of a call into account.
-    pub(crate) fn record(&mut self, call: Admission, outcome: CallHealth, now: Instant, settings: &Breaker) {
+    pub(crate) fn record(&mut self, call: AdmittedCall, outcome: CallHealth, now: Instant, settings: &Breaker) {
         if call.term != self.term || !call.is_probe && self.state != CircuitState::Closed {
             return;
         }
@@ -135,7 +135,7 @@ impl Circuit {
     }
 
     /// Notes that the result of a call will never be known, because the caller gave up.
-    pub(crate) fn abandon(&mut self, call: Admission, now: Instant) {
+    pub(crate) fn abandon(&mut self, call: AdmittedCall, now: Instant) {
         if call.is_probe && call.term == self.term && self.state == CircuitState::HalfOpen {
             self.open(now);
         }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn a_connection_that_breaks_counts_once() {
         let mut w = World::new();
-        let calls: Vec<Admission> = (0..500).map(|_| w.circuit.admit(1, w.now).unwrap()).collect();
+        let calls: Vec<AdmittedCall> = (0..500).map(|_| w.circuit.admit(1, w.now).unwrap()).collect();
         w.now += MS;
         for call in calls {
             w.circuit.record(call, CallHealth::Disconnected, w.now, &w.settings);
@@ -233,7 +233,7 @@ mod tests {
     fn a_new_primary_is_tried_at_once() {
         let mut w = World::opened();
         assert!(w.circuit.admit(1, w.now).is_none());
-        let old = Admission { term: 1, begun: w.now, is_probe: false };
+        let old = AdmittedCall { term: 1, begun: w.now, is_probe: false };
         assert!(w.circuit.admit(2, w.now).is_some());
         (0..30).for_each(|_| w.circuit.record(old, CallHealth::Failed, w.now, &w.settings));
         assert_eq!(w.circuit.state(), CircuitState::Closed, "calls of the old epoch do not count");

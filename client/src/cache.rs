@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::clock;
 use crate::error::{Error, ErrorClass, Result};
 use crate::read::{Consistency, Entry, Read, Scan, newest_lsn};
-use crate::task::Task;
+use crate::task::BackgroundTask;
 use crate::watch::{Change, Changes, Operation};
 
 /// The default limit for the memory of a copy, in bytes.
@@ -30,7 +30,7 @@ const AWAITED_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Cache {
     shared: Arc<Shared>,
-    _task: Arc<Task>,
+    _task: Arc<BackgroundTask>,
 }
 
 #[derive(Debug)]
@@ -252,6 +252,9 @@ impl Client {
         let shared = Arc::new(Shared { client: self.clone(), prefix: prefix.into(), bytes_max, copy });
         let changes = shared.load().await?;
         let kept = Arc::clone(&shared);
-        Ok(Cache { shared, _task: Arc::new(Task::spawn(async move { match kept.keep_current(changes).await {} })) })
+        Ok(Cache {
+            shared,
+            _task: Arc::new(BackgroundTask::spawn(async move { match kept.keep_current(changes).await {} })),
+        })
     }
 }

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use crate::attempt::{Attempt, answer};
 use crate::breaker::CallHealth;
 use crate::client::Client;
-use crate::cluster::{Term, WRONG_CLUSTER};
+use crate::cluster::{PrimaryRank, WRONG_CLUSTER};
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::{CALL_TIME_MIN, Kind, Pass, Place, Queue};
-use crate::route::{Primary, SILENCE};
+use crate::nodes::{CALL_TIME_MIN, CallKind, CallPermit, CallSlot, QueueSlot};
+use crate::route::{KnownPrimary, SILENCE};
 
 /// A refused change is not sent again with less time than this. Most refusals last until the timeout, and a short stall during
 /// the last attempt would replace their reason with "unknown".
@@ -24,10 +24,10 @@ const REFUSED_MARGIN: Duration = Duration::from_millis(500);
 /// The attempts of a call.
 struct Attempts<'a> {
     client: &'a Client,
-    kind: Kind,
+    kind: CallKind,
     /// When the call times out.
     end: Instant,
-    queue: Queue<'a>,
+    queue: QueueSlot<'a>,
     count: u32,
     /// Number of attempts whose outcome is unknown.
     unanswered: u32,
@@ -36,7 +36,7 @@ struct Attempts<'a> {
     /// Whether the next attempt takes from the retry budget.
     needs_budget: bool,
     /// The term of the newest primary, and the number and the longest duration of the attempts there.
-    term: Term,
+    term: PrimaryRank,
     here: u32,
     longest: Duration,
 }
@@ -48,7 +48,7 @@ impl Attempts<'_> {
     }
 
     /// Waits until the next attempt may be sent. Returns the primary.
-    async fn ready(&mut self) -> Result<(Primary, Pass)> {
+    async fn ready(&mut self) -> Result<(KnownPrimary, CallPermit)> {
         let route = self.client.route();
         let nodes = self.client.nodes();
         loop {
@@ -65,17 +65,17 @@ impl Attempts<'_> {
             if self.here > 0 {
                 Box::pin(self.pause()).await?;
             }
-            let pass = tokio::select! {
+            let permit = tokio::select! {
                 biased;
-                pass = nodes.enter(&primary.addr, self.kind, primary.term, self.end, &mut self.queue) => pass,
+                permit = nodes.enter(&primary.addr, self.kind, primary.term, self.end, &mut self.queue) => permit,
                 () = async { Box::pin(route.superseded(primary.term)).await } => continue,
             };
             self.queue.leave();
-            return Ok((primary, pass.map_err(|e| self.last(e))?));
+            return Ok((primary, permit.map_err(|e| self.last(e))?));
         }
     }
 
-    async fn find_primary(&mut self) -> Result<Primary> {
+    async fn find_primary(&mut self) -> Result<KnownPrimary> {
         let route = self.client.route();
         self.queue.join().map_err(|e| self.last(e))?;
         let found = tokio::select! {
@@ -124,7 +124,7 @@ impl Attempts<'_> {
 
     /// Notes that an attempt failed. Returns the error if there must be no other attempt.
     fn fail(&mut self, error: Error, took: Duration) -> Result<()> {
-        if error.code() == WRONG_CLUSTER && self.client.route().cluster().term(0) > self.term {
+        if error.code() == WRONG_CLUSTER && self.client.route().cluster().rank(0) > self.term {
             // The client has only learned of a newer timeline. A client without retries must follow it, too.
             self.count -= 1;
         }
@@ -152,7 +152,7 @@ impl Attempts<'_> {
 
 impl Client {
     /// Sends a call to the primary. Retries it until it succeeds, cannot succeed, or times out.
-    pub(crate) async fn at_primary<T, F>(&self, kind: Kind, call: impl Fn(Attempt) -> F) -> Result<T>
+    pub(crate) async fn at_primary<T, F>(&self, kind: CallKind, call: impl Fn(Attempt) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -162,7 +162,7 @@ impl Client {
     /// The same as [`Client::at_primary`] for a call that times out at `end`.
     pub(crate) async fn at_primary_until<T, F>(
         &self,
-        kind: Kind,
+        kind: CallKind,
         end: Instant,
         call: impl Fn(Attempt) -> F,
     ) -> Result<T>
@@ -182,10 +182,10 @@ impl Client {
     /// It is in progress until the caller drops the returned place.
     pub(crate) async fn open_at_primary<T, F>(
         &self,
-        kind: Kind,
+        kind: CallKind,
         end: Instant,
         call: impl Fn(Attempt) -> F,
-    ) -> Result<(T, Place)>
+    ) -> Result<(T, CallSlot)>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -204,8 +204,8 @@ impl Client {
             longest: Duration::ZERO,
         };
         loop {
-            let (primary, mut pass) = attempts.ready().await?;
-            let begun = pass.at;
+            let (primary, mut permit) = attempts.ready().await?;
+            let begun = permit.at;
             attempts.begin(begun)?;
             let pipeline = self.route().pipeline(&primary.addr)?;
             let attempt = Attempt { primary: primary.clone(), pipeline, end, unanswered: attempts.unanswered };
@@ -213,12 +213,12 @@ impl Client {
             // Most answers come at once. Until then, one timer is enough.
             let answer = match tokio::time::timeout_at(end.min(begun + SILENCE), &mut sent).await {
                 Ok(answer) => Ok(Some(answer)),
-                Err(_) => Box::pin(self.late_answer(kind, end, &primary, &mut pass, sent)).await,
+                Err(_) => Box::pin(self.late_answer(kind, end, &primary, &mut permit, sent)).await,
             };
             let error = match answer {
                 Ok(Some(Ok(done))) => {
-                    pass.trial.end(CallHealth::Answered);
-                    return Ok((done, pass.place));
+                    permit.reporter.end(CallHealth::Answered);
+                    return Ok((done, permit.slot));
                 }
                 Ok(Some(Err(status))) => {
                     self.route().cluster().learn(&primary.addr, &status);
@@ -227,7 +227,7 @@ impl Client {
                 Ok(None) => Error::no_answer(&primary.addr, kind.writes()),
                 Err(replaced) => replaced,
             };
-            pass.trial.fail(&error);
+            permit.reporter.fail(&error);
             self.route().failed(&primary, &error);
             attempts.fail(error, begun.elapsed())?;
         }
@@ -236,10 +236,10 @@ impl Client {
     /// Waits for the answer of a silent primary until `end`. Fails if another node becomes the primary.
     async fn late_answer<T>(
         &self,
-        kind: Kind,
+        kind: CallKind,
         end: Instant,
-        primary: &Primary,
-        pass: &mut Pass,
+        primary: &KnownPrimary,
+        permit: &mut CallPermit,
         sent: impl Future<Output = T>,
     ) -> Result<Option<T>> {
         tokio::select! {
@@ -247,7 +247,7 @@ impl Client {
             answer = answer(end, sent) => Ok(answer),
             _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
             // The wait for a newer primary keeps asking all nodes, which shows whether this one still answers.
-            never = self.nodes().watch(&mut pass.trial, || self.route().answers(&primary.addr)) => match never {},
+            never = self.nodes().watch(&mut permit.reporter, || self.route().answers(&primary.addr)) => match never {},
         }
     }
 }

@@ -8,20 +8,20 @@ use tokio::time::Instant;
 
 use crate::attempt::{Attempt, answer};
 use crate::breaker::Breaker;
-use crate::doubt::Doubts;
+use crate::doubt::InDoubtWrites;
 use crate::error::{Error, ErrorClass, Result};
-use crate::fallback::{Fallback, Side};
+use crate::fallback::{FallbackPair, Side};
 use crate::latency::Percentile;
-use crate::leases::Leases;
+use crate::leases::LeaseRegistry;
 use crate::lock_queue::LockQueues;
-use crate::nearest::Nearest;
-use crate::nodes::{Limits, Nodes};
-use crate::outcomes::Outcomes;
-use crate::retry::{Budget, Retry, random};
-use crate::route::{Primary, Route, SILENCE, plain};
-use crate::session::Sessions;
+use crate::nearest::RoundTripTracker;
+use crate::nodes::{Limits, NodeLimiter};
+use crate::outcomes::UnknownOutcomes;
+use crate::retry::{Retry, RetryBudget, random};
+use crate::route::{KnownPrimary, Router, SILENCE, plain};
+use crate::session::SessionPool;
 use crate::stats::{Counters, Stats};
-use crate::switch::{Switch, Switching};
+use crate::switch::{ClusterSwitch, Switching};
 use crate::tls::Tls;
 use crate::token::Token;
 
@@ -173,7 +173,7 @@ impl Builder {
         }
         let second = Self { endpoints, tls: tls.or_else(|| self.tls.clone()), token, ..self.clone() }.connect_one()?;
         let first = self.connect_one()?;
-        let fallback = Fallback::new(Switch::new(first.clone(), second, switching));
+        let fallback = FallbackPair::new(ClusterSwitch::new(first.clone(), second, switching));
         Ok(Client { fallback: Some(Arc::new(fallback)), ..first })
     }
 
@@ -191,21 +191,21 @@ impl Builder {
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
         }
         let token = token.as_deref().map(Token::new).transpose()?.unwrap_or_default();
-        let route = Route::new(&endpoints, tls, token)?;
+        let route = Router::new(&endpoints, tls, token)?;
         let inner = Inner {
             endpoints,
             timeout,
             retry,
             route,
-            nodes: Nodes::new(limits, breaker),
-            sessions: Sessions::default(),
-            outcomes: Outcomes::default(),
-            doubts: Doubts::default(),
-            leases: Leases::default(),
+            nodes: NodeLimiter::new(limits, breaker),
+            sessions: SessionPool::default(),
+            outcomes: UnknownOutcomes::default(),
+            in_doubt_writes: InDoubtWrites::default(),
+            leases: LeaseRegistry::default(),
             lock_queues: LockQueues::default(),
-            budget: Budget::new(),
+            budget: RetryBudget::new(),
             read_latency: Percentile::new(SILENCE),
-            nearest: Nearest::default(),
+            round_trips: RoundTripTracker::default(),
             next_node: AtomicUsize::new(random() as usize),
             counters: Counters::default(),
         };
@@ -218,17 +218,17 @@ struct Inner {
     endpoints: Vec<String>,
     timeout: Duration,
     retry: Retry,
-    route: Arc<Route>,
-    nodes: Nodes,
-    sessions: Sessions,
-    outcomes: Outcomes,
-    doubts: Doubts,
-    leases: Leases,
+    route: Arc<Router>,
+    nodes: NodeLimiter,
+    sessions: SessionPool,
+    outcomes: UnknownOutcomes,
+    in_doubt_writes: InDoubtWrites,
+    leases: LeaseRegistry,
     lock_queues: LockQueues,
-    budget: Budget,
+    budget: RetryBudget,
     /// 95th percentile of the time that reads from any node take.
     read_latency: Percentile,
-    nearest: Nearest,
+    round_trips: RoundTripTracker,
     /// Number of the node where the next read from any node starts.
     next_node: AtomicUsize,
     counters: Counters,
@@ -239,7 +239,7 @@ struct Inner {
 pub struct Client {
     inner: Arc<Inner>,
     /// If this is set, `inner` is the first of two clusters.
-    fallback: Option<Arc<Fallback>>,
+    fallback: Option<Arc<FallbackPair>>,
 }
 
 impl Client {
@@ -271,27 +271,27 @@ impl Client {
         &self.inner.endpoints
     }
 
-    pub(crate) fn fallback(&self) -> Option<&Fallback> {
+    pub(crate) fn fallback(&self) -> Option<&FallbackPair> {
         self.fallback.as_deref()
     }
 
-    pub(crate) fn route(&self) -> &Arc<Route> {
+    pub(crate) fn route(&self) -> &Arc<Router> {
         &self.inner.route
     }
 
-    pub(crate) fn sessions(&self) -> &Sessions {
+    pub(crate) fn sessions(&self) -> &SessionPool {
         &self.inner.sessions
     }
 
-    pub(crate) fn outcomes(&self) -> &Outcomes {
+    pub(crate) fn outcomes(&self) -> &UnknownOutcomes {
         &self.inner.outcomes
     }
 
-    pub(crate) fn doubts(&self) -> &Doubts {
-        &self.inner.doubts
+    pub(crate) fn in_doubt_writes(&self) -> &InDoubtWrites {
+        &self.inner.in_doubt_writes
     }
 
-    pub(crate) fn leases(&self) -> &Leases {
+    pub(crate) fn leases(&self) -> &LeaseRegistry {
         &self.inner.leases
     }
 
@@ -312,11 +312,11 @@ impl Client {
         &self.inner.retry
     }
 
-    pub(crate) fn budget(&self) -> &Budget {
+    pub(crate) fn budget(&self) -> &RetryBudget {
         &self.inner.budget
     }
 
-    pub(crate) fn nodes(&self) -> &Nodes {
+    pub(crate) fn nodes(&self) -> &NodeLimiter {
         &self.inner.nodes
     }
 
@@ -324,8 +324,8 @@ impl Client {
         &self.inner.read_latency
     }
 
-    pub(crate) fn nearest(&self) -> &Nearest {
-        &self.inner.nearest
+    pub(crate) fn round_trips(&self) -> &RoundTripTracker {
+        &self.inner.round_trips
     }
 
     pub(crate) fn next_node(&self) -> usize {
@@ -391,7 +391,7 @@ impl Client {
     {
         let pipeline = self.inner.route.pipeline(endpoint)?;
         let attempt = Attempt {
-            primary: Primary { addr: plain(endpoint).into(), ..Primary::default() },
+            primary: KnownPrimary { addr: plain(endpoint).into(), ..KnownPrimary::default() },
             pipeline,
             end,
             unanswered: 0,

@@ -19,11 +19,11 @@ pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 
 /// Orders the primaries of a cluster: first by the start of the timeline, then by the epoch. An older timeline may reach
 /// higher epochs, if its nodes return after the cluster was restored elsewhere.
-pub(crate) type Term = u128;
+pub(crate) type PrimaryRank = u128;
 
 /// Returns the term of another epoch on the same timeline.
-pub(crate) fn with_epoch(term: Term, epoch: u64) -> Term {
-    term >> 64 << 64 | Term::from(epoch)
+pub(crate) fn with_epoch(term: PrimaryRank, epoch: u64) -> PrimaryRank {
+    term >> 64 << 64 | PrimaryRank::from(epoch)
 }
 
 /// Returns the cluster that an answer names.
@@ -51,13 +51,13 @@ impl ClusterIdentity {
 
 /// The cluster and the timeline that a client uses, as soon as it knows them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Cluster {
+pub(crate) struct KnownCluster {
     known: Arc<Mutex<Option<ClusterIdentity>>>,
     /// Start of the known timeline, or 0.
     start: Arc<AtomicU64>,
 }
 
-impl Cluster {
+impl KnownCluster {
     fn known(&self) -> MutexGuard<'_, Option<ClusterIdentity>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -116,14 +116,17 @@ impl Cluster {
     }
 
     /// Returns the order of a primary of the current timeline.
-    pub(crate) fn term(&self, epoch: u64) -> Term {
-        Term::from(self.start()) << 64 | Term::from(epoch)
+    pub(crate) fn rank(&self, epoch: u64) -> PrimaryRank {
+        PrimaryRank::from(self.start()) << 64 | PrimaryRank::from(epoch)
     }
 
     /// Returns the first term of the current timeline, if that is the one which an answer names.
-    pub(crate) fn term_of(&self, answer: &MetadataMap) -> Option<Term> {
+    pub(crate) fn rank_of(&self, answer: &MetadataMap) -> Option<PrimaryRank> {
         let node = answer.get(HEADER).and_then(ClusterIdentity::parse)?;
-        self.known().as_ref().filter(|ours| ours.timeline == node.timeline).map(|ours| Term::from(ours.start) << 64)
+        self.known()
+            .as_ref()
+            .filter(|ours| ours.timeline == node.timeline)
+            .map(|ours| PrimaryRank::from(ours.start) << 64)
     }
 
     pub(crate) fn forget(&self) {
@@ -145,15 +148,15 @@ mod tests {
 
     #[test]
     fn a_client_keeps_its_cluster_and_follows_the_newest_timeline() {
-        let cluster = Cluster::default();
+        let cluster = KnownCluster::default();
         let accepts = |value| cluster.check("node", &header(value)).is_ok();
         assert!(cluster.check("old node", &MetadataMap::new()).is_ok());
         assert!(accepts("a/1/10") && accepts("a/1/9") && accepts("a/1/11"));
         assert!(!accepts("b/1/10") && !accepts("b/2/99"), "another cluster");
-        let before = cluster.term(7);
+        let before = cluster.rank(7);
         assert!(accepts("a/2/20"), "a newer timeline");
         assert!(!accepts("a/1/10"), "an older timeline");
-        assert!(cluster.term(1) > before);
+        assert!(cluster.rank(1) > before);
         let mut call = MetadataMap::new();
         cluster.name(&mut call);
         assert_eq!(call.get(HEADER).unwrap(), "a/2/20");

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 
 /// Turns the answer of an older node into an error that is not retried.
 fn final_if_unknown(status: Status) -> Status {
@@ -58,7 +58,7 @@ impl Client {
         let call = |a: Attempt| async move { a.kv().usage(a.request(request.clone())).await.map_err(final_if_unknown) };
         let answer = match endpoint {
             Some(endpoint) => self.at(endpoint, false, self.end(), call).await,
-            None => self.at_primary(Kind::Read, call).await,
+            None => self.at_primary(CallKind::Read, call).await,
         };
         Ok(answer?.into_inner())
     }

@@ -10,7 +10,7 @@ use mainstay_proto::v1::{GetRequest, WriteResponse};
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 
 /// Maximum number of ranges that wait for the program. Further ones extend the last.
 const RANGES_MAX: usize = 64;
@@ -29,7 +29,7 @@ pub struct InDoubt {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Doubts(Mutex<State>);
+pub(crate) struct InDoubtWrites(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -79,7 +79,7 @@ impl State {
     }
 }
 
-impl Doubts {
+impl InDoubtWrites {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,7 +109,7 @@ impl Client {
     /// earlier writes are in doubt.
     #[must_use]
     pub fn take_writes_in_doubt(&self) -> Vec<InDoubt> {
-        std::mem::take(&mut self.doubts().lock().in_doubt)
+        std::mem::take(&mut self.in_doubt_writes().lock().in_doubt)
     }
 
     /// Waits until all writes that were acknowledged so far are committed or in doubt. Then does the same as
@@ -118,7 +118,7 @@ impl Client {
     /// # Errors
     /// The same as [`Client::get`]. It is not known then whether the writes are committed.
     pub async fn confirm_writes(&self) -> Result<Vec<InDoubt>> {
-        if self.doubts().lock().uncommitted.is_some() {
+        if self.in_doubt_writes().lock().uncommitted.is_some() {
             self.until_committed().await?;
         }
         Ok(self.take_writes_in_doubt())
@@ -128,8 +128,8 @@ impl Client {
     pub(crate) async fn until_committed(&self) -> Result<u64> {
         let request = &GetRequest { settled: true, ..GetRequest::default() };
         let call = |a: Attempt| async move { a.kv().get(a.request(request.clone())).await };
-        let read = self.at_primary_until(Kind::Read, self.end(), call).await?.into_inner();
-        self.doubts().lock().note(read.epoch, read.lsn, read.lsn);
+        let read = self.at_primary_until(CallKind::Read, self.end(), call).await?.into_inner();
+        self.in_doubt_writes().lock().note(read.epoch, read.lsn, read.lsn);
         Ok(read.epoch)
     }
 }
@@ -140,12 +140,12 @@ mod tests {
 
     /// Returns what is in doubt after these answers: epoch, LSN, and the commit LSN if the level is `local`.
     fn in_doubt(answers: &[(u64, u64, Option<u64>)]) -> Vec<(u64, u64)> {
-        let doubts = Doubts::default();
+        let in_doubt = InDoubtWrites::default();
         for &(epoch, lsn, commit) in answers {
             let level = if commit.is_some() { "local" } else { "committed" }.to_owned();
-            doubts.note(&WriteResponse { epoch, lsn, level, commit_lsn: commit.unwrap_or(0), ..Default::default() });
+            in_doubt.note(&WriteResponse { epoch, lsn, level, commit_lsn: commit.unwrap_or(0), ..Default::default() });
         }
-        doubts.lock().in_doubt.iter().map(|range| (range.first_lsn, range.last_lsn)).collect()
+        in_doubt.lock().in_doubt.iter().map(|range| (range.first_lsn, range.last_lsn)).collect()
     }
 
     #[test]

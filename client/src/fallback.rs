@@ -12,9 +12,9 @@ use tokio::time::Instant;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::Kind;
-use crate::switch::{Period, Switch};
-use crate::task::Task;
+use crate::nodes::CallKind;
+use crate::switch::{ActivePeriod, ClusterSwitch};
+use crate::task::BackgroundTask;
 use crate::transaction::ClusterTimeline;
 use crate::write::Write;
 
@@ -63,28 +63,32 @@ impl Side {
 
 /// The two clusters of a client.
 #[derive(Debug)]
-pub(crate) struct Fallback {
-    pub(crate) switch: Arc<Switch>,
+pub(crate) struct FallbackPair {
+    pub(crate) switch: Arc<ClusterSwitch>,
     /// The task that runs the switch.
-    task: Mutex<Option<Task>>,
+    task: Mutex<Option<BackgroundTask>>,
 }
 
-impl Fallback {
-    pub(crate) fn new(switch: Switch) -> Self {
+impl FallbackPair {
+    pub(crate) fn new(switch: ClusterSwitch) -> Self {
         Self { switch: Arc::new(switch), task: Mutex::default() }
     }
 
     /// Returns which cluster is in use. Starts watching the clusters, also if an earlier runtime has ended.
-    pub(crate) fn period(&self) -> Period {
+    pub(crate) fn period(&self) -> ActivePeriod {
         let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
         if task.as_ref().is_none_or(|task| !task.is_running()) {
-            *task = Some(Task::spawn(Arc::clone(&self.switch).run()));
+            *task = Some(BackgroundTask::spawn(Arc::clone(&self.switch).run()));
         }
         self.switch.period()
     }
 
     /// Executes a call at the cluster in use. If that cluster is lost, starts it again at the other one.
-    pub(crate) async fn repeat<'a, T, F>(&'a self, end: Instant, call: impl Fn(&'a Client, Period) -> F) -> Result<T>
+    pub(crate) async fn repeat<'a, T, F>(
+        &'a self,
+        end: Instant,
+        call: impl Fn(&'a Client, ActivePeriod) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
@@ -110,10 +114,10 @@ impl Fallback {
     }
 
     /// Executes a write.
-    pub(crate) async fn write(&self, write: &Write, kind: Kind, end: Instant) -> Result<v1::WriteResponse> {
+    pub(crate) async fn write(&self, write: &Write, kind: CallKind, end: Instant) -> Result<v1::WriteResponse> {
         // Number of attempts that were sent, and not rejected.
         let open = &AtomicU32::new(0);
-        let call = |client, period: Period| async move {
+        let call = |client, period: ActivePeriod| async move {
             if open.load(Ordering::Relaxed) > 0 {
                 let text = "the outcome is unknown: the cluster was lost before it answered. If it has executed the \
                             write, the write appears in the other cluster, possibly only when the lost one returns";
@@ -155,9 +159,9 @@ fn for_side(request: &v1::WriteRequest, side: Side) -> v1::WriteRequest {
 /// Executes a write at one cluster, and counts in `open` the attempts that may have been executed.
 async fn write_at(
     client: &Client,
-    period: Period,
+    period: ActivePeriod,
     write: &Write,
-    kind: Kind,
+    kind: CallKind,
     end: Instant,
     open: &AtomicU32,
 ) -> Result<v1::WriteResponse> {
@@ -185,7 +189,7 @@ impl Client {
     /// Waits until the client uses the other cluster than `from`, and returns that one. Reads can then miss the last writes
     /// to `from`.
     pub async fn cluster_changed(&self, from: Side) -> Side {
-        let period = self.fallback().map(Fallback::period).unwrap_or_default();
+        let period = self.fallback().map(FallbackPair::period).unwrap_or_default();
         if period.side == from {
             self.period_ended(period).await;
         }
@@ -193,7 +197,7 @@ impl Client {
     }
 
     /// Waits until the client has left the cluster of a period. Without a fallback, this never happens.
-    pub(crate) async fn period_ended(&self, period: Period) {
+    pub(crate) async fn period_ended(&self, period: ActivePeriod) {
         match self.fallback() {
             Some(fallback) if fallback.period() == period => fallback.switch.ended(period).await,
             Some(_) => {}

@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use crate::messages::{Replies, Requests};
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::tls::Tls;
-use crate::token::Caller;
+use crate::token::CallerInterceptor;
 
 /// Maximum time to open a connection. No request waits for that.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,25 +34,25 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// How a client reaches a node, and who it is there.
 #[derive(Clone, Debug)]
-pub(crate) struct Way {
+pub(crate) struct ConnectOptions {
     pub(crate) addr: String,
     pub(crate) tls: Option<Tls>,
-    pub(crate) caller: Caller,
+    pub(crate) caller: CallerInterceptor,
 }
 
 /// A connection on which the node has accepted frames.
-pub(crate) struct Frames {
+pub(crate) struct FramedConnection {
     socket: Box<dyn Socket>,
     arrived: BytesMut,
 }
 
-impl Frames {
+impl FramedConnection {
     /// Connects to the process that has made this offer. Returns `None` if it, or the way to it, does not allow that.
-    pub(crate) async fn open(way: &Way, offer: &str) -> Option<Self> {
+    pub(crate) async fn open(options: &ConnectOptions, offer: &str) -> Option<Self> {
         let open = async {
-            let tcp = TcpStream::connect(&way.addresses().await?[..]).await?;
+            let tcp = TcpStream::connect(&options.addresses().await?[..]).await?;
             tcp.set_nodelay(true)?;
-            let socket: Box<dyn Socket> = match &way.tls {
+            let socket: Box<dyn Socket> = match &options.tls {
                 Some(tls) => Box::new(tls.connect(tcp).await?),
                 None => Box::new(tcp),
             };
@@ -62,7 +62,7 @@ impl Frames {
                 return Err(io::Error::other("another node has answered"));
             }
             let mut hello = Vec::new();
-            frames::put(&way.caller.hello(), &mut hello);
+            frames::put(&options.caller.hello(), &mut hello);
             this.ask::<()>(&hello).await?;
             Ok(this)
         };
@@ -160,7 +160,7 @@ mod tests {
     async fn an_idle_connection_sends_heartbeats_and_lasts_while_the_node_does() {
         let (near, mut node) = tokio::io::duplex(64);
         let began = Instant::now();
-        let frames = Frames { socket: Box::new(near), arrived: BytesMut::new() };
+        let frames = FramedConnection { socket: Box::new(near), arrived: BytesMut::new() };
         let exchange = tokio::spawn(frames.exchange(futures::stream::pending(), drop));
         for _ in 0..10 {
             let mut heartbeat = EMPTY;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::read::prefix_range;
 
 /// Which changes [`Client::history_with`] returns.
@@ -117,9 +117,11 @@ impl Client {
     async fn changes(&self, request: &HistoryRequest) -> Result<HistoryResponse> {
         let call = |a: Attempt| async move { a.kv().history(a.request(request.clone())).await };
         let end = self.end();
-        let Some(fallback) = self.fallback() else { return Ok(self.at_primary(Kind::Read, call).await?.into_inner()) };
+        let Some(fallback) = self.fallback() else {
+            return Ok(self.at_primary(CallKind::Read, call).await?.into_inner());
+        };
         Box::pin(fallback.repeat(end, |client, period| async move {
-            let mut history = client.at_primary_until(Kind::Read, end, call).await?.into_inner();
+            let mut history = client.at_primary_until(CallKind::Read, end, call).await?.into_inner();
             history.changes.iter_mut().for_each(|change| change.lsn = period.side.convert(change.lsn));
             Ok(history)
         }))
@@ -150,6 +152,6 @@ impl Client {
     async fn lsn_here_at(&self, time_us: u64, end: Instant) -> Result<u64> {
         let request = &GetRequest { at_time_us: time_us, ..GetRequest::default() };
         let call = |a: Attempt| async move { a.kv().get(a.request(request.clone())).await };
-        Ok(self.at_primary_until(Kind::Read, end, call).await?.into_inner().lsn)
+        Ok(self.at_primary_until(CallKind::Read, end, call).await?.into_inner().lsn)
     }
 }

@@ -15,9 +15,9 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::clock;
 use crate::error::{ErrorClass, Result};
-use crate::leases::End;
-use crate::nodes::Kind;
-use crate::switch::Period;
+use crate::leases::LeaseDeadline;
+use crate::nodes::CallKind;
+use crate::switch::ActivePeriod;
 use crate::write::Write;
 
 /// A lease that keeps itself alive until it is dropped. Its keys are then deleted in the background. Call
@@ -45,17 +45,17 @@ pub struct Lease {
     /// Until when the lease certainly exists, as time of [`clock::now`]. The background task ends when this is dropped.
     until: watch::Receiver<Duration>,
     /// When the lease was created. It ends when the client changes its cluster.
-    period: Period,
+    period: ActivePeriod,
 }
 
 /// A lease in [`Leases`]. It disappears from there on drop.
-struct Kept {
+struct LeaseRegistration {
     client: Client,
     id: u64,
-    until: End,
+    until: LeaseDeadline,
 }
 
-impl Kept {
+impl LeaseRegistration {
     fn new(client: &Client, id: u64, until: watch::Sender<Duration>) -> Self {
         let until = Arc::new(until);
         client.leases().all().insert(id, Arc::clone(&until));
@@ -63,7 +63,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for LeaseRegistration {
     fn drop(&mut self) {
         self.client.leases().all().remove(&self.id);
     }
@@ -124,22 +124,24 @@ impl Client {
     /// `BAD_REQUEST` if `ttl` is out of range, or no primary was found in time.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         let end = self.end();
-        let Some(fallback) = self.fallback() else { return self.lease_in(self, Period::default(), ttl, end).await };
+        let Some(fallback) = self.fallback() else {
+            return self.lease_in(self, ActivePeriod::default(), ttl, end).await;
+        };
         // It is safe to repeat this at the other cluster, because a lease that nobody knows has no keys.
         Box::pin(fallback.repeat(end, |client, period| client.lease_in(self, period, ttl, end))).await
     }
 
     /// Creates a lease at this cluster. It ends when `owner` leaves the period.
-    async fn lease_in(&self, owner: &Self, period: Period, ttl: Duration, end: Instant) -> Result<Lease> {
+    async fn lease_in(&self, owner: &Self, period: ActivePeriod, ttl: Duration, end: Instant) -> Result<Lease> {
         let request = v1::GrantLeaseRequest { id: 0, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
         let (granted, sent) = self
-            .at_primary_until(Kind::Change, end, |a| async move {
+            .at_primary_until(CallKind::Change, end, |a| async move {
                 let sent = clock::now();
                 Ok((a.kv().grant_lease(a.request(request)).await?.into_inner(), sent))
             })
             .await?;
         let (sender, until) = watch::channel(sent + ttl);
-        tokio::spawn(keep_alive(Kept::new(self, granted.id, sender), ttl, owner.clone(), period));
+        tokio::spawn(keep_alive(LeaseRegistration::new(self, granted.id, sender), ttl, owner.clone(), period));
         Ok(Lease { id: granted.id, until, period })
     }
 
@@ -173,7 +175,7 @@ impl Client {
     pub async fn revoke_id(&self, id: u64) -> Result<()> {
         let request = v1::RevokeLeaseRequest { id };
         let call = |a: Attempt| async move { a.kv().revoke_lease(a.request(request)).await };
-        self.in_use().at_primary(Kind::Change, call).await.map(drop)
+        self.in_use().at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Returns the time before the successful request was sent.
@@ -183,13 +185,13 @@ impl Client {
             let sent = clock::now();
             a.kv().keep_lease_alive(a.request(request)).await.map(|_| sent)
         };
-        self.at_primary(Kind::Query, call).await
+        self.at_primary(CallKind::Query, call).await
     }
 }
 
 /// Keeps a lease alive until its handle is dropped or the lease is lost. Then revokes it, so that others need not wait.
-async fn keep_alive(lease: Kept, ttl: Duration, owner: Client, period: Period) {
-    let Kept { client, id, until } = &lease;
+async fn keep_alive(lease: LeaseRegistration, ttl: Duration, owner: Client, period: ActivePeriod) {
+    let LeaseRegistration { client, id, until } = &lease;
     let keep = async {
         let mut failures = 0;
         loop {
@@ -234,7 +236,7 @@ mod tests {
     #[tokio::test]
     async fn a_lease_is_lost_if_the_machine_was_suspended_for_too_long() {
         let (_sender, until) = watch::channel(clock::now() + Duration::from_secs(3600));
-        let lease = Lease { id: 1, until, period: Period::default() };
+        let lease = Lease { id: 1, until, period: ActivePeriod::default() };
         clock::tests::suspend(Duration::from_secs(3000));
         assert!(lease.is_alive());
         let lost = lease.lost();

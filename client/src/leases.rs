@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The end of a lease, as time of [`clock::now`](crate::clock::now).
-pub(crate) type End = Arc<watch::Sender<Duration>>;
+pub(crate) type LeaseDeadline = Arc<watch::Sender<Duration>>;
 
 /// The leases that a client keeps alive or revokes, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<BTreeMap<u64, End>>);
+pub(crate) struct LeaseRegistry(Mutex<BTreeMap<u64, LeaseDeadline>>);
 
-impl Leases {
-    pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<u64, End>> {
+impl LeaseRegistry {
+    pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<u64, LeaseDeadline>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,7 +6,7 @@ use mainstay_proto::v1::links_client::LinksClient;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::token::Connection;
 
@@ -27,7 +27,7 @@ impl Client {
     pub async fn invite_link(&self, name: &str, addresses: &[String]) -> Result<v1::Invitation> {
         let request = &v1::InviteRequest { name: name.to_owned(), addresses: addresses.to_vec() };
         let call = |a: Attempt| async move { a.links().invite(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 
     /// Links this cluster with the one that has created an invitation. `name` and `addresses` are as for
@@ -47,7 +47,7 @@ impl Client {
         let (name, addresses) = (name.to_owned(), addresses.to_vec());
         let request = &v1::JoinLinkRequest { invitation: Some(invitation), name, addresses, replace };
         let call = |a: Attempt| async move { a.links().join(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 
     /// Lists the links of this cluster and their state.
@@ -56,7 +56,7 @@ impl Client {
     /// No primary was found in time.
     pub async fn links(&self) -> Result<v1::ListLinksResponse> {
         let call = |a: Attempt| async move { a.links().list_links(a.request(v1::ListLinksRequest {})).await };
-        Ok(self.at_primary(Kind::Query, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Query, call).await?.into_inner())
     }
 
     /// Removes a link from this cluster. Remove it at the other cluster, too.
@@ -66,7 +66,7 @@ impl Client {
     pub async fn remove_link(&self, name: &str) -> Result<()> {
         let request = &v1::RemoveLinkRequest { name: name.to_owned() };
         let call = |a: Attempt| async move { a.links().remove_link(a.request(request.clone())).await };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Starts to compare all keys with a linked cluster, and to pull what differs. [`Client::links`] shows the progress.
@@ -76,7 +76,7 @@ impl Client {
     pub async fn compare_link(&self, name: &str) -> Result<()> {
         let request = &v1::CompareLinkRequest { name: name.to_owned() };
         let call = |a: Attempt| async move { a.links().compare_link(a.request(request.clone())).await };
-        self.at_primary(Kind::Query, call).await.map(drop)
+        self.at_primary(CallKind::Query, call).await.map(drop)
     }
 
     /// Returns a page of the values that lost a conflict. `from` is empty, or `next` of the previous page.
@@ -86,7 +86,7 @@ impl Client {
     pub async fn conflicts(&self, prefix: &[u8], from: &[u8]) -> Result<v1::ListConflictsResponse> {
         let request = &v1::ListConflictsRequest { prefix: prefix.to_vec().into(), from: from.to_vec().into() };
         let call = |a: Attempt| async move { a.links().list_conflicts(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Query, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Query, call).await?.into_inner())
     }
 
     /// Writes a value again that lost a conflict.
@@ -96,6 +96,6 @@ impl Client {
     pub async fn take_conflict(&self, id: &str, force: bool) -> Result<v1::TakeConflictResponse> {
         let request = &v1::TakeConflictRequest { id: id.to_owned(), force };
         let call = |a: Attempt| async move { a.links().take_conflict(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 }

@@ -13,8 +13,8 @@ use mainstay_proto::v1::FindPrimaryRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 use tokio::time::Instant;
 
-use crate::route::Route;
-use crate::task::Task;
+use crate::route::Router;
+use crate::task::BackgroundTask;
 
 /// Time between the starts of two measurements.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -33,21 +33,21 @@ type RoundTrips = Arc<Mutex<BTreeMap<String, Duration>>>;
 
 /// The round trips to the nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Nearest {
+pub(crate) struct RoundTripTracker {
     round_trips: RoundTrips,
     /// When the last measurement began, and its task.
-    measuring: Mutex<Option<(Instant, Task)>>,
+    measuring: Mutex<Option<(Instant, BackgroundTask)>>,
 }
 
-impl Nearest {
+impl RoundTripTracker {
     /// Starts a measurement if one is due.
-    pub(crate) fn refresh(&self, route: &Arc<Route>, addrs: &[String]) {
+    pub(crate) fn refresh(&self, route: &Arc<Router>, addrs: &[String]) {
         let mut measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
         if addrs.len() < 2 || measuring.as_ref().is_some_and(|(began, _)| began.elapsed() < INTERVAL) {
             return;
         }
         let (route, addrs, round_trips) = (Arc::clone(route), addrs.to_vec(), Arc::clone(&self.round_trips));
-        let task = Task::spawn(async move {
+        let task = BackgroundTask::spawn(async move {
             let all = futures::future::join_all(addrs.iter().map(|addr| measure(&route, addr))).await;
             let answered = addrs.into_iter().zip(all).filter_map(|(addr, took)| Some((addr, took?)));
             *round_trips.lock().unwrap_or_else(PoisonError::into_inner) = answered.collect();
@@ -68,7 +68,7 @@ impl Nearest {
 }
 
 /// Returns the shortest round trip to a node, or `None` if too many calls fail.
-async fn measure(route: &Route, addr: &str) -> Option<Duration> {
+async fn measure(route: &Router, addr: &str) -> Option<Duration> {
     let mut shortest = Duration::MAX;
     let mut may_fail = FAILURES_MAX;
     for _ in 0..CALLS {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::breaker::{Admission, Breaker, CallHealth, Circuit};
-use crate::cluster::Term;
+use crate::breaker::{AdmittedCall, Breaker, CallHealth, Circuit};
+use crate::cluster::PrimaryRank;
 use crate::error::{Error, ErrorClass, Result};
 use crate::stats::{Counter, InProgress, NodeStats};
 
@@ -21,7 +21,7 @@ pub(crate) const CALL_TIME_MIN: Duration = Duration::from_millis(10);
 
 /// The kind of a call. It decides which limit and which circuit apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     Read,
     Write,
     /// A write that waits until it is in the archive. The node is not to blame if that takes long.
@@ -34,27 +34,27 @@ pub(crate) enum Kind {
     Change,
 }
 
-impl Kind {
+impl CallKind {
     /// Whether an unanswered call may have changed something.
     pub(crate) const fn writes(self) -> bool {
-        matches!(self, Kind::Write | Kind::ArchivedWrite | Kind::Change)
+        matches!(self, CallKind::Write | CallKind::ArchivedWrite | CallKind::Change)
     }
 
     const fn limit(self) -> Option<usize> {
         match self {
-            Kind::Read => Some(0),
-            Kind::Write | Kind::ArchivedWrite => Some(1),
-            Kind::Scan => Some(2),
-            Kind::Watch => Some(3),
-            Kind::Query | Kind::Change => None,
+            CallKind::Read => Some(0),
+            CallKind::Write | CallKind::ArchivedWrite => Some(1),
+            CallKind::Scan => Some(2),
+            CallKind::Watch => Some(3),
+            CallKind::Query | CallKind::Change => None,
         }
     }
 
     const fn circuit(self) -> Option<usize> {
         match self {
-            Kind::Read | Kind::Scan | Kind::Watch => Some(0),
-            Kind::Write => Some(1),
-            Kind::ArchivedWrite | Kind::Query | Kind::Change => None,
+            CallKind::Read | CallKind::Scan | CallKind::Watch => Some(0),
+            CallKind::Write => Some(1),
+            CallKind::ArchivedWrite | CallKind::Query | CallKind::Change => None,
         }
     }
 }
@@ -88,7 +88,7 @@ impl Limits {
 
 /// The limits and the circuits of all nodes.
 #[derive(Debug)]
-pub(crate) struct Nodes {
+pub(crate) struct NodeLimiter {
     limits: Limits,
     breaker: Breaker,
     /// Whether slow calls count against a node that answers. Rejecting calls to the only primary would turn delays into errors.
@@ -108,22 +108,22 @@ struct NodeLimits {
 
 /// The place of a call among those in progress at a node. It becomes free on drop.
 #[derive(Debug)]
-pub(crate) struct Place(#[expect(dead_code, reason = "held until the call ends")] Option<OwnedSemaphorePermit>);
+pub(crate) struct CallSlot(#[expect(dead_code, reason = "held until the call ends")] Option<OwnedSemaphorePermit>);
 
 /// A call that may go to a node now. The owner reports its result.
 #[derive(Debug)]
-pub(crate) struct Pass {
-    pub(crate) place: Place,
-    pub(crate) trial: Trial,
+pub(crate) struct CallPermit {
+    pub(crate) slot: CallSlot,
+    pub(crate) reporter: CircuitReporter,
     /// When the call got it.
     pub(crate) at: Instant,
 }
 
-/// The part of a [`Pass`] that tells the circuit about the result.
+/// The part of a [`CallPermit`] that tells the circuit about the result.
 #[derive(Debug)]
-pub(crate) struct Trial(Option<(Arc<NodeLimits>, usize, Admission, Breaker)>);
+pub(crate) struct CircuitReporter(Option<(Arc<NodeLimits>, usize, AdmittedCall, Breaker)>);
 
-impl Trial {
+impl CircuitReporter {
     /// Reports the result. Only the first report counts.
     pub(crate) fn end(&mut self, outcome: CallHealth) {
         if let Some((node, circuit, admission, breaker)) = self.0.take() {
@@ -141,7 +141,7 @@ impl Trial {
     }
 }
 
-impl Drop for Trial {
+impl Drop for CircuitReporter {
     fn drop(&mut self) {
         if let Some((node, circuit, admission, _)) = self.0.take() {
             node.circuits()[circuit].abandon(admission, Instant::now());
@@ -157,13 +157,13 @@ impl NodeLimits {
 
 /// A call's place in the queue of its kind. A call has it only while it waits.
 #[derive(Debug)]
-pub(crate) struct Queue<'a> {
-    nodes: &'a Nodes,
-    kind: Kind,
+pub(crate) struct QueueSlot<'a> {
+    nodes: &'a NodeLimiter,
+    kind: CallKind,
     permit: Option<SemaphorePermit<'a>>,
 }
 
-impl Queue<'_> {
+impl QueueSlot<'_> {
     pub(crate) fn leave(&mut self) {
         self.permit = None;
     }
@@ -183,7 +183,7 @@ impl Queue<'_> {
     }
 }
 
-impl Nodes {
+impl NodeLimiter {
     pub(crate) fn new(limits: Limits, breaker: Option<Breaker>) -> Self {
         let (is_strict, breaker) = (breaker.is_some(), breaker.unwrap_or_default());
         let queues = std::array::from_fn(|_| Semaphore::new(limits.waiting.min(Semaphore::MAX_PERMITS)));
@@ -201,12 +201,12 @@ impl Nodes {
         node
     }
 
-    pub(crate) const fn queue(&self, kind: Kind) -> Queue<'_> {
-        Queue { nodes: self, kind, permit: None }
+    pub(crate) const fn queue(&self, kind: CallKind) -> QueueSlot<'_> {
+        QueueSlot { nodes: self, kind, permit: None }
     }
 
     /// Whether the node's circuit would let a call through now.
-    pub(crate) fn would_admit(&self, addr: &str, kind: Kind, term: Term) -> bool {
+    pub(crate) fn would_admit(&self, addr: &str, kind: CallKind, term: PrimaryRank) -> bool {
         let node = self.node(addr);
         kind.circuit().is_none_or(|i| node.circuits()[i].would_admit(term, Instant::now()))
     }
@@ -218,11 +218,11 @@ impl Nodes {
     pub(crate) async fn enter(
         &self,
         addr: &str,
-        kind: Kind,
-        term: Term,
+        kind: CallKind,
+        term: PrimaryRank,
         end: Instant,
-        queue: &mut Queue<'_>,
-    ) -> Result<Pass> {
+        queue: &mut QueueSlot<'_>,
+    ) -> Result<CallPermit> {
         let node = self.node(addr);
         // A call that is sent in the last moment would only end with an unknown outcome.
         let end = end.checked_sub(CALL_TIME_MIN).unwrap_or(end);
@@ -234,18 +234,18 @@ impl Nodes {
                 let text = format!("most of the last calls to {addr} failed, so the client does not call it for now");
                 return Err(self.reject("CIRCUIT_OPEN", text));
             }
-            let Some(trial) = self.admit(&node, kind, term, now) else {
+            let Some(reporter) = self.admit(&node, kind, term, now) else {
                 let give_up = *give_up.get_or_insert((now + OPEN_PATIENCE).min(end));
                 queue.join()?;
                 Box::pin(tokio::time::sleep_until((now + self.breaker.pause / 10).min(give_up))).await;
                 continue;
             };
-            let Some(i) = kind.limit() else { return Ok(Pass { place: Place(None), trial, at: now }) };
+            let Some(i) = kind.limit() else { return Ok(CallPermit { slot: CallSlot(None), reporter, at: now }) };
             if let Some(place) = place.take().or_else(|| Arc::clone(&node.places[i]).try_acquire_owned().ok()) {
-                return Ok(Pass { place: Place(Some(place)), trial, at: now });
+                return Ok(CallPermit { slot: CallSlot(Some(place)), reporter, at: now });
             }
             // Check the circuit again after waiting.
-            drop(trial);
+            drop(reporter);
             queue.join()?;
             let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.places[i]).acquire_owned())).await;
             place = free.ok().and_then(|p| p.ok());
@@ -265,20 +265,30 @@ impl Nodes {
         Error::new(ErrorClass::NotExecuted, code, text)
     }
 
-    fn admit(&self, node: &Arc<NodeLimits>, kind: Kind, term: Term, now: Instant) -> Option<Trial> {
-        let Some(i) = kind.circuit() else { return Some(Trial(None)) };
+    fn admit(
+        &self,
+        node: &Arc<NodeLimits>,
+        kind: CallKind,
+        term: PrimaryRank,
+        now: Instant,
+    ) -> Option<CircuitReporter> {
+        let Some(i) = kind.circuit() else { return Some(CircuitReporter(None)) };
         let admission = node.circuits()[i].admit(term, now)?;
         let slow = if self.is_strict { self.breaker.slow } else { Duration::MAX };
-        Some(Trial(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
+        Some(CircuitReporter(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
     }
 
     /// Reports a call that takes too long, while it is still in progress. Never returns.
-    pub(crate) async fn watch(&self, trial: &mut Trial, node_answers: impl Fn() -> bool) -> std::convert::Infallible {
+    pub(crate) async fn watch(
+        &self,
+        reporter: &mut CircuitReporter,
+        node_answers: impl Fn() -> bool,
+    ) -> std::convert::Infallible {
         tokio::time::sleep(self.breaker.slow).await;
         while !self.is_strict && node_answers() {
             tokio::time::sleep(self.breaker.pause).await;
         }
-        trial.end(CallHealth::Failed);
+        reporter.end(CallHealth::Failed);
         std::future::pending().await
     }
 

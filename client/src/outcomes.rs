@@ -7,22 +7,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The writes of a client with an unknown outcome.
 #[derive(Debug, Default)]
-pub(crate) struct Outcomes {
+pub(crate) struct UnknownOutcomes {
     unknown: AtomicU64,
     /// How many of them were settled by a read.
     settled: AtomicU64,
 }
 
-/// A write in progress. Its outcome counts as unknown unless [`Pending::decided`] is called: the program may drop the call.
+/// A write in progress. Its outcome counts as unknown unless [`PendingWriteGuard::decided`] is called: the program may drop the call.
 #[derive(Debug)]
-pub(crate) struct Pending<'a>(Option<&'a Outcomes>);
+pub(crate) struct PendingWriteGuard<'a>(Option<&'a UnknownOutcomes>);
 
-impl Outcomes {
-    pub(crate) const fn begin(&self) -> Pending<'_> {
-        Pending(Some(self))
+impl UnknownOutcomes {
+    pub(crate) const fn begin(&self) -> PendingWriteGuard<'_> {
+        PendingWriteGuard(Some(self))
     }
 
-    /// Returns what to pass to [`Outcomes::settle`] when the read has succeeded, or `None` if it need not wait.
+    /// Returns what to pass to [`UnknownOutcomes::settle`] when the read has succeeded, or `None` if it need not wait.
     pub(crate) fn unsettled(&self) -> Option<u64> {
         let unknown = self.unknown.load(Ordering::Acquire);
         (unknown > self.settled.load(Ordering::Acquire)).then_some(unknown)
@@ -35,13 +35,13 @@ impl Outcomes {
     }
 }
 
-impl Pending<'_> {
+impl PendingWriteGuard<'_> {
     pub(crate) const fn decided(&mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingWriteGuard<'_> {
     fn drop(&mut self) {
         if let Some(outcomes) = self.0 {
             outcomes.unknown.fetch_add(1, Ordering::AcqRel);

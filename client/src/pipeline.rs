@@ -3,7 +3,7 @@
 //! The stream takes everything that is waiting into one message. If it breaks, requests that were not sent fail as *not
 //! executed*, but the outcome of the others is unknown. The next request opens a new stream.
 //!
-//! Each stream starts as a gRPC call. If it is used much, and the node and the way to it allow that, it moves to [`Frames`].
+//! Each stream starts as a gRPC call. If it is used much, and the node and the way to it allow that, it moves to [`FramedConnection`].
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -26,9 +26,9 @@ use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::error::{is_connect_error, refusal};
-use crate::frames::{Frames, Way};
+use crate::frames::{ConnectOptions, FramedConnection};
 use crate::messages::{Operation, Replies, Reply, Requests};
-use crate::task::Task;
+use crate::task::BackgroundTask;
 use crate::token::Connection;
 
 /// Maximum size of a message in bytes, in both directions.
@@ -48,7 +48,7 @@ const NO_TIMELINE: u64 = u64::MAX;
 
 /// A request that was not sent yet.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedRequest {
     number: u64,
     operation: Operation,
     content: BytesMut,
@@ -75,7 +75,7 @@ struct State {
     last_number: u64,
     /// Number of callers that got a reply since the last message.
     answered: usize,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedRequest>,
     /// Memory for the next requests.
     room: BytesMut,
     /// By the number of their requests. Those of the open calls were sent, unless they are waiting.
@@ -98,7 +98,7 @@ impl State {
         request.encode_raw(&mut self.room);
         self.last_number += 1;
         let number = self.last_number;
-        self.waiting.push_back(Waiting { number, operation, content: self.room.split(), deadline });
+        self.waiting.push_back(QueuedRequest { number, operation, content: self.room.split(), deadline });
         self.calls.insert(number, Progress::Open(caller.clone()));
         number
     }
@@ -130,13 +130,13 @@ impl Shared {
     }
 
     /// Lets the gRPC call of a stream take no more requests. It still gets the replies to those that it has sent.
-    fn move_to_frames(self: &Arc<Self>, stream: u64) -> Outgoing {
+    fn move_to_frames(self: &Arc<Self>, stream: u64) -> RequestStream {
         let mut state = self.state();
         if state.stream == stream {
             state.has_frames = true;
             state.sender.take().into_iter().for_each(Waker::wake);
         }
-        Outgoing { shared: Arc::clone(self), stream, is_frames: true }
+        RequestStream { shared: Arc::clone(self), stream, is_frames: true }
     }
 
     /// Ends a stream and all its requests, unless it has already ended.
@@ -181,13 +181,13 @@ fn not_sent(why: &Status) -> Status {
 }
 
 /// The requests of one stream, as messages.
-struct Outgoing {
+struct RequestStream {
     shared: Arc<Shared>,
     stream: u64,
     is_frames: bool,
 }
 
-impl Stream for Outgoing {
+impl Stream for RequestStream {
     type Item = Requests;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Requests>> {
@@ -224,13 +224,13 @@ impl Stream for Outgoing {
 }
 
 /// Closes a stream when its task ends, also if the runtime drops the task.
-struct Ending {
+struct StreamGuard {
     shared: Arc<Shared>,
     stream: u64,
     why: Status,
 }
 
-impl Drop for Ending {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.shared.close(self.stream, &self.why);
     }
@@ -239,7 +239,7 @@ impl Drop for Ending {
 /// The node of a pipeline, and what its streams have learned about it.
 #[derive(Debug)]
 struct Target {
-    way: Way,
+    options: ConnectOptions,
     /// Start of the timeline with which the node accepted the stream, or [`NO_TIMELINE`].
     timeline: AtomicU64,
     /// Set if frames lead to a node that is not the primary. Behind a load balancer, the channel may have found the primary at the
@@ -249,19 +249,19 @@ struct Target {
 
 impl Target {
     fn check(&self, answer: &MetadataMap) -> Result<(), Status> {
-        self.way.caller.cluster.check(&self.way.addr, answer).map_err(|e| Status::unavailable(e.to_string()))
+        self.options.caller.cluster.check(&self.options.addr, answer).map_err(|e| Status::unavailable(e.to_string()))
     }
 
     /// Runs a stream until it ends. Returns the reason.
     async fn run(&self, channel: Connection, shared: &Arc<Shared>, stream: u64) -> Result<Status, Status> {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|e| Status::unknown(format!("the connection is not ready: {e}")))?;
-        let requests = tonic::Request::new(Outgoing { shared: Arc::clone(shared), stream, is_frames: false });
+        let requests = tonic::Request::new(RequestStream { shared: Arc::clone(shared), stream, is_frames: false });
         let path = PathAndQuery::from_static("/mainstay.v1.Kv/Pipeline");
         let replies = grpc.streaming(requests, path, ProstCodec::default()).await?;
         // Only the first streams can reach another cluster, because the client does not know its own one yet.
         self.check(replies.metadata())?;
-        self.timeline.store(self.way.caller.cluster.start(), Ordering::Release);
+        self.timeline.store(self.options.caller.cluster.start(), Ordering::Release);
         let (headers, mut replies, _) = replies.into_parts();
         let ended = || Status::unavailable("the node ended the stream");
         if receive(shared, &mut replies, FRAMES_AFTER).await? < FRAMES_AFTER {
@@ -288,13 +288,13 @@ impl Target {
     }
 
     /// Returns `None` unless the node offers frames in these headers, and can be reached with them.
-    async fn open_frames(&self, shared: &Shared, headers: &MetadataMap) -> Option<Frames> {
+    async fn open_frames(&self, shared: &Shared, headers: &MetadataMap) -> Option<FramedConnection> {
         let offer = headers.get(frames::OFFER)?.to_str().ok()?;
         let ended = shared.state().frames_ended;
         if let Some(ended) = ended {
             tokio::time::sleep_until(ended + FRAMES_PAUSE).await;
         }
-        Box::pin(Frames::open(&self.way, offer)).await
+        Box::pin(FramedConnection::open(&self.options, offer)).await
     }
 }
 
@@ -305,17 +305,21 @@ pub(crate) struct Pipeline {
     pub(crate) channel: Connection,
     shared: Arc<Shared>,
     /// The task that receives the replies.
-    receiver: Mutex<Option<Task>>,
+    receiver: Mutex<Option<BackgroundTask>>,
     /// A task that does nothing. It ends with the runtime that the connection needs.
-    runtime: Task,
+    runtime: BackgroundTask,
 }
 
 impl Pipeline {
     /// Must be called in the runtime in which the channel was created.
-    pub(crate) fn new(way: Way, channel: Connection) -> Self {
-        let runtime = Task::spawn(std::future::pending());
+    pub(crate) fn new(options: ConnectOptions, channel: Connection) -> Self {
+        let runtime = BackgroundTask::spawn(std::future::pending());
         Self {
-            target: Arc::new(Target { way, timeline: AtomicU64::new(NO_TIMELINE), is_misled: AtomicBool::new(false) }),
+            target: Arc::new(Target {
+                options,
+                timeline: AtomicU64::new(NO_TIMELINE),
+                is_misled: AtomicBool::new(false),
+            }),
             channel,
             shared: Arc::default(),
             receiver: Mutex::default(),
@@ -326,9 +330,9 @@ impl Pipeline {
     /// Whether calls may use this connection. Its runtime must still exist, and the client must not have found a newer timeline
     /// after the node had accepted the stream.
     pub(crate) fn is_usable(&self) -> bool {
-        let Target { way, timeline, is_misled } = &*self.target;
+        let Target { options, timeline, is_misled } = &*self.target;
         let timeline = timeline.load(Ordering::Acquire);
-        let is_current = timeline == NO_TIMELINE || timeline == way.caller.cluster.start();
+        let is_current = timeline == NO_TIMELINE || timeline == options.caller.cluster.start();
         self.runtime.is_running() && is_current && !is_misled.load(Ordering::Relaxed)
     }
 
@@ -374,15 +378,15 @@ impl Pipeline {
 
     fn open(&self, stream: u64) {
         let why = Status::unavailable("the runtime of the connection has ended");
-        let ending = Ending { shared: Arc::clone(&self.shared), stream, why };
+        let guard = StreamGuard { shared: Arc::clone(&self.shared), stream, why };
         let channel = self.channel.clone();
         let target = Arc::clone(&self.target);
         // Lock first. If this stream fails at once, its task must not replace, and so end, that of the next one.
         let mut current = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
-        let receiver = Task::spawn(async move {
-            let mut ending = ending;
-            let (Ok(why) | Err(why)) = target.run(channel, &ending.shared, stream).await;
-            ending.why = why;
+        let receiver = BackgroundTask::spawn(async move {
+            let mut guard = guard;
+            let (Ok(why) | Err(why)) = target.run(channel, &guard.shared, stream).await;
+            guard.why = why;
         });
         *current = Some(receiver);
     }
@@ -463,9 +467,9 @@ mod tests {
     use super::*;
     use crate::error::{Error, ErrorClass};
 
-    fn stream() -> (Arc<Shared>, Outgoing) {
+    fn stream() -> (Arc<Shared>, RequestStream) {
         let shared = Arc::<Shared>::default();
-        (Arc::clone(&shared), Outgoing { shared, stream: 0, is_frames: false })
+        (Arc::clone(&shared), RequestStream { shared, stream: 0, is_frames: false })
     }
 
     fn enqueue(shared: &Shared, number: u64) -> Call<'_> {
@@ -475,8 +479,8 @@ mod tests {
     }
 
     /// Returns the numbers of the requests in the next message.
-    fn sent(outgoing: &mut Outgoing) -> Poll<Option<Vec<u64>>> {
-        let next = Pin::new(outgoing).poll_next(&mut Context::from_waker(Waker::noop()));
+    fn sent(requests: &mut RequestStream) -> Poll<Option<Vec<u64>>> {
+        let next = Pin::new(requests).poll_next(&mut Context::from_waker(Waker::noop()));
         let numbers = |m: Requests| v1::Requests::decode(&m.0[..]).unwrap().requests.iter().map(|r| r.number).collect();
         next.map(|message| message.map(numbers))
     }
@@ -488,16 +492,16 @@ mod tests {
 
     #[test]
     fn when_the_stream_breaks_only_the_outcome_of_sent_requests_is_unknown() {
-        let (shared, mut outgoing) = stream();
+        let (shared, mut requests) = stream();
         let replies = [1, 2].map(|n| enqueue(&shared, n));
-        assert_eq!(sent(&mut outgoing), Poll::Ready(Some(vec![1, 2])));
+        assert_eq!(sent(&mut requests), Poll::Ready(Some(vec![1, 2])));
         let waiting = enqueue(&shared, 3);
         shared.close(0, &Status::resource_exhausted("reset"));
         assert_eq!(replies.map(class), [ErrorClass::Indeterminate; 2]);
         assert_eq!(class(waiting), ErrorClass::NotExecuted);
         // The old stream takes no requests of the next one.
         let _next = enqueue(&shared, 4);
-        assert_eq!(sent(&mut outgoing), Poll::Ready(None));
+        assert_eq!(sent(&mut requests), Poll::Ready(None));
     }
 
     #[test]
@@ -514,20 +518,20 @@ mod tests {
 
     #[test]
     fn a_request_is_not_sent_after_its_caller_gave_up() {
-        let (shared, mut outgoing) = stream();
+        let (shared, mut requests) = stream();
         let [first, second] = [1, 2].map(|n| enqueue(&shared, n));
         drop(first);
-        assert_eq!(sent(&mut outgoing), Poll::Ready(Some(vec![2])));
+        assert_eq!(sent(&mut requests), Poll::Ready(Some(vec![2])));
         drop(second);
         assert!(shared.state().calls.is_empty());
-        assert_eq!(sent(&mut outgoing), Poll::Pending);
+        assert_eq!(sent(&mut requests), Poll::Pending);
     }
 
     #[test]
     fn a_reply_that_has_arrived_outlasts_its_stream() {
-        let (shared, mut outgoing) = stream();
+        let (shared, mut requests) = stream();
         let mut call = enqueue(&shared, 1);
-        assert_eq!(sent(&mut outgoing), Poll::Ready(Some(vec![1])));
+        assert_eq!(sent(&mut requests), Poll::Ready(Some(vec![1])));
         let written = v1::WriteResponse { lsn: 7, ..Default::default() };
         let reply = v1::Reply { number: 1, reply: Some(v1::reply::Reply::Write(written.clone())) };
         shared.answer(Replies::decode(&v1::Replies { replies: vec![reply] }.encode_to_vec()[..]).unwrap());

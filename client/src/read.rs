@@ -16,8 +16,8 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::fallback::Side;
-use crate::nodes::{Kind, Place};
-use crate::route::Primary;
+use crate::nodes::{CallKind, CallSlot};
+use crate::route::KnownPrimary;
 
 /// Time after which [`Client::get_or_stale`] also asks the other nodes. A failover usually takes less.
 const FALLBACK_AFTER: Duration = Duration::from_millis(500);
@@ -189,7 +189,7 @@ pub struct Entries {
     endpoint: String,
     lsn: u64,
     side: Side,
-    _place: Place,
+    _place: CallSlot,
 }
 
 impl Entries {
@@ -303,7 +303,7 @@ impl Client {
     /// Returns how long a read waits for the primary if older data will do.
     pub(crate) fn patience(&self) -> Duration {
         let in_use = self.in_use();
-        let is_failing = |p: Primary| !in_use.nodes().would_admit(&p.addr, Kind::Read, p.term);
+        let is_failing = |p: KnownPrimary| !in_use.nodes().would_admit(&p.addr, CallKind::Read, p.term);
         // The other nodes need time, too.
         if in_use.route().known().is_some_and(is_failing) {
             Duration::ZERO
@@ -369,8 +369,8 @@ impl Client {
         let request = &*request;
         let call = |a: Attempt| async move { a.get(request).await };
         let (found, _) = match consistency {
-            Consistency::Primary => self.open_at_primary(Kind::Read, end, call).await?,
-            Consistency::Stale | Consistency::MaxLag(_) => Box::pin(self.at_any(Kind::Read, end, call)).await?,
+            Consistency::Primary => self.open_at_primary(CallKind::Read, end, call).await?,
+            Consistency::Stale | Consistency::MaxLag(_) => Box::pin(self.at_any(CallKind::Read, end, call)).await?,
         };
         self.outcomes().settle(unsettled);
         Ok(found)
@@ -418,12 +418,12 @@ impl Client {
         let request = &request;
         // The timeout covers only the start of the scan. Reading the entries may take longer.
         let call = |a: Attempt| async move { Ok((a.scan(request.clone()).await?, a.primary.addr.to_string())) };
-        let ((pages, endpoint), place) = match scan.options.consistency {
-            Consistency::Primary => self.open_at_primary(Kind::Scan, end, call).await?,
-            Consistency::Stale | Consistency::MaxLag(_) => self.at_any(Kind::Scan, end, call).await?,
+        let ((pages, endpoint), slot) = match scan.options.consistency {
+            Consistency::Primary => self.open_at_primary(CallKind::Scan, end, call).await?,
+            Consistency::Stale | Consistency::MaxLag(_) => self.at_any(CallKind::Scan, end, call).await?,
         };
         self.outcomes().settle(unsettled);
-        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, side: Side::First, _place: place })
+        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, side: Side::First, _place: slot })
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use tonic::codegen::Service;
 
-use crate::frames::Way;
+use crate::frames::ConnectOptions;
 use crate::tls::Tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const CHOICE_TIMEOUT: Duration = Duration::from_millis(750);
 /// The preface of HTTP/2, with empty settings.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-impl Way {
+impl ConnectOptions {
     /// Returns the addresses of the name, beginning with one at which a node answers.
     pub(crate) async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let mut all: Vec<_> = lookup_host(&self.addr).await?.collect();
@@ -48,7 +48,7 @@ impl Way {
     }
 }
 
-impl Service<Name> for Way {
+impl Service<Name> for ConnectOptions {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
@@ -58,8 +58,8 @@ impl Service<Name> for Way {
     }
 
     fn call(&mut self, _: Name) -> Self::Future {
-        let way = self.clone();
-        Box::pin(async move { Ok(way.addresses().await?.into_iter()) })
+        let options = self.clone();
+        Box::pin(async move { Ok(options.addresses().await?.into_iter()) })
     }
 }
 

@@ -53,9 +53,9 @@ impl Retry {
 
 /// The number of retries that a client may make now, and the time of its last update.
 #[derive(Debug)]
-pub(crate) struct Budget(Mutex<(f64, Instant)>);
+pub(crate) struct RetryBudget(Mutex<(f64, Instant)>);
 
-impl Budget {
+impl RetryBudget {
     pub(crate) fn new() -> Self {
         Self(Mutex::new((BALANCE_MAX / 2.0, Instant::now())))
     }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_budget_grows_with_calls_and_time() {
-        let budget = Budget::new();
+        let budget = RetryBudget::new();
         let now = budget.0.lock().unwrap().1;
         let spend = |at| (0..1000).filter(|_| budget.take_at(at)).count();
         assert_eq!(spend(now), 50, "the initial budget");

@@ -8,7 +8,7 @@ use mainstay_proto::v1::operation::Op;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::write::{Write, ttl_ms};
 
 /// What other protocols store beside a value. It is empty after a put of this library.
@@ -58,7 +58,7 @@ impl Client {
         let request = v1::GrantLeaseRequest { id, ttl_ms: ttl_ms(ttl) };
         let call = |a: Attempt| async move { a.kv().grant_lease(a.request(request)).await };
         // It is safe to repeat this request, like a query.
-        if self.at_primary(Kind::Query, call).await?.into_inner().id != id {
+        if self.at_primary(CallKind::Query, call).await?.into_inner().id != id {
             return bad("the release of the primary cannot create a lease with a chosen ID; upgrade the cluster");
         }
         Ok(())

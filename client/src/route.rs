@@ -17,14 +17,14 @@ use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, Term, WRONG_CLUSTER, with_epoch};
+use crate::cluster::{KnownCluster, PrimaryRank, WRONG_CLUSTER, with_epoch};
 use crate::error::{Error, ErrorClass, Result, is_misconfigured};
-use crate::frames::Way;
+use crate::frames::ConnectOptions;
 use crate::pipeline::Pipeline;
 use crate::retry::random_part;
-use crate::task::Task;
+use crate::task::BackgroundTask;
 use crate::tls::Tls;
-use crate::token::{Caller, Connection, Token};
+use crate::token::{CallerInterceptor, Connection, Token};
 
 /// Time without an answer after which a call checks whether another node has become the primary.
 pub(crate) const SILENCE: Duration = Duration::from_millis(100);
@@ -44,9 +44,9 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_m
 
 /// The primary, as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Primary {
+pub(crate) struct KnownPrimary {
     /// The highest known term.
-    pub(crate) term: Term,
+    pub(crate) term: PrimaryRank,
     /// The address of this term's primary, or empty if unknown.
     pub(crate) addr: Arc<str>,
     /// Whether `addr` is that of a relay instead.
@@ -61,11 +61,11 @@ struct KnownNode {
     /// Whether the node answered the last time it was asked for the primary.
     answers: bool,
     /// Its term, if it said then that it is the primary.
-    leads: Option<Term>,
+    leads: Option<PrimaryRank>,
     /// Number of questions in a row without a useful answer, while the client looks for a primary.
     failures: u32,
     /// The task that asks this node for the primary.
-    asking: Option<Task>,
+    asking: Option<BackgroundTask>,
     /// Set if the last connection was rejected.
     rejected: Option<Error>,
 }
@@ -79,11 +79,11 @@ impl KnownNode {
 
 /// The known primary and the connections of a client. Shared by all of its calls.
 #[derive(Debug)]
-pub(crate) struct Route {
-    primary: watch::Sender<Primary>,
+pub(crate) struct Router {
+    primary: watch::Sender<KnownPrimary>,
     nodes: Mutex<BTreeMap<String, KnownNode>>,
     tls: Option<Tls>,
-    caller: Caller,
+    caller: CallerInterceptor,
     /// Every call that waits for a primary holds a clone. The client asks the nodes as long as there are clones.
     waiting: Arc<()>,
     /// Lowest number of `failures` of all nodes.
@@ -91,17 +91,17 @@ pub(crate) struct Route {
     /// When calls through a relay last let the client ask all nodes.
     tried_direct: Mutex<Instant>,
     /// The address and the term of the primary, if the last attempt to find a relay has reached it.
-    hidden: Mutex<Option<(String, Term)>>,
+    hidden: Mutex<Option<(String, PrimaryRank)>>,
     /// The address of the newest primary that a node has named. It stays after a call to it has failed.
     named: Mutex<Option<String>>,
 }
 
-impl Route {
+impl Router {
     /// Creates channels that connect when they are first used. Must be called in a tokio runtime.
     pub(crate) fn new(endpoints: &[String], tls: Option<Tls>, token: Token) -> Result<Arc<Self>> {
         let primary = watch::Sender::default();
         let nodes = Mutex::default();
-        let caller = Caller { token, cluster: Cluster::default() };
+        let caller = CallerInterceptor { token, cluster: KnownCluster::default() };
         let route = Self {
             primary,
             nodes,
@@ -123,7 +123,7 @@ impl Route {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hidden(&self) -> MutexGuard<'_, Option<(String, Term)>> {
+    fn hidden(&self) -> MutexGuard<'_, Option<(String, PrimaryRank)>> {
         self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -163,7 +163,7 @@ impl Route {
         Ok(pipeline)
     }
 
-    pub(crate) const fn cluster(&self) -> &Cluster {
+    pub(crate) const fn cluster(&self) -> &KnownCluster {
         &self.caller.cluster
     }
 
@@ -171,16 +171,16 @@ impl Route {
     pub(crate) fn forget_cluster(&self) {
         self.cluster().forget();
         *self.named() = None;
-        self.primary.send_replace(Primary::default());
+        self.primary.send_replace(KnownPrimary::default());
     }
 
     /// Whether a primary is known, and belongs to the newest timeline.
-    fn is_current(&self, primary: &Primary) -> bool {
-        !primary.addr.is_empty() && primary.term >= self.cluster().term(0)
+    fn is_current(&self, primary: &KnownPrimary) -> bool {
+        !primary.addr.is_empty() && primary.term >= self.cluster().rank(0)
     }
 
     /// Returns the primary, if it is known.
-    pub(crate) fn known(&self) -> Option<Primary> {
+    pub(crate) fn known(&self) -> Option<KnownPrimary> {
         let known = self.primary.borrow();
         self.is_current(&known).then(|| known.clone())
     }
@@ -191,8 +191,8 @@ impl Route {
     }
 
     /// Waits for a primary whose term is at least `term`.
-    pub(crate) async fn primary(self: &Arc<Self>, term: Term) -> Primary {
-        let good = |p: &Primary| p.term >= term && self.is_current(p);
+    pub(crate) async fn primary(self: &Arc<Self>, term: PrimaryRank) -> KnownPrimary {
+        let good = |p: &KnownPrimary| p.term >= term && self.is_current(p);
         if let Some(known) = self.known().filter(good) {
             return known;
         }
@@ -218,14 +218,14 @@ impl Route {
     }
 
     /// Waits for [`SILENCE`], and then until there is a newer primary than that of `term`.
-    pub(crate) async fn superseded(self: &Arc<Self>, term: Term) {
+    pub(crate) async fn superseded(self: &Arc<Self>, term: PrimaryRank) {
         tokio::time::sleep(SILENCE).await;
         self.primary(term + 1).await;
     }
 
     /// Stores the primary of a term if it is newer than the known one. `itself` is true if the node itself reported
     /// that it is the primary. Such a report also adds the address if only the epoch is known.
-    fn learn(&self, endpoint: &str, term: Term, itself: bool) {
+    fn learn(&self, endpoint: &str, term: PrimaryRank, itself: bool) {
         let addr = plain(endpoint);
         // A witness has no data, so it names the primary of its cluster to any client.
         let is_foreign = self.nodes().get(&addr).is_some_and(KnownNode::is_foreign);
@@ -244,7 +244,7 @@ impl Route {
                 term > known.term || (itself && term == known.term && (known.addr.is_empty() || known.is_relay));
             if newer {
                 *self.named() = Some(addr.clone());
-                *known = Primary { term, addr: addr.into(), is_relay: false };
+                *known = KnownPrimary { term, addr: addr.into(), is_relay: false };
             }
             newer
         });
@@ -257,7 +257,7 @@ impl Route {
         let answer = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await;
         let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
         let found = answer.and_then(|answer| {
-            let term = with_epoch(self.cluster().term_of(answer.metadata())?, answer.get_ref().epoch);
+            let term = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
             Some((answer.into_inner().primary_addr, term))
         });
         self.hidden().clone_from(&found);
@@ -265,7 +265,7 @@ impl Route {
         self.primary.send_if_modified(|known| {
             let is_needed = term >= known.term && known.addr.is_empty();
             if is_needed {
-                *known = Primary { term, addr: addr.into(), is_relay: true };
+                *known = KnownPrimary { term, addr: addr.into(), is_relay: true };
             }
             is_needed
         });
@@ -295,7 +295,7 @@ impl Route {
         if let Some(tls) = &self.tls {
             endpoint = endpoint.tls_config(tls.config()).map_err(|e| bad(malformed(&e)))?;
         }
-        let way = Way { addr: addr.to_owned(), tls: self.tls.clone(), caller: self.caller.clone() };
+        let options = ConnectOptions { addr: addr.to_owned(), tls: self.tls.clone(), caller: self.caller.clone() };
         let channel = endpoint
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(4))
@@ -305,8 +305,8 @@ impl Route {
             .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_BYTES_MAX)
-            .connect_with_connector_lazy(way.connector());
-        Ok(Arc::new(Pipeline::new(way, InterceptedService::new(channel, self.caller.clone()))))
+            .connect_with_connector_lazy(options.connector());
+        Ok(Arc::new(Pipeline::new(options, InterceptedService::new(channel, self.caller.clone()))))
     }
 
     /// Replaces the connection to a node that did not answer. The old connection may need seconds to recover after the
@@ -321,7 +321,7 @@ impl Route {
 
     /// Updates the known primary after a failed call. The next call asks for the primary again, unless this one was
     /// only busy, or has decided the call.
-    pub(crate) fn failed(&self, primary: &Primary, error: &Error) {
+    pub(crate) fn failed(&self, primary: &KnownPrimary, error: &Error) {
         if error.code() == WRONG_CLUSTER {
             // Forget the term as well. It may be one that the primaries of this client's cluster never reach.
             self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
@@ -335,7 +335,7 @@ impl Route {
         }
     }
 
-    fn forget(&self, primary: &Primary) {
+    fn forget(&self, primary: &KnownPrimary) {
         self.primary.send_if_modified(|known| {
             let same = known == primary;
             if same {
@@ -401,7 +401,7 @@ impl Route {
             if node.asking.as_ref().is_none_or(|task| !task.is_running()) {
                 node.failures = 0;
                 self.failures.send_replace(0);
-                node.asking = Some(Task::spawn(Arc::clone(self).ask(addr.clone())));
+                node.asking = Some(BackgroundTask::spawn(Arc::clone(self).ask(addr.clone())));
             }
         }
     }
@@ -415,7 +415,7 @@ impl Route {
         while is_first || self.is_awaited(&addr) {
             is_first = false;
             let Ok(pipeline) = self.pipeline(&addr) else { return };
-            let timeline = self.cluster().term(0);
+            let timeline = self.cluster().rank(0);
             // The lower half of the term is the epoch. That of an older timeline does not count.
             let after_epoch = news.borrow_and_update().term.max(timeline) as u64;
             let mut kv = KvClient::new(pipeline.channel.clone());
@@ -429,7 +429,7 @@ impl Route {
                 }
                 Err(_) => None,
             };
-            if matches!(answer, Ok(Err(_))) && self.cluster().term(0) > timeline {
+            if matches!(answer, Ok(Err(_))) && self.cluster().rank(0) > timeline {
                 // The node has a newer timeline. Ask again, now that the client knows it.
                 continue;
             }
@@ -440,7 +440,7 @@ impl Route {
             if let Some(answer) = answer {
                 answered = Instant::now();
                 // Another node may just have named a newer timeline, to which this epoch does not belong.
-                let timeline = self.cluster().term_of(answer.metadata()).unwrap_or(timeline);
+                let timeline = self.cluster().rank_of(answer.metadata()).unwrap_or(timeline);
                 let answer = answer.into_inner();
                 let term = with_epoch(timeline, answer.epoch);
                 if !is_ours {

@@ -10,10 +10,10 @@ use crate::retry::random;
 
 /// The sessions of a client that have no write in flight.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions(Mutex<Vec<Idle>>);
+pub(crate) struct SessionPool(Mutex<Vec<IdleSession>>);
 
 #[derive(Debug)]
-struct Idle {
+struct IdleSession {
     id: u64,
     sequence: u64,
     /// The process that uses the session. A forked one must not continue it.
@@ -27,20 +27,20 @@ pub(crate) struct Session<'a> {
     /// Number of the write.
     pub(crate) sequence: u64,
     process: u32,
-    idle: &'a Sessions,
+    idle: &'a SessionPool,
 }
 
-impl Sessions {
+impl SessionPool {
     pub(crate) fn take(&self) -> Session<'_> {
         self.take_in(process_id())
     }
 
     fn take_in(&self, process: u32) -> Session<'_> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let Idle { id, sequence, .. } = last.filter(|s| s.process == process).unwrap_or_else(|| {
+        let IdleSession { id, sequence, .. } = last.filter(|s| s.process == process).unwrap_or_else(|| {
             // Start with a random sequence number. Otherwise, two clients with the same random ID could get each other's
             // results.
-            Idle { id: random().max(1), sequence: random() >> 16, process }
+            IdleSession { id: random().max(1), sequence: random() >> 16, process }
         });
         Session { id, sequence: sequence + 1, process, idle: self }
     }
@@ -48,7 +48,7 @@ impl Sessions {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        let idle = Idle { id: self.id, sequence: self.sequence, process: self.process };
+        let idle = IdleSession { id: self.id, sequence: self.sequence, process: self.process };
         self.idle.0.lock().unwrap_or_else(PoisonError::into_inner).push(idle);
     }
 }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_forked_process_does_not_continue_the_sessions_of_its_parent() {
-        let sessions = Sessions::default();
+        let sessions = SessionPool::default();
         let id = sessions.take_in(1).id;
         assert_eq!(sessions.take_in(1).id, id);
         assert_ne!(sessions.take_in(2).id, id);

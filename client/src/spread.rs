@@ -14,26 +14,31 @@ use crate::breaker::CallHealth;
 use crate::client::Client;
 use crate::cluster::WRONG_CLUSTER;
 use crate::error::{Error, Result};
-use crate::nodes::{Kind, Place, Trial};
+use crate::nodes::{CallKind, CallSlot, CircuitReporter};
 use crate::route::{SILENCE, plain};
 
 /// One of the nodes that were asked. If the read ends because a later node answered first, this one counts as failed.
 struct Contender<'a> {
-    trial: Trial,
+    reporter: CircuitReporter,
     overtaken: &'a AtomicBool,
 }
 
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
         if self.overtaken.load(Ordering::Relaxed) {
-            self.trial.end(CallHealth::Failed);
+            self.reporter.end(CallHealth::Failed);
         }
     }
 }
 
 impl Client {
     /// Sends a read to any node. Fails if no node can answer it before `end`.
-    pub(crate) async fn at_any<T, F>(&self, kind: Kind, end: Instant, call: impl Fn(Attempt) -> F) -> Result<(T, Place)>
+    pub(crate) async fn at_any<T, F>(
+        &self,
+        kind: CallKind,
+        end: Instant,
+        call: impl Fn(Attempt) -> F,
+    ) -> Result<(T, CallSlot)>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -96,39 +101,39 @@ impl Client {
     async fn ask<T, F>(
         &self,
         addr: String,
-        kind: Kind,
+        kind: CallKind,
         end: Instant,
         overtaken: &AtomicBool,
         call: impl Fn(Attempt) -> F,
-    ) -> Result<(T, Place)>
+    ) -> Result<(T, CallSlot)>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
-        let pass = self.nodes().enter(&addr, kind, 0, end, &mut self.nodes().queue(kind)).await?;
-        let mut contender = Contender { trial: pass.trial, overtaken };
+        let permit = self.nodes().enter(&addr, kind, 0, end, &mut self.nodes().queue(kind)).await?;
+        let mut contender = Contender { reporter: permit.reporter, overtaken };
         let mut answer = self.at(&addr, kind.writes(), end, &call).await;
         if answer.as_ref().is_err_and(|e| e.code() == WRONG_CLUSTER) {
             // If the node has a newer timeline, the client knows it now.
             answer = self.at(&addr, kind.writes(), end, &call).await;
         }
         match &answer {
-            Ok(_) => contender.trial.end(CallHealth::Answered),
+            Ok(_) => contender.reporter.end(CallHealth::Answered),
             // This node has no data. Other nodes are a better choice.
-            Err(e) if e.code() == "NOT_READY" => contender.trial.end(CallHealth::Failed),
-            Err(e) => contender.trial.fail(e),
+            Err(e) if e.code() == "NOT_READY" => contender.reporter.end(CallHealth::Failed),
+            Err(e) => contender.reporter.fail(e),
         }
-        Ok((answer?, pass.place))
+        Ok((answer?, permit.slot))
     }
 
     /// Returns the nodes in the order in which the next read asks them. Nodes that failed lately come last.
-    fn addrs_to_ask(&self, kind: Kind) -> Vec<String> {
+    fn addrs_to_ask(&self, kind: CallKind) -> Vec<String> {
         let addrs: Vec<String> = self.endpoints().iter().map(|e| plain(e)).collect();
-        self.nearest().refresh(self.route(), &addrs);
+        self.round_trips().refresh(self.route(), &addrs);
         let (mut working, mut failing): (Vec<_>, Vec<_>) =
             addrs.into_iter().partition(|addr| self.nodes().would_admit(addr, kind, 0));
         let turn = self.next_node();
-        self.nearest().order(&mut working, turn);
-        self.nearest().order(&mut failing, turn);
+        self.round_trips().order(&mut working, turn);
+        self.round_trips().order(&mut failing, turn);
         working.append(&mut failing);
         working
     }

@@ -40,21 +40,21 @@ impl Default for Switching {
 
 /// The time between two changes of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Period {
+pub(crate) struct ActivePeriod {
     pub(crate) number: u64,
     pub(crate) side: Side,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
-    period: Period,
+    period: ActivePeriod,
     /// For each cluster: the number of the period that began when it was last lost.
     lost: [u64; 2],
 }
 
 /// The clients of both clusters, and which one is in use.
 #[derive(Debug)]
-pub(crate) struct Switch {
+pub(crate) struct ClusterSwitch {
     clients: [Client; 2],
     times: Switching,
     state: watch::Sender<State>,
@@ -64,7 +64,7 @@ pub(crate) struct Switch {
     obstacle: Mutex<Option<Error>>,
 }
 
-impl Switch {
+impl ClusterSwitch {
     pub(crate) fn new(first: Client, fallback: Client, times: Switching) -> Self {
         Self {
             clients: [first, fallback],
@@ -79,23 +79,23 @@ impl Switch {
         &self.clients[side as usize]
     }
 
-    pub(crate) fn period(&self) -> Period {
+    pub(crate) fn period(&self) -> ActivePeriod {
         self.state.borrow().period
     }
 
     /// Waits until the client has left the cluster of a period.
-    pub(crate) async fn ended(&self, period: Period) {
+    pub(crate) async fn ended(&self, period: ActivePeriod) {
         let _ = self.state.subscribe().wait_for(|state| state.period != period).await;
     }
 
     /// Waits until the client has left the cluster of a period because it had no primary. If the client only returns to the
     /// first cluster, calls in progress can finish at the fallback.
-    pub(crate) async fn lost(&self, period: Period) {
+    pub(crate) async fn lost(&self, period: ActivePeriod) {
         let _ = self.state.subscribe().wait_for(|state| state.lost[period.side as usize] > period.number).await;
     }
 
     /// Waits until it is decided whether the client stays at the cluster of a period.
-    pub(crate) async fn checked(&self, period: Period) {
+    pub(crate) async fn checked(&self, period: ActivePeriod) {
         let mut checks = self.checks.subscribe();
         tokio::select! {
             _ = checks.changed() => {}
@@ -131,7 +131,7 @@ impl Switch {
                 () = self.until_first_is_back(), if side == Side::Fallback => false,
             };
             self.state.send_modify(|state| {
-                state.period = Period { number: state.period.number + 1, side: side.other() };
+                state.period = ActivePeriod { number: state.period.number + 1, side: side.other() };
                 if is_lost {
                     state.lost[side as usize] = state.period.number;
                 }

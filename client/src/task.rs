@@ -6,12 +6,12 @@ use crate::fork::process_id;
 
 /// A task in the background. It ends when this is dropped, and also when its runtime does.
 #[derive(Debug)]
-pub(crate) struct Task {
+pub(crate) struct BackgroundTask {
     handle: AbortHandle,
     process: u32,
 }
 
-impl Task {
+impl BackgroundTask {
     /// Starts a task. Must be called in a tokio runtime.
     pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { handle: tokio::spawn(task).abort_handle(), process: process_id() }
@@ -23,7 +23,7 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for BackgroundTask {
     fn drop(&mut self) {
         self.handle.abort();
     }

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status};
 
-use crate::tls_files::{Files, ascii};
+use crate::tls_files::{PemFiles, ascii};
 
 /// Settings for connections over TLS. All certificates and keys are in PEM format.
 ///
@@ -30,7 +30,7 @@ pub struct Tls {
     /// Everything that does not come from `files`.
     fixed: Pems,
     /// The CA, and possibly the certificate and the key of the client.
-    files: Option<Arc<Mutex<Files>>>,
+    files: Option<Arc<Mutex<PemFiles>>>,
 }
 
 /// The texts from which the settings of a connection are made.
@@ -109,7 +109,7 @@ impl Tls {
     }
 
     fn following(paths: &[&Path]) -> io::Result<Self> {
-        let files = Some(Arc::new(Mutex::new(Files::read(paths)?)));
+        let files = Some(Arc::new(Mutex::new(PemFiles::read(paths)?)));
         Ok(Self { fixed: Pems::default(), files })
     }
 

@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Files in PEM format that belong together.
-pub(crate) struct Files {
+pub(crate) struct PemFiles {
     paths: Vec<PathBuf>,
     read_at: Instant,
     /// The last contents that could be used.
@@ -21,7 +21,7 @@ pub(crate) struct Files {
     pub(crate) version: u64,
 }
 
-impl Files {
+impl PemFiles {
     pub(crate) fn read(paths: &[&Path]) -> io::Result<Self> {
         let paths: Vec<_> = paths.iter().map(PathBuf::from).collect();
         Ok(Self { contents: read_all(&paths)?, paths, read_at: Instant::now(), version: 0 })

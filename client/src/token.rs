@@ -7,20 +7,20 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::cluster::Cluster;
+use crate::cluster::KnownCluster;
 use crate::error::{Error, ErrorClass, Result};
 
 /// A connection to a node. It adds the token and the cluster to every call.
-pub(crate) type Connection = InterceptedService<Channel, Caller>;
+pub(crate) type Connection = InterceptedService<Channel, CallerInterceptor>;
 
 /// What a client tells about itself in every call.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct CallerInterceptor {
     pub(crate) token: Token,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: KnownCluster,
 }
 
-impl Caller {
+impl CallerInterceptor {
     /// The same for a connection without HTTP/2.
     pub(crate) fn hello(&self) -> Hello {
         let bytes = |value: Option<MetadataValue<Ascii>>| value.map(|v| v.as_bytes().to_vec()).unwrap_or_default();
@@ -28,7 +28,7 @@ impl Caller {
     }
 }
 
-impl Interceptor for Caller {
+impl Interceptor for CallerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> std::result::Result<Request<()>, Status> {
         if let Some(token) = &self.token.0 {
             request.metadata_mut().insert("authorization", token.clone());

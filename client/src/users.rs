@@ -6,7 +6,7 @@ use mainstay_proto::v1::users_client::UsersClient;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::token::Connection;
 
@@ -29,7 +29,7 @@ impl Client {
             let request = request.clone();
             async move { a.users().create_user(a.request(request)).await }
         };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Changes the limits of a user that are set in `request`; 0 removes a limit. Returns the whole quota.
@@ -41,7 +41,7 @@ impl Client {
             let request = request.clone();
             async move { a.users().set_quota(a.request(request)).await }
         };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 
     /// Lists all users and their tokens, without the secrets.
@@ -50,7 +50,7 @@ impl Client {
     /// No primary was found in time.
     pub async fn users(&self) -> Result<v1::ListUsersResponse> {
         let call = |a: Attempt| async move { a.users().list_users(a.request(v1::ListUsersRequest {})).await };
-        Ok(self.at_primary(Kind::Query, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Query, call).await?.into_inner())
     }
 
     /// Creates a token of a user. Store it now: the cluster has only its hash. If the first response is lost, the user has
@@ -63,7 +63,7 @@ impl Client {
             let request = v1::CreateTokenRequest { user: user.to_owned() };
             async move { a.users().create_token(a.request(request)).await }
         };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
 
     /// Gives a user a password for HTTP and the etcd API, instead of an earlier one. It is listed and revoked as the token
@@ -76,7 +76,7 @@ impl Client {
             let request = v1::SetPasswordRequest { user: user.to_owned(), password: password.to_owned() };
             async move { a.users().set_password(a.request(request)).await }
         };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Revokes the token with this ID, or all tokens of the user with this name. Returns the IDs of the revoked tokens.
@@ -88,7 +88,7 @@ impl Client {
             let request = v1::RevokeTokensRequest { tokens: which.to_owned() };
             async move { a.users().revoke_tokens(a.request(request)).await }
         };
-        Ok(self.at_primary(Kind::Change, call).await?.into_inner().revoked)
+        Ok(self.at_primary(CallKind::Change, call).await?.into_inner().revoked)
     }
 
     /// Deletes a user and all tokens of the user.
@@ -100,7 +100,7 @@ impl Client {
             let request = v1::DeleteUserRequest { name: name.to_owned() };
             async move { a.users().delete_user(a.request(request)).await }
         };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 
     /// Lets suspended users in again. Check first that [`Client::users`] lists no user and no token that was deleted.
@@ -112,6 +112,6 @@ impl Client {
             let request = v1::ConfirmUsersRequest { names: names.to_vec() };
             async move { a.users().confirm_users(a.request(request)).await }
         };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.at_primary(CallKind::Change, call).await.map(drop)
     }
 }

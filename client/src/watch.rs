@@ -19,9 +19,9 @@ use tonic::Streaming;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::CLUSTER_CHANGED;
-use crate::nodes::{Kind, Place};
-use crate::route::Primary;
-use crate::switch::Period;
+use crate::nodes::{CallKind, CallSlot};
+use crate::route::KnownPrimary;
+use crate::switch::ActivePeriod;
 
 /// One operation of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ struct Watcher {
     /// `None` after the stream broke.
     stream: Option<Stream>,
     /// With a fallback: the client of both clusters, and the period with which the watch ends.
-    owner: Option<(Client, Period)>,
+    owner: Option<(Client, ActivePeriod)>,
     /// Whether a broken stream is opened again.
     resumes: bool,
 }
@@ -144,8 +144,8 @@ struct Watcher {
 #[derive(Debug)]
 struct Stream {
     events: Streaming<v1::WatchEvent>,
-    primary: Primary,
-    _place: Place,
+    primary: KnownPrimary,
+    _place: CallSlot,
 }
 
 impl Changes {
@@ -341,8 +341,8 @@ impl Client {
 
     async fn open_watch(&self, request: &mut v1::WatchRequest, end: Instant) -> Result<Stream> {
         let wanted = &*request;
-        let ((events, primary, start), place) = self
-            .open_at_primary(Kind::Watch, end, |a| async move {
+        let ((events, primary, start), slot) = self
+            .open_at_primary(CallKind::Watch, end, |a| async move {
                 let mut events = a.kv().watch(wanted.clone()).await?.into_inner();
                 // The first event has no changes. It reports the LSN before the start of the stream.
                 let start = events.message().await?;
@@ -355,7 +355,7 @@ impl Client {
                 request.history = start.history;
             }
         }
-        Ok(Stream { events, primary, _place: place })
+        Ok(Stream { events, primary, _place: slot })
     }
 
     /// Reads the writes in one of the files that [`Client::lost_writes`] lists. `name` is the file's name without its

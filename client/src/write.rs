@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::Side;
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::read::prefix_range;
-use crate::switch::Period;
+use crate::switch::ActivePeriod;
 use crate::transaction::ClusterTimeline;
 
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
@@ -76,7 +76,7 @@ pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
 pub struct Write {
     pub(crate) request: v1::WriteRequest,
     /// The period in which the oldest of its leases was created.
-    pub(crate) lease: Option<Period>,
+    pub(crate) lease: Option<ActivePeriod>,
     /// Set for the commit of a transaction that has read something. It must not go anywhere else.
     pub(crate) timeline: Option<ClusterTimeline>,
 }
@@ -211,7 +211,7 @@ impl Client {
         let session = self.sessions().take();
         (write.request.session, write.request.sequence) = (session.id, session.sequence);
         let (request, timeline) = (&write.request, write.timeline);
-        let kind = if request.ack() == v1::Ack::Archived { Kind::ArchivedWrite } else { Kind::Write };
+        let kind = if request.ack() == v1::Ack::Archived { CallKind::ArchivedWrite } else { CallKind::Write };
         let bytes = request.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {
             // Check this here. The server would close the connection, and the outcome would look unknown.
@@ -221,7 +221,7 @@ impl Client {
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
         let send = |a| async move {
-            ClusterTimeline::check(timeline, Period::default(), &a)?;
+            ClusterTimeline::check(timeline, ActivePeriod::default(), &a)?;
             a.write(request).await
         };
         let mut done = match self.fallback() {
@@ -239,7 +239,7 @@ impl Client {
             "committed".clone_into(&mut done.level);
         }
         if is_here {
-            self.doubts().note(&done);
+            self.in_doubt_writes().note(&done);
         }
         let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented, skipped, .. } = done;
         let skipped = skipped.into_iter().map(|n| n as usize).collect();

@@ -75,7 +75,7 @@ impl fmt::Display for Finding {
 
 /// The result of one step of a verification.
 #[derive(Debug)]
-pub(crate) enum Scrubbed {
+pub(crate) enum ScrubStep {
     /// This many bytes were read, and there are more.
     Read(u64),
     /// Everything was read, with these findings.

@@ -55,7 +55,7 @@ pub struct SpaceStats {
 
 /// The kinds of work that need disk space.
 #[derive(Clone, Copy, Debug)]
-enum Work {
+enum SpaceUse {
     Merge = 0,
     Flush = 1,
     Segment = 2,
@@ -64,7 +64,7 @@ enum Work {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Space {
+pub(crate) struct SpaceBudget {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     /// The tables and the log may be on separate file systems.
@@ -76,7 +76,7 @@ pub(crate) struct Space {
     /// The size of the next segment.
     segment: AtomicU64,
     segment_max: u64,
-    /// For each kind of [`Work`], the space that was missing when it was last refused; 0 if it is not waiting.
+    /// For each kind of [`SpaceUse`], the space that was missing when it was last refused; 0 if it is not waiting.
     waits: [AtomicU64; 4],
     /// Space reserved for the current flush and for the segment being prepared.
     flushing: AtomicU64,
@@ -88,7 +88,7 @@ pub(crate) struct Space {
 
 /// Permission to flush. Dropping it releases the reserved space.
 #[derive(Debug)]
-pub(crate) struct FlushReservation<'a>(&'a Space);
+pub(crate) struct FlushReservation<'a>(&'a SpaceBudget);
 
 impl Drop for FlushReservation<'_> {
     fn drop(&mut self) {
@@ -100,12 +100,12 @@ impl Drop for FlushReservation<'_> {
 /// ends or is canceled.
 #[derive(Debug)]
 pub(crate) struct CompactionReservation {
-    space: Arc<Space>,
+    space: Arc<SpaceBudget>,
     bytes: u64,
 }
 
 impl CompactionReservation {
-    pub(crate) fn new(space: &Arc<Space>) -> Self {
+    pub(crate) fn new(space: &Arc<SpaceBudget>) -> Self {
         Self { space: Arc::clone(space), bytes: 0 }
     }
 
@@ -122,7 +122,7 @@ impl Drop for CompactionReservation {
     }
 }
 
-impl Space {
+impl SpaceBudget {
     /// Monitors the file systems of the data directory, its tables and its log.
     pub(crate) fn new(fs: &Arc<dyn Fs>, dir: &Path, options: &Options) -> Self {
         Self {
@@ -144,15 +144,15 @@ impl Space {
     }
 
     /// The directory that the work writes to.
-    fn place(&self, work: Work) -> &Path {
-        match work {
-            Work::Merge | Work::Flush | Work::Write => &self.tables_dir,
-            Work::Segment => &self.log_dir,
+    fn place(&self, space_use: SpaceUse) -> &Path {
+        match space_use {
+            SpaceUse::Merge | SpaceUse::Flush | SpaceUse::Write => &self.tables_dir,
+            SpaceUse::Segment => &self.log_dir,
         }
     }
 
-    fn free(&self, work: Work) -> u64 {
-        self.free_at(self.place(work))
+    fn free(&self, space_use: SpaceUse) -> u64 {
+        self.free_at(self.place(space_use))
     }
 
     /// If the free space is unknown, assume that there is enough: writing will report a full disk.
@@ -160,46 +160,46 @@ impl Space {
         self.fs.free_bytes(dir).or_else(|_| self.fs.free_bytes(&self.dir)).unwrap_or(u64::MAX)
     }
 
-    fn wait(&self, work: Work) -> &AtomicU64 {
+    fn wait(&self, space_use: SpaceUse) -> &AtomicU64 {
         let [merge, flush, segment, write] = &self.waits;
-        match work {
-            Work::Merge => merge,
-            Work::Flush => flush,
-            Work::Segment => segment,
-            Work::Write => write,
+        match space_use {
+            SpaceUse::Merge => merge,
+            SpaceUse::Flush => flush,
+            SpaceUse::Segment => segment,
+            SpaceUse::Write => write,
         }
     }
 
     /// Refuses `work` unless `needed` bytes are free.
-    fn ask(&self, work: Work, needed: u64) -> Result<()> {
-        let free = self.free(work);
+    fn ask(&self, space_use: SpaceUse, needed: u64) -> Result<()> {
+        let free = self.free(space_use);
         if free >= needed || planted(Bug::IgnoreReserve) {
-            self.wait(work).store(0, Ordering::Relaxed);
+            self.wait(space_use).store(0, Ordering::Relaxed);
             return Ok(());
         }
-        Err(self.refuse(work, needed, free))
+        Err(self.refuse(space_use, needed, free))
     }
 
-    fn refuse(&self, work: Work, needed: u64, free: u64) -> Error {
-        self.wait(work).store(needed.max(1), Ordering::Relaxed);
-        self.refusal(work, needed, free)
+    fn refuse(&self, space_use: SpaceUse, needed: u64, free: u64) -> Error {
+        self.wait(space_use).store(needed.max(1), Ordering::Relaxed);
+        self.refusal(space_use, needed, free)
     }
 
-    fn refusal(&self, work: Work, needed: u64, free: u64) -> Error {
+    fn refusal(&self, space_use: SpaceUse, needed: u64, free: u64) -> Error {
         self.refusals.fetch_add(1, Ordering::Relaxed);
-        Error::DiskFull { path: self.place(work).to_owned(), kept_back: Some(Shortage { free, needed }) }
+        Error::DiskFull { path: self.place(space_use).to_owned(), kept_back: Some(Shortage { free, needed }) }
     }
 
     /// Refuses to continue a merge if there is too little space for the bytes it still has to write.
     pub(crate) fn for_merge(&self, left: u64) -> Result<()> {
         let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
-        self.ask(Work::Merge, left + others + self.segment_bytes() + self.reserve_bytes())
+        self.ask(SpaceUse::Merge, left + others + self.segment_bytes() + self.reserve_bytes())
     }
 
     /// Maximum size of a merge for which there is enough space now, in bytes.
     pub(crate) fn merge_room(&self) -> u64 {
         let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
-        self.free(Work::Merge).saturating_sub(others + self.segment_bytes() + self.reserve_bytes())
+        self.free(SpaceUse::Merge).saturating_sub(others + self.segment_bytes() + self.reserve_bytes())
     }
 
     /// Refuses to continue a rewrite that frees space if the bytes it still has to write do not fit. It may use the
@@ -207,8 +207,8 @@ impl Space {
     pub(crate) fn for_rewrite(&self, left: u64) -> Result<()> {
         let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
         let needed = left + others + self.small_files_bytes();
-        let free = self.free(Work::Merge);
-        if free >= needed { Ok(()) } else { Err(self.refusal(Work::Merge, needed, free)) }
+        let free = self.free(SpaceUse::Merge);
+        if free >= needed { Ok(()) } else { Err(self.refusal(SpaceUse::Merge, needed, free)) }
     }
 
     /// Space that stays free for small files, in bytes.
@@ -252,13 +252,13 @@ impl Space {
 
     /// The space on the disk of the log, without the reserve.
     pub(crate) fn segment_room(&self) -> u64 {
-        self.free(Work::Segment).saturating_sub(self.reserve_bytes())
+        self.free(SpaceUse::Segment).saturating_sub(self.reserve_bytes())
     }
 
     /// Returns the space that is free for the tables, and how much writes must leave of it if `unflushed` bytes are not
     /// in tables yet.
     pub(crate) fn for_writes(&self, unflushed: u64) -> Shortage {
-        let free = self.free(Work::Write).saturating_add(self.merged.load(Ordering::Relaxed));
+        let free = self.free(SpaceUse::Write).saturating_add(self.merged.load(Ordering::Relaxed));
         let kept =
             FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed) + self.segment_bytes() + self.reserve_bytes();
         Shortage { free, needed: if planted(Bug::IgnoreReserve) { 0 } else { unflushed + kept } }
@@ -266,32 +266,32 @@ impl Space {
 
     /// Records whether writes that add data are rejected.
     pub(crate) fn set_writes_refused(&self, are_refused: bool) {
-        self.wait(Work::Write).store(u64::from(are_refused), Ordering::Relaxed);
+        self.wait(SpaceUse::Write).store(u64::from(are_refused), Ordering::Relaxed);
     }
 
     pub(crate) fn writes_refused(&self) -> bool {
-        self.wait(Work::Write).load(Ordering::Relaxed) > 0
+        self.wait(SpaceUse::Write).load(Ordering::Relaxed) > 0
     }
 
     /// Returns the error for a write that would leave too little space for the tables.
     pub(crate) fn write_refusal(&self, Shortage { free, needed }: Shortage) -> Error {
-        self.refusal(Work::Write, needed, free)
+        self.refusal(SpaceUse::Write, needed, free)
     }
 
     /// Returns the error for a write that would use the end of the last log segment for which there is space.
     pub(crate) fn segment_refusal(&self) -> Error {
-        self.refusal(Work::Segment, self.segment_bytes() + self.reserve_bytes(), self.free(Work::Segment))
+        self.refusal(SpaceUse::Segment, self.segment_bytes() + self.reserve_bytes(), self.free(SpaceUse::Segment))
     }
 
     /// Whether the waiting merge could continue if `bytes` more were free.
     pub(crate) fn merge_waits_for(&self, bytes: u64) -> bool {
-        let needed = self.wait(Work::Merge).load(Ordering::Relaxed);
-        needed > 0 && self.free(Work::Merge).saturating_add(bytes) >= needed
+        let needed = self.wait(SpaceUse::Merge).load(Ordering::Relaxed);
+        needed > 0 && self.free(SpaceUse::Merge).saturating_add(bytes) >= needed
     }
 
     /// Records that no merge is due.
     pub(crate) fn no_merge(&self) {
-        self.wait(Work::Merge).store(0, Ordering::Relaxed);
+        self.wait(SpaceUse::Merge).store(0, Ordering::Relaxed);
     }
 
     /// Refuses to flush a memtable of this size if there is too little space. The flush may use the reserve if
@@ -301,29 +301,29 @@ impl Space {
         let making = self.making.load(Ordering::Relaxed);
         let is_urgent = awaited || self.segment_refused() || self.writes_refused();
         let kept = if is_urgent { 0 } else { self.segment_bytes() + self.reserve_bytes() };
-        self.ask(Work::Flush, own + making + kept)?;
+        self.ask(SpaceUse::Flush, own + making + kept)?;
         self.flushing.store(own, Ordering::Relaxed);
         Ok(FlushReservation(self))
     }
 
     /// Whether a flush of this size would fit into the reserve.
     pub(crate) fn reserve_holds(&self, bytes: u64) -> bool {
-        self.free(Work::Flush) >= bytes + FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed)
+        self.free(SpaceUse::Flush) >= bytes + FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed)
     }
 
     /// Records that no flush is due.
     pub(crate) fn no_flush(&self) {
-        self.wait(Work::Flush).store(0, Ordering::Relaxed);
+        self.wait(SpaceUse::Flush).store(0, Ordering::Relaxed);
     }
 
     /// Records that a flush failed because the disk is full.
     pub(crate) fn flush_failed(&self, bytes: u64) {
-        self.refuse(Work::Flush, bytes + FLUSH_SLACK_BYTES, 0);
+        self.refuse(SpaceUse::Flush, bytes + FLUSH_SLACK_BYTES, 0);
     }
 
     /// Refuses to create a log segment of this size if there is too little space.
     pub(crate) fn for_segment(&self, bytes: u64) -> Result<()> {
-        self.ask(Work::Segment, bytes + self.flushing.load(Ordering::Relaxed) + self.reserve_bytes())?;
+        self.ask(SpaceUse::Segment, bytes + self.flushing.load(Ordering::Relaxed) + self.reserve_bytes())?;
         self.making.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -332,47 +332,47 @@ impl Space {
     pub(crate) fn segment_left(&self, bytes: u64) {
         self.making.store(bytes, Ordering::Relaxed);
         if bytes == 0 {
-            self.wait(Work::Segment).store(0, Ordering::Relaxed);
+            self.wait(SpaceUse::Segment).store(0, Ordering::Relaxed);
         }
     }
 
     /// Records that preparing a segment failed because the disk is full.
     pub(crate) fn segment_failed(&self, bytes: u64) {
         self.making.store(0, Ordering::Relaxed);
-        self.refuse(Work::Segment, bytes + self.reserve_bytes(), 0);
+        self.refuse(SpaceUse::Segment, bytes + self.reserve_bytes(), 0);
     }
 
     pub(crate) fn segment_refused(&self) -> bool {
-        self.wait(Work::Segment).load(Ordering::Relaxed) > 0
+        self.wait(SpaceUse::Segment).load(Ordering::Relaxed) > 0
     }
 
     pub(crate) fn flush_waits(&self) -> bool {
-        self.wait(Work::Flush).load(Ordering::Relaxed) > 0
+        self.wait(SpaceUse::Flush).load(Ordering::Relaxed) > 0
     }
 
     /// Rejects a write that needs a refused flush, unless the flush has been permitted meanwhile.
     pub(crate) fn refuse_write(&self) -> Result<()> {
-        match self.wait(Work::Flush).load(Ordering::Relaxed) {
+        match self.wait(SpaceUse::Flush).load(Ordering::Relaxed) {
             0 => Ok(()),
-            needed => Err(self.refusal(Work::Flush, needed, self.free(Work::Flush))),
+            needed => Err(self.refusal(SpaceUse::Flush, needed, self.free(SpaceUse::Flush))),
         }
     }
 
     /// Returns what waits. `stuck` means that the maximum number of memtables is waiting.
     pub(crate) fn room(&self, stuck: bool) -> Room {
-        let waits = |work| self.wait(work).load(Ordering::Relaxed) > 0;
-        if waits(Work::Write) || waits(Work::Segment) || (waits(Work::Flush) && stuck) {
+        let waits = |space_use| self.wait(space_use).load(Ordering::Relaxed) > 0;
+        if waits(SpaceUse::Write) || waits(SpaceUse::Segment) || (waits(SpaceUse::Flush) && stuck) {
             Room::WritesRefused
-        } else if waits(Work::Flush) {
+        } else if waits(SpaceUse::Flush) {
             Room::FlushWaits
-        } else if waits(Work::Merge) {
+        } else if waits(SpaceUse::Merge) {
             Room::CompactionWaits
         } else {
             Room::Enough
         }
     }
 
-    /// Returns the statistics. `stuck` is as for [`Space::room`].
+    /// Returns the statistics. `stuck` is as for [`SpaceBudget::room`].
     pub(crate) fn stats(&self, stuck: bool) -> SpaceStats {
         let room = self.room(stuck);
         let refusals = self.refusals.load(Ordering::Relaxed);
@@ -408,7 +408,7 @@ mod tests {
         ["tables", "log"].iter().for_each(|d| fs.prepare_dir(&dir.join(d)).unwrap());
         let fs_seam: Arc<dyn Fs> = Arc::<crate::fs::sim::SimFs>::clone(&fs);
         let options = Options::tiny();
-        let space = Space::new(&fs_seam, dir, &options);
+        let space = SpaceBudget::new(&fs_seam, dir, &options);
         let kept = options.segment_bytes + options.disk_reserve_bytes;
         fs.set_capacity(kept + (40 << 10));
         assert_eq!(space.merge_room(), 40 << 10);
@@ -424,7 +424,7 @@ mod tests {
         let dir = Path::new("/data");
         ["tables", "log"].iter().for_each(|d| fs.prepare_dir(&dir.join(d)).unwrap());
         let fs_seam: Arc<dyn Fs> = Arc::<crate::fs::sim::SimFs>::clone(&fs);
-        let space = Space::new(&fs_seam, dir, &Options::tiny());
+        let space = SpaceBudget::new(&fs_seam, dir, &Options::tiny());
         fs.set_capacity(4 << 10);
         assert!(space.for_flush(4 << 10, true).is_err() && space.refuse_write().is_err_and(|e| e.is_kept_back()));
         fs.set_capacity(1 << 20);

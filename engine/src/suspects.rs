@@ -15,12 +15,12 @@ const FILES_MAX: usize = 1024;
 
 /// The first report on each file, by its name. Clones share the reports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Suspects {
+pub(crate) struct SuspectFiles {
     files: Arc<Mutex<BTreeMap<String, Finding>>>,
     wake: Wake,
 }
 
-impl Suspects {
+impl SuspectFiles {
     /// Notes the error if it is about the content of a file, and returns it. Never waits for the disk.
     pub(crate) fn report(&self, error: Error) -> Error {
         if let Some(finding) = Finding::of_read(&error) {

@@ -17,10 +17,10 @@ use tokio::time::Instant;
 
 /// Blocking work has panicked, or the runtime has shut down before it began.
 #[derive(Debug)]
-pub struct Aborted(pub JoinError);
+pub struct AbortError(pub JoinError);
 
-impl From<Aborted> for mainstay_engine::Error {
-    fn from(Aborted(e): Aborted) -> Self {
+impl From<AbortError> for mainstay_engine::Error {
+    fn from(AbortError(e): AbortError) -> Self {
         Self::Stopped(format!("background work ended: {e}"))
     }
 }
@@ -57,18 +57,18 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 /// Runs work that can fail on a thread that may block. Even a lock may block for long, because it can be held during a sync.
 ///
 /// # Errors
-/// That of `work`, or [`Aborted`].
+/// That of `work`, or [`AbortError`].
 pub async fn blocking<T, E>(work: impl FnOnce() -> Result<T, E> + Send + 'static) -> Result<T, E>
 where
     T: Send + 'static,
-    E: From<Aborted> + Send + 'static,
+    E: From<AbortError> + Send + 'static,
 {
     #[cfg(feature = "sim")]
     if sim::is_running() && sim::Process::current().is_none() {
         // The story itself has no disk to wait for.
         return work();
     }
-    spawn_blocking(work).await.map_err(Aborted)?
+    spawn_blocking(work).await.map_err(AbortError)?
 }
 
 /// Runs blocking work on this thread, and moves its other tasks to another one if the runtime can do that. Waking that thread

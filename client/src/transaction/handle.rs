@@ -10,7 +10,7 @@ use mainstay_proto::v1::operation::Op;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 
-use super::view::View;
+use super::view::ReadView;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lease::Lease;
@@ -31,14 +31,14 @@ pub struct Transaction {
     pub(super) end: Instant,
     /// Number of earlier runs.
     pub(super) conflicts: u32,
-    run: Arc<Mutex<Run>>,
+    run: Arc<Mutex<TransactionAttempt>>,
 }
 
 /// The reads and writes of one run.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct TransactionAttempt {
     /// Set by the first read.
-    pub(super) view: Option<View>,
+    pub(super) view: Option<ReadView>,
     /// Why the view can no longer be read.
     pub(super) lost: Option<Error>,
     pub(super) is_finished: bool,
@@ -46,14 +46,14 @@ pub(super) struct Run {
     versions: BTreeMap<Bytes, Option<u64>>,
     /// The part that each scan has read.
     pub(super) ranges: Vec<v1::Condition>,
-    pub(super) changes: Changes,
+    pub(super) changes: BufferedWrites,
     /// The conditions and the options of the commit, without its operations.
     commit: Write,
 }
 
 /// The writes of a run.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct BufferedWrites {
     /// The last put of each key, or `None` for a delete. They are newer than `deleted_ranges`.
     pub(super) keys: BTreeMap<Bytes, Option<v1::Put>>,
     pub(super) deleted_ranges: Vec<v1::DeleteRange>,
@@ -68,7 +68,7 @@ pub(super) fn unsent_entry(put: &v1::Put) -> Entry {
     Entry { key: put.key.to_vec(), value: put.value.to_vec(), version: 0, expiry_us: 0 }
 }
 
-impl Changes {
+impl BufferedWrites {
     fn add(&mut self, operation: Op) {
         match operation {
             Op::Put(put) => drop(self.keys.insert(put.key.clone(), Some(put))),
@@ -100,7 +100,7 @@ impl Changes {
     }
 }
 
-impl Run {
+impl TransactionAttempt {
     /// Returns the commit, and how many of its first conditions are for the reads. Returns `None` if the run has written nothing.
     pub(super) fn into_write(self) -> Option<(Write, usize)> {
         let mut write = self.commit;
@@ -123,14 +123,14 @@ impl Transaction {
         Self { client, end, conflicts, run: Arc::default() }
     }
 
-    pub(super) fn run(&self) -> MutexGuard<'_, Run> {
+    pub(super) fn run(&self) -> MutexGuard<'_, TransactionAttempt> {
         self.run.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ends the run. Fails if it has lost its view.
-    pub(super) fn finish(&self) -> Result<Run> {
+    pub(super) fn finish(&self) -> Result<TransactionAttempt> {
         let mut run = self.run();
-        let finished = Run { is_finished: true, view: run.view, ..Run::default() };
+        let finished = TransactionAttempt { is_finished: true, view: run.view, ..TransactionAttempt::default() };
         let mut run = std::mem::replace(&mut *run, finished);
         run.lost.take().map_or(Ok(run), Err)
     }

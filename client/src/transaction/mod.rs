@@ -17,8 +17,8 @@ use crate::fallback::CLUSTER_CHANGED;
 use crate::nodes::CALL_TIME_MIN;
 use crate::retry::random_part;
 use crate::write::Written;
-use handle::Run;
 pub use handle::Transaction;
+use handle::TransactionAttempt;
 pub(crate) use view::ClusterTimeline;
 
 /// The pause after a conflict is a multiple of the duration of the run, within these bounds. A run can also include a failover.
@@ -29,7 +29,7 @@ const PAUSE_RUNS_MAX: u32 = 128;
 const RESERVE_MAX: Duration = Duration::from_secs(1);
 
 /// How a run of the function has ended, unless it has failed.
-enum RunEnd<T> {
+enum AttemptEnd<T> {
     Done(T, Option<Written>),
     /// Nothing was written, and another run can succeed.
     Conflict(Error),
@@ -91,8 +91,8 @@ impl Client {
                 // The function may have wrapped this error, or ignored it.
                 Err(lost_view) => lost_view,
                 Ok(run) => match tx.commit(result?, run).await? {
-                    RunEnd::Done(value, written) => return Ok((value, written)),
-                    RunEnd::Conflict(conflict) => conflict,
+                    AttemptEnd::Done(value, written) => return Ok((value, written)),
+                    AttemptEnd::Conflict(conflict) => conflict,
                 },
             };
             runs += 1;
@@ -111,12 +111,12 @@ impl Transaction {
         if Instant::now() + CALL_TIME_MIN < self.end { Ok(()) } else { Err(timed_out(self.conflicts)) }
     }
 
-    async fn commit<T>(&self, value: T, run: Run) -> Result<RunEnd<T>> {
+    async fn commit<T>(&self, value: T, run: TransactionAttempt) -> Result<AttemptEnd<T>> {
         let has_ranges = !run.ranges.is_empty();
-        let Some((write, reads)) = run.into_write() else { return Ok(RunEnd::Done(value, None)) };
+        let Some((write, reads)) = run.into_write() else { return Ok(AttemptEnd::Done(value, None)) };
         self.check_time()?;
         let error = match self.client.write_until(write, self.end).await {
-            Ok((written, _)) => return Ok(RunEnd::Done(value, Some(written))),
+            Ok((written, _)) => return Ok(AttemptEnd::Done(value, Some(written))),
             Err(error) if error.class() != ErrorClass::NeverRetry => return Err(error),
             Err(error) => error,
         };
@@ -124,7 +124,7 @@ impl Transaction {
             "CONDITION_FAILED" if error.current().is_some_and(|current| current.condition >= reads) => {
                 Err(error.without_first_conditions(reads))
             }
-            "CONDITION_FAILED" | CLUSTER_CHANGED => Ok(RunEnd::Conflict(error)),
+            "CONDITION_FAILED" | CLUSTER_CHANGED => Ok(AttemptEnd::Conflict(error)),
             "BAD_REQUEST" if has_ranges && error.to_string().contains("no expectation") => {
                 let text = "the primary is too old for a transaction that scans and writes; upgrade the cluster";
                 Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text))

@@ -11,11 +11,11 @@ use prost::bytes::Bytes;
 use tonic::Status;
 
 use super::Transaction;
-use super::handle::{Changes, is_within, unsent_entry};
+use super::handle::{BufferedWrites, is_within, unsent_entry};
 use super::view::{Page, ReadAt};
 use crate::attempt::Attempt;
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::Kind;
+use crate::nodes::CallKind;
 use crate::read::{Entry, ReadOptions, Scan};
 
 /// Number of entries in the first page of a scan without a limit. Many functions take only the first entry.
@@ -34,7 +34,7 @@ struct Cursor {
     unfetched: Option<(Bytes, Bytes)>,
     fetched: VecDeque<v1::KeyValue>,
     /// The writes from before the scan. It removes each key that it passes.
-    changes: Changes,
+    changes: BufferedWrites,
     /// Number of entries that the scan may still return.
     left: u64,
     /// The LSN of the stored keys, and how many of them the scan has passed.
@@ -59,7 +59,7 @@ impl Transaction {
         let keys = own.keys.range((Bound::Included(start.clone()), Bound::Unbounded));
         let keys =
             keys.take_while(|(key, _)| is_within(key, &start, &end)).map(|(key, put)| (key.clone(), put.clone()));
-        let changes = Changes { keys: keys.collect(), deleted_ranges: own.deleted_ranges.clone() };
+        let changes = BufferedWrites { keys: keys.collect(), deleted_ranges: own.deleted_ranges.clone() };
         let (left, limit) = match request.limit {
             0 => (u64::MAX, FIRST_PAGE_ENTRIES),
             limit => (limit, limit.min(PAGE_ENTRIES_MAX)),
@@ -140,7 +140,7 @@ impl Cursor {
     async fn fetch(&mut self) -> Result<()> {
         let Some((start, end)) = self.unfetched.take() else { return Ok(()) };
         let request = v1::ScanRequest { start: start.clone(), end: end.clone(), ..self.request.clone() };
-        let page = self.tx.read(Kind::Scan, |a, at| fetch_page(a, request.clone(), at)).await?;
+        let page = self.tx.read(CallKind::Scan, |a, at| fetch_page(a, request.clone(), at)).await?;
         self.unfetched = page.entries.last().filter(|_| !page.is_last).and_then(|last| match request.reverse {
             // An empty end would mean all keys.
             true => (!last.key.is_empty()).then(|| (start, last.key.clone())),

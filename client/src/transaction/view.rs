@@ -9,24 +9,28 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result, refusal};
 use crate::fallback::CLUSTER_CHANGED;
-use crate::nodes::Kind;
-use crate::switch::Period;
+use crate::nodes::CallKind;
+use crate::switch::ActivePeriod;
 
 /// The cluster and the timeline of a read. Its LSN and its versions mean nothing elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterTimeline {
-    period: Period,
+    period: ActivePeriod,
     /// When the timeline began.
     start: u64,
 }
 
 impl ClusterTimeline {
-    fn of(period: Period, attempt: &Attempt) -> Self {
+    fn of(period: ActivePeriod, attempt: &Attempt) -> Self {
         Self { period, start: (attempt.primary.term >> 64) as u64 }
     }
 
     /// Fails if an attempt would go to a cluster or timeline other than the given one.
-    pub(crate) fn check(timeline: Option<Self>, period: Period, attempt: &Attempt) -> std::result::Result<(), Status> {
+    pub(crate) fn check(
+        timeline: Option<Self>,
+        period: ActivePeriod,
+        attempt: &Attempt,
+    ) -> std::result::Result<(), Status> {
         if timeline.is_some_and(|timeline| timeline != Self::of(period, attempt)) {
             let text = "the client has changed to another cluster or timeline during the transaction";
             return Err(refusal(CLUSTER_CHANGED, "never_retry", text));
@@ -37,13 +41,13 @@ impl ClusterTimeline {
 
 /// The data that a run reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct View {
+pub(super) struct ReadView {
     pub(super) timeline: ClusterTimeline,
     /// The LSN as the node has returned it, without the mark of a fallback.
     pub(super) lsn: u64,
 }
 
-impl View {
+impl ReadView {
     /// Converts an LSN of the cluster to the one that the application sees.
     pub(super) const fn convert(self, lsn: u64) -> u64 {
         self.timeline.period.side.convert(lsn)
@@ -74,11 +78,11 @@ impl Transaction {
             let read = a.get(&request).await?;
             Ok(Page { entries: read.found, lsn: read.lsn, is_last: true })
         };
-        Ok(self.read(Kind::Read, get).await?.entries)
+        Ok(self.read(CallKind::Read, get).await?.entries)
     }
 
     /// Reads from the view. Returns the LSNs as the application sees them.
-    pub(super) async fn read<F>(&self, kind: Kind, call: impl Fn(Attempt, ReadAt) -> F) -> Result<Page>
+    pub(super) async fn read<F>(&self, kind: CallKind, call: impl Fn(Attempt, ReadAt) -> F) -> Result<Page>
     where
         F: Future<Output = std::result::Result<Page, Status>>,
     {
@@ -86,7 +90,7 @@ impl Transaction {
             let known = self.readable_view()?;
             let at = |client, period| self.read_at(client, period, known, kind, &call);
             let read = match self.client.fallback() {
-                None => at(&self.client, Period::default()).await,
+                None => at(&self.client, ActivePeriod::default()).await,
                 Some(fallback) => Box::pin(fallback.repeat(self.end, at)).await,
             };
             let (mut page, view) = read.inspect_err(|error| {
@@ -102,7 +106,7 @@ impl Transaction {
         }
     }
 
-    fn readable_view(&self) -> Result<Option<View>> {
+    fn readable_view(&self) -> Result<Option<ReadView>> {
         let run = self.run();
         if run.is_finished {
             let text = "the function of this transaction has already returned";
@@ -115,11 +119,11 @@ impl Transaction {
     async fn read_at<F>(
         &self,
         client: &Client,
-        period: Period,
-        known: Option<View>,
-        kind: Kind,
+        period: ActivePeriod,
+        known: Option<ReadView>,
+        kind: CallKind,
         call: &impl Fn(Attempt, ReadAt) -> F,
-    ) -> Result<(Page, View)>
+    ) -> Result<(Page, ReadView)>
     where
         F: Future<Output = std::result::Result<Page, Status>>,
     {
@@ -131,7 +135,7 @@ impl Transaction {
             ClusterTimeline::check(known.map(|view| view.timeline), period, &a)?;
             let timeline = ClusterTimeline::of(period, &a);
             let page = call(a, at).await?;
-            let view = known.unwrap_or(View { timeline, lsn: page.lsn });
+            let view = known.unwrap_or(ReadView { timeline, lsn: page.lsn });
             Ok((page, view))
         };
         let (read, _) = client.open_at_primary(kind, self.end, attempt).await?;

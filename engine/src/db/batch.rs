@@ -22,12 +22,12 @@ use crate::{CommitTs, Lsn, Result};
 #[must_use = "nothing is written before `commit`"]
 pub struct WriteBatch<'a> {
     db: &'a Db,
-    changes: Changes,
+    changes: CheckedBatch,
 }
 
 impl<'a> WriteBatch<'a> {
     pub(super) fn new(db: &'a Db) -> Self {
-        Self { db, changes: Changes::default() }
+        Self { db, changes: CheckedBatch::default() }
     }
 
     /// Sets a key.
@@ -61,19 +61,19 @@ impl<'a> WriteBatch<'a> {
     /// `Limit` if a change or all together are too large, and see [`Db`].
     pub fn commit(&mut self) -> Result<Lsn> {
         let lsn = self.db.write(self.changes.batch()?)?;
-        self.changes = Changes::default();
+        self.changes = CheckedBatch::default();
         Ok(lsn)
     }
 }
 
 /// The changes of a batch or a transaction. None is written after one has exceeded a limit.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct CheckedBatch {
     batch: Batch,
     exceeded: Option<LimitError>,
 }
 
-impl Changes {
+impl CheckedBatch {
     /// `life` is the present time and the time to live.
     pub(super) fn put(&mut self, key: &[u8], data: &[u8], life: Option<(CommitTs, Duration)>) {
         let micros = |ttl: Duration| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX);

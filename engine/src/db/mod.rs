@@ -27,7 +27,7 @@ use crate::batch::{Batch, Keyspace};
 use crate::store::{Durability, Store};
 use crate::value::Value;
 use crate::{Env, Lsn, Options, Result};
-use open::Open;
+use open::OpenDb;
 
 /// First byte of the keys in the system keyspace that name the repositories of this data.
 pub const REPOSITORY_KEY: u8 = b'a';
@@ -47,7 +47,7 @@ pub const REPOSITORY_KEY: u8 = b'a';
 /// together with its backups refuses writes with [`Error::Fenced`](crate::Error::Fenced) while another one owns its repository.
 #[derive(Clone, Debug)]
 pub struct Db {
-    open: Arc<Open>,
+    open: Arc<OpenDb>,
     durability: Durability,
 }
 
@@ -76,7 +76,7 @@ impl Db {
     /// # Errors
     /// As [`Db::open`].
     pub fn open_in(env: Env, dir: impl AsRef<Path>, options: &Options) -> Result<Self> {
-        Ok(Self { open: Arc::new(Open::new(env, dir.as_ref(), options)?), durability: Durability::Synced })
+        Ok(Self { open: Arc::new(OpenDb::new(env, dir.as_ref(), options)?), durability: Durability::Synced })
     }
 
     /// Returns a clone whose writes wait only for `durability`. [`Db::sync`] and any synced write make them durable.

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use super::transaction::Running;
+use super::transaction::TransactionThread;
 use super::{REPOSITORY_KEY, WriteGate};
 use crate::batch::Keyspace;
 use crate::directory::{CREATING, NODE_LOCK, NOT_DATA, PROMISE, REMOTE, RESTORING, SCRATCH_DIR, STANDBY};
@@ -26,14 +26,14 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 type Failure = Arc<OnceLock<String>>;
 
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenDb {
     pub(super) store: Arc<Store>,
-    pub(super) transaction: Running,
+    pub(super) transaction: TransactionThread,
     /// Whether a key may have a time to live. Without one, a scan need not read the clock.
     pub(super) has_ttl: AtomicBool,
     pub(super) gate: Arc<WriteGate>,
     failure: Failure,
-    archiver: Mutex<Archiver>,
+    archiver: Mutex<ArchiverSlot>,
     /// `None` after closing.
     threads: Option<(WorkerThread, Workers)>,
     // Last field: the lock must be released after everything else is dropped.
@@ -41,7 +41,7 @@ pub(super) struct Open {
 }
 
 #[derive(Debug)]
-enum Archiver {
+enum ArchiverSlot {
     /// Data that has a repository retains its log meanwhile, so that the archive gets no gap.
     Absent {
         _slot: Option<Slot>,
@@ -51,7 +51,7 @@ enum Archiver {
     },
 }
 
-impl Open {
+impl OpenDb {
     pub(super) fn new(env: Env, dir: &Path, options: &Options) -> Result<Self> {
         let failure = Failure::default();
         let noted = Arc::clone(&failure);
@@ -66,7 +66,7 @@ impl Open {
             drop(Store::create(env.clone(), dir, &first, Identity::random(&env))?);
         }
         let store = Arc::new(Store::open_embedded(env, dir, options)?);
-        store.keep_small(options);
+        store.enable_space_reclaim(options);
         crate::directory::clear(store.env(), &dir.join(SCRATCH_DIR))?;
         store.follow_wall_clock();
         begin(&store)?;
@@ -83,7 +83,7 @@ impl Open {
         };
         let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
         let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
-        let archiver = Mutex::new(Archiver::Absent { _slot: slot });
+        let archiver = Mutex::new(ArchiverSlot::Absent { _slot: slot });
         let (transaction, gate) = Default::default();
         Ok(Self { store, transaction, has_ttl, gate, failure, archiver, threads, _lock: lock })
     }
@@ -114,12 +114,12 @@ impl Open {
     pub(super) fn start_archiver<T: Send + 'static>(&self, start: impl FnOnce(&Arc<Store>) -> Result<T>) -> Result<()> {
         self.check_writable()?;
         let mut archiver = self.archiver.lock().unwrap_or_else(PoisonError::into_inner);
-        if matches!(*archiver, Archiver::Running { .. }) {
+        if matches!(*archiver, ArchiverSlot::Running { .. }) {
             return Err(refuse(self.store.dir(), "its backups are running already"));
         }
         self.store.append_epoch_start(self.store.log().last().epoch.next())?;
         self.store.sync()?;
-        *archiver = Archiver::Running { _guard: Box::new(start(&self.store)?) };
+        *archiver = ArchiverSlot::Running { _guard: Box::new(start(&self.store)?) };
         Ok(())
     }
 
@@ -128,13 +128,13 @@ impl Open {
         drop(threads);
         // The next start needs the log that the archiver cannot upload now.
         self.store.log().keep_slots();
-        *self.archiver.get_mut().unwrap_or_else(PoisonError::into_inner) = Archiver::Absent { _slot: None };
+        *self.archiver.get_mut().unwrap_or_else(PoisonError::into_inner) = ArchiverSlot::Absent { _slot: None };
         let tidied = self.check_running().and_then(|()| unless_short(self.store.tidy_up()));
         self.store.close().and(tidied).and_then(|_| self.check_running())
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenDb {
     fn drop(&mut self) {
         // `Db::close` is the way to see an error. The next start recovers as after a crash.
         let _ = self.close();

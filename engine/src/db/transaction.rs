@@ -4,17 +4,17 @@ use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::batch::Changes;
+use super::batch::CheckedBatch;
 use super::{Db, Entry, Snapshot};
-use crate::tree::Overlay;
+use crate::tree::OverlayView;
 use crate::{Error, Result};
 
 /// Reads and writes that happen as one step, see [`Db::transaction`]. Its reads see its own writes.
 // Its iterators must not outlive the closure, because later writes get the LSNs of the overlay. So they capture `'tx`.
 #[derive(Debug)]
 pub struct Transaction<'tx> {
-    changes: Changes,
-    overlay: Overlay,
+    changes: CheckedBatch,
+    overlay: OverlayView,
     has_ttl: &'tx AtomicBool,
 }
 
@@ -48,8 +48,11 @@ impl Db {
         self.open.check_writable()?;
         self.store().write_exclusively(self.durability, |view| {
             let _running = self.open.transaction.enter();
-            let mut tx =
-                Transaction { changes: Changes::default(), overlay: Overlay::on(view), has_ttl: &self.open.has_ttl };
+            let mut tx = Transaction {
+                changes: CheckedBatch::default(),
+                overlay: OverlayView::on(view),
+                has_ttl: &self.open.has_ttl,
+            };
             let result = run(&mut tx);
             // The store may have stopped meanwhile.
             let batch = result.as_ref().ok().map(|_| self.open.check_running().and(tx.changes.into_batch()));
@@ -141,7 +144,7 @@ fn or_error(iter: Result<super::Iter>) -> impl DoubleEndedIterator<Item = Result
 
 /// The thread that runs the closure of a transaction, or 0. Its other writes would wait for themselves.
 #[derive(Debug, Default)]
-pub(super) struct Running(AtomicUsize);
+pub(super) struct TransactionThread(AtomicUsize);
 
 /// Returns a number above 0 that no other running thread has.
 fn this_thread() -> usize {
@@ -149,22 +152,22 @@ fn this_thread() -> usize {
     PLACE.with(|place| std::ptr::from_ref(place).addr())
 }
 
-impl Running {
+impl TransactionThread {
     #[inline]
     pub(super) fn is_inside(&self) -> bool {
         let running = self.0.load(Ordering::Relaxed);
         running != 0 && running == this_thread()
     }
 
-    fn enter(&self) -> Entered<'_> {
+    fn enter(&self) -> TransactionGuard<'_> {
         self.0.store(this_thread(), Ordering::Relaxed);
-        Entered(self)
+        TransactionGuard(self)
     }
 }
 
-struct Entered<'a>(&'a Running);
+struct TransactionGuard<'a>(&'a TransactionThread);
 
-impl Drop for Entered<'_> {
+impl Drop for TransactionGuard<'_> {
     fn drop(&mut self) {
         self.0.0.store(0, Ordering::Relaxed);
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use super::window::Mapped;
+use super::window::MappedWindow;
 use super::{File, Fs, LockGuard, OpenMode, Window, too_many_files};
 
 /// Number of directories that stay open for their next sync. A store regularly syncs four.
@@ -149,7 +149,7 @@ impl File for OsFile {
     }
 
     fn window(&self, from: u64, len: usize) -> io::Result<Option<Box<dyn Window>>> {
-        Ok(Mapped::new(&self.0, from, len)?.map(|m| Box::new(m) as Box<dyn Window>))
+        Ok(MappedWindow::new(&self.0, from, len)?.map(|m| Box::new(m) as Box<dyn Window>))
     }
 }
 

@@ -31,8 +31,8 @@ mod stall;
 mod tests;
 
 pub use faults::{FaultKind, OpClass, SimError, is_simulated_crash};
-use stall::Gate;
 pub use stall::Stall;
+use stall::StallGate;
 
 use disk::Disk;
 use faults::{Call, bad_handle};
@@ -43,8 +43,8 @@ struct Shared(Arc<Machine>);
 
 struct Machine {
     disk: Mutex<Disk>,
-    syncs: Arc<Gate>,
-    reads: Arc<Gate>,
+    syncs: Arc<StallGate>,
+    reads: Arc<StallGate>,
     /// See [`SimFs::set_room`].
     rooms: Mutex<BTreeMap<PathBuf, u64>>,
     clock: Option<Arc<dyn Clock>>,

@@ -23,12 +23,12 @@ const ALIGN: u64 = 64 << 10;
 const READ_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct Mapped {
+pub(super) struct MappedWindow {
     map: MmapMut,
     from: u64,
 }
 
-impl Mapped {
+impl MappedWindow {
     /// Returns `None` if the file system does not support mapped files.
     #[expect(unsafe_code, reason = "creating a mapping is unsafe; see the comment inside")]
     pub(super) fn new(file: &fs::File, from: u64, len: usize) -> io::Result<Option<Self>> {
@@ -68,7 +68,7 @@ fn check_readable(file: &fs::File, from: u64, len: usize) -> io::Result<()> {
     Ok(())
 }
 
-impl Window for Mapped {
+impl Window for MappedWindow {
     fn write_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
         let at = offset.checked_sub(self.from).and_then(|at| usize::try_from(at).ok());
         let to = at.and_then(|at| self.map.get_mut(at..)?.get_mut(..buf.len()));

@@ -9,8 +9,8 @@ use super::Finding;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::log::inspect::{
-    CutTailFile, Intended, LogFile, SegmentHeader, SegmentState, SegmentWalk, Unfinished, cut_tails, find_evidence,
-    headerless_damage, log_files, read_cut_intent,
+    CutTailFile, IntentContent, LogFile, SegmentHeader, SegmentState, SegmentWalk, Unfinished, cut_tails,
+    find_evidence, headerless_damage, log_files, read_cut_intent,
 };
 use crate::lsn::{Chain, Lsn, Position};
 
@@ -80,9 +80,9 @@ pub fn check_log(fs: &dyn Fs, dir: &Path, known: Known) -> Result<LogCheck> {
     let log_dir = dir.join("log");
     let mut check = Check { fs, log_dir, known, cut: None, out: LogCheck::default(), last: None, missing: None };
     match read_cut_intent(fs, &check.log_dir)? {
-        Intended::None => {}
-        Intended::Cut(end, first) => check.cut = Some((end, first)),
-        Intended::Damaged(f) => check.out.findings.push(f),
+        IntentContent::None => {}
+        IntentContent::Cut(end, first) => check.cut = Some((end, first)),
+        IntentContent::Damaged(f) => check.out.findings.push(f),
     }
     for file in log_files(fs, &check.log_dir)? {
         check.file(file)?;
@@ -216,7 +216,7 @@ impl Check<'_> {
         self.walk(&mut walk, &file)?;
         let records = walk.records;
         let end = walk.end;
-        let end_offset = walk.breach().offset;
+        let end_offset = walk.invalid_frame().offset;
         self.out.segments.push(CheckedSegment { file, records, end, end_offset });
         if walk.at_cut {
             self.out.cut = Some(walk.end);
@@ -232,7 +232,7 @@ impl Check<'_> {
                 Ok(Some(_)) => {}
                 Ok(None) => break,
                 Err(e) => {
-                    let finding = Finding::of(e, walk.breach().offset)?;
+                    let finding = Finding::of(e, walk.invalid_frame().offset)?;
                     self.fail(&file.path, finding.offset, Some(walk.end.lsn.next()), finding.what);
                     break;
                 }
@@ -274,7 +274,8 @@ impl Check<'_> {
         if self.out.findings.iter().any(|f| f.path == before.file.path && f.offset == before.end_offset) {
             return Ok(());
         }
-        let why = self.last.as_ref().and_then(|w| w.breach().what).unwrap_or_else(|| "there is no record".into());
+        let why =
+            self.last.as_ref().and_then(|w| w.invalid_frame().what).unwrap_or_else(|| "there is no record".into());
         let what = format!("{why}; the next segment proves that records up to LSN {} were durable", header.base.lsn);
         self.fail(&before.file.path, before.end_offset, Some(before.end.lsn.next()), what);
         Ok(())
@@ -310,7 +311,7 @@ impl Check<'_> {
         let path = last.file.path.clone();
         let mut reads = 0;
         let (evidence, dirty) = loop {
-            let at = walk.breach().offset;
+            let at = walk.invalid_frame().offset;
             let next = walk.end.lsn.next();
             let (evidence, dirty) = find_evidence(self.fs, &path, walk.header.salt, at, next)?;
             reads += 1;
@@ -320,7 +321,7 @@ impl Check<'_> {
             }
             self.walk(&mut walk, &last.file)?;
         };
-        (last.records, last.end, last.end_offset) = (walk.records, walk.end, walk.breach().offset);
+        (last.records, last.end, last.end_offset) = (walk.records, walk.end, walk.invalid_frame().offset);
         let end = last.end;
         let offset = last.end_offset;
         self.out.segments.push(last);
@@ -339,7 +340,7 @@ impl Check<'_> {
             return;
         }
         let next = end.lsn.next();
-        let why = walk.breach().what.map(|w| format!("{w}; ")).unwrap_or_default();
+        let why = walk.invalid_frame().what.map(|w| format!("{w}; ")).unwrap_or_default();
         let known = self.known.durable.max(walk.evidence).max(self.base());
         if let Some((at, durable)) = evidence {
             let what = format!(

@@ -44,9 +44,9 @@ impl MappedRange {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
+pub(super) struct WindowPremapper {
     state: Mutex<State>,
-    /// Wakes the thread that calls [`Ahead::make`]. Without one, nothing is prepared.
+    /// Wakes the thread that calls [`WindowPremapper::make`]. Without one, nothing is prepared.
     maker: OnceLock<Wake>,
 }
 
@@ -60,8 +60,8 @@ struct State {
     taken: u32,
 }
 
-impl Ahead {
-    /// Registers the thread that calls [`Ahead::make`]. Only the first call has an effect.
+impl WindowPremapper {
+    /// Registers the thread that calls [`WindowPremapper::make`]. Only the first call has an effect.
     pub(super) fn set_maker(&self, wake: &Wake) {
         let _ = self.maker.set(wake.clone());
     }
@@ -167,7 +167,7 @@ mod tests {
                 let lsn = put(&log, &body);
                 all.push(body);
                 let nothing = || {
-                    let state = lock(&log.shared.ahead.state);
+                    let state = lock(&log.shared.premapper.state);
                     state.wanted.is_none() && state.made.is_none()
                 };
                 match rng.below(200) {
@@ -196,7 +196,7 @@ mod tests {
                 }
             }
             println!("{directs} times direct");
-            let used = lock(&log.shared.ahead.state).taken;
+            let used = lock(&log.shared.premapper.state).taken;
             assert!(
                 used > 8 || segment_bytes < 1 << 20 || cfg!(not(unix)),
                 "seed {seed}: {used} windows made ahead were used"

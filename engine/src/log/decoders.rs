@@ -6,8 +6,8 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::inspect::parse_cut_tail_name;
-use super::segment::{self, FRAMES_AT, Found, Header};
-use super::truncate::{Intent, cut_tail_name};
+use super::segment::{self, DecodedHeader, FRAMES_AT, Header};
+use super::truncate::{TruncationIntent, cut_tail_name};
 use super::{Log, frame};
 use crate::clock::SimClock;
 use crate::decoder::{Decoder, twice, with_checksum};
@@ -88,11 +88,11 @@ fn frame_seeds() -> Vec<Vec<u8>> {
 
 fn segment_header(bytes: &[u8]) -> bool {
     let decode = |bytes: &[u8]| match Header::decode(bytes) {
-        Found::Header(header) => {
+        DecodedHeader::Header(header) => {
             assert!(bytes.starts_with(&header.encode()));
             true
         }
-        Found::Nothing | Found::Newer(_) => false,
+        DecodedHeader::Nothing | DecodedHeader::Newer(_) => false,
     };
     decode(&with_checksum(bytes, HEADER - 8, xxh3_64));
     decode(bytes)
@@ -154,7 +154,7 @@ fn segment_seeds() -> Vec<Vec<u8>> {
 
 fn cut_intent(bytes: &[u8]) -> bool {
     let decode = |bytes: &[u8]| {
-        let Ok(intent) = Intent::decode(bytes) else { return false };
+        let Ok(intent) = TruncationIntent::decode(bytes) else { return false };
         assert_eq!(intent.encode(), bytes);
         true
     };
@@ -164,7 +164,7 @@ fn cut_intent(bytes: &[u8]) -> bool {
 
 fn cut_intent_seeds() -> Vec<Vec<u8>> {
     let end = Position { epoch: Epoch(2), lsn: Lsn(7), chain: Chain([3; 16]), ts: CommitTs(9) };
-    vec![Intent { end, first_cut: Chain([4; 16]) }.encode()]
+    vec![TruncationIntent { end, first_cut: Chain([4; 16]) }.encode()]
 }
 
 fn cut_tail(bytes: &[u8]) -> bool {

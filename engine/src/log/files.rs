@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::frame;
-use super::segment::{self, FRAMES_AT, Found, HEADER_LEN, Header};
+use super::segment::{self, DecodedHeader, FRAMES_AT, HEADER_LEN, Header};
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::fs::{File, OpenMode};
@@ -15,16 +15,16 @@ use crate::lsn::Lsn;
 use crate::record::Record;
 
 /// A file that is named like a segment.
-pub(super) struct Candidate {
+pub(super) struct SegmentCandidate {
     pub(super) seq: u64,
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn File>,
     pub(super) bytes: u64,
-    pub(super) header: Found,
+    pub(super) header: DecodedHeader,
 }
 
 /// Reads the headers of all segment files, in the order of their sequence numbers.
-pub(super) fn find(env: &Env, log_dir: &Path, names: &[String]) -> Result<Vec<Candidate>> {
+pub(super) fn find(env: &Env, log_dir: &Path, names: &[String]) -> Result<Vec<SegmentCandidate>> {
     let mut seqs: Vec<u64> = names.iter().filter_map(|n| segment::parse_name(n)).collect();
     seqs.sort_unstable();
     let candidate = |seq| {
@@ -36,7 +36,7 @@ pub(super) fn find(env: &Env, log_dir: &Path, names: &[String]) -> Result<Vec<Ca
             return Err(Error::corruption(&path, 0, None, what));
         }
         let header = Header::decode(&read_first(&*file, &path, bytes.min(HEADER_LEN as u64))?);
-        Ok(Candidate { seq, path, file, bytes, header })
+        Ok(SegmentCandidate { seq, path, file, bytes, header })
     };
     seqs.into_iter().map(candidate).collect()
 }
@@ -63,7 +63,7 @@ const FALSE_FRAMES_MAX: usize = 1024;
 
 /// The content of a segment without a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Headerless {
+pub(super) enum HeaderlessContent {
     /// No record above the end of the log.
     Unused,
     /// A record above the end of the log: its offset and LSN.
@@ -72,16 +72,16 @@ pub(super) enum Headerless {
     Unclear(u64),
 }
 
-impl Headerless {
+impl HeaderlessContent {
     /// Describes the damage, if there is any.
     pub(super) fn damage(self) -> Option<String> {
         match self {
-            Headerless::Unused => None,
-            Headerless::Record(offset, lsn) => {
+            HeaderlessContent::Unused => None,
+            HeaderlessContent::Record(offset, lsn) => {
                 Some(format!("the header is damaged, and the record at offset {offset} has LSN {lsn}"))
             }
             // Refuse to open rather than risk losing records.
-            Headerless::Unclear(offset) => {
+            HeaderlessContent::Unclear(offset) => {
                 Some(format!("the header is damaged, and invalid frames up to offset {offset} may be lost records"))
             }
         }
@@ -96,12 +96,12 @@ pub(super) fn expected_salt(before: Option<(u64, u32)>, seq: u64) -> Option<u32>
 }
 
 /// The content of a segment, complete or read in windows.
-pub(super) trait Bytes {
+pub(super) trait SegmentBytes {
     /// Returns the bytes from `at` on, at least `need` of them unless the segment ends before.
     fn from(&mut self, at: u64, need: usize) -> Result<&[u8]>;
 }
 
-impl Bytes for &[u8] {
+impl SegmentBytes for &[u8] {
     fn from(&mut self, at: u64, _: usize) -> Result<&[u8]> {
         Ok(usize::try_from(at).ok().and_then(|at| self.get(at..)).unwrap_or_default())
     }
@@ -110,14 +110,18 @@ impl Bytes for &[u8] {
 /// Looks for a record above `above` in a segment without a header. Frames have the salt `expected`, if it is known.
 /// Without it, old values that look like frames could be mistaken for records. A frame at the start always belongs to
 /// the current use of the file, because the start is zeroed before reuse.
-pub(super) fn find_record(bytes: &mut impl Bytes, above: Lsn, expected: Option<u32>) -> Result<Headerless> {
+pub(super) fn find_record(
+    bytes: &mut impl SegmentBytes,
+    above: Lsn,
+    expected: Option<u32>,
+) -> Result<HeaderlessContent> {
     let mut at = FRAMES_AT;
     let mut false_frames = 0;
     let salt = frame_at(bytes, at, None)?.map(|(_, salt)| salt).or(expected);
     loop {
         let rest = bytes.from(at, 1)?;
         if rest.is_empty() {
-            return Ok(Headerless::Unused);
+            return Ok(HeaderlessContent::Unused);
         }
         if let blank @ 1.. = frame::blank_len(rest) {
             at += blank as u64;
@@ -129,10 +133,10 @@ pub(super) fn find_record(bytes: &mut impl Bytes, above: Lsn, expected: Option<u
         };
         let framed = frame::decode(bytes.from(at, len)?, salt).map(|f| Record::decode(f.record).map(|r| r.header.lsn));
         match framed {
-            Ok(Ok(lsn)) if lsn > above => return Ok(Headerless::Record(at, lsn)),
+            Ok(Ok(lsn)) if lsn > above => return Ok(HeaderlessContent::Record(at, lsn)),
             // Skip the whole frame: its content may look like a frame too.
             Ok(Ok(_)) => at += len as u64,
-            Ok(Err(_)) if false_frames == FALSE_FRAMES_MAX => return Ok(Headerless::Unclear(at)),
+            Ok(Err(_)) if false_frames == FALSE_FRAMES_MAX => return Ok(HeaderlessContent::Unclear(at)),
             Ok(Err(_)) => {
                 false_frames += 1;
                 at += 8;
@@ -143,7 +147,7 @@ pub(super) fn find_record(bytes: &mut impl Bytes, above: Lsn, expected: Option<u
 }
 
 /// Returns the length and the salt of the frame at `at` if its header is valid and it ends within the segment.
-fn frame_at(bytes: &mut impl Bytes, at: u64, salt: Option<u32>) -> Result<Option<(usize, u32)>> {
+fn frame_at(bytes: &mut impl SegmentBytes, at: u64, salt: Option<u32>) -> Result<Option<(usize, u32)>> {
     let mut need = frame::HEADER_BYTES + 8;
     loop {
         let found = bytes.from(at, need)?;
@@ -153,7 +157,7 @@ fn frame_at(bytes: &mut impl Bytes, at: u64, salt: Option<u32>) -> Result<Option
                 return Ok(Some((f.len, salt)));
             }
             // If there are fewer bytes than requested, the segment ends before the frame.
-            Err(frame::NoFrame::Short(n)) if found.len() >= need => need = n,
+            Err(frame::FrameError::Short(n)) if found.len() >= need => need = n,
             Err(_) => return Ok(None),
         }
     }
@@ -162,7 +166,7 @@ fn frame_at(bytes: &mut impl Bytes, at: u64, salt: Option<u32>) -> Result<Option
 #[cfg(test)]
 mod tests {
     use super::super::frame;
-    use super::{FALSE_FRAMES_MAX, FRAMES_AT, Headerless, find_record, torn_len};
+    use super::{FALSE_FRAMES_MAX, FRAMES_AT, HeaderlessContent, find_record, torn_len};
     use crate::lsn::Lsn;
 
     #[test]
@@ -173,13 +177,13 @@ mod tests {
         frame::seal(&mut frame, 0, 9, Lsn(3));
         let segment = |count: usize| [vec![0; FRAMES_AT as usize], frame.repeat(count), vec![0; 64]].concat();
         let find = |bytes: &[u8], salt| find_record(&mut &bytes[..], Lsn(1), salt).unwrap();
-        assert_eq!(find(&segment(FALSE_FRAMES_MAX), None), Headerless::Unused);
+        assert_eq!(find(&segment(FALSE_FRAMES_MAX), None), HeaderlessContent::Unused);
         let unclear = FRAMES_AT + (FALSE_FRAMES_MAX * frame.len()) as u64;
-        assert_eq!(find(&segment(FALSE_FRAMES_MAX + 1), None), Headerless::Unclear(unclear));
+        assert_eq!(find(&segment(FALSE_FRAMES_MAX + 1), None), HeaderlessContent::Unclear(unclear));
         // Without a frame at the start, frames with another salt are from an earlier use.
         let behind = |count| [vec![0; 64], segment(count)].concat();
-        assert_eq!(find(&behind(FALSE_FRAMES_MAX + 1), Some(9)), Headerless::Unclear(unclear + 64));
-        assert_eq!(find(&behind(FALSE_FRAMES_MAX + 1), Some(8)), Headerless::Unused);
+        assert_eq!(find(&behind(FALSE_FRAMES_MAX + 1), Some(9)), HeaderlessContent::Unclear(unclear + 64));
+        assert_eq!(find(&behind(FALSE_FRAMES_MAX + 1), Some(8)), HeaderlessContent::Unused);
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(super) struct Frame<'a> {
 
 /// Why the bytes are not a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoFrame {
+pub(super) enum FrameError {
     /// The frame needs this many bytes.
     Short(usize),
     /// There is no valid frame of this segment here.
@@ -72,9 +72,9 @@ pub(super) fn seal(out: &mut Vec<u8>, start: usize, salt: u32, durable: Lsn) {
 
 /// Decodes the frame at the start of `bytes`. Without a `salt`, any salt is accepted; this is for segments whose
 /// header is damaged.
-pub(super) fn decode(bytes: &[u8], salt: Option<u32>) -> Result<Frame<'_>, NoFrame> {
+pub(super) fn decode(bytes: &[u8], salt: Option<u32>) -> Result<Frame<'_>, FrameError> {
     let mut c = Cursor::new(bytes);
-    let short = |_| NoFrame::Short(HEADER_BYTES);
+    let short = |_| FrameError::Short(HEADER_BYTES);
     let len = c.u32().map_err(short)?;
     let found = c.u32().map_err(short)?;
     let durable = Lsn(c.u64().map_err(short)?);
@@ -83,14 +83,14 @@ pub(super) fn decode(bytes: &[u8], salt: Option<u32>) -> Result<Frame<'_>, NoFra
     // Zeros are never a frame, because a salt is never 0.
     let other = salt.is_some_and(|s| s != found) && !planted(Bug::IgnoreSalt);
     if found == 0 || other || record_len > RECORD_BYTES_MAX || (1..8).contains(&record_len) {
-        return Err(NoFrame::Bad);
+        return Err(FrameError::Bad);
     }
     let body = c.take_rest();
-    let own = if record_len == 0 { [0; 8] } else { *body.first_chunk().ok_or(NoFrame::Short(HEADER_BYTES + 8))? };
+    let own = if record_len == 0 { [0; 8] } else { *body.first_chunk().ok_or(FrameError::Short(HEADER_BYTES + 8))? };
     if sum != checksum(len, found, durable, own) {
-        return Err(NoFrame::Bad);
+        return Err(FrameError::Bad);
     }
-    let record = body.get(..record_len).ok_or(NoFrame::Short(HEADER_BYTES + record_len))?;
+    let record = body.get(..record_len).ok_or(FrameError::Short(HEADER_BYTES + record_len))?;
     Ok(Frame { durable, record, len: frame_len(record_len) })
 }
 
@@ -99,7 +99,7 @@ pub(super) fn evidence(bytes: &[u8], salt: u32) -> Option<Lsn> {
     match decode(bytes, Some(salt)) {
         Ok(f) => Some(f.durable),
         // The header is valid, only the record is cut off.
-        Err(NoFrame::Short(need)) if need > HEADER_BYTES + 8 => {
+        Err(FrameError::Short(need)) if need > HEADER_BYTES + 8 => {
             let mut c = Cursor::new(bytes.get(8..)?);
             Some(Lsn(c.u64().ok()?))
         }
@@ -140,8 +140,8 @@ mod tests {
         seal(&mut out, 0, 7, Lsn(5));
         let f = decode(&out, Some(7)).unwrap();
         assert_eq!((f.durable, f.record, f.len), (Lsn(5), &b"a record of some bytes"[..], out.len()));
-        assert_eq!(decode(&out, Some(8)), Err(NoFrame::Bad));
-        assert_eq!(decode(&out[..30], Some(7)), Err(NoFrame::Short(HEADER_BYTES + 8)));
+        assert_eq!(decode(&out, Some(8)), Err(FrameError::Bad));
+        assert_eq!(decode(&out[..30], Some(7)), Err(FrameError::Short(HEADER_BYTES + 8)));
         assert!(decode(&out, None).is_ok());
     }
 
@@ -150,7 +150,7 @@ mod tests {
         let mut out = vec![0; HEADER_BYTES];
         seal(&mut out, 0, 7, Lsn(5));
         assert_eq!(decode(&out, Some(7)), Ok(Frame { durable: Lsn(5), record: &[], len: HEADER_BYTES }));
-        assert_eq!(decode(&[0; 64], None), Err(NoFrame::Bad));
+        assert_eq!(decode(&[0; 64], None), Err(FrameError::Bad));
     }
 
     proptest! {

@@ -20,7 +20,7 @@ const GATHER_LOOKS: usize = 1000;
 
 /// Whether the group leader waits briefly for more threads to join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gather {
+pub(super) enum GatherPolicy {
     Yes,
     No,
 }
@@ -39,7 +39,7 @@ struct State {
 
 /// The gate; see the module.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct GroupCommitGate {
     state: Mutex<State>,
     // The following fields change only under the lock.
     /// The group that threads currently join. All earlier groups have a leader.
@@ -52,10 +52,10 @@ pub(super) struct Gate {
     free: Condvar,
 }
 
-/// The right to write and sync the log. `writer::Leading` returns it through [`Gate::end`], even after a panic.
+/// The right to write and sync the log. `writer::Leading` returns it through [`GroupCommitGate::end`], even after a panic.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct Lead {
+pub(super) struct SyncPermit {
     group: u64,
     /// Number of threads in the group, and how many of them are waiting.
     size: usize,
@@ -64,7 +64,7 @@ pub(super) struct Lead {
     since: Option<Duration>,
 }
 
-impl Gate {
+impl GroupCommitGate {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -92,7 +92,7 @@ impl Gate {
     }
 
     /// Waits until `done`, and returns `None` then, or until this thread becomes the group leader.
-    pub(super) fn queue(&self, clock: &dyn Clock, gather: Gather, done: impl Fn() -> bool) -> Option<Lead> {
+    pub(super) fn queue(&self, clock: &dyn Clock, gather: GatherPolicy, done: impl Fn() -> bool) -> Option<SyncPermit> {
         let mut s = self.lock();
         let mut mine = self.join();
         loop {
@@ -113,21 +113,21 @@ impl Gate {
             }
             if !s.leading && self.exclusive() == 0 {
                 s.leading = true;
-                if gather == Gather::Yes {
+                if gather == GatherPolicy::Yes {
                     let expected = s.expected;
                     let until = s.acked + s.patience;
                     drop(s);
                     self.gather(expected, until, clock);
                     s = self.lock();
                 }
-                let since = (gather == Gather::Yes).then(|| clock.monotonic());
+                let since = (gather == GatherPolicy::Yes).then(|| clock.monotonic());
                 return Some(self.take_group(&s, 1, since));
             }
             // Read under the lock, because the group can only complete after that.
             let turn = self.turn(mine);
-            let seen = self.turn(mine).seen();
+            let generation = self.turn(mine).generation();
             drop(s);
-            turn.wait(seen);
+            turn.wait(generation);
             if self.group() > mine && done() {
                 return None;
             }
@@ -136,7 +136,7 @@ impl Gate {
     }
 
     /// Waits for exclusive leadership.
-    pub(super) fn acquire(&self, clock: &dyn Clock) -> Lead {
+    pub(super) fn acquire(&self, clock: &dyn Clock) -> SyncPermit {
         let mut s = self.lock();
         self.exclusive.fetch_add(1, Ordering::SeqCst);
         while s.leading {
@@ -148,10 +148,10 @@ impl Gate {
     }
 
     /// Closes the current group and takes the leadership. `own` is 1 if the leader itself is a member.
-    fn take_group(&self, _held: &MutexGuard<'_, State>, own: usize, since: Option<Duration>) -> Lead {
+    fn take_group(&self, _held: &MutexGuard<'_, State>, own: usize, since: Option<Duration>) -> SyncPermit {
         let size = self.queued.swap(0, Ordering::SeqCst);
         let group = self.group.fetch_add(1, Ordering::SeqCst);
-        Lead { group, size, waiting: size.saturating_sub(own), since }
+        SyncPermit { group, size, waiting: size.saturating_sub(own), since }
     }
 
     /// Waits until the expected number of threads has joined. The lock must not be held, or they could not join.
@@ -165,11 +165,11 @@ impl Gate {
     }
 
     /// Returns the leadership after the group's records became durable or the log stopped.
-    pub(super) fn end(&self, lead: &Lead, clock: &dyn Clock) {
+    pub(super) fn end(&self, permit: &SyncPermit, clock: &dyn Clock) {
         let mut s = self.lock();
         s.leading = false;
-        s.ended = lead.group + 1;
-        if let Some(since) = lead.since {
+        s.ended = permit.group + 1;
+        if let Some(since) = permit.since {
             s.acked = clock.monotonic();
             s.patience = (s.acked.saturating_sub(since) / 3).clamp(GATHER_MIN, GATHER_MAX);
         }
@@ -177,15 +177,15 @@ impl Gate {
         let queued = self.queued();
         let exclusive = self.exclusive();
         // Include the threads that are already waiting, or two half-sized groups would alternate forever.
-        s.expected = lead.size + queued;
+        s.expected = permit.size + queued;
         drop(s);
         if exclusive > 0 {
             self.free.notify_one();
         } else if queued > 0 {
             self.turn(next).wake_one();
         }
-        if lead.waiting > 0 {
-            self.turn(lead.group).wake_all();
+        if permit.waiting > 0 {
+            self.turn(permit.group).wake_all();
         }
     }
 
@@ -218,21 +218,21 @@ mod tests {
     }
 
     /// How often the group leader reads the clock while it waits for a group of two.
-    fn looks(gather: Gather) -> usize {
-        let gate = Gate::default();
+    fn looks(gather: GatherPolicy) -> usize {
+        let gate = GroupCommitGate::default();
         let clock = Still::default();
         gate.lock().expected = 2;
         gate.lock().patience = GATHER_MIN;
-        let lead = gate.queue(&clock, gather, || false).unwrap();
-        assert_eq!((lead.size, lead.waiting), (1, 0));
+        let permit = gate.queue(&clock, gather, || false).unwrap();
+        assert_eq!((permit.size, permit.waiting), (1, 0));
         let looks = clock.0.load(Ordering::Relaxed);
-        gate.end(&lead, &clock);
+        gate.end(&permit, &clock);
         looks
     }
 
     #[test]
     fn a_group_is_gathered_before_a_sync_and_not_before_a_write() {
-        assert_eq!(looks(Gather::Yes), GATHER_LOOKS + 1);
-        assert_eq!(looks(Gather::No), 0);
+        assert_eq!(looks(GatherPolicy::Yes), GATHER_LOOKS + 1);
+        assert_eq!(looks(GatherPolicy::No), 0);
     }
 }

@@ -19,8 +19,8 @@ use crate::limits::Options;
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
 use crate::record::{Kind, Record, TimelineStart};
-use crate::space::Space;
-use crate::suspects::Suspects;
+use crate::space::SpaceBudget;
+use crate::suspects::SuspectFiles;
 use crate::watermark::Watermark;
 
 mod ahead;
@@ -56,11 +56,11 @@ pub use slots::{Slot, SlotInfo};
 pub use stats::{LogStats, SyncLatency};
 pub use truncate::CutTail;
 
-use gate::Gate;
+use gate::GroupCommitGate;
 use segment::Segment;
-use slots::Slots;
-use tail::Tail;
-use writer::{Head, Prepare};
+use slots::SlotRegistry;
+use tail::TailCache;
+use writer::{LogHead, SegmentPreparation};
 
 /// The log of one node.
 #[derive(Debug)]
@@ -79,13 +79,13 @@ struct Shared {
     spares_max: usize,
     /// See [`Log::log_flush_is_due`].
     flush_due_bytes: u64,
-    head: Mutex<Head>,
-    prepare: Mutex<Prepare>,
+    head: Mutex<LogHead>,
+    preparation: Mutex<SegmentPreparation>,
     /// Oldest first; never empty. The last one takes the appends.
     segments: Mutex<VecDeque<Arc<Segment>>>,
-    tail: Mutex<Tail>,
-    gate: Gate,
-    slots: Slots,
+    tail: Mutex<TailCache>,
+    gate: GroupCommitGate,
+    slots: SlotRegistry,
     releasing: Mutex<()>,
     appended: Watermark,
     durable: Watermark,
@@ -96,14 +96,14 @@ struct Shared {
     /// Number of truncations since the log was opened.
     cuts: AtomicU64,
     /// Used by the group leader only.
-    sink: Mutex<sink::Sink>,
-    ahead: Arc<ahead::Ahead>,
-    counters: stats::Counters,
+    sink: Mutex<sink::SegmentSink>,
+    premapper: Arc<ahead::WindowPremapper>,
+    counters: stats::LogCounters,
     /// Woken when the prepared segment has been taken.
     taken: OnceLock<Wake>,
-    space: OnceLock<Arc<Space>>,
+    space: OnceLock<Arc<SpaceBudget>>,
     /// Where readers report damage.
-    suspects: OnceLock<Suspects>,
+    suspects: OnceLock<SuspectFiles>,
     /// Whether preparing the next segment waits for a file handle.
     segment_file: FileWait,
     stopped: OnceLock<String>,
@@ -136,12 +136,12 @@ impl Log {
     }
 
     /// From now on, new segments are created only if `space` has room. Called once, on open.
-    pub(crate) fn set_space(&self, space: Arc<Space>) {
+    pub(crate) fn set_space(&self, space: Arc<SpaceBudget>) {
         let _ = self.shared.space.set(space);
     }
 
     /// From now on, readers report damage to `suspects`. Called once, on open.
-    pub(crate) fn set_suspects(&self, suspects: Suspects) {
+    pub(crate) fn set_suspects(&self, suspects: SuspectFiles) {
         let _ = self.shared.suspects.set(suspects);
     }
 
@@ -244,7 +244,7 @@ impl Log {
     /// taken. Only the first call has an effect.
     pub(crate) fn set_preparer(&self, wake: &Wake) {
         let _ = self.shared.taken.set(wake.clone());
-        self.shared.ahead.set_maker(wake);
+        self.shared.premapper.set_maker(wake);
     }
 
     /// Waits until everything up to `lsn` is durable. The calling thread may do the sync, for itself or for a group.
@@ -457,27 +457,27 @@ impl Log {
 
     /// Lets segments begin with `min` bytes, and grow with the writes.
     pub(crate) fn restart_sizes(&self, min: u64) {
-        lock(&self.shared.prepare).sizes.restart(min, self.shared.env.clock.monotonic());
+        lock(&self.shared.preparation).sizer.restart(min, self.shared.env.clock.monotonic());
         self.shared.space.get().inspect(|space| space.set_segment_bytes(min));
     }
 
     pub(crate) fn segment_bytes_min(&self) -> u64 {
-        lock(&self.shared.prepare).sizes.min()
+        lock(&self.shared.preparation).sizer.min()
     }
 
     /// The size of the next segment, or 0 if it has no file yet.
     pub(crate) fn prepared_bytes(&self) -> u64 {
-        lock(&self.shared.prepare).blank.as_ref().map_or(0, |blank| blank.bytes)
+        lock(&self.shared.preparation).blank.as_ref().map_or(0, |blank| blank.bytes)
     }
 
     /// Prepares a next segment with room for a record of about this size.
     pub(crate) fn prepare_for(&self, bytes: u64) -> Result<()> {
-        self.shared.prepare_for(&mut lock(&self.shared.prepare), bytes + segment::FRAMES_AT)
+        self.shared.prepare_for(&mut lock(&self.shared.preparation), bytes + segment::FRAMES_AT)
     }
 
     /// Deletes the file of the next segment, if there is one.
     pub(crate) fn discard_prepared(&self) -> Result<()> {
-        self.shared.discard_blank(&mut lock(&self.shared.prepare))
+        self.shared.discard_blank(&mut lock(&self.shared.preparation))
     }
 
     /// Syncs the log and continues it in a new segment, so that the current one can be released.
@@ -502,8 +502,8 @@ impl Log {
 
     /// Bytes that [`Log::remove_spares`] would free.
     pub(crate) fn spare_bytes(&self) -> u64 {
-        let prepare = lock(&self.shared.prepare);
-        prepare.spares.len() as u64 * prepare.sizes.next()
+        let preparation = lock(&self.shared.preparation);
+        preparation.spares.len() as u64 * preparation.sizer.next()
     }
 
     /// Unused space in the current segment, in bytes.

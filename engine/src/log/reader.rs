@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::segment::Segment;
-use super::tail::Read;
+use super::tail::TailRead;
 use super::{Shared, frame, lock};
 use crate::error::{Error, Result};
 use crate::lsn::{Epoch, Lsn, Position};
@@ -49,7 +49,7 @@ pub struct Reader {
     /// The next record is the first one at or above this LSN.
     next: Lsn,
     cuts_seen: usize,
-    files: Option<Frames>,
+    files: Option<FrameCursor>,
 }
 
 impl Reader {
@@ -107,13 +107,13 @@ impl Reader {
                 tail.read(self.next, upto, max_bytes)
             };
             let chunk = match found {
-                Read::Nothing => return Ok(None),
-                Read::Found(pieces) => {
+                TailRead::Nothing => return Ok(None),
+                TailRead::Found(pieces) => {
                     self.files = None;
                     large_reads::reserve(pieces.shared_bytes())?;
                     Some(pieces.into_chunk())
                 }
-                Read::Elsewhere => match self.read_files(upto, max_bytes) {
+                TailRead::Elsewhere => match self.read_files(upto, max_bytes) {
                     // The data may only look damaged because of a truncation.
                     Err(_) if lock(&self.shared.tail).cut_count() != self.cuts_seen => continue,
                     // Or because the segment was released and reused.
@@ -141,7 +141,7 @@ impl Reader {
         }
         let frames = match self.files.take() {
             Some(f) => f,
-            None => Frames::seek(&self.shared, self.next)?,
+            None => FrameCursor::seek(&self.shared, self.next)?,
         };
         let frames = self.files.insert(frames);
         let mut chunk = Chunk { first: Lsn::ZERO, last: Lsn::ZERO, bytes: Vec::new() };
@@ -167,7 +167,7 @@ impl Reader {
 
 /// A cursor over the frames in the segment files.
 #[derive(Debug)]
-pub(super) struct Frames {
+pub(super) struct FrameCursor {
     shared: Arc<Shared>,
     segment: Arc<Segment>,
     /// Offset of `buf` in the file.
@@ -177,18 +177,18 @@ pub(super) struct Frames {
     at: usize,
     /// LSN of the last record skipped.
     passed: Lsn,
-    peeked: Peeked,
+    peeked: PeekedRecord,
 }
 
 /// The record returned by the last `peek`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Peeked {
+struct PeekedRecord {
     lsn: Lsn,
     record_len: usize,
     frame_len: usize,
 }
 
-impl Frames {
+impl FrameCursor {
     /// Creates a cursor at or before the first record at or above `lsn`.
     pub(super) fn seek(shared: &Arc<Shared>, lsn: Lsn) -> Result<Self> {
         let gone = || Error::LogGone { asked: lsn, oldest: shared.oldest() };
@@ -196,7 +196,7 @@ impl Frames {
         let offset = segment.seek(lsn);
         let passed = segment.base.lsn;
         let shared = Arc::clone(shared);
-        Ok(Self { shared, segment, buf_at: offset, buf: Vec::new(), at: 0, passed, peeked: Peeked::default() })
+        Ok(Self { shared, segment, buf_at: offset, buf: Vec::new(), at: 0, passed, peeked: PeekedRecord::default() })
     }
 
     /// Offset of the next frame in its segment.
@@ -214,7 +214,7 @@ impl Frames {
     }
 
     /// Moves to the next record, and verifies it.
-    fn verify_next(&mut self) -> Result<Peeked> {
+    fn verify_next(&mut self) -> Result<PeekedRecord> {
         // The buffer may be older than the frame. Read invalid data once more before reporting it.
         let mut read_again = false;
         loop {
@@ -225,16 +225,18 @@ impl Frames {
                     continue;
                 }
                 Ok(f) => match Record::decode(f.record) {
-                    Ok(r) => return Ok(Peeked { lsn: r.header.lsn, record_len: r.bytes.len(), frame_len: f.len }),
+                    Ok(r) => {
+                        return Ok(PeekedRecord { lsn: r.header.lsn, record_len: r.bytes.len(), frame_len: f.len });
+                    }
                     Err(e) => e.to_string(),
                 },
-                Err(frame::NoFrame::Short(need)) => {
+                Err(frame::FrameError::Short(need)) => {
                     if self.refill(need)? {
                         continue;
                     }
                     "a frame exceeds the end of the segment".to_owned()
                 }
-                Err(frame::NoFrame::Bad) => "a frame is missing".to_owned(),
+                Err(frame::FrameError::Bad) => "a frame is missing".to_owned(),
             };
             if self.next_segment() {
                 continue;

@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::ahead::Ahead;
-use super::files::{Candidate, expected_salt, find, find_record, read_first, torn_len};
-use super::gate::Gate;
-use super::segment::{self, Blank, FRAMES_AT, Found, Header, Segment};
-use super::sink::Sink;
-use super::sizes::{self, Sizes};
-use super::slots::Slots;
-use super::tail::Tail;
-use super::truncate::{self, INTENT, Intent};
-use super::writer::{Head, Prepare, new_salt};
+use super::ahead::WindowPremapper;
+use super::files::{SegmentCandidate, expected_salt, find, find_record, read_first, torn_len};
+use super::gate::GroupCommitGate;
+use super::segment::{self, BlankSegment, DecodedHeader, FRAMES_AT, Header, Segment};
+use super::sink::SegmentSink;
+use super::sizes::{self, SegmentSizer};
+use super::slots::SlotRegistry;
+use super::tail::TailCache;
+use super::truncate::{self, INTENT, TruncationIntent};
+use super::writer::{LogHead, SegmentPreparation, new_salt};
 use super::{Log, Shared, frame};
 use crate::env::Env;
 use crate::error::{Error, Result};
@@ -93,14 +93,14 @@ fn spares_max(options: &Options, segment_bytes: u64) -> usize {
 /// A flush is due when the log above the tables is longer than this many memtables, or segments.
 const FLUSH_DUE_MEMTABLES: u64 = 4;
 
-fn read_intent(env: &Env, log_dir: &Path) -> Result<Option<Intent>> {
+fn read_intent(env: &Env, log_dir: &Path) -> Result<Option<TruncationIntent>> {
     let path = log_dir.join(INTENT);
     if !env.fs.exists(&path).map_err(|e| Error::io("look for", &path, e))? {
         return Ok(None);
     }
     let bytes = crate::fs::read_file(&*env.fs, &path, 4096).map_err(|e| Error::io("read", &path, e))?;
     // The file was synced before it was renamed, so an invalid one is damaged and not torn.
-    Intent::decode(&bytes).map(Some).map_err(|e| Error::corruption(&path, 0, None, e.to_string()))
+    TruncationIntent::decode(&bytes).map(Some).map_err(|e| Error::corruption(&path, 0, None, e.to_string()))
 }
 
 /// A segment with a readable header.
@@ -119,7 +119,7 @@ struct LogScan<'a> {
     env: &'a Env,
     log_dir: &'a Path,
     base: Position,
-    intent: Option<Intent>,
+    intent: Option<TruncationIntent>,
     /// Where the end of the intended truncation was found: the index in `scanned`, and the offset.
     cut_at: Option<(usize, u64)>,
     truncation_pending: bool,
@@ -146,7 +146,7 @@ struct LogScan<'a> {
 }
 
 /// The content of a frame.
-enum After {
+enum FrameContent {
     Record(Position),
     /// A frame without a record.
     Mark,
@@ -155,7 +155,7 @@ enum After {
 }
 
 impl<'a> LogScan<'a> {
-    fn new(env: &'a Env, log_dir: &'a Path, base: Position, intent: Option<Intent>) -> Self {
+    fn new(env: &'a Env, log_dir: &'a Path, base: Position, intent: Option<TruncationIntent>) -> Self {
         Self {
             env,
             log_dir,
@@ -177,10 +177,10 @@ impl<'a> LogScan<'a> {
         }
     }
 
-    fn segments(&mut self, found: Vec<Candidate>) -> Result<()> {
+    fn segments(&mut self, found: Vec<SegmentCandidate>) -> Result<()> {
         // Segments before this one contain only records that are in the tables.
         let base = self.base.lsn;
-        let is_older = |c: &Candidate| matches!(c.header, Found::Header(h) if h.base.lsn <= base);
+        let is_older = |c: &SegmentCandidate| matches!(c.header, DecodedHeader::Header(h) if h.base.lsn <= base);
         let needed = found.iter().rev().find(|c| is_older(c)).map_or(0, |c| c.seq);
         let mut expected = None;
         for candidate in found {
@@ -222,12 +222,12 @@ impl<'a> LogScan<'a> {
     }
 
     /// Checks the next segment. With `header_only`, all its records are in the tables, and only the header is checked.
-    fn segment(&mut self, candidate: Candidate, header_only: bool) -> Result<()> {
-        let Candidate { seq, path, file, bytes: len, header } = candidate;
+    fn segment(&mut self, candidate: SegmentCandidate, header_only: bool) -> Result<()> {
+        let SegmentCandidate { seq, path, file, bytes: len, header } = candidate;
         let header = match header {
-            Found::Newer(found) => return Err(Error::Format { path, found, known: 1 }),
-            Found::Nothing => return self.headerless(seq, &read_first(&*file, &path, len)?, path),
-            Found::Header(h) => h,
+            DecodedHeader::Newer(found) => return Err(Error::Format { path, found, known: 1 }),
+            DecodedHeader::Nothing => return self.headerless(seq, &read_first(&*file, &path, len)?, path),
+            DecodedHeader::Header(h) => h,
         };
         if self.missing.is_some() && header.base.lsn <= self.base.lsn {
             // All segments before the gap were being released, and their removal reached the disk out of order.
@@ -319,9 +319,9 @@ impl<'a> LogScan<'a> {
     fn frames(&mut self) {
         let bytes = std::mem::take(&mut self.last_bytes);
         let mut at = FRAMES_AT;
-        while let Some((next, after)) = self.frame(&bytes, at) {
-            match after {
-                After::Record(position) => {
+        while let Some((next, content)) = self.frame(&bytes, at) {
+            match content {
+                FrameContent::Record(position) => {
                     self.unproven.push_back((position.lsn, at));
                     if let Some(w) = self.scanned.last_mut() {
                         segment::index_push(&mut w.index, position.lsn, at);
@@ -330,11 +330,11 @@ impl<'a> LogScan<'a> {
                     self.records += 1;
                     self.note_position(position, next);
                 }
-                After::Cut => {
+                FrameContent::Cut => {
                     self.truncation_pending = true;
                     break;
                 }
-                After::Mark => {}
+                FrameContent::Mark => {}
             }
             while self.unproven.front().is_some_and(|(lsn, _)| *lsn <= self.evidence) {
                 self.unproven.pop_front();
@@ -348,7 +348,7 @@ impl<'a> LogScan<'a> {
     }
 
     /// Returns the frame at `at` and the offset of the next; `None` if it is invalid or does not continue the log.
-    fn frame(&mut self, bytes: &[u8], at: u64) -> Option<(u64, After)> {
+    fn frame(&mut self, bytes: &[u8], at: u64) -> Option<(u64, FrameContent)> {
         let salt = self.scanned.last()?.header.salt;
         let f = frame::decode(bytes.get(usize::try_from(at).ok()?..)?, Some(salt)).ok()?;
         let next = at + f.len as u64;
@@ -357,17 +357,17 @@ impl<'a> LogScan<'a> {
         }
         if f.record.is_empty() {
             self.evidence = self.evidence.max(f.durable);
-            return Some((next, After::Mark));
+            return Some((next, FrameContent::Mark));
         }
         let record = Record::decode(f.record).ok()?;
         if record.bytes.len() != f.record.len() || (record.follows(&self.end).is_err() && !planted(Bug::IgnoreChain)) {
             return None;
         }
         if self.at_truncation() && self.intent.is_some_and(|i| i.first_cut == record.chain) {
-            return Some((at, After::Cut));
+            return Some((at, FrameContent::Cut));
         }
         self.evidence = self.evidence.max(f.durable);
-        Some((next, After::Record(record.position())))
+        Some((next, FrameContent::Record(record.position())))
     }
 
     /// Decides whether the log ends in a torn tail or in corruption.
@@ -485,7 +485,7 @@ impl<'a> LogScan<'a> {
         for path in self.unused.iter().rev() {
             self.env.fs.remove_file(path).map_err(|e| Error::io("remove", path, e))?;
         }
-        let mut blank = Blank::create(self.env, self.log_dir, 1, bytes)?;
+        let mut blank = BlankSegment::create(self.env, self.log_dir, 1, bytes)?;
         while !blank.fill(self.env, self.log_dir)? {}
         let made = blank.into_segment(new_salt(self.env), self.base);
         let header = made.header();
@@ -510,7 +510,7 @@ impl<'a> LogScan<'a> {
         let end = self.end.lsn;
         let next_seq = newest.seq + 1;
         newest.forget_above(end);
-        let ahead = Arc::new(Ahead::default());
+        let premapper = Arc::new(WindowPremapper::default());
         let shared = Shared {
             env: self.env.clone(),
             dir: dir.to_owned(),
@@ -521,12 +521,12 @@ impl<'a> LogScan<'a> {
             flush_due_bytes: segment_bytes(options)
                 .max(options.memtable_bytes as u64)
                 .saturating_mul(FLUSH_DUE_MEMTABLES),
-            head: Mutex::new(Head::new(self.end, self.evidence, newest, offset)),
-            prepare: Mutex::new(Prepare::new(next_seq, VecDeque::new(), Sizes::fixed(options))),
+            head: Mutex::new(LogHead::new(self.end, self.evidence, newest, offset)),
+            preparation: Mutex::new(SegmentPreparation::new(next_seq, VecDeque::new(), SegmentSizer::fixed(options))),
             segments: Mutex::new(segments),
-            tail: Mutex::new(Tail::new(end, options.tail_memory_bytes)),
-            gate: Gate::default(),
-            slots: Slots::default(),
+            tail: Mutex::new(TailCache::new(end, options.tail_memory_bytes)),
+            gate: GroupCommitGate::default(),
+            slots: SlotRegistry::default(),
             releasing: Mutex::default(),
             space: OnceLock::new(),
             suspects: OnceLock::new(),
@@ -536,9 +536,9 @@ impl<'a> LogScan<'a> {
             written: AtomicU64::new(end.0),
             pending_bytes: AtomicUsize::new(0),
             cuts: AtomicU64::new(0),
-            sink: Mutex::new(Sink::new(&ahead)),
-            ahead,
-            counters: super::stats::Counters::default(),
+            sink: Mutex::new(SegmentSink::new(&premapper)),
+            premapper,
+            counters: super::stats::LogCounters::default(),
             taken: OnceLock::new(),
             stopped: OnceLock::new(),
         };

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use super::inspect::SegmentWalk;
 use super::{Log, Segment, Shared, lock};
 use crate::error::{Error, Result};
-use crate::finding::{Finding, Scrubbed};
+use crate::finding::{Finding, ScrubStep};
 use crate::lsn::{Lsn, Position};
 
 /// How far a segment must have valid records.
@@ -57,34 +57,34 @@ impl SegmentScrub {
     }
 
     /// Checks about this many more bytes.
-    pub(crate) fn step(&mut self, bytes: u64) -> Scrubbed {
-        let Some(segment) = self.segment.upgrade() else { return Scrubbed::Gone };
+    pub(crate) fn step(&mut self, bytes: u64) -> ScrubStep {
+        let Some(segment) = self.segment.upgrade() else { return ScrubStep::Gone };
         let stepped = match &mut self.walk {
             Some(walk) => walk.step(bytes),
             None => {
                 match SegmentWalk::open(&*self.shared.env.fs, &self.path, segment.header().into(), Lsn::MAX, None) {
                     Ok(walk) => {
                         self.walk = Some(walk);
-                        return Scrubbed::Read(0);
+                        return ScrubStep::Read(0);
                     }
                     Err(e) => Err(e),
                 }
             }
         };
         let found = match stepped {
-            Ok(Some(read)) => return Scrubbed::Read(read),
+            Ok(Some(read)) => return ScrubStep::Read(read),
             Ok(None) => Ok(self.check_end()),
             Err(e) => self.unreadable(e).map(Some),
         };
         // The segment was released, reused or truncated meanwhile, so the result is invalid.
         if !self.is_unchanged(&segment) {
-            return Scrubbed::Gone;
+            return ScrubStep::Gone;
         }
         match found {
-            Ok(found) => Scrubbed::Whole(found.into_iter().collect()),
+            Ok(found) => ScrubStep::Whole(found.into_iter().collect()),
             Err(e) => {
                 self.walk = None;
-                Scrubbed::Unread(e)
+                ScrubStep::Unread(e)
             }
         }
     }
@@ -99,10 +99,10 @@ impl SegmentScrub {
         if is_whole {
             return None;
         }
-        let breach = walk.breach();
-        let why = breach.what.unwrap_or_else(|| "no record here".into());
+        let invalid_frame = walk.invalid_frame();
+        let why = invalid_frame.what.unwrap_or_else(|| "no record here".into());
         let what = format!("{why}; {proof}records up to LSN {durable} were durable");
-        Some(Finding { path: self.path.clone(), offset: breach.offset, lsn: Some(walk.end.lsn.next()), what })
+        Some(Finding { path: self.path.clone(), offset: invalid_frame.offset, lsn: Some(walk.end.lsn.next()), what })
     }
 
     fn unreadable(&self, e: Error) -> Result<Finding> {
@@ -112,7 +112,7 @@ impl SegmentScrub {
             let what = "the segment is missing".to_owned();
             return Ok(Finding { path: self.path.clone(), offset: 0, lsn: None, what });
         }
-        Finding::of(e, self.walk.as_ref().map_or(0, |w| w.breach().offset))
+        Finding::of(e, self.walk.as_ref().map_or(0, |w| w.invalid_frame().offset))
     }
 
     fn is_unchanged(&self, segment: &Arc<Segment>) -> bool {

@@ -50,7 +50,7 @@ pub(super) struct Header {
 
 /// The result of decoding a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum DecodedHeader {
     Header(Header),
     /// No valid header: the segment is unused or damaged.
     Nothing,
@@ -75,11 +75,11 @@ impl Header {
         out
     }
 
-    pub(super) fn decode(block: &[u8]) -> Found {
-        Self::read(block).unwrap_or(Found::Nothing)
+    pub(super) fn decode(block: &[u8]) -> DecodedHeader {
+        Self::read(block).unwrap_or(DecodedHeader::Nothing)
     }
 
-    fn read(block: &[u8]) -> Option<Found> {
+    fn read(block: &[u8]) -> Option<DecodedHeader> {
         let head = block.get(..HEADER_LEN)?;
         let (fields, sum) = head.split_last_chunk::<8>()?;
         let mut c = Cursor::new(fields);
@@ -88,7 +88,7 @@ impl Header {
         }
         let version = c.u32().ok()?;
         if version != VERSION {
-            return Some(Found::Newer(version));
+            return Some(DecodedHeader::Newer(version));
         }
         let salt = c.u32().ok()?;
         let seq = c.u64().ok()?;
@@ -100,7 +100,7 @@ impl Header {
             ts: CommitTs(c.u64().ok()?),
             chain: Chain(c.array().ok()?),
         };
-        (first == base.lsn.next().0 && salt != 0).then_some(Found::Header(Header { seq, bytes, salt, base }))
+        (first == base.lsn.next().0 && salt != 0).then_some(DecodedHeader::Header(Header { seq, bytes, salt, base }))
     }
 }
 
@@ -156,17 +156,17 @@ fn sync_names(env: &Env, log_dir: &Path) -> Result<()> {
 
 /// A segment being prepared. It has no header, and only frames from an earlier use.
 #[derive(Debug)]
-pub(super) struct Blank {
+pub(super) struct BlankSegment {
     pub(super) seq: u64,
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn File>,
     pub(super) bytes: u64,
-    work: Work,
+    step: PreparationStep,
 }
 
 /// The next step of the preparation.
 #[derive(Debug)]
-enum Work {
+enum PreparationStep {
     /// Write zeros from this offset on.
     Fill(u64),
     Sync,
@@ -175,12 +175,12 @@ enum Work {
     None,
 }
 
-impl Blank {
-    /// Creates the file. It is durable only when [`Blank::fill`] returns true.
+impl BlankSegment {
+    /// Creates the file. It is durable only when [`BlankSegment::fill`] returns true.
     pub(super) fn create(env: &Env, log_dir: &Path, seq: u64, bytes: u64) -> Result<Self> {
         let path = path(log_dir, seq);
         let file = env.fs.open(&path, OpenMode::CreateNew).map_err(|e| Error::io("create", &path, e))?;
-        Ok(Self { seq, path, file, bytes, work: Work::Fill(0) })
+        Ok(Self { seq, path, file, bytes, step: PreparationStep::Fill(0) })
     }
 
     /// Prepares the released segment `spare` for reuse. Returns `None` if its size is different.
@@ -188,28 +188,28 @@ impl Blank {
         let io = |e| Error::io("open", &spare, e);
         let file = env.fs.open(&spare, OpenMode::Write).map_err(io)?;
         let fits = file.len().map_err(io)? == bytes;
-        Ok(fits.then(|| Self { seq, path: path(log_dir, seq), file, bytes, work: Work::Adopt(spare) }))
+        Ok(fits.then(|| Self { seq, path: path(log_dir, seq), file, bytes, step: PreparationStep::Adopt(spare) }))
     }
 
     /// The current path of the file.
     pub(super) fn name(&self) -> &Path {
-        if let Work::Adopt(spare) = &self.work { spare } else { &self.path }
+        if let PreparationStep::Adopt(spare) = &self.step { spare } else { &self.path }
     }
 
     /// Does the next step of the preparation. Returns true when the segment is ready.
     pub(super) fn fill(&mut self, env: &Env, log_dir: &Path) -> Result<bool> {
-        match &self.work {
-            Work::Fill(from) => {
+        match &self.step {
+            PreparationStep::Fill(from) => {
                 let to = (from + PIECE as u64).min(self.bytes);
                 write_zeros(&*self.file, *from, to).map_err(|e| Error::io("write", &self.path, e))?;
-                self.work = if to < self.bytes { Work::Fill(to) } else { Work::Sync };
+                self.step = if to < self.bytes { PreparationStep::Fill(to) } else { PreparationStep::Sync };
             }
-            Work::Sync => {
+            PreparationStep::Sync => {
                 self.file.sync_data().map_err(|e| Error::io("sync", &self.path, e))?;
                 sync_names(env, log_dir)?;
-                self.work = Work::None;
+                self.step = PreparationStep::None;
             }
-            Work::Adopt(spare) => {
+            PreparationStep::Adopt(spare) => {
                 // Clear the old header and the first old frames before the file gets the name of a segment.
                 if !planted(Bug::KeepOldHeader) {
                     let to = (FRAMES_AT + FIRST_ZEROS).min(self.bytes);
@@ -217,18 +217,18 @@ impl Blank {
                 }
                 self.file.sync_data().map_err(|e| Error::io("sync", spare, e))?;
                 env.fs.rename(spare, &self.path).map_err(|e| Error::io("rename", spare, e))?;
-                self.work = Work::Sync;
+                self.step = PreparationStep::Sync;
                 sync_names(env, log_dir)?;
-                self.work = Work::None;
+                self.step = PreparationStep::None;
             }
-            Work::None => {}
+            PreparationStep::None => {}
         }
-        Ok(matches!(self.work, Work::None))
+        Ok(matches!(self.step, PreparationStep::None))
     }
 
     /// Bytes that still have to be written.
     pub(super) const fn left(&self) -> u64 {
-        if let Work::Fill(from) = self.work { self.bytes - from } else { 0 }
+        if let PreparationStep::Fill(from) = self.step { self.bytes - from } else { 0 }
     }
 
     /// Makes the segment part of the log.
@@ -340,13 +340,13 @@ mod tests {
         let header = Header { seq: 5, bytes: 1 << 20, salt: 77, base };
         let block = header.encode();
         assert_eq!(block.len(), HEADER_LEN);
-        assert_eq!(Header::decode(&block), Found::Header(header));
+        assert_eq!(Header::decode(&block), DecodedHeader::Header(header));
         for bit in 0..block.len() * 8 {
             let mut bad = block.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&bad), Found::Nothing, "bit {bit}");
+            assert_eq!(Header::decode(&bad), DecodedHeader::Nothing, "bit {bit}");
         }
-        assert_eq!(Header::decode(&block[..50]), Found::Nothing);
+        assert_eq!(Header::decode(&block[..50]), DecodedHeader::Nothing);
     }
 
     #[test]

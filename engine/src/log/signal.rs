@@ -9,17 +9,17 @@ pub(super) struct Signal(crate::system::Futex);
 
 /// The state of a signal at some moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen(u32);
+pub(super) struct SignalGeneration(u32);
 
 impl Signal {
     /// Returns the current state. Take it before checking the condition to wait for.
-    pub(super) fn seen(&self) -> Seen {
-        Seen(self.0.value())
+    pub(super) fn generation(&self) -> SignalGeneration {
+        SignalGeneration(self.0.value())
     }
 
     /// Waits for a wake-up after `seen` was taken. Returns at once if there was one already.
-    pub(super) fn wait(&self, seen: Seen) {
-        self.0.wait(seen.0);
+    pub(super) fn wait(&self, generation: SignalGeneration) {
+        self.0.wait(generation.0);
     }
 
     pub(super) fn wake_one(&self) {

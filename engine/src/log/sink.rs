@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::ahead::{Ahead, MappedRange};
+use super::ahead::{MappedRange, WindowPremapper};
 use super::segment::Segment;
 use crate::env::Env;
 use crate::fault::{Bug, planted};
@@ -24,15 +24,15 @@ const DIRECT_MAX: usize = 512 << 10;
 const DIRECT_AFTER: u32 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Sink {
+pub(super) struct SegmentSink {
     /// The segment with written but unsynced data.
     unsynced: Option<Arc<Segment>>,
     window: Option<MappedRange>,
     /// Prepares the next window.
-    ahead: Arc<Ahead>,
+    premapper: Arc<WindowPremapper>,
     /// Set after mapping was not possible, so that it is not tried again.
     no_windows: bool,
-    direct: Option<Direct>,
+    direct: Option<DirectSegment>,
     /// Set after direct I/O was not possible, so that it is not tried again.
     no_direct: bool,
     /// Number of synced groups since the last group without a sync.
@@ -41,7 +41,7 @@ pub(super) struct Sink {
 
 /// Bytes to be written to a segment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Piece<'a> {
+pub(super) struct WriteSlice<'a> {
     pub(super) segment: &'a Arc<Segment>,
     pub(super) bytes: &'a [u8],
     /// Length of the frames; the zeros after them are overwritten by the next piece.
@@ -52,7 +52,7 @@ pub(super) struct Piece<'a> {
 /// A segment written with direct I/O, in whole blocks. The last block is written again when frames are added to it.
 /// Its existing bytes stay the same, so a power loss cannot damage them.
 #[derive(Debug)]
-struct Direct {
+struct DirectSegment {
     segment: Arc<Segment>,
     file: Arc<dyn File>,
     /// Content of the last, incomplete block, which starts at `from`. If `from` is `None`, it must be read first.
@@ -60,19 +60,19 @@ struct Direct {
     from: Option<u64>,
 }
 
-impl Sink {
-    pub(super) fn new(ahead: &Arc<Ahead>) -> Self {
-        Self { ahead: Arc::clone(ahead), ..Self::default() }
+impl SegmentSink {
+    pub(super) fn new(premapper: &Arc<WindowPremapper>) -> Self {
+        Self { premapper: Arc::clone(premapper), ..Self::default() }
     }
 
     /// Writes a piece. `sync` is set for the last piece of a group that must be synced. Returns whether the group is
     /// durable already.
-    pub(super) fn write(&mut self, env: &Env, piece: &Piece<'_>, sync: bool) -> io::Result<bool> {
-        let Piece { segment, bytes, offset, .. } = *piece;
+    pub(super) fn write(&mut self, env: &Env, slice: &WriteSlice<'_>, sync: bool) -> io::Result<bool> {
+        let WriteSlice { segment, bytes, offset, .. } = *slice;
         self.synced_groups = if sync { self.synced_groups.saturating_add(1) } else { 0 };
         // Direct I/O only makes its own data durable, so there must be no unsynced data.
         let alone = self.unsynced.is_none() && self.synced_groups >= DIRECT_AFTER;
-        if sync && (alone || planted(Bug::DirectPastUnsynced)) && self.write_direct(env, piece)? {
+        if sync && (alone || planted(Bug::DirectPastUnsynced)) && self.write_direct(env, slice)? {
             self.unsynced = None;
             return Ok(true);
         }
@@ -106,7 +106,7 @@ impl Sink {
     /// Switches to a window that contains `offset..end`. Returns false if none is available.
     fn next_window(&mut self, segment: &Arc<Segment>, offset: u64, end: u64) -> io::Result<bool> {
         let used = self.window.take();
-        self.window = self.ahead.take(segment, offset, end);
+        self.window = self.premapper.take(segment, offset, end);
         if self.window.is_none() {
             let to = (offset + WINDOW_BYTES).min(segment.bytes);
             if end <= to {
@@ -116,28 +116,28 @@ impl Sink {
         }
         let Some(window) = &self.window else {
             // Direct I/O relies on there being no prepared window without a current one.
-            self.ahead.clear();
+            self.premapper.clear();
             return Ok(false);
         };
         // The next piece may start this far before the end of the current window.
         let from = window.to().saturating_sub(LARGE as u64);
         let to = (window.to() + WINDOW_BYTES).min(segment.bytes);
         if to > window.to() {
-            self.ahead.want(segment, from, to, used);
+            self.premapper.want(segment, from, to, used);
         }
         Ok(true)
     }
 
     /// Writes a whole group durably with direct I/O. Returns false, without writing anything, if that is not
     /// possible.
-    fn write_direct(&mut self, env: &Env, piece: &Piece<'_>) -> io::Result<bool> {
-        let Piece { segment, bytes, offset, .. } = *piece;
+    fn write_direct(&mut self, env: &Env, slice: &WriteSlice<'_>) -> io::Result<bool> {
+        let WriteSlice { segment, bytes, offset, .. } = *slice;
         let end = (offset + bytes.len() as u64).next_multiple_of(DIRECT_BYTES as u64);
         if self.no_direct || bytes.len() > DIRECT_MAX || end > segment.bytes {
             return Ok(false);
         }
         if self.window.take().is_some() {
-            self.ahead.clear();
+            self.premapper.clear();
         }
         if self.direct.as_ref().is_none_or(|d| !Arc::ptr_eq(&d.segment, segment)) {
             let last = self.direct.take().map(|d| d.last).unwrap_or_default();
@@ -151,10 +151,10 @@ impl Sink {
                     return Ok(false);
                 }
             };
-            self.direct = Some(Direct { segment: Arc::clone(segment), file, last, from: None });
+            self.direct = Some(DirectSegment { segment: Arc::clone(segment), file, last, from: None });
         }
         let Some(direct) = &mut self.direct else { return Ok(false) };
-        match direct.append(piece) {
+        match direct.append(slice) {
             // The disk has larger blocks. Nothing was written.
             Err(e) if matches!(e.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
                 (self.direct, self.no_direct) = (None, true);
@@ -183,13 +183,13 @@ impl Sink {
     /// Discards all cached state after a truncation.
     pub(super) fn cut(&mut self) {
         self.window = None;
-        self.ahead.clear();
+        self.premapper.clear();
         self.direct = None;
     }
 }
 
-impl Direct {
-    fn append(&mut self, &Piece { bytes, len, offset, .. }: &Piece<'_>) -> io::Result<()> {
+impl DirectSegment {
+    fn append(&mut self, &WriteSlice { bytes, len, offset, .. }: &WriteSlice<'_>) -> io::Result<()> {
         let block = DIRECT_BYTES as u64;
         let from = offset / block * block;
         let had = (offset - from) as usize;

@@ -37,7 +37,7 @@ pub(super) fn limit_of(seq: u64, max: u64, fs: &dyn Fs, dir: &Path) -> u64 {
 
 /// The segment that has just been filled.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Filled {
+pub(super) struct FilledSegment {
     pub(super) bytes: u64,
     /// The frame that did not fit.
     pub(super) next_frame_bytes: u64,
@@ -48,7 +48,7 @@ pub(super) struct Filled {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
+pub(super) struct SegmentSizer {
     min: u64,
     max: u64,
     next: u64,
@@ -56,7 +56,7 @@ pub(super) struct Sizes {
     began: Duration,
 }
 
-impl Sizes {
+impl SegmentSizer {
     pub(super) fn fixed(options: &Options) -> Self {
         let max = options.segment_bytes.min(SEGMENT_BYTES_MAX);
         Self { min: max, max, next: max, began: Duration::ZERO }
@@ -75,7 +75,7 @@ impl Sizes {
         self.next
     }
 
-    pub(super) fn note(&mut self, Filled { bytes, next_frame_bytes, log_bytes, at }: Filled) {
+    pub(super) fn note(&mut self, FilledSegment { bytes, next_frame_bytes, log_bytes, at }: FilledSegment) {
         let took = at.saturating_sub(std::mem::replace(&mut self.began, at));
         let of_rate = (bytes as f64 * FILL_TIME.div_duration_f64(took).min(GROWTH_MAX as f64)) as u64;
         let wanted = of_rate.max(2 * next_frame_bytes).max(log_bytes / LOG_PART);
@@ -109,12 +109,12 @@ mod tests {
             (16 * MIB, 0, 100, MIB, 50 * MIB, 4 * MIB),
             (16 * MIB, 0, 100, MIB, 0, MIB / 2),
         ] {
-            let filled = Filled { bytes, next_frame_bytes, log_bytes, at: Duration::from_secs(seconds) };
-            let [mut of_node, mut of_database] = [Sizes::fixed(&Options::default()); 2];
+            let filled = FilledSegment { bytes, next_frame_bytes, log_bytes, at: Duration::from_secs(seconds) };
+            let [mut of_node, mut of_database] = [SegmentSizer::fixed(&Options::default()); 2];
             of_database.restart(MIB / 2, Duration::ZERO);
-            for sizes in [&mut of_node, &mut of_database] {
-                sizes.note(filled);
-                sizes.limit(free);
+            for sizer in [&mut of_node, &mut of_database] {
+                sizer.note(filled);
+                sizer.limit(free);
             }
             assert_eq!((of_node.next(), of_database.next()), (24 * MIB, expected), "{filled:?}, {free} free");
         }

@@ -38,7 +38,7 @@ struct Table {
 
 /// All slots.
 #[derive(Debug, Default)]
-pub(super) struct Slots(Arc<Mutex<Table>>);
+pub(super) struct SlotRegistry(Arc<Mutex<Table>>);
 
 /// Retains log for a reader until it is dropped.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Drop for Slot {
     }
 }
 
-impl Slots {
+impl SlotRegistry {
     pub(super) fn add(&self, name: &str, at: Lsn, allowance: u64) -> Slot {
         let mut t = lock(&self.0);
         let id = t.next_id;
@@ -143,8 +143,8 @@ impl Shared {
         {
             let path = &oldest.path;
             let fits = {
-                let prepare = lock(&self.prepare);
-                oldest.bytes == prepare.sizes.next() && prepare.spares.len() < self.spares_max
+                let preparation = lock(&self.preparation);
+                oldest.bytes == preparation.sizer.next() && preparation.spares.len() < self.spares_max
             };
             let spare = fits.then(|| segment::spare_path(&self.log_dir, oldest.seq));
             let gone = match &spare {
@@ -160,7 +160,7 @@ impl Shared {
             // while it could still become a segment again.
             self.env.fs.sync_dir(&self.log_dir).map_err(|e| self.fatal_io("sync", &self.log_dir, e))?;
             match spare {
-                Some(spare) => lock(&self.prepare).spares.push_back(spare),
+                Some(spare) => lock(&self.preparation).spares.push_back(spare),
                 None => self.counters.removed_segment(),
             }
             removed += 1;
@@ -171,11 +171,11 @@ impl Shared {
     /// See [`Log::remove_spares`](super::Log::remove_spares).
     pub(super) fn remove_spares(&self) -> Result<usize> {
         self.check_stopped()?;
-        let mut prepare = lock(&self.prepare);
+        let mut preparation = lock(&self.preparation);
         let mut removed = 0;
-        while let Some(spare) = prepare.spares.front() {
+        while let Some(spare) = preparation.spares.front() {
             self.env.fs.remove_file(spare).map_err(|e| Error::io("remove", spare, e))?;
-            prepare.spares.pop_front();
+            preparation.spares.pop_front();
             self.counters.removed_segment();
             removed += 1;
         }

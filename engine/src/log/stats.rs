@@ -58,7 +58,7 @@ pub struct LogStats {
 
 /// Memory of the write buffers, in bytes. Code that changes a buffer updates its value.
 #[derive(Debug, Default)]
-pub(super) struct Buffers {
+pub(super) struct BufferUsage {
     /// Appended records that are not being written yet, and the spare buffer.
     pub(super) head: AtomicUsize,
     /// The group being written.
@@ -69,23 +69,23 @@ pub(super) struct Buffers {
 
 /// Resets the memory of the group when dropped.
 #[derive(Debug)]
-pub(super) struct Grouped<'a>(&'a AtomicUsize);
+pub(super) struct GroupMemoryGuard<'a>(&'a AtomicUsize);
 
-impl Buffers {
-    pub(super) fn group(&self, bytes: usize) -> Grouped<'_> {
+impl BufferUsage {
+    pub(super) fn group(&self, bytes: usize) -> GroupMemoryGuard<'_> {
         self.group.store(bytes, Ordering::Relaxed);
-        Grouped(&self.group)
+        GroupMemoryGuard(&self.group)
     }
 }
 
-impl Grouped<'_> {
+impl GroupMemoryGuard<'_> {
     /// Adds memory to the group.
     pub(super) fn grows(&self, bytes: usize) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-impl Drop for Grouped<'_> {
+impl Drop for GroupMemoryGuard<'_> {
     fn drop(&mut self) {
         self.0.store(0, Ordering::Relaxed);
     }
@@ -93,8 +93,8 @@ impl Drop for Grouped<'_> {
 
 /// See [`LogStats`].
 #[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub(super) buffers: Buffers,
+pub(super) struct LogCounters {
+    pub(super) buffers: BufferUsage,
     syncs: AtomicU64,
     synced_records: AtomicU64,
     made: AtomicU64,
@@ -105,7 +105,7 @@ pub(super) struct Counters {
     max_us: AtomicU64,
 }
 
-impl Counters {
+impl LogCounters {
     pub(super) fn made_segment(&self) {
         self.made.fetch_add(1, Ordering::Relaxed);
     }
@@ -134,7 +134,7 @@ impl Counters {
         let get = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let mut sync_latency =
             SyncLatency { total_us: get(&self.total_us), max_us: get(&self.max_us), ..SyncLatency::default() };
-        let Buffers { head, group, blocks } = &self.buffers;
+        let BufferUsage { head, group, blocks } = &self.buffers;
         let buffers = [head, group, blocks].map(|bytes| bytes.load(Ordering::Relaxed) as u64);
         sync_latency.buckets.iter_mut().zip(&self.buckets).for_each(|(to, from)| *to = get(from));
         LogStats {
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn quantiles_come_from_buckets() {
-        let c = Counters::default();
+        let c = LogCounters::default();
         assert_eq!(c.stats(0).sync_latency.quantile_us(0.5), 0);
         for us in [0, 1, 100, 130, 150, 160, 200, 250, 300, 5_000_000_000] {
             c.synced(3, Duration::from_micros(us));

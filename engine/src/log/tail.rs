@@ -48,45 +48,45 @@ impl Block {
     }
 }
 
-enum Piece {
+enum TailSlice {
     Shared(Arc<Block>, Range<usize>),
     Copied(Vec<u8>),
 }
 
-/// The result of [`Tail::read`].
-pub(super) enum Read {
+/// The result of [`TailCache::read`].
+pub(super) enum TailRead {
     /// The records are in a file and no longer here.
     Elsewhere,
     /// There are no records in the range.
     Nothing,
     /// The records, to be copied after the lock is released.
-    Found(Pieces),
+    Found(TailSlices),
 }
 
-/// See [`Read::Found`].
-pub(super) struct Pieces {
+/// See [`TailRead::Found`].
+pub(super) struct TailSlices {
     first: Lsn,
     last: Lsn,
-    pieces: Vec<Piece>,
+    pieces: Vec<TailSlice>,
 }
 
-impl Pieces {
+impl TailSlices {
     /// Returns the number of bytes that are not copied yet.
     pub(super) fn shared_bytes(&self) -> usize {
-        self.pieces.iter().map(|piece| if let Piece::Shared(_, range) = piece { range.len() } else { 0 }).sum()
+        self.pieces.iter().map(|piece| if let TailSlice::Shared(_, range) = piece { range.len() } else { 0 }).sum()
     }
 
     pub(super) fn into_chunk(self) -> Chunk {
         let len = self.pieces.iter().map(|piece| match piece {
-            Piece::Shared(_, range) => range.len(),
-            Piece::Copied(bytes) => bytes.len(),
+            TailSlice::Shared(_, range) => range.len(),
+            TailSlice::Copied(bytes) => bytes.len(),
         });
         let mut bytes = Vec::with_capacity(if self.pieces.len() > 1 { len.sum() } else { 0 });
         for p in self.pieces {
             match p {
-                Piece::Shared(block, range) => bytes.extend_from_slice(&block.bytes[range]),
-                Piece::Copied(b) if bytes.is_empty() => bytes = b,
-                Piece::Copied(b) => bytes.extend_from_slice(&b),
+                TailSlice::Shared(block, range) => bytes.extend_from_slice(&block.bytes[range]),
+                TailSlice::Copied(b) if bytes.is_empty() => bytes = b,
+                TailSlice::Copied(b) => bytes.extend_from_slice(&b),
             }
         }
         Chunk { first: self.first, last: self.last, bytes }
@@ -95,7 +95,7 @@ impl Pieces {
 
 /// The recent records. The caller holds a lock for each call.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct TailCache {
     blocks: VecDeque<Arc<Block>>,
     open: Block,
     /// Memory of `blocks`, in bytes.
@@ -110,7 +110,7 @@ pub(super) struct Tail {
     cuts: Vec<Lsn>,
 }
 
-impl Tail {
+impl TailCache {
     pub(super) fn new(last: Lsn, bytes_max: usize) -> Self {
         let (blocks, open) = Default::default();
         Self { blocks, open, sealed_bytes: 0, bytes_max, read: false, floor: last, last, cuts: Vec::new() }
@@ -166,14 +166,14 @@ impl Tail {
     }
 
     /// Returns the records in `from..=upto`.
-    pub(super) fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Read {
+    pub(super) fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> TailRead {
         if from > upto || from > self.last {
-            return Read::Nothing;
+            return TailRead::Nothing;
         }
         if !self.has(from) {
-            return Read::Elsewhere;
+            return TailRead::Elsewhere;
         }
-        let mut out = Pieces { first: Lsn::ZERO, last: Lsn::ZERO, pieces: Vec::new() };
+        let mut out = TailSlices { first: Lsn::ZERO, last: Lsn::ZERO, pieces: Vec::new() };
         let mut room = max_bytes;
         let mut next = from;
         let skip = self.blocks.partition_point(|b| b.last() < from);
@@ -191,14 +191,14 @@ impl Tail {
             next = last.next();
             let done = last < b.last();
             out.pieces.push(match block {
-                Some(b) => Piece::Shared(Arc::clone(b), range),
-                None => Piece::Copied(b.bytes[range].to_vec()),
+                Some(b) => TailSlice::Shared(Arc::clone(b), range),
+                None => TailSlice::Copied(b.bytes[range].to_vec()),
             });
             if done || room == 0 {
                 break;
             }
         }
-        if out.pieces.is_empty() { Read::Nothing } else { Read::Found(out) }
+        if out.pieces.is_empty() { TailRead::Nothing } else { TailRead::Found(out) }
     }
 
     /// Drops all records after a truncation to `last`. Everything up to there is in files.
@@ -231,26 +231,26 @@ impl Tail {
 mod tests {
     use super::*;
 
-    fn read(t: &Tail, from: u64, upto: u64, max: usize) -> Option<(u64, u64, usize)> {
+    fn read(t: &TailCache, from: u64, upto: u64, max: usize) -> Option<(u64, u64, usize)> {
         match t.read(Lsn(from), Lsn(upto), max) {
-            Read::Found(p) => {
+            TailRead::Found(p) => {
                 let c = p.into_chunk();
                 Some((c.first.0, c.last.0, c.bytes.len()))
             }
-            Read::Elsewhere => panic!("elsewhere"),
-            Read::Nothing => None,
+            TailRead::Elsewhere => panic!("elsewhere"),
+            TailRead::Nothing => None,
         }
     }
 
     #[test]
     fn unwritten_records_stay_and_others_are_dropped_by_size() {
-        let mut t = Tail::new(Lsn(0), 115 << 10);
+        let mut t = TailCache::new(Lsn(0), 115 << 10);
         for n in 1..=10 {
             t.push(Lsn(n), &vec![n as u8; 40 << 10], Lsn(0));
         }
         assert_eq!(read(&t, 1, 10, usize::MAX), Some((1, 10, 400 << 10)));
         t.push(Lsn(1000), &[0; 10], Lsn(10));
-        assert!(matches!(t.read(Lsn(8), Lsn(1000), 1), Read::Elsewhere));
+        assert!(matches!(t.read(Lsn(8), Lsn(1000), 1), TailRead::Elsewhere));
         assert_eq!(read(&t, 10, 2000, usize::MAX), Some((10, 1000, (40 << 10) + 10)));
         assert_eq!(read(&t, 11, 1000, 1), Some((1000, 1000, 10)));
         assert_eq!(read(&t, 11, 999, 1), None);
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn the_size_limit_includes_the_index_and_unused_capacity() {
         for record in [1, 20, 40 << 10] {
-            let mut t = Tail::new(Lsn(0), 1 << 20);
+            let mut t = TailCache::new(Lsn(0), 1 << 20);
             t.note_reader();
             let mut most = 0;
             for n in 1..=(4 << 20) / (record as u64 + 16) {
@@ -276,20 +276,20 @@ mod tests {
 
     #[test]
     fn little_is_kept_without_readers_except_unwritten_records() {
-        let mut t = Tail::new(Lsn(0), 1 << 20);
+        let mut t = TailCache::new(Lsn(0), 1 << 20);
         (1..=5000).for_each(|n| t.push(Lsn(n), &[0; 200], Lsn(n)));
         assert!(t.bytes() <= UNREAD_BYTES + 2 * BLOCK_BYTES, "{} bytes", t.bytes());
         t.note_reader();
         (5001..=9000).for_each(|n| t.push(Lsn(n), &[0; 200], Lsn(n)));
         assert!(t.bytes() > 1 << 19, "{} bytes", t.bytes());
-        let mut t = Tail::new(Lsn(0), 1 << 20);
+        let mut t = TailCache::new(Lsn(0), 1 << 20);
         (1..=5000).for_each(|n| t.push(Lsn(n), &[0; 200], Lsn(0)));
         assert_eq!(read(&t, 1, 5000, 200), Some((1, 1, 200)));
     }
 
     #[test]
     fn a_chunk_respects_its_limit_but_has_at_least_one_record() {
-        let mut t = Tail::new(Lsn(0), 1 << 20);
+        let mut t = TailCache::new(Lsn(0), 1 << 20);
         (1..=5000).for_each(|n| t.push(Lsn(n), &[0; 100], Lsn(0)));
         assert_eq!(read(&t, 1, 5000, 1), Some((1, 1, 100)));
         assert_eq!(read(&t, 1, 5000, 299), Some((1, 2, 200)));

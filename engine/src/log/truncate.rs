@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::reader::Frames;
+use super::reader::FrameCursor;
 use super::segment::{self, FRAMES_AT, Segment};
-use super::writer::{Head, Leadership, Prepare};
+use super::writer::{GroupCommitGuard, LogHead, SegmentPreparation};
 use super::{Shared, lock};
 use crate::codec::{Cursor, Malformed};
 use crate::env::Env;
@@ -44,7 +44,7 @@ pub struct CutTail {
 
 /// A truncation that has been decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Intent {
+pub(super) struct TruncationIntent {
     /// The new end of the log.
     pub(super) end: Position,
     /// Chain hash of the first truncated record. If the log has another record there, the truncation was completed
@@ -52,7 +52,7 @@ pub(super) struct Intent {
     pub(super) first_cut: Chain,
 }
 
-impl Intent {
+impl TruncationIntent {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(INTENT_LEN);
         out.extend_from_slice(&INTENT_MAGIC);
@@ -134,7 +134,7 @@ impl Shared {
         if lsn < committed && !planted(Bug::CutBelowCommit) {
             return Err(Error::BelowCommit { asked: lsn, committed });
         }
-        let _leading = Leadership::new(self, self.gate.acquire(&*self.env.clock));
+        let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
         self.cut_alone(lsn, committed, acknowledged)
     }
 
@@ -145,7 +145,7 @@ impl Shared {
         }
         self.sync_to(last.lsn, |_| ())?;
         // No cut may use the temporary file meanwhile.
-        let _leading = Leadership::new(self, self.gate.acquire(&*self.env.clock));
+        let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
         self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
     }
 
@@ -166,7 +166,7 @@ impl Shared {
         let (tail, first_cut) = self.save_tail(end.lsn, head.last, acknowledged)?;
         assert!(tail.from > committed || planted(Bug::CutBelowCommit), "committed LSN {} is truncated [I8]", tail.from);
         assert_eq!(tail.to, self.appended.get(), "records are truncated before they are saved [I8]");
-        let intent = Intent { end, first_cut };
+        let intent = TruncationIntent { end, first_cut };
         let written = crate::fs::write_atomic(&*self.env.fs, &self.log_dir, INTENT, &intent.encode());
         if let Err(e) = written {
             let path = self.log_dir.join(INTENT);
@@ -191,7 +191,7 @@ impl Shared {
         let mut end = segment.base;
         let mut offset = FRAMES_AT;
         if segment.base.lsn < lsn {
-            let mut frames = Frames::seek(self, lsn)?;
+            let mut frames = FrameCursor::seek(self, lsn)?;
             loop {
                 let (found, bytes) = frames.peek()?;
                 if found > lsn {
@@ -217,7 +217,7 @@ impl Shared {
         let fs = &*self.env.fs;
         let dir = self.dir.join(DIVERGED);
         fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
-        let mut frames = Frames::seek(self, end.next())?;
+        let mut frames = FrameCursor::seek(self, end.next())?;
         let tmp = dir.join(TAIL_TMP);
         if fs.exists(&tmp).map_err(|e| Error::io("look for", &tmp, e))? {
             fs.remove_file(&tmp).map_err(|e| Error::io("remove", &tmp, e))?;
@@ -266,8 +266,8 @@ impl Shared {
         segments.split_off(keep).into_iter().collect()
     }
 
-    fn apply_cut(&self, head: &mut Head, end: Position, segment: &Arc<Segment>, offset: u64) -> Result<()> {
-        let mut prepare = lock(&self.prepare);
+    fn apply_cut(&self, head: &mut LogHead, end: Position, segment: &Arc<Segment>, offset: u64) -> Result<()> {
+        let mut preparation = lock(&self.preparation);
         // Increase this first, so that a writer that finds another record in place of its own also sees the
         // truncation.
         self.cuts.fetch_add(1, Ordering::SeqCst);
@@ -277,11 +277,12 @@ impl Shared {
         self.appended.reset_after_truncation(end.lsn);
         self.durable.reset_after_truncation(end.lsn);
         segment.forget_above(end.lsn);
-        let blank = prepare.blank.take();
+        let blank = preparation.blank.take();
         self.cancel_preparation();
         let later: Vec<PathBuf> = gone.iter().map(|s| s.path.clone()).chain(blank.map(|b| b.path)).collect();
-        *prepare = Prepare::new(segment.seq + 1, std::mem::take(&mut prepare.spares), prepare.sizes);
-        *head = Head::new(end, Lsn::ZERO, Arc::clone(segment), offset);
+        *preparation =
+            SegmentPreparation::new(segment.seq + 1, std::mem::take(&mut preparation.spares), preparation.sizer);
+        *head = LogHead::new(end, Lsn::ZERO, Arc::clone(segment), offset);
         let place = (&*segment.file, segment.path.as_path());
         finish(&self.env, &self.log_dir, later.into_iter(), place, (offset, segment.bytes)).map_err(|e| self.fatal(&e))
     }
@@ -294,31 +295,31 @@ mod tests {
     #[test]
     fn an_intent_round_trips_and_any_flipped_bit_is_rejected() {
         let end = Position { epoch: Epoch(3), lsn: Lsn(9), chain: Chain([1; 16]), ts: CommitTs(8) };
-        let intent = Intent { end, first_cut: Chain([2; 16]) };
+        let intent = TruncationIntent { end, first_cut: Chain([2; 16]) };
         let bytes = intent.encode();
-        assert_eq!((bytes.len(), Intent::decode(&bytes)), (INTENT_LEN, Ok(intent)));
+        assert_eq!((bytes.len(), TruncationIntent::decode(&bytes)), (INTENT_LEN, Ok(intent)));
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Intent::decode(&bad).is_err(), "bit {bit}");
+            assert!(TruncationIntent::decode(&bad).is_err(), "bit {bit}");
         }
-        assert!(Intent::decode(&bytes[..40]).is_err());
+        assert!(TruncationIntent::decode(&bytes[..40]).is_err());
     }
 
     #[test]
     fn reserved_and_extra_bytes_are_rejected() {
         let end = Position { epoch: Epoch(3), lsn: Lsn(9), chain: Chain([1; 16]), ts: CommitTs(8) };
-        let bytes = Intent { end, first_cut: Chain([2; 16]) }.encode();
+        let bytes = TruncationIntent { end, first_cut: Chain([2; 16]) }.encode();
         for at in 64..72 {
             let mut bad = bytes.clone();
             bad[at] = 1;
             let sum = xxh3_64(&bad[..72]);
             bad[72..].copy_from_slice(&sum.to_le_bytes());
-            assert!(Intent::decode(&bad).is_err(), "byte {at}");
+            assert!(TruncationIntent::decode(&bad).is_err(), "byte {at}");
         }
         let mut longer = bytes[..72].to_vec();
         longer.extend_from_slice(&[0; 8]);
         longer.extend_from_slice(&xxh3_64(&longer).to_le_bytes());
-        assert!(Intent::decode(&longer).is_err());
+        assert!(TruncationIntent::decode(&longer).is_err());
     }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::gate::{Gather, Lead};
-use super::segment::{self, Blank, FRAMES_AT, Segment};
-use super::sink::Piece;
-use super::sizes::{self, Filled, Sizes};
+use super::gate::{GatherPolicy, SyncPermit};
+use super::segment::{self, BlankSegment, FRAMES_AT, Segment};
+use super::sink::WriteSlice;
+use super::sizes::{self, FilledSegment, SegmentSizer};
 use super::{Progress, Shared, frame, lock};
 use crate::batch::LimitError;
 use crate::codec::Malformed;
@@ -58,7 +58,7 @@ impl SegmentWrite {
 
 /// The end of the log, where records are appended.
 #[derive(Debug)]
-pub(super) struct Head {
+pub(super) struct LogHead {
     pub(super) last: Position,
     /// Size of the records that were appended since the log was opened or truncated.
     pub(super) bytes: u64,
@@ -72,7 +72,7 @@ pub(super) struct Head {
     spares: [Vec<u8>; 2],
 }
 
-impl Head {
+impl LogHead {
     pub(super) fn new(last: Position, evidence: Lsn, segment: Arc<Segment>, offset: u64) -> Self {
         Self { last, bytes: 0, evidence, segment, offset, pending: VecDeque::new(), spares: Default::default() }
     }
@@ -120,43 +120,43 @@ fn memory(writes: &VecDeque<SegmentWrite>) -> usize {
 
 /// The preparation of the next segment.
 #[derive(Debug)]
-pub(super) struct Prepare {
+pub(super) struct SegmentPreparation {
     pub(super) next_seq: u64,
-    pub(super) blank: Option<Blank>,
+    pub(super) blank: Option<BlankSegment>,
     pub(super) ready: bool,
     /// Released segments kept for reuse, the next one first.
     pub(super) spares: VecDeque<PathBuf>,
-    pub(super) sizes: Sizes,
+    pub(super) sizer: SegmentSizer,
 }
 
-impl Prepare {
-    pub(super) const fn new(next_seq: u64, spares: VecDeque<PathBuf>, sizes: Sizes) -> Self {
-        Self { next_seq, blank: None, ready: false, spares, sizes }
+impl SegmentPreparation {
+    pub(super) const fn new(next_seq: u64, spares: VecDeque<PathBuf>, sizer: SegmentSizer) -> Self {
+        Self { next_seq, blank: None, ready: false, spares, sizer }
     }
 }
 
 /// Ends the group leadership when dropped. If the thread panics meanwhile, the log is stopped first, since it is
 /// unknown what was written and other threads are waiting for it.
-pub(super) struct Leadership<'a> {
+pub(super) struct GroupCommitGuard<'a> {
     log: &'a Shared,
-    lead: Lead,
+    permit: SyncPermit,
     /// Whether the thread was already panicking, so that this panic has nothing to do with the log.
     panicked_before: bool,
 }
 
-impl<'a> Leadership<'a> {
-    pub(super) fn new(log: &'a Shared, lead: Lead) -> Self {
-        Self { log, lead, panicked_before: std::thread::panicking() }
+impl<'a> GroupCommitGuard<'a> {
+    pub(super) fn new(log: &'a Shared, permit: SyncPermit) -> Self {
+        Self { log, permit, panicked_before: std::thread::panicking() }
     }
 }
 
-impl Drop for Leadership<'_> {
+impl Drop for GroupCommitGuard<'_> {
     fn drop(&mut self) {
-        let Self { log, lead, panicked_before } = self;
+        let Self { log, permit, panicked_before } = self;
         if std::thread::panicking() && !*panicked_before {
             log.stop("a thread panicked while writing the log".to_owned());
         }
-        log.gate.end(lead, &*log.env.clock);
+        log.gate.end(permit, &*log.env.clock);
     }
 }
 
@@ -247,7 +247,7 @@ impl Shared {
 
     /// Ensures that the current segment has room for the unsealed frame at `start` of the last pending write; otherwise moves
     /// the frame to the next segment.
-    fn place(&self, head: &mut Head, start: usize, record_len: usize) -> Result<()> {
+    fn place(&self, head: &mut LogHead, start: usize, record_len: usize) -> Result<()> {
         self.check_len(record_len)?;
         let frame_len = frame::frame_len(record_len) as u64;
         if head.offset + frame_len + MARK_BYTES <= head.segment.bytes {
@@ -269,7 +269,7 @@ impl Shared {
         Ok(())
     }
 
-    fn open_segment(&self, head: &mut Head, next: Arc<Segment>, bytes: Vec<u8>) {
+    fn open_segment(&self, head: &mut LogHead, next: Arc<Segment>, bytes: Vec<u8>) {
         head.segment = Arc::clone(&next);
         head.offset = FRAMES_AT;
         // The new header is written only after everything up to here is synced, so it proves that.
@@ -279,7 +279,7 @@ impl Shared {
     }
 
     /// Completes the frame at the end of the last pending write. A `record_len` of 0 makes it a mark.
-    fn seal(&self, head: &mut Head, record_len: usize) {
+    fn seal(&self, head: &mut LogHead, record_len: usize) {
         let durable = self.durable.get();
         let salt = head.segment.salt;
         let write = head.write();
@@ -327,7 +327,7 @@ impl Shared {
         if lock(&self.head).pending.is_empty() && self.durable.get() >= self.appended.get() {
             return Ok(Progress::Idle);
         }
-        let leading = Leadership::new(self, self.gate.acquire(&*self.env.clock));
+        let leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
         let done = self.write_group(true);
         drop(leading);
         done.map(|()| Progress::Worked)
@@ -340,8 +340,8 @@ impl Shared {
         }
         let done = || self.written() >= lsn || self.appended.get() < lsn || self.stopped.get().is_some();
         // Do not wait for more writers: a write costs no more than two wake-ups.
-        if let Some(lead) = self.gate.queue(&*self.env.clock, Gather::No, done) {
-            let leading = Leadership::new(self, lead);
+        if let Some(permit) = self.gate.queue(&*self.env.clock, GatherPolicy::No, done) {
+            let leading = GroupCommitGuard::new(self, permit);
             let written = self.write_group(false);
             drop(leading);
             written?;
@@ -365,8 +365,8 @@ impl Shared {
         }
         // Also stop waiting if a truncation has removed the record.
         let done = || self.durable.get() >= lsn || self.appended.get() < lsn || self.stopped.get().is_some();
-        if let Some(lead) = self.gate.queue(&*self.env.clock, Gather::Yes, done) {
-            let leading = Leadership::new(self, lead);
+        if let Some(permit) = self.gate.queue(&*self.env.clock, GatherPolicy::Yes, done) {
+            let leading = GroupCommitGuard::new(self, permit);
             let written = self.write_group(true);
             if written.is_ok() {
                 synced(self.durable.get());
@@ -414,8 +414,8 @@ impl Shared {
                 }
                 segment.write_header().map_err(|e| self.fatal_io("write the header of", &segment.path, e))?;
             }
-            let piece = Piece { segment, bytes: &write.bytes, len, offset: write.offset };
-            let written = sink.write(&self.env, &piece, sync && n + 1 == count);
+            let slice = WriteSlice { segment, bytes: &write.bytes, len, offset: write.offset };
+            let written = sink.write(&self.env, &slice, sync && n + 1 == count);
             buffers.blocks.store(sink.memory(), Ordering::Relaxed);
             synced = written.map_err(|e| self.fatal_io("write", &segment.path, e))?;
             self.written.store(write.last.0, Ordering::Release);
@@ -445,16 +445,16 @@ impl Shared {
     }
 
     /// Returns the next segment, which has room for a frame of this size. Completes its preparation if necessary.
-    fn next_segment(&self, head: &Head, frame_len: u64) -> Result<Arc<Segment>> {
-        let mut prepare = lock(&self.prepare);
-        self.prepare_for(&mut prepare, frame_len)?;
+    fn next_segment(&self, head: &LogHead, frame_len: u64) -> Result<Arc<Segment>> {
+        let mut preparation = lock(&self.preparation);
+        self.prepare_for(&mut preparation, frame_len)?;
         if frame_len > 0 {
             let (log_bytes, at) = (lock(&self.segments).iter().map(|s| s.bytes).sum(), self.env.clock.monotonic());
-            prepare.sizes.note(Filled { bytes: head.offset, next_frame_bytes: frame_len, log_bytes, at });
+            preparation.sizer.note(FilledSegment { bytes: head.offset, next_frame_bytes: frame_len, log_bytes, at });
         }
-        prepare.ready = false;
-        let blank = prepare.blank.take().ok_or(Malformed("the prepared segment is missing"))?;
-        prepare.next_seq = blank.seq + 1;
+        preparation.ready = false;
+        let blank = preparation.blank.take().ok_or(Malformed("the prepared segment is missing"))?;
+        preparation.next_seq = blank.seq + 1;
         if let Some(wake) = self.taken.get() {
             wake.wake();
         }
@@ -462,44 +462,44 @@ impl Shared {
     }
 
     /// Completes the preparation of a next segment with room for a frame of this size.
-    pub(super) fn prepare_for(&self, prepare: &mut Prepare, frame_len: u64) -> Result<()> {
+    pub(super) fn prepare_for(&self, preparation: &mut SegmentPreparation, frame_len: u64) -> Result<()> {
         let needed = (FRAMES_AT + frame_len + MARK_BYTES).min(self.segment_bytes_max);
-        if prepare.blank.as_ref().is_some_and(|blank| blank.bytes < needed) {
-            self.discard_blank(prepare)?;
+        if preparation.blank.as_ref().is_some_and(|blank| blank.bytes < needed) {
+            self.discard_blank(preparation)?;
         }
-        while !prepare.ready {
-            self.prepare_piece(prepare, needed)?;
+        while !preparation.ready {
+            self.prepare_piece(preparation, needed)?;
         }
         Ok(())
     }
 
     pub(super) fn prepare_step(&self) -> Result<Progress> {
         self.check_stopped()?;
-        if self.ahead.make() {
+        if self.premapper.make() {
             return Ok(Progress::Worked);
         }
-        let mut prepare = lock(&self.prepare);
-        if prepare.ready {
+        let mut preparation = lock(&self.preparation);
+        if preparation.ready {
             return Ok(Progress::Idle);
         }
-        self.prepare_piece(&mut prepare, 0)?;
+        self.prepare_piece(&mut preparation, 0)?;
         Ok(Progress::Worked)
     }
 
     /// Deletes the segment that is being prepared. It has no header, so recovery ignores it if a crash brings it back.
-    pub(super) fn discard_blank(&self, prepare: &mut Prepare) -> Result<()> {
-        let Some(blank) = prepare.blank.take() else { return Ok(()) };
-        prepare.ready = false;
+    pub(super) fn discard_blank(&self, preparation: &mut SegmentPreparation) -> Result<()> {
+        let Some(blank) = preparation.blank.take() else { return Ok(()) };
+        preparation.ready = false;
         self.cancel_preparation();
         self.env.fs.remove_file(blank.name()).map_err(|e| Error::io("remove", blank.name(), e))
     }
 
     /// A new segment gets at least `needed` bytes.
-    fn prepare_piece(&self, prepare: &mut Prepare, needed: u64) -> Result<()> {
-        let mut blank = match prepare.blank.take() {
+    fn prepare_piece(&self, preparation: &mut SegmentPreparation, needed: u64) -> Result<()> {
+        let mut blank = match preparation.blank.take() {
             Some(blank) => blank,
             None => {
-                let created = self.create_blank(prepare, needed);
+                let created = self.create_blank(preparation, needed);
                 self.segment_file.note(&created);
                 created?
             }
@@ -513,8 +513,8 @@ impl Shared {
         }
         match filled {
             Ok(ready) => {
-                prepare.ready = ready;
-                prepare.blank = Some(blank);
+                preparation.ready = ready;
+                preparation.blank = Some(blank);
                 Ok(())
             }
             // The file contains nothing yet: delete it to free its space.
@@ -527,24 +527,25 @@ impl Shared {
     }
 
     /// Creates the next segment, from a released one if possible.
-    fn create_blank(&self, prepare: &mut Prepare, needed: u64) -> Result<Blank> {
-        if let Some(space) = self.space.get().filter(|_| prepare.sizes.min() < self.segment_bytes_max) {
-            prepare.sizes.limit(space.segment_room());
-            space.set_segment_bytes(prepare.sizes.next());
+    fn create_blank(&self, preparation: &mut SegmentPreparation, needed: u64) -> Result<BlankSegment> {
+        if let Some(space) = self.space.get().filter(|_| preparation.sizer.min() < self.segment_bytes_max) {
+            preparation.sizer.limit(space.segment_room());
+            space.set_segment_bytes(preparation.sizer.next());
         }
-        let seq = prepare.next_seq;
+        let seq = preparation.next_seq;
         let limit = sizes::limit_of(seq, self.segment_bytes_max, &*self.env.fs, &self.log_dir);
-        let bytes = prepare.sizes.next().min(limit).max(needed.next_multiple_of(FRAMES_AT)).min(self.segment_bytes_max);
+        let bytes =
+            preparation.sizer.next().min(limit).max(needed.next_multiple_of(FRAMES_AT)).min(self.segment_bytes_max);
         let path = segment::path(&self.log_dir, seq);
         // Left over from an attempt that could not delete its file.
         if self.env.fs.exists(&path).map_err(|e| Error::io("look for", &path, e))? {
             self.env.fs.remove_file(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
-        while let Some(spare) = prepare.spares.pop_front() {
-            let opened = Blank::of_spare(&self.env, &self.log_dir, seq, bytes, spare.clone());
+        while let Some(spare) = preparation.spares.pop_front() {
+            let opened = BlankSegment::of_spare(&self.env, &self.log_dir, seq, bytes, spare.clone());
             if opened.is_err() {
                 // Keep it for the next attempt.
-                prepare.spares.push_front(spare.clone());
+                preparation.spares.push_front(spare.clone());
             }
             if let Some(blank) = opened? {
                 self.counters.recycled_segment();
@@ -555,7 +556,8 @@ impl Shared {
         if let Some(space) = self.space.get() {
             space.for_segment(bytes)?;
         }
-        let blank = Blank::create(&self.env, &self.log_dir, seq, bytes).inspect_err(|_| self.cancel_preparation())?;
+        let blank =
+            BlankSegment::create(&self.env, &self.log_dir, seq, bytes).inspect_err(|_| self.cancel_preparation())?;
         self.counters.made_segment();
         Ok(blank)
     }

@@ -74,7 +74,7 @@ impl Store {
             self.wake_apply.wake();
         }
         if self.tree.has_frozen() {
-            self.wake_flush.wake();
+            self.wake_memtable_flush.wake();
         }
     }
 
@@ -138,7 +138,7 @@ impl Store {
             while self.tree.needs_flush() && self.tree.flush_step()? == Progress::Worked {}
             Ok(())
         })?;
-        self.pace.stopped(self.env.clock.monotonic().saturating_sub(begun));
+        self.throttle.stopped(self.env.clock.monotonic().saturating_sub(begun));
         Ok(())
     }
 

@@ -18,7 +18,7 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// The names of the files that `DAMAGED` lists. Locked while that file is written.
 #[derive(Debug, Default)]
-pub(super) struct Saved(Mutex<BTreeSet<String>>);
+pub(super) struct SavedDamageList(Mutex<BTreeSet<String>>);
 
 impl Store {
     /// Describes all known damage. Compaction skips damaged tables, and only reads that need a damaged part fail. A

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::evidence::Evidence;
+use super::evidence::KnownWatermarks;
 use super::identity::Identity;
 use super::scrub_progress::{FileKey, ResumePoint, ScrubProgress};
 use crate::decoder::{Decoder, with_checksum};
@@ -36,7 +36,7 @@ fn identity_seeds() -> Vec<Vec<u8>> {
 
 fn evidence(bytes: &[u8]) -> bool {
     let decode = |bytes: &[u8]| {
-        let Ok(evidence) = Evidence::decode(bytes) else { return false };
+        let Ok(evidence) = KnownWatermarks::decode(bytes) else { return false };
         assert_eq!(evidence.encode(), bytes);
         true
     };
@@ -45,7 +45,7 @@ fn evidence(bytes: &[u8]) -> bool {
 }
 
 fn evidence_seeds() -> Vec<Vec<u8>> {
-    vec![Evidence::default().encode(), Evidence { durable: Lsn(900), committed: Lsn(800) }.encode()]
+    vec![KnownWatermarks::default().encode(), KnownWatermarks { durable: Lsn(900), committed: Lsn(800) }.encode()]
 }
 
 fn scrub_progress(bytes: &[u8]) -> bool {

@@ -37,7 +37,7 @@ pub(crate) fn remove(env: &Env, dir: &Path) -> Result<()> {
 pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<(Lsn, Lsn)>> {
     let path = dir.join(NAME);
     match fs::read_file(files, &path, 4096) {
-        Ok(bytes) => match Evidence::decode(&bytes) {
+        Ok(bytes) => match KnownWatermarks::decode(&bytes) {
             Ok(e) => Ok(Some((e.durable, e.committed))),
             Err(_) => Err(Error::corruption(&path, 0, None, "the file is damaged")),
         },
@@ -48,12 +48,12 @@ pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<(Ls
 
 /// LSNs known to be durable and committed on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Evidence {
+pub(super) struct KnownWatermarks {
     pub(super) durable: Lsn,
     pub(super) committed: Lsn,
 }
 
-impl Evidence {
+impl KnownWatermarks {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&self.durable.0.to_le_bytes());

@@ -27,7 +27,7 @@ const OVERHEAD_BYTES: u64 = 64;
 
 /// What may be written until the next measurement.
 #[derive(Debug, Default)]
-pub(super) struct Headroom {
+pub(super) struct WriteHeadroom {
     allowed_bytes: AtomicU64,
     /// Size of the last write that added data, if it was rejected.
     refused_bytes: AtomicU64,
@@ -118,7 +118,7 @@ impl Store {
             if room.free < needed {
                 self.space.set_writes_refused(true);
                 // A flush may release log.
-                self.wake_flush.wake();
+                self.wake_memtable_flush.wake();
                 return Err(self.space.write_refusal(Shortage { needed, ..room }));
             }
             return if self.log_is_ending(bytes) { Err(self.space.segment_refusal()) } else { Ok(()) };
@@ -148,7 +148,7 @@ impl Store {
         if self.log.uses_allowance() && self.runs_short(room, bytes) {
             self.log.revoke_allowances();
             self.release_step()?;
-            self.wake_flush.wake();
+            self.wake_memtable_flush.wake();
             room = measure();
         }
         if room.free < room.needed + bytes + next && self.log.remove_spares()? > 0 {

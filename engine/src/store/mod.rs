@@ -59,10 +59,10 @@ use crate::limits::Options;
 use crate::log::{Log, Recovered};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position, TimelineId};
 use crate::record::Kind;
-use crate::space::Space;
+use crate::space::SpaceBudget;
 use crate::tree::{Checkpoint, Found, Tree, View};
 use crate::watermark::Watermark;
-use evidence::Evidence;
+use evidence::KnownWatermarks;
 pub(crate) use evidence::{read_evidence, remove as remove_evidence};
 
 /// What an embedded write survives once the call has returned.
@@ -93,29 +93,29 @@ pub struct Store {
     order: Mutex<()>,
     /// Lower epochs are [closed](Store::close_epoch). Changes only while `order` is held.
     first_open_epoch: AtomicU64,
-    pending: pending::PendingLog,
+    pending: pending::UnappliedLog,
     pending_bytes_max: usize,
     applier: Mutex<apply::Applier>,
     /// Held while the commit LSN is raised, and during a whole truncation, so that no record is committed while it is
     /// being truncated \[I8\].
     truncating: Mutex<()>,
-    evidence: Mutex<Evidence>,
+    evidence: Mutex<KnownWatermarks>,
     wake_log: Wake,
     /// See [`Store::after_syncs`].
     after_syncs: Mutex<Option<Weak<dyn Fn() + Send + Sync>>>,
     wake_apply: Wake,
-    pace: pace::Pace,
-    space: Arc<Space>,
-    headroom: headroom::Headroom,
-    small: small::Small,
-    scrub: scrub::Scrub,
-    saved_damage: damage::Saved,
-    wake_flush: Wake,
+    throttle: pace::WriteThrottle,
+    space: Arc<SpaceBudget>,
+    headroom: headroom::WriteHeadroom,
+    small: small::SpaceReclaimer,
+    scrub: scrub::ScrubState,
+    saved_damage: damage::SavedDamageList,
+    wake_memtable_flush: Wake,
     wake_compaction: Wake,
     /// Wakes the additional compaction threads.
     wake_helpers: Vec<Wake>,
-    wake_flusher: Wake,
-    outstanding: submit::Outstanding,
+    wake_log_flush: Wake,
+    outstanding: submit::OutstandingWrites,
     wake_completer: Wake,
     /// Set while the flusher has been woken for buffered records but has not run yet.
     flusher_awaited: AtomicBool,
@@ -243,7 +243,7 @@ impl Store {
         identity: Identity,
         lock: Box<dyn LockGuard>,
     ) -> Result<Self> {
-        let evidence = Evidence::read(&env, dir)?;
+        let evidence = KnownWatermarks::read(&env, dir)?;
         let tree = Arc::new(Tree::open_unchanged(env.clone(), dir, options)?);
         let flushed = tree.flushed();
         let known_durable = flushed.lsn.max(evidence.durable);
@@ -265,7 +265,7 @@ impl Store {
             committed: Watermark::new(committed),
             applied: Watermark::new(flushed.lsn),
             clock: Mutex::default(),
-            pending: pending::PendingLog::default(),
+            pending: pending::UnappliedLog::default(),
             pending_bytes_max: pending::bytes_max(options),
             order: Mutex::new(()),
             first_open_epoch: AtomicU64::new(0),
@@ -274,17 +274,17 @@ impl Store {
             wake_log: Wake::new(),
             after_syncs: Mutex::default(),
             wake_apply: Wake::new(),
-            pace: pace::Pace::default(),
-            space: Arc::new(Space::new(&env.fs, dir, options)),
-            headroom: headroom::Headroom::default(),
-            small: small::Small::new(),
-            scrub: scrub::Scrub::recall(&env, dir),
-            saved_damage: damage::Saved::default(),
-            wake_flush: tree.flush_wake(),
+            throttle: pace::WriteThrottle::default(),
+            space: Arc::new(SpaceBudget::new(&env.fs, dir, options)),
+            headroom: headroom::WriteHeadroom::default(),
+            small: small::SpaceReclaimer::new(),
+            scrub: scrub::ScrubState::recall(&env, dir),
+            saved_damage: damage::SavedDamageList::default(),
+            wake_memtable_flush: tree.flush_wake(),
             wake_compaction: Wake::new(),
             wake_helpers: (1..options.merge_threads).map(|_| Wake::new()).collect(),
-            wake_flusher: Wake::new(),
-            outstanding: submit::Outstanding::new(options),
+            wake_log_flush: Wake::new(),
+            outstanding: submit::OutstandingWrites::new(options),
             wake_completer: Wake::new(),
             flusher_awaited: AtomicBool::new(false),
             session_extra_us: AtomicU64::new(0),
@@ -468,7 +468,7 @@ impl Store {
         let committed = self.committed.get().max(self.tree.applied().lsn);
         // Held during the whole truncation: the evidence file must never name a truncated record.
         let mut saved = self.evidence.lock().unwrap_or_else(PoisonError::into_inner);
-        let lowered = Evidence { durable: saved.durable.min(lsn), committed: saved.committed.min(lsn) };
+        let lowered = KnownWatermarks { durable: saved.durable.min(lsn), committed: saved.committed.min(lsn) };
         if lsn >= committed && lowered != *saved {
             lowered.write(&self.env, &self.dir).map_err(|e| self.final_if_sync(e))?;
             *saved = lowered;
@@ -508,7 +508,7 @@ impl Store {
     /// Updates the evidence file if the durable or the commit LSN has advanced.
     pub(crate) fn save_evidence(&self) -> Result<()> {
         let mut saved = self.evidence.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Evidence { durable: self.log.durable().get(), committed: self.committed.get() };
+        let now = KnownWatermarks { durable: self.log.durable().get(), committed: self.committed.get() };
         if now.durable > saved.durable || now.committed > saved.committed {
             now.write(&self.env, &self.dir).map_err(|e| self.final_if_sync(e))?;
             *saved = now;

@@ -106,13 +106,13 @@ pub struct StallStats {
 }
 
 #[derive(Debug, Default)]
-struct Account {
+struct StallCounters {
     count: AtomicU64,
     total_us: AtomicU64,
     max_us: AtomicU64,
 }
 
-impl Account {
+impl StallCounters {
     fn add(&self, wait: Duration) {
         let us = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
         self.count.fetch_add(1, Ordering::Relaxed);
@@ -127,14 +127,14 @@ impl Account {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct WriteThrottle {
     /// Off without background threads, since a delay would not help then.
     on: AtomicBool,
     debts: Mutex<Debts>,
-    accounts: [Account; 4],
+    accounts: [StallCounters; 4],
 }
 
-impl Pace {
+impl WriteThrottle {
     pub(super) fn enable(&self) {
         self.on.store(true, Ordering::Relaxed);
     }
@@ -181,22 +181,22 @@ impl Store {
     /// Whether writers are being slowed down.
     #[must_use]
     pub fn is_pacing(&self) -> bool {
-        self.pace.on.load(Ordering::Relaxed) && self.tree.slow().is_some()
+        self.throttle.on.load(Ordering::Relaxed) && self.tree.slow().is_some()
     }
 
     fn delay(&self, decide: impl FnOnce(&mut Debts) -> Duration) -> Duration {
-        if !self.pace.on.load(Ordering::Relaxed) {
+        if !self.throttle.on.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
-        let Some(slow) = self.tree.slow() else { return Duration::ZERO };
-        let mut debts = self.pace.debts.lock().unwrap_or_else(PoisonError::into_inner);
-        debts.pay(self.env.clock.monotonic(), slow.rate);
+        let Some(slowdown) = self.tree.slow() else { return Duration::ZERO };
+        let mut debts = self.throttle.debts.lock().unwrap_or_else(PoisonError::into_inner);
+        debts.pay(self.env.clock.monotonic(), slowdown.rate);
         let wait = decide(&mut debts);
         if wait.is_zero() {
             return wait;
         }
-        let [flush, level0, levels, _] = &self.pace.accounts;
-        match slow.cause {
+        let [flush, level0, levels, _] = &self.throttle.accounts;
+        match slowdown.cause {
             Cause::Flush => flush.add(wait),
             Cause::Level0 => level0.add(wait),
             Cause::Levels => levels.add(wait),
@@ -269,7 +269,7 @@ mod tests {
         fn one_delay(store: &Store) -> Stalls {
             assert_eq!(store.pace(1 << 20), Duration::ZERO, "nobody flushes or compacts, so waiting is of no use");
             assert_eq!(store.stats().stalls, StallStats::default());
-            store.pace.enable();
+            store.throttle.enable();
             let wait = store.pace(1 << 20).as_micros() as u64;
             assert!(wait > 0);
             Stalls { count: 1, total_us: wait, max_us: wait }
@@ -316,7 +316,7 @@ mod tests {
         #[test]
         fn level_0_stays_bounded_beside_any_number_of_writers_and_a_lasting_backlog_is_reported() {
             let Sim { store, clock, .. } = Sim::new(&Options { memtable_bytes: 128 << 10, ..Options::default() });
-            store.pace.enable();
+            store.throttle.enable();
             let (random, mut most, mut written, mut was_reported) = (SeededRng::new(4), 0, 0, false);
             for tick in 1..=1_200 {
                 for _ in (0..64).take_while(|_| store.try_pace(10_000).is_zero()) {
@@ -344,7 +344,7 @@ mod tests {
                 sim.put(0, &SeededRng::new(5));
                 sim.store.tree().flush_all().unwrap();
             }
-            sim.store.pace.enable();
+            sim.store.throttle.enable();
             assert!(sim.store.is_pacing());
             sim.fs.set_capacity(0);
             while matches!(sim.store.tree.compact_step(), Ok(Progress::Worked)) {}
@@ -395,7 +395,7 @@ mod tests {
         assert!(by.windows(2).all(|w| w[0] <= w[1] && w[1] - w[0] < 0.2), "no jumps: {by:?}");
         assert!(by.last().is_some_and(|b| (b - 2.0).abs() < 0.01), "{by:?}");
         assert_eq!(store.pace(1 << 20), Duration::ZERO, "nobody compacts, so waiting is of no use");
-        store.pace.enable();
+        store.throttle.enable();
         let wait = store.pace(1 << 20);
         assert!(wait > MIN_DELAY && wait <= MAX_DELAY, "{wait:?}");
         let stalls = store.stats().stalls;

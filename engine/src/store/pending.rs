@@ -9,22 +9,22 @@ use crate::error::{Error, Result};
 use crate::limits::Options;
 use crate::log::Reader;
 use crate::lsn::CommitTs;
-use crate::tree::{Pending, View};
+use crate::tree::{UnappliedRecords, View};
 
 /// Minimum for [`bytes_max`].
 const BYTES_MIN: usize = 4 << 20;
 
 /// Whether a read of the newest state may wait for a disk or for another thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(super) enum WaitPolicy {
     Allowed,
     Forbidden,
 }
 
 /// The records that are not applied yet, and where the log continues after them.
 #[derive(Debug)]
-struct Followed {
-    pending: Pending,
+struct PendingTail {
+    pending: UnappliedRecords,
     reader: Reader,
     /// Number of truncations when the reader was created.
     cuts: u64,
@@ -32,7 +32,7 @@ struct Followed {
 
 /// Why reading the log has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reached {
+enum StopReason {
     End,
     /// The next record is not in memory.
     Disk,
@@ -41,7 +41,7 @@ enum Reached {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct PendingLog(Mutex<Option<Followed>>);
+pub(super) struct UnappliedLog(Mutex<Option<PendingTail>>);
 
 /// Maximum memory for records that are not applied yet \[I12\].
 pub(super) fn bytes_max(options: &Options) -> usize {
@@ -53,34 +53,34 @@ impl Store {
     ///
     /// # Errors
     /// `Overloaded` if too many records are not applied yet, and those of reading the log.
-    pub(super) fn newest(&self, now: CommitTs, wait: Wait) -> Result<Option<View>> {
+    pub(super) fn newest(&self, now: CommitTs, wait: WaitPolicy) -> Result<Option<View>> {
         if self.tree.applied().lsn >= self.log.last().lsn {
             return Ok(Some(self.tree.view_with(None, now)));
         }
-        let mut followed = match self.pending.0.try_lock() {
-            Ok(followed) => followed,
+        let mut tail = match self.pending.0.try_lock() {
+            Ok(tail) => tail,
             Err(TryLockError::Poisoned(e)) => e.into_inner(),
-            Err(TryLockError::WouldBlock) if wait == Wait::Forbidden => return Ok(None),
+            Err(TryLockError::WouldBlock) if wait == WaitPolicy::Forbidden => return Ok(None),
             Err(TryLockError::WouldBlock) => self.pending.0.lock().unwrap_or_else(PoisonError::into_inner),
         };
         loop {
             let cuts = self.log.cuts();
             let applied = self.tree.applied().lsn;
             // After an error, the index is incomplete and must not be used again.
-            let current = followed.take().filter(|f| f.cuts == cuts && f.pending.last() >= applied);
+            let current = tail.take().filter(|f| f.cuts == cuts && f.pending.last() >= applied);
             let read = match current {
                 Some(current) => Ok(current),
                 None => self.log.reader(applied.next()).map(|reader| {
                     let pending = self.tree.pending_after(applied);
-                    Followed { pending, reader, cuts }
+                    PendingTail { pending, reader, cuts }
                 }),
             };
-            match read.and_then(|followed| self.read_on(followed, wait)) {
+            match read.and_then(|tail| self.read_on(tail, wait)) {
                 Ok((current, reached)) => {
-                    let view = (reached == Reached::End).then(|| self.tree.view_with(Some(&current.pending), now));
+                    let view = (reached == StopReason::End).then(|| self.tree.view_with(Some(&current.pending), now));
                     let bytes = current.pending.bytes();
-                    *followed = Some(current);
-                    if reached == Reached::Limit {
+                    *tail = Some(current);
+                    if reached == StopReason::Limit {
                         let outstanding = self.log.last().lsn.0.saturating_sub(applied.0);
                         let outstanding = usize::try_from(outstanding).unwrap_or(usize::MAX);
                         return Err(Error::Overloaded { outstanding, bytes });
@@ -96,21 +96,21 @@ impl Store {
     }
 
     /// Reads the log as far as possible.
-    fn read_on(&self, mut to: Followed, wait: Wait) -> Result<(Followed, Reached)> {
+    fn read_on(&self, mut to: PendingTail, wait: WaitPolicy) -> Result<(PendingTail, StopReason)> {
         let end = self.log.last().lsn;
         while to.pending.last() < end {
-            if wait == Wait::Forbidden && !to.reader.is_in_memory() {
-                return Ok((to, Reached::Disk));
+            if wait == WaitPolicy::Forbidden && !to.reader.is_in_memory() {
+                return Ok((to, StopReason::Disk));
             }
             to.pending.remove_applied(self.tree.applied().lsn);
             if to.pending.bytes() > self.pending_bytes_max {
-                return Ok((to, Reached::Limit));
+                return Ok((to, StopReason::Limit));
             }
             let Some(chunk) = to.reader.next(end, Reader::CHUNK_BYTES)? else { break };
             for record in chunk.records() {
                 to.pending.add(&record?)?;
             }
         }
-        Ok((to, Reached::End))
+        Ok((to, StopReason::End))
     }
 }

@@ -6,7 +6,7 @@ use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::Lsn;
 use crate::space::Room;
-use crate::tree::Swept;
+use crate::tree::SweepStep;
 
 impl Store {
     /// Gives up the history before `lsn`, which must be applied, although the history window still includes it. The
@@ -37,17 +37,17 @@ impl Store {
     /// Unless the store is idle, this only continues the rewrites that were chosen, or does what is urgent.
     pub(super) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
         match self.tree.sweep_step(is_idle, self.space.room(false) != Room::Enough)? {
-            Swept::Nothing => return Ok(Progress::Idle),
-            Swept::Worked => {}
-            Swept::NeedsFlush => {
+            SweepStep::Nothing => return Ok(Progress::Idle),
+            SweepStep::Worked => {}
+            SweepStep::NeedsFlush => {
                 if self.tree.has_frozen() {
                     return Ok(Progress::Idle);
                 }
                 self.tree.freeze();
-                self.wake_flush.wake();
+                self.wake_memtable_flush.wake();
             }
-            Swept::NeedsSpace => _ = self.delete_unneeded_log()?,
-            Swept::Finished => {
+            SweepStep::NeedsSpace => _ = self.delete_unneeded_log()?,
+            SweepStep::Finished => {
                 self.measure_headroom(0)?;
             }
         }

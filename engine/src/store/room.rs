@@ -37,11 +37,11 @@ impl Store {
     /// `DiskFull`, `TooManyFiles`.
     pub(super) fn check_room(&self) -> Result<()> {
         if self.space.flush_waits() && self.tree.needs_flush() {
-            self.wake_flush.wake();
+            self.wake_memtable_flush.wake();
             return self.space.refuse_write();
         }
         if self.tree.flush_file().waits() && self.tree.needs_flush() {
-            self.wake_flush.wake();
+            self.wake_memtable_flush.wake();
             return self.tree.flush_file().refuse_write(self.tree.tables_dir());
         }
         Ok(())

@@ -16,7 +16,7 @@ use super::scrub_progress::{FileKey, ResumePoint, ScrubProgress};
 use crate::env::Env;
 use crate::error::Error;
 use crate::exec::{Progress, Worker};
-use crate::finding::{Finding, Scrubbed};
+use crate::finding::{Finding, ScrubStep};
 use crate::log::SegmentScrub;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::parse_table_name;
@@ -94,7 +94,7 @@ enum Item {
 }
 
 impl Item {
-    fn step(&mut self, tree: &Tree, bytes: u64) -> Scrubbed {
+    fn step(&mut self, tree: &Tree, bytes: u64) -> ScrubStep {
         match self {
             Self::Table(t) => t.step(tree, bytes),
             Self::Segment(s) => s.step(bytes),
@@ -142,7 +142,7 @@ struct Pass {
 
 /// The state of the scrub.
 #[derive(Debug, Default)]
-pub(super) struct Scrub {
+pub(super) struct ScrubState {
     /// Held during each step, including its disk reads.
     pass: Mutex<Option<Pass>>,
     /// Held only briefly, so that status requests do not wait for the disk.
@@ -160,7 +160,7 @@ struct Report {
     resume: Option<ResumePoint>,
 }
 
-impl Scrub {
+impl ScrubState {
     /// Returns the state that the store in `dir` had when it was closed.
     pub(super) fn recall(env: &Env, dir: &Path) -> Self {
         let ScrubProgress { last_whole_at, last_whole_lsn, resume } = ScrubProgress::read(env, dir);
@@ -227,12 +227,12 @@ impl Store {
         let Some(table) = self.tree.table_to_scrub(id) else { return Some(false) };
         let mut item = Item::Table(Box::new(table));
         match self.read_whole(&mut item) {
-            (_pass, Scrubbed::Whole(found)) => {
+            (_pass, ScrubStep::Whole(found)) => {
                 let is_damaged = !found.is_empty();
                 self.record(&item, found);
                 Some(is_damaged)
             }
-            (_, Scrubbed::Unread(_)) => None,
+            (_, ScrubStep::Unread(_)) => None,
             _ => Some(false),
         }
     }
@@ -247,8 +247,8 @@ impl Store {
         };
         let Some(mut item) = item else { return };
         match self.read_whole(&mut item) {
-            (_pass, Scrubbed::Whole(found)) if !found.is_empty() => self.record(&item, found),
-            (_pass, Scrubbed::Unread(_)) => {
+            (_pass, ScrubStep::Whole(found)) if !found.is_empty() => self.record(&item, found),
+            (_pass, ScrubStep::Unread(_)) => {
                 self.record(&item, vec![Finding { path: item.path().to_owned(), ..suspect }])
             }
             // Nothing is forgotten here. A compaction may have failed on this table, and would fail again and again.
@@ -258,12 +258,12 @@ impl Store {
 
     /// Reads a file to its end. Returns the result of the last step. No repair can
     /// finish while the caller holds the returned lock.
-    fn read_whole(&self, item: &mut Item) -> (MutexGuard<'_, Option<Pass>>, Scrubbed) {
+    fn read_whole(&self, item: &mut Item) -> (MutexGuard<'_, Option<Pass>>, ScrubStep) {
         loop {
             // Locked for one step at a time, so that passes and repairs do not wait for the whole file.
             let pass = lock(&self.scrub.pass);
             match item.step(&self.tree, STEP_BYTES) {
-                Scrubbed::Read(_) => {}
+                ScrubStep::Read(_) => {}
                 last => return (pass, last),
             }
         }
@@ -335,14 +335,14 @@ impl Store {
             return None;
         };
         let found = match item.step(&self.tree, bytes) {
-            Scrubbed::Read(n) => {
+            ScrubStep::Read(n) => {
                 pass.read += n;
                 lock(&self.scrub.report).stats.bytes_done = pass.bytes_before + pass.read.min(item.bytes());
                 return Some(n);
             }
-            Scrubbed::Whole(found) => Some(found),
-            Scrubbed::Gone => None,
-            Scrubbed::Unread(e) => {
+            ScrubStep::Whole(found) => Some(found),
+            ScrubStep::Gone => None,
+            ScrubStep::Unread(e) => {
                 *tries += 1;
                 pass.read = 0;
                 let mut report = lock(&self.scrub.report);

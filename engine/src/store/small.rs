@@ -24,11 +24,11 @@ const REMOVAL_PAUSES_MAX: u32 = 2000;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Set for a database. The lock is held while space is freed.
-pub(super) type Small = OnceLock<Mutex<Memory>>;
+pub(super) type SpaceReclaimer = OnceLock<Mutex<ReclaimAttempts>>;
 
 /// What earlier writes have found out, so that a full disk does not make each one slow.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct ReclaimAttempts {
     estimate: Estimate,
     /// Number of obsolete tables that readers of the program seem to keep.
     kept_tables: u64,
@@ -39,7 +39,7 @@ type Estimate = Option<(Lsn, u64)>;
 
 impl Store {
     /// Makes this the store of a database. Call it before the background threads start.
-    pub(crate) fn keep_small(&self, options: &Options) {
+    pub(crate) fn enable_space_reclaim(&self, options: &Options) {
         let _ = self.small.set(Mutex::default());
         self.log.restart_sizes(options.first_segment_bytes());
     }
@@ -80,8 +80,8 @@ impl Store {
     pub(super) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         let checked = check();
         match self.small.get() {
-            Some(memory) if matches!(checked, Err(Error::DiskFull { .. })) => {
-                self.free_space(&mut memory.lock().unwrap_or_else(PoisonError::into_inner), &check)
+            Some(attempts) if matches!(checked, Err(Error::DiskFull { .. })) => {
+                self.free_space(&mut attempts.lock().unwrap_or_else(PoisonError::into_inner), &check)
             }
             _ => checked,
         }
@@ -99,7 +99,7 @@ impl Store {
     }
 
     #[cold]
-    fn free_space(&self, memory: &mut Memory, check: &dyn Fn() -> Result<()>) -> Result<()> {
+    fn free_space(&self, attempts: &mut ReclaimAttempts, check: &dyn Fn() -> Result<()>) -> Result<()> {
         // Returns how many bytes are missing, or `None` if the check succeeds.
         let missing = || match check() {
             Err(Error::DiskFull { kept_back, .. }) => {
@@ -108,17 +108,17 @@ impl Store {
             other => other.map(|()| None),
         };
         for _ in 0..ATTEMPTS {
-            self.wait_for_removals(memory);
+            self.wait_for_removals(attempts);
             // No write is refused while a flush would free a segment.
             unless_short(self.shorten_log(1))?;
             let Some(bytes) = missing()? else { return Ok(()) };
-            let history = self.history_bytes(&mut memory.estimate, bytes)?;
+            let history = self.history_bytes(&mut attempts.estimate, bytes)?;
             let gives_up = history > 0 && history + self.retained_bytes() >= bytes;
             if gives_up {
-                memory.estimate = None;
+                attempts.estimate = None;
                 self.give_up_history(|| Ok(missing()?.is_none()))?;
             }
-            self.wait_for_removals(memory);
+            self.wait_for_removals(attempts);
             let Some(bytes) = missing()? else { return Ok(()) };
             // Otherwise, the next attempt sees what is left of the history.
             if history < bytes && bytes <= self.retained_bytes() {
@@ -132,14 +132,14 @@ impl Store {
     }
 
     /// Waits until other threads have removed the files of obsolete tables.
-    fn wait_for_removals(&self, memory: &mut Memory) {
+    fn wait_for_removals(&self, attempts: &mut ReclaimAttempts) {
         for _ in 0..REMOVAL_PAUSES_MAX {
-            if self.tree.obsolete_tables() <= memory.kept_tables {
+            if self.tree.obsolete_tables() <= attempts.kept_tables {
                 break;
             }
             pause(PAUSE);
         }
-        memory.kept_tables = self.tree.obsolete_tables();
+        attempts.kept_tables = self.tree.obsolete_tables();
     }
 
     /// The size of the log that only slots need.

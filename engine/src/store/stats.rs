@@ -64,7 +64,7 @@ impl Store {
         StoreStats {
             tree: self.tree.stats(),
             log: self.log.stats(),
-            stalls: self.pace.stats(),
+            stalls: self.throttle.stats(),
             submits: self.outstanding.stats(),
             space: self.space(),
             open_files: self.open_files(),

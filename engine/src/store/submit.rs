@@ -152,7 +152,7 @@ impl Drop for Permit {
 
 /// A write that is waiting for completion. If it is dropped without an outcome, the outcome is unknown.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingWrite {
     position: Position,
     /// Number of truncations before the record was appended.
     cuts: u64,
@@ -165,14 +165,14 @@ pub(super) struct Pending {
     permit: Option<Permit>,
 }
 
-impl Pending {
+impl PendingWrite {
     fn end(mut self, outcome: SubmitResult) {
         self.permit = None;
         self.slot.end(outcome);
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingWrite {
     fn drop(&mut self) {
         self.permit = None;
         self.slot.end(SubmitResult::Unknown("the background thread for submitted writes has ended".to_owned()));
@@ -183,18 +183,18 @@ impl Drop for Pending {
 struct Queue {
     /// Number of threads that complete the queue. Without any, writes are not queued.
     completers: usize,
-    waiting: VecDeque<Pending>,
+    waiting: VecDeque<PendingWrite>,
 }
 
 /// The outstanding writes of a store.
 #[derive(Debug)]
-pub(super) struct Outstanding {
+pub(super) struct OutstandingWrites {
     queue: Mutex<Queue>,
     usage: Arc<Mutex<Usage>>,
     bytes_max: usize,
 }
 
-impl Outstanding {
+impl OutstandingWrites {
     pub(super) fn new(options: &Options) -> Self {
         Self { queue: Mutex::default(), usage: Arc::default(), bytes_max: options.outstanding_bytes() }
     }
@@ -218,12 +218,12 @@ impl Outstanding {
         let usage = lock(&self.usage);
         let outstanding = usage.writes as u64;
         let batch_bytes = usage.bytes as u64;
-        let memory_bytes = outstanding * (size_of::<Pending>() + size_of::<Slot>()) as u64;
+        let memory_bytes = outstanding * (size_of::<PendingWrite>() + size_of::<Slot>()) as u64;
         SubmitStats { outstanding, batch_bytes, memory_bytes }
     }
 
     /// Queues a write; returns it if there is no thread to complete it.
-    fn push(&self, pending: Pending) -> std::result::Result<(), Pending> {
+    fn push(&self, pending: PendingWrite) -> std::result::Result<(), PendingWrite> {
         let mut queue = self.queue();
         if queue.completers == 0 {
             return Err(pending);
@@ -232,12 +232,12 @@ impl Outstanding {
         Ok(())
     }
 
-    fn take(&self) -> VecDeque<Pending> {
+    fn take(&self) -> VecDeque<PendingWrite> {
         std::mem::take(&mut self.queue().waiting)
     }
 
     /// Removes one completing thread. If it was the last, returns the queue, which the caller must complete.
-    fn remove_completer(&self) -> VecDeque<Pending> {
+    fn remove_completer(&self) -> VecDeque<PendingWrite> {
         let mut queue = self.queue();
         queue.completers -= 1;
         if queue.completers > 0 { VecDeque::new() } else { std::mem::take(&mut queue.waiting) }
@@ -271,7 +271,7 @@ impl Store {
         let completion = Completion { position, slot: Arc::clone(&slot) };
         let bytes = batch.encoded_len();
         let delay = Duration::ZERO;
-        let mut pending = Pending { position, cuts, durability, bytes, delay, slot, permit: Some(permit) };
+        let mut pending = PendingWrite { position, cuts, durability, bytes, delay, slot, permit: Some(permit) };
         if durability == Durability::Buffered {
             // The write already has the requested durability; only its delay remains.
             let done = if self.should_write_buffered() { self.log.write_to(position.lsn) } else { Ok(()) };
@@ -291,9 +291,9 @@ impl Store {
     }
 
     /// Makes a group of writes durable as requested, applies them and ends their completions. Returns their bytes.
-    fn complete(&self, group: VecDeque<Pending>) -> usize {
+    fn complete(&self, group: VecDeque<PendingWrite>) -> usize {
         let bytes = group.iter().map(|p| p.bytes).sum();
-        let mut group: Vec<Pending> = group.into();
+        let mut group: Vec<PendingWrite> = group.into();
         group.sort_by_key(|p| p.position.lsn);
         let (synced, written): (Vec<_>, Vec<_>) = group.into_iter().partition(|p| p.durability == Durability::Synced);
         // Weaker writes do not wait for the sync.
@@ -316,15 +316,15 @@ impl Store {
     }
 
     /// Creates the worker that completes submitted writes.
-    pub(super) fn completer(self: &Arc<Self>) -> Completer {
+    pub(super) fn completer(self: &Arc<Self>) -> WriteCompleter {
         self.outstanding.queue().completers += 1;
         self.log.set_preparer(&self.wake_completer);
-        Completer { store: Arc::clone(self), not_before: Duration::ZERO }
+        WriteCompleter { store: Arc::clone(self), not_before: Duration::ZERO }
     }
 }
 
 /// Ends the completions in order. `failed` returns why the outcome of a write is unknown.
-fn complete_all(group: Vec<Pending>, failed: impl Fn(&Pending) -> Option<String>) {
+fn complete_all(group: Vec<PendingWrite>, failed: impl Fn(&PendingWrite) -> Option<String>) {
     for pending in group {
         let outcome = failed(&pending).map_or(SubmitResult::Written(pending.durability), SubmitResult::Unknown);
         pending.end(outcome);
@@ -333,13 +333,13 @@ fn complete_all(group: Vec<Pending>, failed: impl Fn(&Pending) -> Option<String>
 
 /// The log writer thread: completes submitted writes, and prepares the next log segment when it is idle. It completes
 /// all outstanding writes before it ends.
-pub(super) struct Completer {
+pub(super) struct WriteCompleter {
     store: Arc<Store>,
     /// When the writes completed so far are paid off in the write pacing.
     not_before: Duration,
 }
 
-impl Worker for Completer {
+impl Worker for WriteCompleter {
     fn step(&mut self) -> Progress {
         let now = self.store.env.clock.monotonic();
         if now < self.not_before {
@@ -358,7 +358,7 @@ impl Worker for Completer {
     }
 }
 
-impl Drop for Completer {
+impl Drop for WriteCompleter {
     fn drop(&mut self) {
         // From here on, `submit` completes new writes itself, so the queue cannot grow again.
         let group = self.store.outstanding.remove_completer();

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
-use super::pending::Wait;
+use super::pending::WaitPolicy;
 use super::{Store, WriteId, session as sessions};
 use crate::batch::{Batch, Condition, Expect, Keyspace};
 use crate::error::{Error, Result};
@@ -16,7 +16,7 @@ use crate::exec;
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::record::RecordError;
 use crate::table::budget;
-use crate::table::held::HeldReads;
+use crate::table::held::TransactionReadCache;
 use crate::tree::{Found, Scan, View};
 use crate::value::Value;
 
@@ -44,7 +44,7 @@ pub struct Transacted<T> {
 }
 
 /// A decision about the newest state, which does not change while this exists.
-pub(super) struct Decided<'a, T> {
+pub(super) struct TransactionDecision<'a, T> {
     result: T,
     depends_on: Lsn,
     /// The end of the log.
@@ -155,12 +155,12 @@ impl Store {
         decide: impl FnMut(&Newest) -> Result<(Option<B>, T)>,
     ) -> Result<Transacted<T>> {
         let mut group = self.group();
-        let decided = self.decide(Some(epoch), decide)?;
-        let (batch, result) = decided.result;
+        let decision = self.decide(Some(epoch), decide)?;
+        let (batch, result) = decision.result;
         let Some(batch) = batch else {
-            return Ok(Transacted { position: None, result, depends_on: decided.depends_on });
+            return Ok(Transacted { position: None, result, depends_on: decision.depends_on });
         };
-        let position = group.append_next(id, &decided.last, decided.now, batch.borrow())?;
+        let position = group.append_next(id, &decision.last, decision.now, batch.borrow())?;
         Ok(Transacted { position: Some(position), result, depends_on: position.lsn })
     }
 
@@ -168,7 +168,11 @@ impl Store {
     ///
     /// # Errors
     /// `ConditionFailed`, and `Record` if the epoch is closed, or a newer primary has already written to this log \[I5\].
-    pub(super) fn order_if(&self, epoch: Option<Epoch>, conditions: &[Condition]) -> Result<Decided<'_, ()>> {
+    pub(super) fn order_if(
+        &self,
+        epoch: Option<Epoch>,
+        conditions: &[Condition],
+    ) -> Result<TransactionDecision<'_, ()>> {
         if !conditions.is_empty() {
             return self.decide(epoch, |newest| newest.check(conditions));
         }
@@ -177,11 +181,15 @@ impl Store {
         let order = order.unwrap_or_else(|| self.order.lock().unwrap_or_else(PoisonError::into_inner));
         let last = self.check_epoch(epoch)?;
         let now = self.next_ts(&last);
-        Ok(Decided { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
+        Ok(TransactionDecision { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
     }
 
     /// Calls `decide` with the newest state, and keeps the lock that orders all writes.
-    fn decide<T>(&self, epoch: Option<Epoch>, mut decide: impl FnMut(&Newest) -> Result<T>) -> Result<Decided<'_, T>> {
+    fn decide<T>(
+        &self,
+        epoch: Option<Epoch>,
+        mut decide: impl FnMut(&Newest) -> Result<T>,
+    ) -> Result<TransactionDecision<'_, T>> {
         let mut run = |now, wait| {
             // All transactions share the index of pending records, and an overrun would discard it.
             let Some(view) = budget::exempt(|| self.newest(now, wait))? else { return Ok(None) };
@@ -190,7 +198,7 @@ impl Store {
             // The caller repeats a transaction that has exceeded its budget, even if the function has ignored the error.
             budget::spend(0).map(|()| Some((result, newest.depends_on.get())))
         };
-        let mut held = HeldReads::default();
+        let mut held = TransactionReadCache::default();
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -198,15 +206,15 @@ impl Store {
             let last = self.check_epoch(epoch)?;
             let now = self.next_ts(&last);
             let done = if attempts > ATTEMPTS {
-                run(now, Wait::Allowed)?
+                run(now, WaitPolicy::Allowed)?
             } else {
-                held.without_disk(|| run(now, Wait::Forbidden)).transpose()?.flatten()
+                held.without_disk(|| run(now, WaitPolicy::Forbidden)).transpose()?.flatten()
             };
             if let Some((result, depends_on)) = done {
-                return Ok(Decided { result, depends_on, last, now, _order: order });
+                return Ok(TransactionDecision { result, depends_on, last, now, _order: order });
             }
             drop(order);
-            if let Err(e) = held.with_disk(|| run(self.time(), Wait::Allowed)) {
+            if let Err(e) = held.with_disk(|| run(self.time(), WaitPolicy::Allowed)) {
                 // The function may have read records of a newer primary.
                 return self.check_epoch(epoch).and(Err(e));
             }

@@ -33,12 +33,12 @@ impl Store {
             let worker = StoreWorker { store: Arc::clone(self), step, pause };
             WorkerThread::spawn(name, wake.clone(), worker).map_err(|e| Error::io("start a thread for", &self.dir, e))
         };
-        self.pace.enable();
-        self.log.set_preparer(&self.wake_flush);
+        self.throttle.enable();
+        self.log.set_preparer(&self.wake_memtable_flush);
         let mut threads = vec![
             spawn("log-writer", &self.wake_log, log_step, None)?,
             spawn("applier", &self.wake_apply, apply_step, None)?,
-            spawn("flush", &self.wake_flush, housekeeping_step, Some(PAUSE))?,
+            spawn("flush", &self.wake_memtable_flush, housekeeping_step, Some(PAUSE))?,
         ];
         self.tree.retired.set_enabled(true);
         threads.extend(self.spawn_compaction()?);
@@ -63,10 +63,10 @@ impl Store {
         let failed = |e| Error::io("start a thread for", &self.dir, e);
         let flush = StoreWorker { store: Arc::clone(self), step: housekeeping_step, pause: Some(PAUSE) };
         let flusher = LogFlusher { store: Arc::clone(self), waited: false };
-        self.pace.enable();
+        self.throttle.enable();
         let mut threads = vec![
-            WorkerThread::spawn("flush", self.wake_flush.clone(), flush).map_err(failed)?,
-            WorkerThread::spawn("log-flusher", self.wake_flusher.clone(), flusher).map_err(failed)?,
+            WorkerThread::spawn("flush", self.wake_memtable_flush.clone(), flush).map_err(failed)?,
+            WorkerThread::spawn("log-flusher", self.wake_log_flush.clone(), flusher).map_err(failed)?,
             WorkerThread::spawn("log-writer", self.wake_completer.clone(), self.completer()).map_err(failed)?,
         ];
         threads.extend(self.spawn_compaction()?);
@@ -304,7 +304,7 @@ fn log_step(store: &Store) -> Result<Progress> {
 fn apply_step(store: &Store) -> Result<Progress> {
     let progress = store.apply_step()?;
     if store.tree.has_frozen() {
-        store.wake_flush.wake();
+        store.wake_memtable_flush.wake();
     }
     Ok(progress)
 }

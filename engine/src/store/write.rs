@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-use super::pending::Wait;
-use super::transact::Decided;
+use super::pending::WaitPolicy;
+use super::transact::TransactionDecision;
 use super::{Durability, Store, WriteId};
 use crate::batch::{Batch, Condition};
 use crate::error::{Error, Result};
@@ -168,7 +168,7 @@ impl Store {
         let cuts = self.log.cuts();
         let order = self.order_if(None, &[])?;
         let view = loop {
-            match self.newest(order.now, Wait::Allowed) {
+            match self.newest(order.now, WaitPolicy::Allowed) {
                 Ok(Some(view)) => break view,
                 // Nobody appends now, so the writers before can be caught up with.
                 Ok(None) | Err(Error::Overloaded { .. }) => self.sync_and_apply(&order.last, cuts)?,
@@ -198,7 +198,13 @@ impl Store {
     }
 
     /// Appends the next record, lets other writers go on, and waits for `durability`.
-    fn write_next(&self, order: Decided<'_, ()>, cuts: u64, batch: &Batch, durability: Durability) -> Result<Written> {
+    fn write_next(
+        &self,
+        order: TransactionDecision<'_, ()>,
+        cuts: u64,
+        batch: &Batch,
+        durability: Durability,
+    ) -> Result<Written> {
         let position = if durability == Durability::Synced {
             let mut group = self.group();
             let position = group.append_next(WriteId::default(), &order.last, order.now, batch)?;
@@ -263,14 +269,14 @@ impl Store {
             return true;
         }
         if !self.flusher_awaited.swap(true, Ordering::SeqCst) {
-            self.wake_flusher.wake();
+            self.wake_log_flush.wake();
         }
         false
     }
 
     /// Appends, commits and applies a batch without waiting for the disk. All earlier records become visible first,
     /// because records become visible in LSN order.
-    pub(super) fn append_visible(&self, order: Decided<'_, ()>, batch: &Batch) -> Result<Position> {
+    pub(super) fn append_visible(&self, order: TransactionDecision<'_, ()>, batch: &Batch) -> Result<Position> {
         // A stopped log would still let readers see records that can never become durable.
         self.log.check_stopped()?;
         let last = order.last;
@@ -288,7 +294,7 @@ impl Store {
         let waits = self.raise_applied(position.lsn, || self.tree.apply_batch(position, batch))?;
         drop(applier);
         if waits {
-            self.wake_flush.wake();
+            self.wake_memtable_flush.wake();
         }
         Ok(position)
     }

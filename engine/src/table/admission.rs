@@ -13,13 +13,13 @@ const ASKED: u64 = 256;
 
 /// The fingerprints of missed blocks.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(super) struct CacheAdmissionFilter {
     /// Zero means that the slot is empty. The number of slots is a power of two.
     missed: Box<[AtomicU32]>,
     full: AtomicBool,
 }
 
-impl Admission {
+impl CacheAdmissionFilter {
     /// Creates the fingerprints for a cache of about this many blocks.
     pub(super) fn new(blocks: usize) -> Self {
         Self { missed: (0..slots(blocks)).map(|_| AtomicU32::new(0)).collect(), full: AtomicBool::new(false) }
@@ -70,8 +70,8 @@ mod tests {
 
     #[test]
     fn a_full_cache_admits_only_blocks_that_are_missed_again_soon() {
-        let admission = Admission::new(1000);
-        assert_eq!((admission.bytes(), Admission::bytes_of(1000)), (8192, 8192));
+        let admission = CacheAdmissionFilter::new(1000);
+        assert_eq!((admission.bytes(), CacheAdmissionFilter::bytes_of(1000)), (8192, 8192));
         assert!((0..500).all(|n| admission.admits(hash(n), || false)));
         assert!(admission.admits(0, || false) && !admission.admits(256 << 40, || true));
         let first = (1000..1500).filter(|n| admission.admits(hash(*n), || true)).count();

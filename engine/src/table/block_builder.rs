@@ -14,7 +14,7 @@ const ENTRY_OVERHEAD: usize = 24;
 pub(super) const KEPT_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
-struct Pushed {
+struct BufferedEntry {
     key: Range<usize>,
     value: Option<Range<usize>>,
     lsn: Lsn,
@@ -24,7 +24,7 @@ struct Pushed {
 #[derive(Debug, Default)]
 pub(super) struct BlockBuilder {
     bytes: Vec<u8>,
-    entries: Vec<Pushed>,
+    entries: Vec<BufferedEntry>,
 }
 
 impl BlockBuilder {
@@ -36,7 +36,7 @@ impl BlockBuilder {
             self.bytes.extend_from_slice(v);
             key_end..self.bytes.len()
         });
-        self.entries.push(Pushed { key: start..key_end, value, lsn: entry.lsn });
+        self.entries.push(BufferedEntry { key: start..key_end, value, lsn: entry.lsn });
     }
 
     /// Returns the approximate size of the block in bytes, as if keys had no common prefix.
@@ -53,7 +53,7 @@ impl BlockBuilder {
         self.entries.is_empty()
     }
 
-    fn key(&self, entry: &Pushed) -> &[u8] {
+    fn key(&self, entry: &BufferedEntry) -> &[u8] {
         self.bytes.get(entry.key.clone()).unwrap_or_default()
     }
 
@@ -70,7 +70,7 @@ impl BlockBuilder {
         let base = self.entries.iter().map(|e| e.lsn.0).min().unwrap_or_default();
         let tail = |entry| self.key(entry).get(prefix..).unwrap_or_default();
         let len = |entry| {
-            let (tail, Pushed { value, lsn, .. }) = (tail(entry).len(), entry);
+            let (tail, BufferedEntry { value, lsn, .. }) = (tail(entry).len(), entry);
             let key = varint_len(tail as u64) + tail.saturating_sub(HEAD);
             key + varint_len(lsn.0 - base) + 1 + value.as_ref().map_or(0, Range::len)
         };

@@ -45,9 +45,9 @@ thread_local! {
 }
 
 /// Restores the earlier value of [`LEFT`], even after a panic.
-struct Restore(Result<ReadBudget, Overrun>);
+struct BudgetGuard(Result<ReadBudget, Overrun>);
 
-impl Drop for Restore {
+impl Drop for BudgetGuard {
     fn drop(&mut self) {
         LEFT.set(self.0);
     }
@@ -74,7 +74,7 @@ impl ReadBudget {
     /// # Errors
     /// It has exceeded the budget. It got an error then, and its result is discarded.
     pub fn run<T>(self, read: impl FnOnce() -> T) -> Result<T, Overrun> {
-        let _restore = Restore(LEFT.replace(Ok(self)));
+        let _restore = BudgetGuard(LEFT.replace(Ok(self)));
         let result = read();
         LEFT.get().map(|_| result)
     }
@@ -97,7 +97,7 @@ pub fn from_memory<T>(read: impl FnOnce() -> T) -> Result<T, NotInMemory> {
 pub fn within_steps<T>(steps: &mut u64, read: impl FnOnce() -> T) -> Option<T> {
     let Ok(outer) = LEFT.get() else { return Some(read()) };
     let allowed = outer.steps.min(*steps);
-    let mut restore = Restore(LEFT.replace(Ok(ReadBudget { steps: allowed, ..outer })));
+    let mut restore = BudgetGuard(LEFT.replace(Ok(ReadBudget { steps: allowed, ..outer })));
     let result = read();
     let (used, result) = match LEFT.get() {
         Ok(left) => (allowed - left.steps, Some(result)),
@@ -114,7 +114,7 @@ pub fn within_steps<T>(steps: &mut u64, read: impl FnOnce() -> T) -> Option<T> {
 
 /// Runs work that does not count for the budget of this thread.
 pub(crate) fn exempt<T>(work: impl FnOnce() -> T) -> T {
-    let _restore = Restore(LEFT.replace(Ok(ReadBudget::UNLIMITED)));
+    let _restore = BudgetGuard(LEFT.replace(Ok(ReadBudget::UNLIMITED)));
     work()
 }
 

@@ -20,8 +20,8 @@ use super::format::{
     BlockHandle, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, put_block_with, section_parts,
 };
 use super::index::IndexBuilder;
-use super::superseded::Superseded;
-use super::times::Times;
+use super::superseded::SupersededVersion;
+use super::times::CommitTimestamps;
 use super::{EntryRef, RangeDelete, TableFile, table_name};
 
 /// All writes except the last one are multiples of this size, in bytes. Both BLAKE3 and the page cache are faster with aligned pieces.
@@ -133,7 +133,7 @@ impl TableBuilder {
     pub(crate) fn add_superseded(&mut self, entry: EntryRef<'_>, by: Lsn) -> Result<()> {
         let mut value = std::mem::take(&mut self.scratch);
         value.clear();
-        Superseded::encode(&mut value, by, entry.value);
+        SupersededVersion::encode(&mut value, by, entry.value);
         let added = self.add(EntryRef { value: Some(&value), ..entry });
         self.scratch = value;
         added
@@ -149,7 +149,7 @@ impl TableBuilder {
         p.entries += 1;
         match entry.value {
             Some(bytes) if p.origin == Origin::History => {
-                p.superseded = Superseded::decode(bytes).map_or(p.superseded, |s| p.superseded.max(s.by));
+                p.superseded = SupersededVersion::decode(bytes).map_or(p.superseded, |s| p.superseded.max(s.by));
             }
             Some(envelope) => {
                 if let Some(CommitTs(at)) = Value::decode(envelope).ok().and_then(|v| v.expiry) {
@@ -228,7 +228,7 @@ impl TableBuilder {
     pub(crate) fn finish(
         mut self,
         ranges: &[RangeDelete],
-        times: &Times,
+        times: &CommitTimestamps,
         max_ts: CommitTs,
     ) -> std::result::Result<TableFile, BuildError> {
         self.finish_block()?;
@@ -288,7 +288,7 @@ mod tests {
         let mut noise = vec![0; SYNC_BYTES as usize / 2];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
         (0..7).for_each(|n| table.add(EntryRef { key: &[1, n], lsn: Lsn(1), value: Some(&noise) }).unwrap());
-        table.finish(&[], &Times::default(), CommitTs(1))
+        table.finish(&[], &CommitTimestamps::default(), CommitTs(1))
     }
 
     #[test]

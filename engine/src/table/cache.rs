@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 
-use super::admission::Admission;
+use super::admission::CacheAdmissionFilter;
 use super::block::Block;
-use super::cache_key::{CacheKey, Mix};
+use super::cache_key::{CacheKey, CacheKeyHasher};
 use super::meta_cache::MetaCache;
-use super::tally::{Counts, Event, GetCounts, ReadCounters};
+use super::tally::{GetCounts, ReadCounters, ReadCounts, ReadEvent};
 use crate::limits::{Options, WORK_PART};
 
 /// After this many changes of the memory share without a read of an unpinned index or filter, those are removed from
@@ -31,7 +31,7 @@ const RUNS_PART: u64 = 64;
 
 /// Whether a read adds its blocks to the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caching {
+pub(crate) enum CachePolicy {
     /// For reads of users.
     Keep,
     /// For compaction and verification, which read each block once.
@@ -39,9 +39,9 @@ pub(crate) enum Caching {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct ByBytes;
+struct ByteWeigher;
 
-impl Weighter<CacheKey, Arc<Block>> for ByBytes {
+impl Weighter<CacheKey, Arc<Block>> for ByteWeigher {
     fn weight(&self, _: &CacheKey, block: &Arc<Block>) -> u64 {
         block.weight()
     }
@@ -68,7 +68,7 @@ impl Options {
     /// `held` bytes of flushed memtables.
     pub(crate) fn table_memory_bytes(&self, memtables: usize, held: u64) -> u64 {
         let memtables = memtables.saturating_mul(self.memtable_bytes);
-        let missed = Admission::bytes_of(blocks_of(self.memory_limit, self.block_bytes));
+        let missed = CacheAdmissionFilter::bytes_of(blocks_of(self.memory_limit, self.block_bytes));
         let others =
             (memtables.saturating_add(self.tail_memory_bytes) as u64).saturating_add(held).saturating_add(missed);
         self.memory_limit.saturating_sub(others.saturating_add(self.memory_limit / WORK_PART))
@@ -104,7 +104,7 @@ impl Options {
 
 /// The division of memory, in bytes.
 #[derive(Clone, Copy, Debug)]
-struct Share {
+struct MemorySplit {
     all: u64,
     /// The minimum for blocks and for indexes and filters that are not pinned.
     least: u64,
@@ -118,11 +118,11 @@ struct Share {
 /// The block cache of a tree.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
-    blocks: Cache<CacheKey, Arc<Block>, ByBytes, BuildHasherDefault<Mix>>,
+    blocks: Cache<CacheKey, Arc<Block>, ByteWeigher, BuildHasherDefault<CacheKeyHasher>>,
     meta: MetaCache,
-    share: Mutex<Share>,
+    split: Mutex<MemorySplit>,
     next_table: AtomicU64,
-    admission: Admission,
+    admission: CacheAdmissionFilter,
     /// Bytes that scans have reserved to read ahead, and their maximum.
     runs: AtomicU64,
     runs_most: u64,
@@ -144,11 +144,11 @@ impl BlockCache {
         let items = blocks_of(bytes, block_bytes);
         let least = options.map_or(bytes, Options::cache_bytes_least);
         Self {
-            blocks: Cache::with(items, bytes, ByBytes, BuildHasherDefault::default(), DefaultLifecycle::default()),
+            blocks: Cache::with(items, bytes, ByteWeigher, BuildHasherDefault::default(), DefaultLifecycle::default()),
             meta: MetaCache::new(options),
-            share: Mutex::new(Share { all: bytes, least, blocks: bytes, meta: 0, unused: 0 }),
+            split: Mutex::new(MemorySplit { all: bytes, least, blocks: bytes, meta: 0, unused: 0 }),
             next_table: AtomicU64::new(0),
-            admission: Admission::new(items),
+            admission: CacheAdmissionFilter::new(items),
             runs: AtomicU64::new(0),
             runs_most: bytes / RUNS_PART,
             tally: ReadCounters::default(),
@@ -157,30 +157,30 @@ impl BlockCache {
 
     /// Sets the memory for blocks, indexes and filters together, in bytes.
     pub(crate) fn set_share(&self, bytes: u64) {
-        let mut share = self.share.lock().unwrap_or_else(PoisonError::into_inner);
-        share.all = bytes;
-        share.unused = if self.meta.was_used() { 0 } else { share.unused.saturating_add(1) };
-        if share.unused == UNUSED_MAX {
+        let mut split = self.split.lock().unwrap_or_else(PoisonError::into_inner);
+        split.all = bytes;
+        split.unused = if self.meta.was_used() { 0 } else { split.unused.saturating_add(1) };
+        if split.unused == UNUSED_MAX {
             self.meta.clear();
         }
-        self.divide(&mut share);
+        self.divide(&mut split);
     }
 
     /// Divides the memory again after an index or filter was loaded.
     pub(super) fn divide_again(&self) {
-        self.divide(&mut self.share.lock().unwrap_or_else(PoisonError::into_inner));
+        self.divide(&mut self.split.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn divide(&self, share: &mut Share) {
-        let step = (share.least / STEPS).max(1);
-        let left = share.all.saturating_sub(self.meta.pinned().next_multiple_of(step)).max(share.least);
-        if let Some(meta) = new_capacity(share.meta, left / 2, step) {
-            share.meta = meta;
+    fn divide(&self, split: &mut MemorySplit) {
+        let step = (split.least / STEPS).max(1);
+        let left = split.all.saturating_sub(self.meta.pinned().next_multiple_of(step)).max(split.least);
+        if let Some(meta) = new_capacity(split.meta, left / 2, step) {
+            split.meta = meta;
             self.meta.set_capacity(meta);
         }
         let blocks = left.saturating_sub(self.meta.lent().next_multiple_of(step));
-        if let Some(blocks) = new_capacity(share.blocks, blocks, step) {
-            share.blocks = blocks;
+        if let Some(blocks) = new_capacity(split.blocks, blocks, step) {
+            split.blocks = blocks;
             self.blocks.set_capacity(blocks);
         }
     }
@@ -196,7 +196,7 @@ impl BlockCache {
 
     pub(super) fn get(&self, table: u64, offset: u64) -> Option<Arc<Block>> {
         let found = self.get_uncounted(table, offset);
-        self.count(if found.is_some() { Event::CacheHit } else { Event::CacheMiss });
+        self.count(if found.is_some() { ReadEvent::CacheHit } else { ReadEvent::CacheMiss });
         found
     }
 
@@ -218,7 +218,7 @@ impl BlockCache {
     }
 
     fn hash_of(key: &CacheKey) -> u64 {
-        BuildHasherDefault::<Mix>::default().hash_one(key)
+        BuildHasherDefault::<CacheKeyHasher>::default().hash_one(key)
     }
 
     /// Whether a new block would evict others.
@@ -237,7 +237,7 @@ impl BlockCache {
         self.runs.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn count(&self, event: Event) {
+    pub(super) fn count(&self, event: ReadEvent) {
         self.tally.count(event);
     }
 
@@ -247,7 +247,7 @@ impl BlockCache {
     }
 
     /// Returns the counters of all reads.
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> ReadCounts {
         self.tally.counts()
     }
 

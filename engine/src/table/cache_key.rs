@@ -7,9 +7,9 @@ pub(super) type CacheKey = (u64, u64);
 
 /// Hashes cache keys. They are small internal numbers, so no random seed is needed, and simulations stay deterministic.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Mix(u64);
+pub(super) struct CacheKeyHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for CacheKeyHasher {
     fn finish(&self) -> u64 {
         self.0
     }

@@ -12,14 +12,14 @@ use crate::lsn::Lsn;
 
 use super::block::{Block, HEAD};
 use super::budget::{self, BYTES_PER_STEP};
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::format::BlockHandle;
 use super::index::Index;
 use super::large_reads::{self, LARGE_BYTES};
 use super::meta_cache::MetaBlockRef;
 use super::read_ahead::{READ_AHEAD_BYTES, ReadAhead};
 use super::reader::Table;
-use super::{Bounds, EntryRef, held};
+use super::{EntryRef, KeyBounds, held};
 
 /// Number of blocks to look up at once in an index that is not pinned: at first, and at most.
 const LOOKUP_FIRST: usize = 8;
@@ -38,7 +38,7 @@ struct BlockStep {
 
 /// The next block to look up in the index.
 #[derive(Clone, Copy, Debug)]
-enum Next {
+enum NextBlock {
     /// The first block of the range.
     First,
     At(usize),
@@ -49,11 +49,11 @@ enum Next {
 #[derive(Debug)]
 pub(crate) struct TableCursor {
     table: Arc<Table>,
-    bounds: Arc<Bounds>,
+    bounds: Arc<KeyBounds>,
     reverse: bool,
-    caching: Caching,
+    cache_policy: CachePolicy,
     /// The block after those in `ahead`.
-    next_block: Next,
+    next_block: NextBlock,
     /// Blocks that were looked up in an unpinned index. The next one is the last element.
     ahead: Vec<BlockStep>,
     lookup_count: usize,
@@ -75,15 +75,15 @@ pub(crate) struct TableCursor {
 
 impl TableCursor {
     /// Creates a cursor before the first entry. Call [`TableCursor::advance`] next.
-    pub(crate) fn new(table: Arc<Table>, bounds: Arc<Bounds>, reverse: bool, caching: Caching) -> Self {
+    pub(crate) fn new(table: Arc<Table>, bounds: Arc<KeyBounds>, reverse: bool, cache_policy: CachePolicy) -> Self {
         Self {
             table,
             bounds,
             reverse,
-            caching,
-            next_block: Next::First,
+            cache_policy,
+            next_block: NextBlock::First,
             ahead: Vec::new(),
-            lookup_count: if caching == Caching::Bypass { LOOKUP_BYPASS } else { LOOKUP_FIRST },
+            lookup_count: if cache_policy == CachePolicy::Bypass { LOOKUP_BYPASS } else { LOOKUP_FIRST },
             block: None,
             place: BlockHandle::default(),
             entry_bytes: 0,
@@ -128,7 +128,7 @@ impl TableCursor {
     pub(crate) fn reload(&mut self) -> Result<()> {
         if self.valid && self.block.is_none() {
             large_reads::reserve(self.entry_bytes)?;
-            self.block = Some(self.table.block(self.place, self.caching)?);
+            self.block = Some(self.table.block(self.place, self.cache_policy)?);
         }
         Ok(())
     }
@@ -136,8 +136,8 @@ impl TableCursor {
     /// Moves to the next entry. Returns false at the end.
     pub(crate) fn advance(&mut self) -> Result<bool> {
         self.valid = false;
-        if !self.step().inspect_err(|_| self.continue_at(Next::None))? {
-            self.continue_at(Next::None);
+        if !self.step().inspect_err(|_| self.continue_at(NextBlock::None))? {
+            self.continue_at(NextBlock::None);
             return Ok(false);
         }
         self.valid = true;
@@ -149,11 +149,11 @@ impl TableCursor {
         self.valid && self.at < self.end && self.read_entry() == Ok(true)
     }
 
-    /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`TableCursor::advance`] next.
+    /// Skips entries, see [`KeyBounds::after_seek`]. `to` must be beyond the current entry. Call [`TableCursor::advance`] next.
     pub(crate) fn seek(&mut self, to: &[u8]) -> Result<()> {
         self.valid = false;
         let Some(bounds) = self.bounds.after_seek(to, self.reverse) else {
-            self.continue_at(Next::None);
+            self.continue_at(NextBlock::None);
             return Ok(());
         };
         self.bounds = bounds;
@@ -162,12 +162,12 @@ impl TableCursor {
             (self.at, self.end) = if self.reverse { (self.at, slot.min(self.end)) } else { (slot, self.end) };
         }
         if self.at >= self.end {
-            self.continue_at(Next::First);
+            self.continue_at(NextBlock::First);
         }
         Ok(())
     }
 
-    fn continue_at(&mut self, next: Next) {
+    fn continue_at(&mut self, next: NextBlock) {
         (self.block, self.entry_bytes, self.next_block) = (None, 0, next);
         self.ahead.clear();
         self.read_ahead = ReadAhead::default();
@@ -227,10 +227,10 @@ impl TableCursor {
         if let Some(step) = self.ahead.pop() {
             return Ok(Some(step));
         }
-        if matches!(self.next_block, Next::None) {
+        if matches!(self.next_block, NextBlock::None) {
             return Ok(None);
         }
-        let index = self.table.index_for(self.caching)?;
+        let index = self.table.index_for(self.cache_policy)?;
         let most = if matches!(index, MetaBlockRef::Pinned(_)) { 1 } else { self.lookup_count };
         let (first, mut next) = self.step_in(&index, self.next_block);
         let mut ahead = std::mem::take(&mut self.ahead);
@@ -242,26 +242,26 @@ impl TableCursor {
         }
         drop(index);
         ahead.reverse();
-        self.lookup_count = match self.caching {
-            Caching::Keep => most.saturating_mul(4).clamp(LOOKUP_FIRST, LOOKUP_MOST),
-            Caching::Bypass => LOOKUP_BYPASS,
+        self.lookup_count = match self.cache_policy {
+            CachePolicy::Keep => most.saturating_mul(4).clamp(LOOKUP_FIRST, LOOKUP_MOST),
+            CachePolicy::Bypass => LOOKUP_BYPASS,
         };
         (self.next_block, self.ahead) = (next, ahead);
         Ok(first)
     }
 
     /// Looks up the block `next` in the index. Returns it with the one after it, or `None` at the end of the range.
-    fn step_in(&self, index: &Index, next: Next) -> (Option<BlockStep>, Next) {
+    fn step_in(&self, index: &Index, next: NextBlock) -> (Option<BlockStep>, NextBlock) {
         let low = &self.bounds.low;
         let high = &self.bounds.high;
         let number = match next {
-            Next::At(number) => number,
-            Next::First if !self.reverse => index.find(low),
-            Next::First if high.is_empty() => index.len().saturating_sub(1),
-            Next::First => index.find(high).min(index.len().saturating_sub(1)),
-            Next::None => return (None, Next::None),
+            NextBlock::At(number) => number,
+            NextBlock::First if !self.reverse => index.find(low),
+            NextBlock::First if high.is_empty() => index.len().saturating_sub(1),
+            NextBlock::First => index.find(high).min(index.len().saturating_sub(1)),
+            NextBlock::None => return (None, NextBlock::None),
         };
-        let Some(place) = index.place(number) else { return (None, Next::None) };
+        let Some(place) = index.place(number) else { return (None, NextBlock::None) };
         // Keys increase from block to block, so all further blocks are out of range too.
         let before = number.checked_sub(1);
         let beyond = if self.reverse {
@@ -270,12 +270,12 @@ impl TableCursor {
             !high.is_empty() && before.is_some_and(|b| index.reaches(b, high))
         };
         if beyond {
-            return (None, Next::None);
+            return (None, NextBlock::None);
         }
         let after = match before {
-            _ if !self.reverse => Next::At(number + 1),
-            Some(before) => Next::At(before),
-            None => Next::None,
+            _ if !self.reverse => NextBlock::At(number + 1),
+            Some(before) => NextBlock::At(before),
+            None => NextBlock::None,
         };
         (Some(BlockStep { number, place, last: !high.is_empty() && index.reaches(number, high) }), after)
     }
@@ -291,9 +291,9 @@ impl TableCursor {
         let place = step.place;
         let table = &self.table;
         if self.reverse || place.len > READ_AHEAD_BYTES {
-            return table.block(place, self.caching);
+            return table.block(place, self.cache_policy);
         }
-        if self.caching == Caching::Keep
+        if self.cache_policy == CachePolicy::Keep
             && let Some(block) = table.cached(place)
         {
             self.read_ahead.cache_hit();
@@ -305,7 +305,7 @@ impl TableCursor {
             return Ok(block);
         }
         let block = Arc::new(self.table.block_in(place, self.read_ahead.bytes())?);
-        if self.caching == Caching::Keep {
+        if self.cache_policy == CachePolicy::Keep {
             self.table.offer(place, &block);
         }
         Ok(block)
@@ -314,10 +314,10 @@ impl TableCursor {
     /// Reads the block and some of those after it, if that is useful. Returns false if only the block itself should be
     /// read. An error of a block that the scan may never need must not fail the scan, so it also returns false then.
     fn read_ahead(&mut self, step: BlockStep) -> Result<bool> {
-        if (step.last && self.caching == Caching::Keep) || held::is_active() {
+        if (step.last && self.cache_policy == CachePolicy::Keep) || held::is_active() {
             return Ok(false);
         }
-        let Some(bytes) = self.read_ahead.bytes_wanted(step.place, self.caching, self.table.cache()) else {
+        let Some(bytes) = self.read_ahead.bytes_wanted(step.place, self.cache_policy, self.table.cache()) else {
             return Ok(false);
         };
         let read = match self.table.pinned_index() {
@@ -333,7 +333,7 @@ impl TableCursor {
             }
         };
         match read {
-            Err(_) if self.caching == Caching::Keep => Ok(false),
+            Err(_) if self.cache_policy == CachePolicy::Keep => Ok(false),
             read => read.map(|()| true),
         }
     }

@@ -9,7 +9,7 @@ use super::block::Block;
 use super::block_builder::BlockBuilder;
 use super::builder::TableBuilder;
 use super::cache::BlockCache;
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::cursor::TableCursor;
 use super::filter::{Filter, key_hash};
 use super::format::{
@@ -18,9 +18,9 @@ use super::format::{
 };
 use super::index::{Index, IndexBuilder};
 use super::reader::Table;
-use super::superseded::Superseded;
-use super::times::Times;
-use super::{Bounds, EntryRef, GetCounts, RangeDelete, parse_table_name, table_name, verify_table};
+use super::superseded::SupersededVersion;
+use super::times::CommitTimestamps;
+use super::{EntryRef, GetCounts, KeyBounds, RangeDelete, parse_table_name, table_name, verify_table};
 use crate::codec::Cursor;
 use crate::decoder::{Decoder, twice, with_checksum};
 use crate::fs::sim::SimFs;
@@ -77,8 +77,8 @@ fn read_all(fs: &Arc<dyn Fs>, path: &Path) {
         }
     }
     let _ = table.lsn_at(p.max_ts);
-    for (reverse, caching) in [(false, Caching::Keep), (true, Caching::Bypass)] {
-        let mut cursor = TableCursor::new(Arc::clone(&table), Bounds::all(), reverse, caching);
+    for (reverse, cache_policy) in [(false, CachePolicy::Keep), (true, CachePolicy::Bypass)] {
+        let mut cursor = TableCursor::new(Arc::clone(&table), KeyBounds::all(), reverse, cache_policy);
         // A damaged index can refer to the same small block many times.
         for _ in 0..10_000 {
             if !matches!(cursor.advance(), Ok(true)) {
@@ -222,15 +222,15 @@ fn filter_seeds() -> Vec<Vec<u8>> {
 }
 
 fn times(bytes: &[u8]) -> bool {
-    let Ok(times) = Times::decode(bytes.to_vec()) else { return false };
+    let Ok(times) = CommitTimestamps::decode(bytes.to_vec()) else { return false };
     assert_eq!(times.iter().count() as u64, times.count());
     assert_eq!((times.iter().next(), times.iter().last()), (times.first(), times.last()));
     let _ = times.last_where(|lsn, _| lsn <= Lsn(100));
     true
 }
 
-fn some_times() -> Times {
-    let mut out = Times::default();
+fn some_times() -> CommitTimestamps {
+    let mut out = CommitTimestamps::default();
     let pushed = (1..40).try_for_each(|n| out.push(Lsn(2 * n), CommitTs(1_000_000 + 70 * n)));
     assert!(pushed.is_ok(), "in order");
     out
@@ -289,9 +289,9 @@ fn footer_seeds() -> Vec<Vec<u8>> {
 }
 
 fn superseded(bytes: &[u8]) -> bool {
-    let Ok(s) = Superseded::decode(bytes) else { return false };
+    let Ok(s) = SupersededVersion::decode(bytes) else { return false };
     let mut again = Vec::new();
-    Superseded::encode(&mut again, s.by, bytes.get(s.envelope_at..).filter(|_| s.put));
+    SupersededVersion::encode(&mut again, s.by, bytes.get(s.envelope_at..).filter(|_| s.put));
     assert_eq!(again, bytes);
     true
 }
@@ -300,7 +300,7 @@ fn superseded_seeds() -> Vec<Vec<u8>> {
     [None, Some(envelope(b"value", None))]
         .map(|value| {
             let mut out = Vec::new();
-            Superseded::encode(&mut out, Lsn(700), value.as_deref());
+            SupersededVersion::encode(&mut out, Lsn(700), value.as_deref());
             out
         })
         .into()

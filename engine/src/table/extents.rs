@@ -29,7 +29,7 @@ enum Stop {
 }
 
 /// The parts of a file that the caller has.
-struct Known<'a> {
+struct KnownExtents<'a> {
     path: &'a Path,
     bytes: u64,
     parts: &'a [(u64, &'a [u8])],
@@ -42,14 +42,14 @@ struct Known<'a> {
 /// `Corruption` or `Format`.
 pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefix: &[u8]) -> Result<Extents> {
     let range = |place: BlockHandle| place.offset..place.offset.saturating_add(place.len);
-    match (Known { path, bytes, parts }).needed(prefix) {
+    match (KnownExtents { path, bytes, parts }).needed(prefix) {
         Ok(places) => Ok(Extents::Needed(places.into_iter().filter(|place| place.len > 0).map(range).collect())),
         Err(Stop::Unknown(place)) => Ok(Extents::AfterReading(range(place))),
         Err(Stop::Failed(e)) => Err(e),
     }
 }
 
-impl Known<'_> {
+impl KnownExtents<'_> {
     fn needed(&self, prefix: &[u8]) -> std::result::Result<Vec<BlockHandle>, Stop> {
         let (low, high) = (internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
         let end = BlockHandle { offset: self.bytes.saturating_sub(FOOTER_BYTES as u64), len: FOOTER_BYTES as u64 };

@@ -18,12 +18,12 @@ pub(crate) fn key_hash(key: &[u8]) -> u64 {
 
 /// A key to look up in many filters. Its bits are computed only once.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Probe {
+pub(crate) struct FilterProbe {
     hash: u64,
     masks: [u64; WORDS],
 }
 
-impl Probe {
+impl FilterProbe {
     /// Creates the probe of a key with this [`key_hash`].
     pub(crate) fn of(hash: u64) -> Self {
         let mut masks = [0; WORDS];
@@ -80,7 +80,7 @@ impl Filter {
     }
 
     /// As [`Filter::may_contain`], for a key that is looked up in several filters.
-    pub(crate) fn passes(&self, probe: &Probe) -> bool {
+    pub(crate) fn passes(&self, probe: &FilterProbe) -> bool {
         self.blocks.get(self.slot(probe.hash)).is_some_and(|line| {
             let missing = line.0.iter().zip(probe.masks).fold(0, |missing, (w, m)| missing | (m & !w));
             missing == 0
@@ -137,7 +137,7 @@ mod tests {
             let f = Filter::build(&hashes);
             prop_assert!(hashes.iter().all(|h| f.may_contain(*h)));
             let others = (0..200_u64).map(|n| key_hash(&n.to_le_bytes()));
-            prop_assert!(hashes.iter().copied().chain(others).all(|h| f.passes(&Probe::of(h)) == f.may_contain(h)));
+            prop_assert!(hashes.iter().copied().chain(others).all(|h| f.passes(&FilterProbe::of(h)) == f.may_contain(h)));
             prop_assert_eq!(Filter::decode(&f.encode()), Ok(f));
         }
 

@@ -22,7 +22,7 @@ pub struct Prefetch {
 
 /// The bytes that a transaction has read from files.
 #[derive(Debug, Default)]
-pub(crate) struct HeldReads {
+pub(crate) struct TransactionReadCache {
     kept: Prefetch,
     /// Replaces [`BYTES_MAX`].
     bytes_max: Option<usize>,
@@ -33,7 +33,7 @@ pub(crate) struct HeldReads {
 
 thread_local! {
     /// Set while this thread runs a transaction.
-    static CURRENT: RefCell<Option<HeldReads>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<TransactionReadCache>> = const { RefCell::new(None) };
     /// Set while this thread is in [`Prefetch::serve`].
     static SERVED: RefCell<Option<Prefetch>> = const { RefCell::new(None) };
 }
@@ -42,7 +42,7 @@ impl Prefetch {
     /// Runs a function that gets keys, and keeps up to `bytes_max` of what it reads from files.
     #[must_use]
     pub fn record(bytes_max: usize, read: impl FnOnce()) -> Self {
-        let mut held = HeldReads { bytes_max: Some(bytes_max), ..HeldReads::default() };
+        let mut held = TransactionReadCache { bytes_max: Some(bytes_max), ..TransactionReadCache::default() };
         held.with_disk(read);
         held.kept
     }
@@ -80,15 +80,15 @@ impl Prefetch {
 }
 
 /// Takes the reads back from the thread, even after a panic. Otherwise its next reads would be refused.
-struct Running<'a>(&'a mut HeldReads);
+struct ReadCacheGuard<'a>(&'a mut TransactionReadCache);
 
-impl Drop for Running<'_> {
+impl Drop for ReadCacheGuard<'_> {
     fn drop(&mut self) {
         *self.0 = CURRENT.take().unwrap_or_default();
     }
 }
 
-impl HeldReads {
+impl TransactionReadCache {
     /// Runs `read`, and keeps what it reads from files.
     pub(crate) fn with_disk<T>(&mut self, read: impl FnOnce() -> T) -> T {
         self.may_read = true;
@@ -104,7 +104,7 @@ impl HeldReads {
 
     fn run<T>(&mut self, read: impl FnOnce() -> T) -> T {
         CURRENT.set(Some(std::mem::take(self)));
-        let _running = Running(self);
+        let _running = ReadCacheGuard(self);
         read()
     }
 
@@ -141,8 +141,9 @@ pub(super) fn read(
     from_file: impl FnOnce(&mut [u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let is_served = SERVED.with_borrow(|served| served.as_ref().is_some_and(|served| served.fill(path, out, offset)));
-    let find =
-        |current: &mut Option<HeldReads>| current.as_mut().map_or(Ok(false), |held| held.find(path, out, offset));
+    let find = |current: &mut Option<TransactionReadCache>| {
+        current.as_mut().map_or(Ok(false), |held| held.find(path, out, offset))
+    };
     if is_served || CURRENT.with_borrow_mut(find)? {
         return Ok(());
     }
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_transaction_gets_the_same_bytes_without_the_file() {
-        let mut held = HeldReads::default();
+        let mut held = TransactionReadCache::default();
         assert_eq!(held.without_disk(|| read_byte(1, Some(7))), None, "it read the file");
         assert_eq!(held.with_disk(|| read_byte(1, Some(7))), Some(7));
         assert_eq!(held.without_disk(|| read_byte(1, None)), Some(Some(7)));
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn after_a_panic_the_thread_reads_files_again() {
-        let mut held = HeldReads::default();
+        let mut held = TransactionReadCache::default();
         let panicked =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| held.without_disk(|| panic!("expected"))));
         assert!(panicked.is_err() && !is_active());

@@ -10,12 +10,12 @@ use crate::fs::Fs;
 use crate::lsn::{CommitTs, Lsn};
 
 use super::cache::BlockCache;
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::cursor::TableCursor;
 use super::format::{BlockHandle, FOOTER_BYTES, FRAME_BYTES, Origin, VERSION};
 use super::reader::Table;
-use super::superseded::Superseded;
-use super::{Bounds, internal_end, internal_key};
+use super::superseded::SupersededVersion;
+use super::{KeyBounds, internal_end, internal_key};
 
 /// What created a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ impl TableView {
         let table = &self.0;
         let index = self.0.index()?;
         let at = index.place(number).unwrap_or_default();
-        let block = table.block(at, Caching::Bypass)?;
+        let block = table.block(at, CachePolicy::Bypass)?;
         let frame = table.read_raw(BlockHandle { len: FRAME_BYTES as u64, ..at })?;
         let raw = frame.get(8..12).and_then(|b| b.first_chunk()).map_or(0, |b| u32::from_le_bytes(*b));
         Ok(BlockView {
@@ -238,11 +238,11 @@ impl TableView {
     #[must_use]
     pub fn entries(&self, range: Option<(Keyspace, Range<&[u8]>)>) -> Entries {
         let bounds = match range {
-            Some((space, r)) => Bounds::new(internal_key(space, r.start), internal_end(space, r.end)),
-            None => Bounds::all(),
+            Some((space, r)) => KeyBounds::new(internal_key(space, r.start), internal_end(space, r.end)),
+            None => KeyBounds::all(),
         };
         let history = self.0.properties().origin == Origin::History;
-        Entries { cursor: TableCursor::new(Arc::clone(&self.0), bounds, false, Caching::Bypass), history }
+        Entries { cursor: TableCursor::new(Arc::clone(&self.0), bounds, false, CachePolicy::Bypass), history }
     }
 }
 
@@ -271,7 +271,7 @@ impl Entries {
             return Ok(Some(view));
         }
         let bytes = entry.value.unwrap_or_default();
-        let s = Superseded::decode(bytes)?;
+        let s = SupersededVersion::decode(bytes)?;
         let envelope = s.put.then(|| bytes.get(s.envelope_at..).unwrap_or_default());
         Ok(Some(EntryView { envelope, superseded_by: Some(s.by), ..view }))
     }

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-use super::cache_key::{CacheKey, Mix};
+use super::cache_key::{CacheKey, CacheKeyHasher};
 use super::filter::Filter;
 use super::index::Index;
-use super::times::Times;
+use super::times::CommitTimestamps;
 use crate::limits::Options;
 
 /// Size of a cache shard in bytes. The index and the filter of a large table fit into it.
@@ -30,7 +30,7 @@ const ENTRY_BYTES: u64 = 128;
 pub(super) enum AnyMetaBlock {
     Index(Arc<Index>),
     Filter(Arc<Filter>),
-    Times(Arc<Times>),
+    Times(Arc<CommitTimestamps>),
 }
 
 /// The index, the filter or the commit timestamps of a table.
@@ -78,7 +78,7 @@ impl MetaBlock for Filter {
     }
 }
 
-impl MetaBlock for Times {
+impl MetaBlock for CommitTimestamps {
     const KIND: u64 = 2;
 
     fn memory(&self) -> u64 {
@@ -95,9 +95,9 @@ impl MetaBlock for Times {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct ByBytes;
+struct ByteWeigher;
 
-impl Weighter<CacheKey, AnyMetaBlock> for ByBytes {
+impl Weighter<CacheKey, AnyMetaBlock> for ByteWeigher {
     fn weight(&self, _: &CacheKey, block: &AnyMetaBlock) -> u64 {
         match block {
             AnyMetaBlock::Index(index) => index.memory(),
@@ -128,7 +128,7 @@ impl<P> Deref for MetaBlockRef<'_, P> {
 
 /// The indexes and filters of all tables of a tree.
 pub(super) struct MetaCache {
-    cache: Cache<CacheKey, AnyMetaBlock, ByBytes, BuildHasherDefault<Mix>>,
+    cache: Cache<CacheKey, AnyMetaBlock, ByteWeigher, BuildHasherDefault<CacheKeyHasher>>,
     pinned: AtomicU64,
     /// `None` for tables that are read once outside of a tree. Then all meta blocks are pinned.
     bounds: Option<PinLimits>,
@@ -157,7 +157,7 @@ impl MetaCache {
         let shards = usize::try_from((bytes / SHARD_BYTES).clamp(1, SHARDS_MOST)).unwrap_or(1);
         let items = usize::try_from(bytes >> 14).unwrap_or(usize::MAX).clamp(64, 1 << 16);
         let shape = OptionsBuilder::new().shards(shards).estimated_items_capacity(items).weight_capacity(bytes).build();
-        let weigher = ByBytes;
+        let weigher = ByteWeigher;
         let hasher = BuildHasherDefault::default();
         let life = DefaultLifecycle::default();
         let cache = match shape {
@@ -184,7 +184,7 @@ impl MetaCache {
     pub(super) fn forget(&self, table: u64) {
         self.cache.remove(&(table, Index::KIND));
         self.cache.remove(&(table, Filter::KIND));
-        self.cache.remove(&(table, Times::KIND));
+        self.cache.remove(&(table, CommitTimestamps::KIND));
     }
 
     /// Counts this many bytes as pinned, if the limit allows it. `needed` is false for history tables, which reads of

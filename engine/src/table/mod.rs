@@ -20,7 +20,7 @@ use crate::codec::Malformed;
 use crate::lsn::Lsn;
 
 use block::Block;
-use superseded::Superseded;
+use superseded::SupersededVersion;
 
 mod admission;
 pub(crate) mod block;
@@ -102,12 +102,12 @@ pub(crate) struct EntryRef<'a> {
 
 /// The keys in `low..high`. An empty `high` means that there is no upper bound.
 #[derive(Debug, Default)]
-pub(crate) struct Bounds {
+pub(crate) struct KeyBounds {
     pub(crate) low: Vec<u8>,
     pub(crate) high: Vec<u8>,
 }
 
-impl Bounds {
+impl KeyBounds {
     pub(crate) fn new(low: Vec<u8>, high: Vec<u8>) -> Arc<Self> {
         Arc::new(Self { low, high })
     }
@@ -143,36 +143,38 @@ pub(crate) fn is_system_key(key: &[u8]) -> bool {
 
 /// A version found by a point read.
 #[derive(Clone, Debug)]
-pub(crate) struct Hit {
+pub(crate) struct FoundVersion {
     pub(crate) lsn: Lsn,
-    value: HitValue,
+    value: FoundValue,
 }
 
 #[derive(Clone, Debug)]
-enum HitValue {
+enum FoundValue {
     Deleted,
     Copied(Vec<u8>),
     InBlock(Arc<Block>, Range<usize>),
 }
 
-impl Hit {
+impl FoundVersion {
     /// Creates a hit with a copy of the value.
     pub(crate) fn copied(lsn: Lsn, value: Option<&[u8]>) -> Self {
-        Self { lsn, value: value.map_or(HitValue::Deleted, |v| HitValue::Copied(v.to_vec())) }
+        Self { lsn, value: value.map_or(FoundValue::Deleted, |v| FoundValue::Copied(v.to_vec())) }
     }
 
     fn in_block(lsn: Lsn, block: Arc<Block>, value: Option<Range<usize>>) -> Self {
-        Self { lsn, value: value.map_or(HitValue::Deleted, |at| HitValue::InBlock(block, at)) }
+        Self { lsn, value: value.map_or(FoundValue::Deleted, |at| FoundValue::InBlock(block, at)) }
     }
 
     /// Interprets the value as that of a history table. Returns `None` if a read at `lsn` does not see this version.
     fn not_superseded(mut self, lsn: Lsn) -> Result<Option<Self>, Malformed> {
         let Some(bytes) = self.value() else { return Err(Malformed("superseded version without a value")) };
-        let s = Superseded::decode(bytes)?;
+        let s = SupersededVersion::decode(bytes)?;
         self.value = match self.value {
-            HitValue::InBlock(block, at) if s.put => HitValue::InBlock(block, at.start + s.envelope_at..at.end),
-            HitValue::Copied(bytes) if s.put => HitValue::Copied(bytes.get(s.envelope_at..).unwrap_or_default().into()),
-            _ => HitValue::Deleted,
+            FoundValue::InBlock(block, at) if s.put => FoundValue::InBlock(block, at.start + s.envelope_at..at.end),
+            FoundValue::Copied(bytes) if s.put => {
+                FoundValue::Copied(bytes.get(s.envelope_at..).unwrap_or_default().into())
+            }
+            _ => FoundValue::Deleted,
         };
         Ok((s.by > lsn).then_some(self))
     }
@@ -180,9 +182,9 @@ impl Hit {
     /// The envelope of a put; `None` for a delete.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         match &self.value {
-            HitValue::Deleted => None,
-            HitValue::Copied(v) => Some(v),
-            HitValue::InBlock(block, at) => Some(block.value(at)),
+            FoundValue::Deleted => None,
+            FoundValue::Copied(v) => Some(v),
+            FoundValue::InBlock(block, at) => Some(block.value(at)),
         }
     }
 }

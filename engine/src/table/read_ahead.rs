@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::cache::BlockCache;
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::format::BlockHandle;
 
 /// Maximum number of bytes to read at once. Reads that bypass the cache always use it.
@@ -21,12 +21,12 @@ const FIRST_BLOCKS: u64 = 4;
 
 /// The memory that a scan has reserved.
 #[derive(Debug)]
-struct Reserved {
+struct MemoryReservation {
     cache: Arc<BlockCache>,
     bytes: u64,
 }
 
-impl Reserved {
+impl MemoryReservation {
     /// Tries to reserve `to` bytes in total. Never releases any.
     fn grow(&mut self, to: u64) {
         let more = to.saturating_sub(self.bytes);
@@ -36,7 +36,7 @@ impl Reserved {
     }
 }
 
-impl Drop for Reserved {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.cache.release_run(self.bytes);
     }
@@ -47,7 +47,7 @@ impl Drop for Reserved {
 pub(super) struct ReadAhead {
     bytes: Vec<u8>,
     at: u64,
-    reserved: Option<Reserved>,
+    reservation: Option<MemoryReservation>,
     /// Number of blocks that were not in the cache.
     misses: u32,
     /// Number of bytes to read next time.
@@ -76,10 +76,10 @@ impl ReadAhead {
     pub(super) fn bytes_wanted(
         &mut self,
         place: BlockHandle,
-        caching: Caching,
+        cache_policy: CachePolicy,
         cache: &Arc<BlockCache>,
     ) -> Option<u64> {
-        if caching == Caching::Bypass {
+        if cache_policy == CachePolicy::Bypass {
             return Some(READ_AHEAD_BYTES);
         }
         self.misses = self.misses.saturating_add(1);
@@ -87,10 +87,11 @@ impl ReadAhead {
             return None;
         }
         let wanted = self.next.clamp((FIRST_BLOCKS * place.len).min(READ_AHEAD_BYTES), READ_AHEAD_BYTES);
-        let reserved = self.reserved.get_or_insert_with(|| Reserved { cache: Arc::clone(cache), bytes: 0 });
-        reserved.grow(wanted);
+        let reservation =
+            self.reservation.get_or_insert_with(|| MemoryReservation { cache: Arc::clone(cache), bytes: 0 });
+        reservation.grow(wanted);
         // If other scans have reserved the rest, use what this scan has.
-        let wanted = wanted.min(reserved.bytes);
+        let wanted = wanted.min(reservation.bytes);
         self.next = wanted * 2;
         (wanted > place.len).then_some(wanted)
     }
@@ -118,7 +119,7 @@ mod tests {
     use crate::limits::Options;
 
     fn wanted(run: &mut ReadAhead, at: u64, cache: &Arc<BlockCache>) -> Option<u64> {
-        run.bytes_wanted(BlockHandle { offset: at, len: 4096 }, Caching::Keep, cache)
+        run.bytes_wanted(BlockHandle { offset: at, len: 4096 }, CachePolicy::Keep, cache)
     }
 
     #[test]
@@ -131,7 +132,8 @@ mod tests {
         run.cache_hit();
         run.cache_hit();
         assert_eq!(wanted(&mut run, 9 << 20, &cache), Some(READ_AHEAD_BYTES / 2), "two blocks were in the cache");
-        let bypass = ReadAhead::default().bytes_wanted(BlockHandle { offset: 0, len: 4096 }, Caching::Bypass, &cache);
+        let bypass =
+            ReadAhead::default().bytes_wanted(BlockHandle { offset: 0, len: 4096 }, CachePolicy::Bypass, &cache);
         assert_eq!(bypass, Some(READ_AHEAD_BYTES));
     }
 
@@ -150,11 +152,12 @@ mod tests {
         // The scans share 1 MiB, enough for four reads of maximum size.
         let cache = Arc::new(BlockCache::of(&Options::with_memory_limit(64 << 20)));
         let mut runs: Vec<ReadAhead> = (0..40).map(|_| ReadAhead::default()).collect();
-        let held = |runs: &[ReadAhead]| runs.iter().filter_map(|r| r.reserved.as_ref()).map(|r| r.bytes).sum::<u64>();
+        let held =
+            |runs: &[ReadAhead]| runs.iter().filter_map(|r| r.reservation.as_ref()).map(|r| r.bytes).sum::<u64>();
         for n in 0..20 {
             for run in &mut runs {
                 let asked = wanted(run, n << 20, &cache);
-                let own = run.reserved.as_ref().map_or(0, |r| r.bytes);
+                let own = run.reservation.as_ref().map_or(0, |r| r.bytes);
                 assert!(asked.is_none_or(|w| w <= own), "more than it reserved");
             }
             assert!(held(&runs) <= 1 << 20, "{} bytes", held(&runs));

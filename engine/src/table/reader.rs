@@ -14,11 +14,11 @@ use crate::error::{Error, Result};
 use crate::fault::{Bug, planted};
 use crate::fs::{File, Fs, OpenMode};
 use crate::lsn::{CommitTs, Lsn};
-use crate::suspects::Suspects;
+use crate::suspects::SuspectFiles;
 
 use super::block::Block;
-use super::cache::{BlockCache, Caching};
-use super::filter::{Filter, Probe, key_hash};
+use super::cache::{BlockCache, CachePolicy};
+use super::filter::{Filter, FilterProbe, key_hash};
 use super::format::{
     BlockHandle, BlockKind, FOOTER_BYTES, FRAME_BYTES, Footer, FooterError, Origin, Properties, RAW_BYTES_MAX, VERSION,
     claimed_raw_len, decode_ranges, take_block, take_section,
@@ -26,9 +26,9 @@ use super::format::{
 use super::index::Index;
 use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
-use super::tally::{Event, GetCounts};
-use super::times::Times;
-use super::{Hit, RangeDelete, budget, held, large_reads, successor};
+use super::tally::{GetCounts, ReadEvent};
+use super::times::CommitTimestamps;
+use super::{FoundVersion, RangeDelete, budget, held, large_reads, successor};
 
 /// Each call of [`Table::may_have`] justifies loading the filter of this many entries, which has about as many bytes.
 const ENTRIES_PER_QUESTION: u64 = 1024;
@@ -36,13 +36,13 @@ const ENTRIES_PER_QUESTION: u64 = 1024;
 /// Permission to remove the files of a tree's obsolete tables. After the tree has ended, another tree may have files
 /// with the same names.
 #[derive(Debug, Default)]
-pub(crate) struct FileRemoval {
+pub(crate) struct FileRemovalPermit {
     stopped: RwLock<bool>,
     /// Number of obsolete tables whose files are not removed yet.
     pending: AtomicU64,
 }
 
-impl FileRemoval {
+impl FileRemovalPermit {
     pub(crate) fn pending(&self) -> u64 {
         self.pending.load(Ordering::Acquire)
     }
@@ -60,7 +60,7 @@ struct SharedPath {
     path: PathBuf,
     obsolete: AtomicBool,
     /// `None` if the table does not belong to an open tree. Then its file is never removed.
-    removal: Option<Arc<FileRemoval>>,
+    removal: Option<Arc<FileRemovalPermit>>,
 }
 
 impl Drop for SharedPath {
@@ -105,7 +105,7 @@ pub(crate) struct Table {
     /// Number of calls of [`Table::may_have`] without a pinned filter.
     questions: AtomicU64,
     /// Where reads report damage. `None` if the table does not belong to a tree.
-    suspects: Option<Suspects>,
+    suspects: Option<SuspectFiles>,
 }
 
 impl Table {
@@ -151,7 +151,7 @@ impl Table {
     }
 
     /// Makes this a table of a tree: it removes its file when it is obsolete, and reports the damage that reads meet.
-    pub(crate) fn of_tree(mut self, removal: &Arc<FileRemoval>, suspects: &Suspects) -> Self {
+    pub(crate) fn of_tree(mut self, removal: &Arc<FileRemovalPermit>, suspects: &SuspectFiles) -> Self {
         self.suspects = Some(suspects.clone());
         // The table was just opened, so no other handle shares the path.
         if let Some(path) = Arc::get_mut(&mut self.path) {
@@ -179,12 +179,12 @@ impl Table {
     }
 
     pub(super) fn index(&self) -> Result<MetaBlockRef<'_, Index>> {
-        self.index_for(Caching::Keep)
+        self.index_for(CachePolicy::Keep)
     }
 
-    pub(super) fn index_for(&self, caching: Caching) -> Result<MetaBlockRef<'_, Index>> {
+    pub(super) fn index_for(&self, cache_policy: CachePolicy) -> Result<MetaBlockRef<'_, Index>> {
         let at = self.properties.index;
-        self.meta_block(&self.index, caching, || {
+        self.meta_block(&self.index, cache_policy, || {
             let index = self.raw().section(at, self.id, BlockKind::Index, |b| Index::decode(&b))?;
             self.index_bytes.store(index.memory(), Ordering::Relaxed);
             Ok(index)
@@ -204,14 +204,14 @@ impl Table {
     pub(super) fn filter(&self) -> Result<MetaBlockRef<'_, Filter>> {
         let at = self.properties.filter;
         let load = || self.raw().section(at, self.id, BlockKind::Filter, |b| Filter::decode(&b));
-        self.meta_block(&self.filter, Caching::Keep, load)
+        self.meta_block(&self.filter, CachePolicy::Keep, load)
     }
 
     /// Returns the pinned or cached meta block. If there is none, loads it with `load`, and pins it if there is room.
     fn meta_block<'a, P: MetaBlock>(
         &'a self,
         pin: &'a OnceLock<P>,
-        caching: Caching,
+        cache_policy: CachePolicy,
         load: impl FnOnce() -> Result<P>,
     ) -> Result<MetaBlockRef<'a, P>> {
         if let Some(block) = pin.get() {
@@ -222,7 +222,7 @@ impl Table {
             return Ok(MetaBlockRef::Shared(block));
         }
         let block = load()?;
-        self.cache.count(Event::PartLoaded);
+        self.cache.count(ReadEvent::PartLoaded);
         let bytes = block.memory();
         if meta.pin(bytes, self.properties.origin != Origin::History) {
             let mut first = false;
@@ -237,7 +237,7 @@ impl Table {
             return Ok(MetaBlockRef::Pinned(pinned));
         }
         let block = Arc::new(block);
-        if caching == Caching::Keep {
+        if cache_policy == CachePolicy::Keep {
             meta.insert(self.number, &block);
             self.cache.divide_again();
         }
@@ -304,12 +304,12 @@ impl Table {
     }
 
     /// Reads the commit timestamps of the records that the table was made from.
-    pub(crate) fn times(&self) -> Result<Times> {
-        self.raw().section(self.properties.times, self.id, BlockKind::Times, Times::decode)
+    pub(crate) fn times(&self) -> Result<CommitTimestamps> {
+        self.raw().section(self.properties.times, self.id, BlockKind::Times, CommitTimestamps::decode)
     }
 
     /// As [`Table::times`], through the cache. They are never pinned, because reads of current data do not need them.
-    pub(crate) fn cached_times(&self) -> Result<Arc<Times>> {
+    pub(crate) fn cached_times(&self) -> Result<Arc<CommitTimestamps>> {
         if let Some(times) = self.cache.meta().get(self.number) {
             return Ok(times);
         }
@@ -364,14 +364,14 @@ impl Table {
         places.for_each(|place| self.cache.forget(self.number, place.offset));
     }
 
-    pub(super) fn block(&self, at: BlockHandle, caching: Caching) -> Result<Arc<Block>> {
-        if caching == Caching::Keep
+    pub(super) fn block(&self, at: BlockHandle, cache_policy: CachePolicy) -> Result<Arc<Block>> {
+        if cache_policy == CachePolicy::Keep
             && let Some(block) = self.cache.get(self.number, at.offset)
         {
             return Ok(block);
         }
         let block = self.read_block(at)?;
-        if caching == Caching::Keep {
+        if cache_policy == CachePolicy::Keep {
             self.cache.offer(self.number, at.offset, &block);
         }
         Ok(block)
@@ -408,7 +408,7 @@ impl Table {
     }
 
     /// Returns false if the table does not contain the key according to a pinned filter. Never reads from the file.
-    pub(crate) fn may_hold(&self, probe: &Probe) -> bool {
+    pub(crate) fn may_hold(&self, probe: &FilterProbe) -> bool {
         self.filter.get().is_none_or(|filter| filter.passes(probe))
     }
 
@@ -422,12 +422,12 @@ impl Table {
             // The read has reported any damage, and the answer is safe without the filter.
             let _ = self.check_filter(hash);
         }
-        self.may_hold(&Probe::of(hash))
+        self.may_hold(&FilterProbe::of(hash))
     }
 
     /// Returns the newest version of `key` at or below `lsn`. `hash` is the key's
     /// [`key_hash`]. Adds the work to `counts`.
-    pub(crate) fn get(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
+    pub(crate) fn get(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<FoundVersion>> {
         let passed = match self.filter.get() {
             Some(filter) => Some(filter.may_contain(hash)),
             None => self.check_filter(hash)?,
@@ -460,7 +460,7 @@ impl Table {
         Ok(Some(self.filter()?.may_contain(hash)))
     }
 
-    fn look_up(&self, index: &Index, key: &[u8], lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
+    fn look_up(&self, index: &Index, key: &[u8], lsn: Lsn, counts: &mut GetCounts) -> Result<Option<FoundVersion>> {
         counts.tables += 1;
         let mut at = index.find(key);
         // The versions of a key can fill many blocks. This is a binary search among them, which starts with the first one.
@@ -471,7 +471,7 @@ impl Table {
             let (slot, found) = block.search(key, lsn).map_err(damaged)?;
             let to = if slot < block.len() {
                 let entry = found.then(|| block.entry(slot)).transpose().map_err(damaged)?.map(|e| (e.lsn, e.value));
-                hit = entry.map(|(lsn, value)| Hit::in_block(lsn, block, value));
+                hit = entry.map(|(lsn, value)| FoundVersion::in_block(lsn, block, value));
                 at
             } else {
                 from = at + 1;
@@ -492,7 +492,7 @@ impl Table {
         hash: u64,
         lsn: Lsn,
         counts: &mut GetCounts,
-    ) -> Result<Option<Hit>> {
+    ) -> Result<Option<FoundVersion>> {
         let p = &self.properties;
         if p.min_lsn > lsn || p.superseded <= lsn || key < p.min_key.as_slice() || key > p.max_key.as_slice() {
             return Ok(None);
@@ -574,7 +574,7 @@ struct RawTable<'a> {
     file: &'a dyn File,
     path: &'a Path,
     bytes: u64,
-    suspects: Option<&'a Suspects>,
+    suspects: Option<&'a SuspectFiles>,
 }
 
 impl RawTable<'_> {

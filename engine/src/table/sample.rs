@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use crate::error::Result;
 
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::format::BlockHandle;
 use super::index::Index;
 use super::meta_cache::MetaBlockRef;
 use super::reader::Table;
-use super::{Bounds, EntryRef};
+use super::{EntryRef, KeyBounds};
 
 /// The data blocks of a table, by their numbers.
 pub(crate) struct DataBlocks<'a> {
@@ -19,7 +19,7 @@ pub(crate) struct DataBlocks<'a> {
 
 impl DataBlocks<'_> {
     /// Returns the blocks that can have keys within the bounds. Only the first and the last of them can have other keys.
-    pub(crate) fn within(&self, bounds: &Bounds) -> Range<usize> {
+    pub(crate) fn within(&self, bounds: &KeyBounds) -> Range<usize> {
         let last = if bounds.high.is_empty() { self.index.len() } else { self.index.find(&bounds.high) };
         self.index.find(&bounds.low)..last + 1
     }
@@ -64,7 +64,7 @@ impl Table {
     /// # Errors
     /// `Corruption` of the index, or `Io`.
     pub(crate) fn sample_keys(&self, count: usize) -> Result<Vec<(Vec<u8>, u64)>> {
-        let index = self.index_for(Caching::Bypass)?;
+        let index = self.index_for(CachePolicy::Bypass)?;
         let blocks = index.len();
         let count = count.min(index.len());
         let share = self.bytes.checked_div(count as u64).unwrap_or_default();
@@ -76,7 +76,7 @@ impl Table {
     /// # Errors
     /// `Corruption`, `Io`, or those of `visit`.
     pub(crate) fn sample_entries(&self, count: usize, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
-        let index = self.index_for(Caching::Bypass)?;
+        let index = self.index_for(CachePolicy::Bypass)?;
         let count = count.min(index.len());
         let mut places = (0..count).filter_map(|n| index.place(n * index.len() / count));
         places.try_for_each(|place| self.visit_block(place, &mut visit))

@@ -9,7 +9,7 @@ use crate::lsn::Lsn;
 
 /// A decoded value of a history table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Superseded {
+pub(crate) struct SupersededVersion {
     /// Reads at this LSN and above do not see the version. A read below sees it, unless it finds a newer version in
     /// another table.
     pub(crate) by: Lsn,
@@ -19,7 +19,7 @@ pub(crate) struct Superseded {
     pub(crate) envelope_at: usize,
 }
 
-impl Superseded {
+impl SupersededVersion {
     pub(crate) fn encode(out: &mut Vec<u8>, by: Lsn, value: Option<&[u8]>) {
         put_varint(out, by.0);
         out.push(u8::from(value.is_some()));
@@ -47,14 +47,14 @@ mod tests {
         #[test]
         fn decoding_returns_the_encoded_value(by: u64, value: Option<Vec<u8>>) {
             let mut out = Vec::new();
-            Superseded::encode(&mut out, Lsn(by), value.as_deref());
-            let back = Superseded::decode(&out).unwrap();
+            SupersededVersion::encode(&mut out, Lsn(by), value.as_deref());
+            let back = SupersededVersion::decode(&out).unwrap();
             prop_assert_eq!((back.by, back.put.then(|| out[back.envelope_at..].to_vec())), (Lsn(by), value));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
-            let _ = Superseded::decode(&bytes);
+            let _ = SupersededVersion::decode(&bytes);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// What to count.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Event {
+pub(super) enum ReadEvent {
     /// A block for something other than a point read was in the cache.
     CacheHit,
     CacheMiss,
@@ -36,7 +36,7 @@ const COPIES: usize = 16;
 struct Counters([AtomicU64; EVENTS]);
 
 impl Counters {
-    fn add(&self, event: Event, times: u64) {
+    fn add(&self, event: ReadEvent, times: u64) {
         if let Some(counter) = self.0.get(event as usize) {
             counter.fetch_add(times, Ordering::Relaxed);
         }
@@ -62,7 +62,7 @@ pub(crate) struct GetCounts {
 
 /// The sums of all copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct ReadCounts {
     /// Number of point reads, of the indexes that they searched and of the data blocks that they read.
     pub(crate) gets: u64,
     pub(crate) get_tables: u64,
@@ -87,7 +87,7 @@ impl ReadCounters {
         self.0.get(OWN_COPY.try_with(|m| *m).unwrap_or_default())
     }
 
-    pub(super) fn count(&self, event: Event) {
+    pub(super) fn count(&self, event: ReadEvent) {
         if let Some(place) = self.own() {
             place.add(event, 1);
         }
@@ -97,35 +97,38 @@ impl ReadCounters {
     /// table, changes only two.
     pub(super) fn count_get(&self, counts: &GetCounts) {
         let Some(place) = self.own() else { return };
-        place.add(if counts.tables == 0 { Event::GetUnsearched } else { Event::GetSearched }, 1);
+        place.add(if counts.tables == 0 { ReadEvent::GetUnsearched } else { ReadEvent::GetSearched }, 1);
         let rare = [
-            (Event::SearchedMore, counts.tables.saturating_sub(1)),
-            (Event::FilterFalsePositive, counts.false_positives),
+            (ReadEvent::SearchedMore, counts.tables.saturating_sub(1)),
+            (ReadEvent::FilterFalsePositive, counts.false_positives),
         ];
-        let common =
-            [(Event::GetHit, counts.hits), (Event::GetMiss, counts.misses), (Event::FilterExcluded, counts.excluded)];
+        let common = [
+            (ReadEvent::GetHit, counts.hits),
+            (ReadEvent::GetMiss, counts.misses),
+            (ReadEvent::FilterExcluded, counts.excluded),
+        ];
         for (event, times) in common.into_iter().chain(rare).filter(|(_, times)| *times > 0) {
             place.add(event, times);
         }
     }
 
-    pub(super) fn counts(&self) -> Counts {
-        let sum = |event: Event| {
+    pub(super) fn counts(&self) -> ReadCounts {
+        let sum = |event: ReadEvent| {
             let of = |p: &Counters| p.0.get(event as usize).map_or(0, |c| c.load(Ordering::Relaxed));
             self.0.iter().map(of).sum()
         };
-        let hits = sum(Event::GetHit);
-        let misses = sum(Event::GetMiss);
-        let searched = sum(Event::GetSearched);
-        Counts {
-            gets: searched + sum(Event::GetUnsearched),
-            get_tables: searched + sum(Event::SearchedMore),
+        let hits = sum(ReadEvent::GetHit);
+        let misses = sum(ReadEvent::GetMiss);
+        let searched = sum(ReadEvent::GetSearched);
+        ReadCounts {
+            gets: searched + sum(ReadEvent::GetUnsearched),
+            get_tables: searched + sum(ReadEvent::SearchedMore),
             get_blocks: hits + misses,
-            cache_hits: hits + sum(Event::CacheHit),
-            cache_misses: misses + sum(Event::CacheMiss),
-            filter_excluded: sum(Event::FilterExcluded),
-            filter_false_positives: sum(Event::FilterFalsePositive),
-            parts_loaded: sum(Event::PartLoaded),
+            cache_hits: hits + sum(ReadEvent::CacheHit),
+            cache_misses: misses + sum(ReadEvent::CacheMiss),
+            filter_excluded: sum(ReadEvent::FilterExcluded),
+            filter_false_positives: sum(ReadEvent::FilterFalsePositive),
+            parts_loaded: sum(ReadEvent::PartLoaded),
         }
     }
 }

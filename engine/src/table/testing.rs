@@ -4,11 +4,11 @@ use crate::error::Result;
 use crate::lsn::Lsn;
 
 use super::cursor::TableCursor;
-use super::{EntryRef, Hit};
+use super::{EntryRef, FoundVersion};
 
 /// What a record did to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Stored {
+pub(crate) enum StoredOp {
     /// It wrote this value envelope.
     Put(Vec<u8>),
     /// It deleted the key.
@@ -20,11 +20,11 @@ pub(crate) enum Stored {
 pub(crate) struct Item {
     pub(crate) key: Vec<u8>,
     pub(crate) lsn: Lsn,
-    pub(crate) op: Stored,
+    pub(crate) op: StoredOp,
 }
 
-fn stored(value: Option<&[u8]>) -> Stored {
-    value.map_or(Stored::Delete, |v| Stored::Put(v.to_vec()))
+fn stored(value: Option<&[u8]>) -> StoredOp {
+    value.map_or(StoredOp::Delete, |v| StoredOp::Put(v.to_vec()))
 }
 
 impl Item {
@@ -34,15 +34,15 @@ impl Item {
 
     pub(crate) fn entry(&self) -> EntryRef<'_> {
         let value = match &self.op {
-            Stored::Put(v) => Some(v.as_slice()),
-            Stored::Delete => None,
+            StoredOp::Put(v) => Some(v.as_slice()),
+            StoredOp::Delete => None,
         };
         EntryRef { key: &self.key, lsn: self.lsn, value }
     }
 }
 
 /// Converts the result of a point read, so that it can be compared.
-pub(crate) fn owned(hit: Option<Hit>) -> Option<(Lsn, Stored)> {
+pub(crate) fn owned(hit: Option<FoundVersion>) -> Option<(Lsn, StoredOp)> {
     hit.map(|h| (h.lsn, stored(h.value())))
 }
 

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use super::builder::TableBuilder;
 use super::cache::BlockCache;
-use super::cache::Caching;
+use super::cache::CachePolicy;
 use super::cursor::TableCursor;
 use super::filter::key_hash;
 use super::format::{FOOTER_BYTES, Origin};
 use super::reader::Table;
-use super::testing::{Item, Stored, collect, owned};
-use super::times::Times;
-use super::{Bounds, EntryRef, GetCounts, Hit, RangeDelete, TableFile, table_name, verify_table};
+use super::testing::{Item, StoredOp, collect, owned};
+use super::times::CommitTimestamps;
+use super::{EntryRef, FoundVersion, GetCounts, KeyBounds, RangeDelete, TableFile, table_name, verify_table};
 use crate::error::Error;
 use crate::fs::Fs;
 use crate::fs::os::OsFs;
@@ -29,10 +29,10 @@ fn os() -> Arc<dyn Fs> {
     Arc::new(OsFs::new())
 }
 
-fn put(value: &[u8]) -> Stored {
+fn put(value: &[u8]) -> StoredOp {
     let mut out = Vec::new();
     Value::plain(value).encode(&mut out);
-    Stored::Put(out)
+    StoredOp::Put(out)
 }
 
 fn items(keys: u64) -> Vec<Item> {
@@ -40,7 +40,7 @@ fn items(keys: u64) -> Vec<Item> {
     for k in 0..keys {
         let key = format!("\u{1}key-{k:05}").into_bytes();
         for lsn in [k * 3 + 30, k + 2] {
-            let op = if lsn % 5 == 0 { Stored::Delete } else { put(format!("value {k} at {lsn}").as_bytes()) };
+            let op = if lsn % 5 == 0 { StoredOp::Delete } else { put(format!("value {k} at {lsn}").as_bytes()) };
             out.push(Item { key: key.clone(), lsn: Lsn(lsn), op });
         }
     }
@@ -50,7 +50,7 @@ fn items(keys: u64) -> Vec<Item> {
 fn build(dir: &Path, items: &[Item]) -> (PathBuf, TableFile) {
     let mut b = TableBuilder::create(&os(), dir, ID, 256, Origin::Flush).unwrap();
     items.iter().for_each(|i| b.add(i.entry()).unwrap());
-    let mut times = Times::default();
+    let mut times = CommitTimestamps::default();
     (1..=400).for_each(|n| times.push(Lsn(n), CommitTs(n * 10)).unwrap());
     let ranges = [RangeDelete { start: b"\x01a".to_vec(), end: b"\x01b".to_vec(), lsn: Lsn(77) }];
     let file = b.finish(&ranges, &times, CommitTs(4000)).unwrap();
@@ -61,14 +61,19 @@ fn open(path: &Path) -> Result<Arc<Table>, Error> {
     Table::open(&os(), path, &Arc::new(BlockCache::new(1 << 20, 256))).map(Arc::new)
 }
 
-fn get(table: &Table, key: &[u8], lsn: Lsn) -> Result<Option<Hit>, Error> {
+fn get(table: &Table, key: &[u8], lsn: Lsn) -> Result<Option<FoundVersion>, Error> {
     table.get(key, key_hash(key), lsn, &mut GetCounts::default())
 }
 
 fn read_all(table: &Arc<Table>, low: &[u8], high: &[u8], reverse: bool) -> Result<Vec<Item>, Error> {
-    [Caching::Keep, Caching::Bypass]
-        .map(|caching| {
-            collect(TableCursor::new(Arc::clone(table), Bounds::new(low.to_vec(), high.to_vec()), reverse, caching))
+    [CachePolicy::Keep, CachePolicy::Bypass]
+        .map(|cache_policy| {
+            collect(TableCursor::new(
+                Arc::clone(table),
+                KeyBounds::new(low.to_vec(), high.to_vec()),
+                reverse,
+                cache_policy,
+            ))
         })
         .into_iter()
         .reduce(|a, b| a.and_then(|a| b.map(|b| (assert_eq!(a, b), a).1)))
@@ -276,7 +281,7 @@ fn simulated(items: &[Item]) -> (Arc<SimFs>, Arc<Table>) {
     sim.prepare_dir(dir).unwrap();
     let mut b = TableBuilder::create(&fs, dir, ID, 256, Origin::Flush).unwrap();
     items.iter().for_each(|i| b.add(i.entry()).unwrap());
-    b.finish(&[], &Times::default(), CommitTs(1)).unwrap();
+    b.finish(&[], &CommitTimestamps::default(), CommitTs(1)).unwrap();
     let cache = Arc::new(BlockCache::new(1 << 20, 256));
     (sim, Arc::new(Table::open(&fs, &dir.join(table_name(ID)), &cache).unwrap()))
 }
@@ -287,17 +292,17 @@ fn only_a_long_scan_reads_ahead() {
     let (sim, table) = simulated(&all);
     let blocks = table.index().unwrap().len() as u64;
     let reads = || sim.class_count(OpClass::Read);
-    let cursor = |bounds| TableCursor::new(Arc::clone(&table), bounds, false, Caching::Keep);
+    let cursor = |bounds| TableCursor::new(Arc::clone(&table), bounds, false, CachePolicy::Keep);
     let before = reads();
-    let mut short = cursor(Bounds::all());
+    let mut short = cursor(KeyBounds::all());
     (0..4).for_each(|_| assert!(short.advance().unwrap()));
     assert_eq!(reads() - before, 1, "one block contains these");
     let before = reads();
-    assert_eq!(collect(cursor(Bounds::all())).unwrap(), all);
+    assert_eq!(collect(cursor(KeyBounds::all())).unwrap(), all);
     let took = reads() - before;
     assert!(blocks > 300 && took < 30, "{took} reads of {blocks} blocks");
     let before = reads();
-    assert_eq!(collect(cursor(Bounds::all())).unwrap(), all);
+    assert_eq!(collect(cursor(KeyBounds::all())).unwrap(), all);
     assert_eq!(reads(), before, "all blocks were in the cache");
 }
 
@@ -311,7 +316,8 @@ fn a_scan_does_not_read_ahead_past_its_end() {
         let high = all[end].key.clone();
         let wanted = all.iter().filter(|i| i.key < high).count();
         let last = index.place(index.find(&high)).unwrap();
-        let mut cursor = TableCursor::new(Arc::clone(&table), Bounds::new(Vec::new(), high), false, Caching::Keep);
+        let mut cursor =
+            TableCursor::new(Arc::clone(&table), KeyBounds::new(Vec::new(), high), false, CachePolicy::Keep);
         let mut found = 0;
         let mut read_to = 0;
         while cursor.advance().unwrap() {
@@ -334,7 +340,7 @@ fn an_error_while_reading_ahead_does_not_fail_a_scan() {
         table.index().unwrap();
         sim.fail_nth(OpClass::Read, nth, FaultKind::Eio);
         let before = sim.class_count(OpClass::Read);
-        let got = collect(TableCursor::new(table, Bounds::all(), false, Caching::Keep));
+        let got = collect(TableCursor::new(table, KeyBounds::all(), false, CachePolicy::Keep));
         match got {
             Ok(got) => assert_eq!(got, all, "read {nth}"),
             Err(e) => {

@@ -11,7 +11,7 @@ const PAIRS_PER_INDEX_ENTRY: u64 = 128;
 
 /// Ascending pairs of LSN and commit timestamp. They are stored as differences and need about three bytes each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Times {
+pub(crate) struct CommitTimestamps {
     bytes: Vec<u8>,
     first: Option<(Lsn, CommitTs)>,
     last: Option<(Lsn, CommitTs)>,
@@ -20,7 +20,7 @@ pub(crate) struct Times {
     index: Vec<((Lsn, CommitTs), usize)>,
 }
 
-impl Times {
+impl CommitTimestamps {
     /// Appends a pair. Its LSN must be higher than the last one.
     pub(crate) fn push(&mut self, lsn: Lsn, ts: CommitTs) -> Result<(), Malformed> {
         let (prev_lsn, prev_ts) = self.last.unwrap_or_default();
@@ -120,13 +120,13 @@ mod tests {
 
     #[test]
     fn pairs_come_back_and_order_is_kept() {
-        let mut t = Times::default();
+        let mut t = CommitTimestamps::default();
         for n in 1..50 {
             t.push(Lsn(n * 2), CommitTs(1_000_000 + n * 7)).unwrap();
         }
         assert!(t.push(Lsn(98), CommitTs(2_000_000)).is_err());
         assert!(t.push(Lsn(99), CommitTs(3)).is_err());
-        let back = Times::decode(t.as_bytes().to_vec()).unwrap();
+        let back = CommitTimestamps::decode(t.as_bytes().to_vec()).unwrap();
         assert_eq!(back, t);
         assert_eq!(back.iter().count(), 49);
         assert_eq!(back.last_where(|l, _| l <= Lsn(7)), Some((Lsn(6), CommitTs(1_000_021))));
@@ -136,9 +136,9 @@ mod tests {
     #[test]
     fn a_search_decodes_few_of_many_pairs() {
         let pair = |n: u64| (Lsn(n * 2), CommitTs(n / 300));
-        let mut pushed = Times::default();
+        let mut pushed = CommitTimestamps::default();
         (1..=100_000).map(pair).for_each(|(lsn, ts)| pushed.push(lsn, ts).unwrap());
-        let times = Times::decode(pushed.as_bytes().to_vec()).unwrap();
+        let times = CommitTimestamps::decode(pushed.as_bytes().to_vec()).unwrap();
         assert_eq!(times, pushed);
         for n in (1..600).chain(99_400..=100_000) {
             let steps = std::cell::Cell::new(0);
@@ -155,7 +155,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
-            if let Ok(t) = Times::decode(bytes) {
+            if let Ok(t) = CommitTimestamps::decode(bytes) {
                 prop_assert_eq!(t.iter().count() as u64, t.count());
             }
         }

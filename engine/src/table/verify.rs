@@ -14,7 +14,7 @@ use super::cache::BlockCache;
 use super::filter::{Filter, key_hash};
 use super::format::{BlockHandle, FOOTER_BYTES, Origin, Properties};
 use super::reader::Table;
-use super::superseded::Superseded;
+use super::superseded::SupersededVersion;
 use super::{TableFile, parse_table_name};
 
 /// Size of reads in bytes if nothing else waits for the disk.
@@ -348,7 +348,7 @@ impl Walk {
         match &entry.value {
             None => self.deletes += 1,
             Some(at) if p.origin == Origin::History => {
-                let by = Superseded::decode(block.value(at)).map_err(|m| m.0)?.by;
+                let by = SupersededVersion::decode(block.value(at)).map_err(|m| m.0)?.by;
                 self.superseded = self.superseded.max(by);
             }
             Some(at) => {

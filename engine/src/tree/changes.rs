@@ -9,10 +9,10 @@ use std::sync::Arc;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::{Bounds, internal_end, internal_key, successor};
+use crate::table::{KeyBounds, internal_end, internal_key, successor};
 
-use super::merge::Merge;
-use super::version::Version;
+use super::merge::MergeCursor;
+use super::version::TreeVersion;
 use super::view::View;
 
 /// One change of a key.
@@ -29,8 +29,8 @@ pub struct KeyChange {
 /// Iterates over the changes of keys, see [`View::changes`]. It ends after an error.
 #[derive(Debug)]
 pub struct Changes {
-    merge: Merge,
-    version: Arc<Version>,
+    merge: MergeCursor,
+    version: Arc<TreeVersion>,
     lsn: Lsn,
     /// The last key, and the LSN of the version that was found last.
     newer: (Vec<u8>, Lsn),
@@ -47,7 +47,7 @@ impl View {
     /// did not exist or had expired may be missing. At or below it, only the newest change of a key may be left.
     #[must_use]
     pub fn changes(&self, keyspace: Keyspace, start: &[u8], end: &[u8]) -> Changes {
-        let bounds = Bounds::new(internal_key(keyspace, start), internal_end(keyspace, end));
+        let bounds = KeyBounds::new(internal_key(keyspace, start), internal_end(keyspace, end));
         let merge = self.version().merge_all(&bounds, self.lsn());
         let version = Arc::clone(self.version());
         // Keys start with a keyspace byte, so the initial, empty key equals none.

@@ -12,10 +12,10 @@ use crate::exec::Progress;
 use crate::lsn::Position;
 use crate::table::{TableFile, table_name};
 
-use super::manifest::{State, whole_state};
+use super::manifest::{ManifestState, whole_state};
 use super::manifest_file::{Manifest, state_bytes};
-use super::stop::Stop;
-use super::version::Version;
+use super::stop::StopState;
+use super::version::TreeVersion;
 use super::{Tree, lock, manifest_dir, tables_dir};
 
 /// A finished checkpoint.
@@ -38,7 +38,7 @@ pub struct PinnedTables {
     pub tables: Vec<TableFile>,
     /// The manifest of a tree that has only these tables.
     pub manifest: Vec<u8>,
-    _pin: Arc<Version>,
+    _pin: Arc<TreeVersion>,
 }
 
 impl std::fmt::Debug for PinnedTables {
@@ -72,7 +72,7 @@ impl Tree {
     }
 
     /// Returns the state in the manifest, and a version with the same tables.
-    fn flushed_state(&self) -> (State, Arc<Version>) {
+    fn flushed_state(&self) -> (ManifestState, Arc<TreeVersion>) {
         let manifest = lock(&self.manifest);
         (manifest.state().clone(), self.version())
     }
@@ -103,7 +103,7 @@ impl Tree {
         Ok(Checkpoint { position: state.flushed, tables, manifest })
     }
 
-    fn link_tables(&self, to: &Path, state: &State) -> Result<()> {
+    fn link_tables(&self, to: &Path, state: &ManifestState) -> Result<()> {
         let fs = &self.env.fs;
         let sync = |dir: &Path| fs.sync_dir(dir).map_err(|e| self.stop.fatal("sync", dir, &e));
         let tables = tables_dir(to);
@@ -129,7 +129,7 @@ impl Tree {
 /// # Errors
 /// `Corruption` if the manifest is damaged, `DiskFull`, `Io`, `Stopped`.
 pub fn install_manifest(env: &Env, dir: &Path, bytes: &[u8]) -> Result<()> {
-    let stop = Stop::new(Arc::clone(&env.fatal));
+    let stop = StopState::new(Arc::clone(&env.fatal));
     let state = whole_state(bytes)?;
     let manifest = manifest_dir(dir);
     env.fs.create_dir_all(&manifest).map_err(|e| Error::io("create", &manifest, e))?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Tree, tables_dir};
 use crate::error::{Error, Result};
 use crate::fs::{File, Fs, OpenMode, read_exact_at};
-use crate::suspects::Suspects;
+use crate::suspects::SuspectFiles;
 use crate::table::{TableFile, table_name};
 
 /// The table files of a checkpoint.
@@ -17,7 +17,7 @@ pub struct CheckpointFiles {
     links: PathBuf,
     /// The directory of the same files in the tree. Errors name these, because the links are removed soon.
     originals: PathBuf,
-    suspects: Suspects,
+    suspects: SuspectFiles,
 }
 
 impl Tree {
@@ -32,7 +32,7 @@ impl CheckpointFiles {
     /// Returns the files of a checkpoint in `dir` whose tree is not open. Only the caller learns of their damage.
     #[must_use]
     pub fn detached(dir: &Path) -> Self {
-        Self { links: tables_dir(dir), originals: tables_dir(dir), suspects: Suspects::default() }
+        Self { links: tables_dir(dir), originals: tables_dir(dir), suspects: SuspectFiles::default() }
     }
 
     /// Opens a table to read it from its start.
@@ -56,7 +56,7 @@ pub struct TableCopy {
     table: TableFile,
     offset: u64,
     hash: blake3::Hasher,
-    suspects: Suspects,
+    suspects: SuspectFiles,
 }
 
 impl TableCopy {

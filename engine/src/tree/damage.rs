@@ -11,7 +11,7 @@ use super::manifest::HISTORY;
 use super::{TableScrub, Tree, lock};
 use crate::error::Error;
 use crate::lsn::Lsn;
-use crate::suspects::Suspects;
+use crate::suspects::SuspectFiles;
 use crate::table::TableFile;
 use crate::table::inspect::SpacedKey;
 use crate::table::inspect::spaced;
@@ -38,9 +38,9 @@ pub struct DamagedTable {
 /// is held and the current version has the table. Code that removes or replaces a table changes the version first and
 /// removes the entry afterwards.
 #[derive(Debug, Default)]
-pub(super) struct Damage(Mutex<BTreeMap<u128, String>>);
+pub(super) struct DamagedTables(Mutex<BTreeMap<u128, String>>);
 
-impl Damage {
+impl DamagedTables {
     pub(super) fn len(&self) -> u64 {
         lock(&self.0).len() as u64
     }
@@ -100,7 +100,7 @@ impl Tree {
     }
 
     /// Returns the files in which reads have met damage.
-    pub(crate) const fn suspects(&self) -> &Suspects {
+    pub(crate) const fn suspects(&self) -> &SuspectFiles {
         &self.suspects
     }
 

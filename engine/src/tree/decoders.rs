@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use super::manifest::HISTORY;
-use super::manifest::{Edit, EpochStart, Event, LeveledTable, State, framed, put_header, replay, whole_state};
+use super::manifest::{
+    Edit, EpochStart, LeveledTable, ManifestState, TimelineEvent, framed, put_header, replay, whole_state,
+};
 use super::manifest_file::{manifest_name, parse_manifest_name, state_bytes};
 use crate::codec::Cursor;
 use crate::decoder::Decoder;
@@ -24,9 +26,9 @@ pub(crate) fn decoders() -> Vec<Decoder> {
 fn edit(bytes: &[u8]) -> bool {
     let Ok(edit) = Edit::decode(bytes) else { return false };
     assert_eq!(Edit::decode(&edit.encode()).as_ref(), Ok(&edit));
-    let mut state = State::default();
+    let mut state = ManifestState::default();
     if state.apply(&edit).is_ok() {
-        let mut again = State::default();
+        let mut again = ManifestState::default();
         assert_eq!(again.apply(&state.whole_edit()), Ok(()));
         assert_eq!(again, state);
     }
@@ -48,10 +50,10 @@ fn edits(bytes: &[u8]) -> bool {
 }
 
 fn file(bytes: &[u8]) -> bool {
-    let Ok(replayed) = replay(Path::new("m"), bytes) else { return false };
-    assert!(replayed.len <= bytes.len() as u64 && replayed.state_bytes <= replayed.len);
-    let (again, _) = state_bytes(&replayed.state);
-    assert_eq!(whole_state(&again).ok(), Some(replayed.state));
+    let Ok(content) = replay(Path::new("m"), bytes) else { return false };
+    assert!(content.len <= bytes.len() as u64 && content.state_bytes <= content.len);
+    let (again, _) = state_bytes(&content.state);
+    assert_eq!(whole_state(&again).ok(), Some(content.state));
     true
 }
 
@@ -70,7 +72,7 @@ fn some_edits() -> Vec<Edit> {
         Edit {
             added: vec![table(1, 0), table(2, HISTORY)],
             flushed: Some(Position { epoch, lsn, chain: Chain([5; 16]), ts }),
-            events: vec![Event::Epoch(EpochStart { epoch, lsn, ts }), Event::Timeline(timeline)],
+            events: vec![TimelineEvent::Epoch(EpochStart { epoch, lsn, ts }), TimelineEvent::Timeline(timeline)],
             ..Edit::default()
         },
         Edit { removed: vec![1], added: vec![table(3, 6)], floor: Some((lsn, ts)), ..Edit::default() },
@@ -93,7 +95,7 @@ fn file_seeds() -> Vec<Vec<u8>> {
     put_header(&mut file);
     edit_seeds().iter().for_each(|body| chain = framed(&mut file, chain, body));
     let torn = [&file[..], b"MSed half of an edit"].concat();
-    vec![file, torn, state_bytes(&State::default()).0]
+    vec![file, torn, state_bytes(&ManifestState::default()).0]
 }
 
 fn file_name(bytes: &[u8]) -> bool {

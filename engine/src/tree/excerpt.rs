@@ -5,17 +5,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::manifest::{HISTORY, State, whole_state};
+use super::manifest::{HISTORY, ManifestState, whole_state};
 use super::manifest_file::Manifest;
-use super::stop::Stop;
+use super::stop::StopState;
 use super::{Tree, View, manifest_dir, tables_dir};
 use crate::batch::Keyspace;
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::cache::Caching;
+use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
-use crate::table::{Bounds, internal_key, internal_prefix_end};
+use crate::table::{KeyBounds, internal_key, internal_prefix_end};
 
 /// Maximum number of tables that are sampled at once. Their filters must fit into memory.
 const SAMPLED_MAX: usize = 64;
@@ -27,14 +27,14 @@ pub(crate) fn main_tables(manifest: &[u8]) -> Result<Vec<u128>> {
 
 /// Creates the manifest of a tree that has only some tables of a checkpoint, or that is empty.
 pub(crate) fn install_excerpt(env: &Env, dir: &Path, manifest: Option<&[u8]>, tables: &[u128]) -> Result<()> {
-    let mut state: State = manifest.map(whole_state).transpose()?.unwrap_or_default();
+    let mut state: ManifestState = manifest.map(whole_state).transpose()?.unwrap_or_default();
     state.tables.retain(|id| tables.contains(&id));
     // Below this floor, flushes and rewrites drop every version but the newest.
     state.floor = (Lsn::MAX, CommitTs(0));
     for dir in [tables_dir(dir), manifest_dir(dir)] {
         env.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
     }
-    Manifest::create(&env.fs, &manifest_dir(dir), state, &Stop::new(Arc::clone(&env.fatal))).map(drop)
+    Manifest::create(&env.fs, &manifest_dir(dir), state, &StopState::new(Arc::clone(&env.fatal))).map(drop)
 }
 
 impl Tree {
@@ -46,8 +46,8 @@ impl Tree {
     /// Reads the blocks of a table that a scan of a prefix reads, and so verifies their checksums.
     pub(crate) fn verify_prefix(&self, id: u128, prefix: &[u8]) -> Result<()> {
         let Some(table) = self.version().tables().find(|t| t.id() == id).cloned() else { return Ok(()) };
-        let bounds = Bounds::new(internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
-        let mut cursor = TableCursor::new(table, bounds, false, Caching::Keep);
+        let bounds = KeyBounds::new(internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
+        let mut cursor = TableCursor::new(table, bounds, false, CachePolicy::Keep);
         while cursor.advance()? {}
         Ok(())
     }

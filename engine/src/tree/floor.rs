@@ -15,7 +15,7 @@ use crate::lsn::{CommitTs, Lsn};
 const WINDOW_PART: u64 = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Horizon(Mutex<State>);
+pub(super) struct HistoryHorizon(Mutex<State>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct State {

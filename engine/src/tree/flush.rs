@@ -9,12 +9,12 @@ use crate::error::{Error, Result};
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::format::Origin;
-use crate::table::times::Times;
+use crate::table::times::CommitTimestamps;
 
 use super::compaction::other_tables::OtherTables;
-use super::compaction::outputs::Outputs;
-use super::compaction::version_filter::{Dropped, Fate, VersionFilter};
-use super::flushed_ranges::FlushedRanges;
+use super::compaction::outputs::OutputTables;
+use super::compaction::version_filter::{DropCounts, FilterDecision, VersionFilter};
+use super::flushed_ranges::FlushedRangeDeletes;
 use super::manifest::{Edit, LeveledTable};
 use super::memtable::Memtable;
 use super::{Tree, lock};
@@ -61,22 +61,22 @@ impl Tree {
 
     /// Writes the newest version of each key to the main tables, and older versions within the window to a history table. Also returns
     /// the floor from which the tables can be read.
-    fn write_tables(&self, memtable: &Memtable) -> Result<(Outputs, (Lsn, CommitTs))> {
+    fn write_tables(&self, memtable: &Memtable) -> Result<(OutputTables, (Lsn, CommitTs))> {
         let times = memtable.times();
         let ranges = memtable.ranges();
         let version = self.version();
-        let ranged = Arc::new(FlushedRanges::of(&ranges));
+        let ranged = Arc::new(FlushedRangeDeletes::of(&ranges));
         let floor = self.floor_of_flush(memtable);
         let mut filter = VersionFilter::new(ranged, floor, OtherTables::of_flush(&version));
         let mut read = 0;
-        let mut dropped = Dropped::default();
-        let mut out = Outputs::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
+        let mut dropped = DropCounts::default();
+        let mut out = OutputTables::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
         memtable.for_each(|entry| {
             read += 1;
             match filter.judge(entry)? {
-                Fate::Keep => out.add(entry)?,
-                Fate::Superseded(by) => out.add_superseded(entry, by)?,
-                Fate::Drop(why) => {
+                FilterDecision::Keep => out.add(entry)?,
+                FilterDecision::Superseded(by) => out.add_superseded(entry, by)?,
+                FilterDecision::Drop(why) => {
                     if let Some(count) = dropped.get_mut(why as usize) {
                         *count += 1;
                     }
@@ -87,11 +87,12 @@ impl Tree {
         let dropped_count = dropped.iter().sum::<u64>();
         // Older states stay readable as long as that is free.
         let floor = if dropped_count > 0 { floor } else { version.floor };
-        let times = if times.last().is_some_and(|last| last > floor) { times } else { Times::default() };
+        let times = if times.last().is_some_and(|last| last > floor) { times } else { CommitTimestamps::default() };
         // Without entries, put the commit timestamps into a history table. A table of level 0 would contain nothing
         // that current reads need, but would get in the way of compactions.
         let no_entries = !out.has_open_main() && ranges.is_empty();
-        let (main, history) = if no_entries { (Times::default(), times) } else { (times, Times::default()) };
+        let (main, history) =
+            if no_entries { (CommitTimestamps::default(), times) } else { (times, CommitTimestamps::default()) };
         out.finish_main(&ranges, &main)?;
         out.finish_history(&history)?;
         out.sync()?;
@@ -104,7 +105,7 @@ impl Tree {
         Ok((out, floor))
     }
 
-    fn install_flush(&self, memtable: &Arc<Memtable>, floor: (Lsn, CommitTs), out: &Outputs) -> Result<()> {
+    fn install_flush(&self, memtable: &Arc<Memtable>, floor: (Lsn, CommitTs), out: &OutputTables) -> Result<()> {
         let open = |p: &LeveledTable| self.open_table(p, &self.table_path(p.file.id), false).map(|t| (p.level, t));
         let tables = out.done().iter().map(open).collect::<Result<Vec<_>>>()?;
         let mut manifest = lock(&self.manifest);

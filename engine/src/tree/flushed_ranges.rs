@@ -9,7 +9,7 @@ use crate::lsn::Lsn;
 use crate::table::RangeDelete;
 use crate::table::reader::Table;
 
-use super::range_index::RangeIndex;
+use super::range_index::RangeDeleteIndex;
 
 /// Each tier has at least this many times the range deletes of all newer ones.
 const FANOUT: usize = 8;
@@ -19,19 +19,19 @@ const TIER_MIN: usize = 1024;
 /// The range deletes between two LSNs.
 #[derive(Clone, Debug)]
 struct Tier {
-    index: Arc<RangeIndex>,
+    index: Arc<RangeDeleteIndex>,
     count: usize,
     last: Lsn,
 }
 
 /// An index of range deletes that versions of the tree can share in parts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FlushedRanges {
+pub(crate) struct FlushedRangeDeletes {
     /// From old to new.
     tiers: Vec<Tier>,
 }
 
-impl FlushedRanges {
+impl FlushedRangeDeletes {
     pub(crate) fn of(ranges: &[RangeDelete]) -> Self {
         let mut out = Self::default();
         out.push(&ranges.iter().collect::<Vec<_>>());
@@ -61,7 +61,7 @@ impl FlushedRanges {
 
     fn push(&mut self, ranges: &[&RangeDelete]) {
         if let Some(last) = ranges.iter().map(|r| r.lsn).max() {
-            let index = Arc::new(RangeIndex::of(ranges.iter().copied()));
+            let index = Arc::new(RangeDeleteIndex::of(ranges.iter().copied()));
             self.tiers.push(Tier { index, count: ranges.len(), last });
         }
     }
@@ -70,18 +70,18 @@ impl FlushedRanges {
         self.tiers.is_empty()
     }
 
-    /// See [`RangeIndex::covering`].
+    /// See [`RangeDeleteIndex::covering`].
     pub(crate) fn covering(&self, key: &[u8], at: Lsn) -> Lsn {
         let mut found = self.tiers.iter().rev().map(|tier| tier.index.covering(key, at));
         found.find(|lsn| *lsn > Lsn::ZERO).unwrap_or_default()
     }
 
-    /// See [`RangeIndex::covering_range`].
+    /// See [`RangeDeleteIndex::covering_range`].
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
         self.tiers.iter().rev().find_map(|tier| tier.index.covering_range(key, at))
     }
 
-    /// See [`RangeIndex::first_above`].
+    /// See [`RangeDeleteIndex::first_above`].
     pub(crate) fn first_above(&self, key: &[u8], lsn: Lsn) -> Option<Lsn> {
         self.tiers.iter().filter(|tier| tier.last > lsn).find_map(|tier| tier.index.first_above(key, lsn))
     }

@@ -11,7 +11,9 @@ use crate::record::TimelineStart;
 use crate::table::TableFile;
 
 use super::manifest::HISTORY;
-use super::manifest::{Edit, Event, FRAME_BYTES, LeveledTable, MANIFEST_BYTES_MAX, Replayed, State, replay_into};
+use super::manifest::{
+    Edit, FRAME_BYTES, LeveledTable, MANIFEST_BYTES_MAX, ManifestContent, ManifestState, TimelineEvent, replay_into,
+};
 use super::manifest_file::{manifest_name, read_current};
 
 /// A table and its level.
@@ -44,8 +46,8 @@ pub struct TreeState {
     pub tables: Vec<PlacedTable>,
 }
 
-impl From<&State> for TreeState {
-    fn from(s: &State) -> Self {
+impl From<&ManifestState> for TreeState {
+    fn from(s: &ManifestState) -> Self {
         Self {
             flushed: s.flushed,
             floor: s.floor,
@@ -91,8 +93,8 @@ impl ManifestEdit {
         };
         for event in &edit.events {
             match event {
-                Event::Epoch(e) => out.epochs.push((e.epoch, e.lsn, e.ts)),
-                Event::Timeline(t) => out.timeline = Some(*t),
+                TimelineEvent::Epoch(e) => out.epochs.push((e.epoch, e.lsn, e.ts)),
+                TimelineEvent::Timeline(t) => out.timeline = Some(*t),
             }
         }
         out
@@ -136,7 +138,7 @@ pub fn read_manifest(fs: &Arc<dyn Fs>, path: &Path, mut see: impl FnMut(Manifest
         std::io::ErrorKind::NotFound => Error::corruption(path, 0, None, "the manifest named by CURRENT is missing"),
         _ => Error::io("read", path, e),
     })?;
-    let mut out = Replayed::default();
+    let mut out = ManifestContent::default();
     let mut edits = 0;
     let replayed = replay_into(&mut out, path, &bytes, |offset, edit, body| {
         edits += 1;

@@ -51,7 +51,7 @@ pub(crate) struct EpochStart {
 
 /// A record that starts an epoch or a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(crate) enum TimelineEvent {
     Epoch(EpochStart),
     Timeline(TimelineStart),
 }
@@ -112,7 +112,7 @@ impl Eq for TableList {}
 
 /// The state of the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct ManifestState {
     pub(crate) tables: TableList,
     pub(crate) flushed: Position,
     pub(crate) epochs: Vec<EpochStart>,
@@ -126,11 +126,11 @@ pub(crate) struct Edit {
     pub(crate) removed: Vec<u128>,
     pub(crate) added: Vec<LeveledTable>,
     pub(crate) flushed: Option<Position>,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<TimelineEvent>,
     pub(crate) floor: Option<(Lsn, CommitTs)>,
 }
 
-impl State {
+impl ManifestState {
     /// Applies an edit.
     pub(crate) fn apply(&mut self, edit: &Edit) -> std::result::Result<(), Malformed> {
         edit.removed.iter().try_for_each(|id| self.tables.remove(*id))?;
@@ -143,8 +143,8 @@ impl State {
         }
         for event in &edit.events {
             match event {
-                Event::Epoch(e) => self.epochs.push(*e),
-                Event::Timeline(t) => self.timeline = Some(*t),
+                TimelineEvent::Epoch(e) => self.epochs.push(*e),
+                TimelineEvent::Timeline(t) => self.timeline = Some(*t),
             }
         }
         if let Some(floor) = edit.floor {
@@ -158,12 +158,12 @@ impl State {
 
     /// Returns an edit that creates this state from an empty one.
     pub(crate) fn whole_edit(&self) -> Edit {
-        let epochs = self.epochs.iter().map(|e| Event::Epoch(*e));
+        let epochs = self.epochs.iter().map(|e| TimelineEvent::Epoch(*e));
         Edit {
             removed: Vec::new(),
             added: self.tables.iter().copied().collect(),
             flushed: Some(self.flushed),
-            events: epochs.chain(self.timeline.map(Event::Timeline)).collect(),
+            events: epochs.chain(self.timeline.map(TimelineEvent::Timeline)).collect(),
             floor: Some(self.floor),
         }
     }
@@ -191,11 +191,11 @@ impl Edit {
         }
         for event in &self.events {
             match event {
-                Event::Epoch(e) => {
+                TimelineEvent::Epoch(e) => {
                     out.push(TAG_EPOCH);
                     [e.epoch.0, e.lsn.0, e.ts.0].into_iter().for_each(|n| put_varint(&mut out, n));
                 }
-                Event::Timeline(t) => {
+                TimelineEvent::Timeline(t) => {
                     out.push(TAG_TIMELINE);
                     put_slice(&mut out, &t.encode());
                 }
@@ -225,9 +225,9 @@ impl Edit {
                     let epoch = Epoch(c.varint()?);
                     let lsn = Lsn(c.varint()?);
                     let ts = CommitTs(c.varint()?);
-                    out.events.push(Event::Epoch(EpochStart { epoch, lsn, ts }));
+                    out.events.push(TimelineEvent::Epoch(EpochStart { epoch, lsn, ts }));
                 }
-                TAG_TIMELINE => out.events.push(Event::Timeline(TimelineStart::decode(c.slice(64)?)?)),
+                TAG_TIMELINE => out.events.push(TimelineEvent::Timeline(TimelineStart::decode(c.slice(64)?)?)),
                 TAG_FLOOR => out.floor = Some((Lsn(c.varint()?), CommitTs(c.varint()?))),
                 _ => return Err(Malformed("unknown manifest field")),
             }
@@ -303,10 +303,10 @@ fn take_edit<'a>(c: &mut Cursor<'a>) -> std::result::Result<(&'a [u8], u128, Cha
 
 /// The content of a manifest file.
 #[derive(Debug, Default)]
-pub(crate) struct Replayed {
+pub(crate) struct ManifestContent {
     /// Format version from the header.
     pub(crate) version: u32,
-    pub(crate) state: State,
+    pub(crate) state: ManifestState,
     pub(crate) chain: Chain,
     /// Length of the valid edits in bytes. An incomplete edit may follow.
     pub(crate) len: u64,
@@ -318,15 +318,15 @@ pub(crate) struct Replayed {
 /// An edit is valid after it is synced. So an incomplete edit at the end was never confirmed, and is ignored. Damage is
 /// corruption if a valid edit follows, or if it is in the header or the first edit, which were synced before `CURRENT`
 /// named the file \[I4\].
-pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<Replayed> {
-    let mut out = Replayed::default();
+pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<ManifestContent> {
+    let mut out = ManifestContent::default();
     replay_into(&mut out, path, bytes, |_, _, _| ())?;
     Ok(out)
 }
 
 /// As [`replay`], but calls `see` for each edit. After an error, `out` has the state before it.
 pub(super) fn replay_into(
-    out: &mut Replayed,
+    out: &mut ManifestContent,
     path: &Path,
     bytes: &[u8],
     mut see: impl FnMut(u64, &Edit, &[u8]),
@@ -396,13 +396,13 @@ pub struct ManifestSummary {
 }
 
 /// Returns the state in a checkpoint's manifest, which must be complete.
-pub(crate) fn whole_state(bytes: &[u8]) -> Result<State> {
+pub(crate) fn whole_state(bytes: &[u8]) -> Result<ManifestState> {
     let path = Path::new("manifest");
-    let replayed = replay(path, bytes)?;
-    if replayed.len == bytes.len() as u64 {
-        Ok(replayed.state)
+    let content = replay(path, bytes)?;
+    if content.len == bytes.len() as u64 {
+        Ok(content.state)
     } else {
-        Err(Error::corruption(path, replayed.len, None, "the last edit of the manifest is incomplete"))
+        Err(Error::corruption(path, content.len, None, "the last edit of the manifest is incomplete"))
     }
 }
 

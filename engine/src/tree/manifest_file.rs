@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::fs::{File, Fs, NotReplaced, OpenMode, read_file, write_atomic};
 use crate::lsn::Chain;
 
-use super::manifest::{Edit, MANIFEST_BYTES_MAX, State, put_edit, put_header, replay};
-use super::stop::Stop;
+use super::manifest::{Edit, MANIFEST_BYTES_MAX, ManifestState, put_edit, put_header, replay};
+use super::stop::StopState;
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_TMP: &str = "CURRENT.tmp";
@@ -41,7 +41,7 @@ pub(crate) struct Manifest {
     len: u64,
     state_bytes: u64,
     chain: Chain,
-    state: State,
+    state: ManifestState,
     /// See [`Options::manifest_bytes`](crate::Options::manifest_bytes).
     rotate_bytes: u64,
     /// The content that [`Manifest::open`] read. It may not be durable yet, see [`Manifest::settle`].
@@ -52,7 +52,7 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Creates the manifest of a new tree in an existing directory.
-    pub(crate) fn create(fs: &Arc<dyn Fs>, dir: &Path, state: State, stop: &Stop) -> Result<Self> {
+    pub(crate) fn create(fs: &Arc<dyn Fs>, dir: &Path, state: ManifestState, stop: &StopState) -> Result<Self> {
         write_file(fs, dir, 1, state, stop)
     }
 
@@ -90,7 +90,7 @@ impl Manifest {
 
     /// Writes and syncs what [`Manifest::open`] read, and removes an incomplete last edit. The last process may have
     /// ended before its sync, and the tree must not release any log because of edits that are not durable.
-    pub(crate) fn settle(&mut self, stop: &Stop) -> Result<()> {
+    pub(crate) fn settle(&mut self, stop: &StopState) -> Result<()> {
         let Some(bytes) = self.unsynced.take() else { return Ok(()) };
         let path = self.dir.join(manifest_name(self.number));
         self.file = self.fs.open(&path, OpenMode::Write).map_err(|e| Error::io("open", &path, e))?;
@@ -133,13 +133,13 @@ impl Manifest {
         }
     }
 
-    pub(crate) const fn state(&self) -> &State {
+    pub(crate) const fn state(&self) -> &ManifestState {
         &self.state
     }
 
     /// Appends an edit and makes it durable. After `DiskFull` the manifest is unchanged and the caller can try again.
     /// Any other error stops the tree.
-    pub(crate) fn append(&mut self, edit: &Edit, stop: &Stop) -> Result<()> {
+    pub(crate) fn append(&mut self, edit: &Edit, stop: &StopState) -> Result<()> {
         stop.check()?;
         let mut state = self.state.clone();
         state.apply(edit)?;
@@ -167,7 +167,7 @@ impl Manifest {
 
     /// Removes a partially written edit. This must be durable before the caller removes the tables that the edit names.
     /// Otherwise a crash could leave an edit that names missing files.
-    fn undo(&self, path: &Path, e: std::io::Error, stop: &Stop) -> Error {
+    fn undo(&self, path: &Path, e: std::io::Error, stop: &StopState) -> Error {
         let full = Error::io("write", path, e);
         match full {
             Error::DiskFull { .. } => match self.file.set_len(self.len).and_then(|()| self.file.sync_data()) {
@@ -209,7 +209,7 @@ pub(super) fn read_current(fs: &Arc<dyn Fs>, dir: &Path) -> Result<u64> {
 }
 
 /// Returns the content of a new manifest file, and the chain hash at its end.
-pub(crate) fn state_bytes(state: &State) -> (Vec<u8>, Chain) {
+pub(crate) fn state_bytes(state: &ManifestState) -> (Vec<u8>, Chain) {
     let mut bytes = Vec::new();
     put_header(&mut bytes);
     let chain = put_edit(&mut bytes, Chain::default(), &state.whole_edit());
@@ -217,7 +217,7 @@ pub(crate) fn state_bytes(state: &State) -> (Vec<u8>, Chain) {
 }
 
 /// Writes a new manifest file and makes it the current one.
-fn write_file(fs: &Arc<dyn Fs>, dir: &Path, number: u64, state: State, stop: &Stop) -> Result<Manifest> {
+fn write_file(fs: &Arc<dyn Fs>, dir: &Path, number: u64, state: ManifestState, stop: &StopState) -> Result<Manifest> {
     let (bytes, chain) = state_bytes(&state);
     let name = manifest_name(number);
     let path = dir.join(&name);
@@ -261,7 +261,7 @@ fn write_file(fs: &Arc<dyn Fs>, dir: &Path, number: u64, state: State, stop: &St
 }
 
 /// Writes and syncs a new file. Replaces a file that remained after a crash, and leaves none after a failed write.
-fn put_file(fs: &Arc<dyn Fs>, path: &Path, bytes: &[u8], stop: &Stop) -> Result<Arc<dyn File>> {
+fn put_file(fs: &Arc<dyn Fs>, path: &Path, bytes: &[u8], stop: &StopState) -> Result<Arc<dyn File>> {
     if fs.exists(path).map_err(|e| Error::io("look for", path, e))? {
         fs.remove_file(path).map_err(|e| Error::io("remove", path, e))?;
     }

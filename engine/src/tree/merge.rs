@@ -12,28 +12,28 @@ use std::sync::Arc;
 use crate::error::Result;
 use crate::fault::TreeBug;
 use crate::lsn::Lsn;
-use crate::table::cache::Caching;
+use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::filter::key_hash;
 use crate::table::large_reads::LARGE_BYTES;
 use crate::table::reader::Table;
-use crate::table::superseded::Superseded;
+use crate::table::superseded::SupersededVersion;
 use crate::table::{
-    Bounds, EntryRef, GetCounts, Hit, RangeDelete, VERSIONS_BEFORE_SEEK, below_end, key_head, successor,
+    EntryRef, FoundVersion, GetCounts, KeyBounds, RangeDelete, VERSIONS_BEFORE_SEEK, below_end, key_head, successor,
 };
 
 use super::memtable::{Memtable, MemtableCursor};
 
 /// A sorted source of entries.
 #[derive(Debug)]
-pub(crate) enum Source {
+pub(crate) enum MergeSource {
     Memtable(MemtableCursor),
     Table(TableCursor),
     Level(LevelCursor),
     History(HistoryCursor),
 }
 
-impl Source {
+impl MergeSource {
     /// See [`TableCursor::advance_in_block`]. Returns the new key. Its value is not large, because that would have a block of its own.
     #[inline(always)]
     fn advance_in_block(&mut self) -> Option<&[u8]> {
@@ -65,7 +65,7 @@ impl Source {
         match self {
             _ if self.value_bytes() <= bytes => {}
             Self::Memtable(m) => m.unload(),
-            Self::History(HistoryCursor { hit: Some(hit), .. }) => *hit = Hit::copied(hit.lsn, None),
+            Self::History(HistoryCursor { hit: Some(hit), .. }) => *hit = FoundVersion::copied(hit.lsn, None),
             Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.unload(),
             Self::Level(l) => l.current.iter_mut().for_each(TableCursor::unload),
         }
@@ -142,9 +142,9 @@ struct SourceHead {
 
 /// Merges several sources. A new merge is before its first entry.
 #[derive(Debug)]
-pub(crate) struct Merge {
+pub(crate) struct MergeCursor {
     /// Sources never move, because they are large.
-    sources: Vec<Source>,
+    sources: Vec<MergeSource>,
     /// Sources with a current entry, in reverse order of these entries. The last one has the merge's current entry.
     heads: Vec<SourceHead>,
     reverse: bool,
@@ -157,8 +157,8 @@ pub(crate) struct Merge {
     may_unload: bool,
 }
 
-impl Merge {
-    pub(crate) const fn new(sources: Vec<Source>, reverse: bool) -> Self {
+impl MergeCursor {
+    pub(crate) const fn new(sources: Vec<MergeSource>, reverse: bool) -> Self {
         Self {
             sources,
             heads: Vec::new(),
@@ -175,7 +175,7 @@ impl Merge {
         Self { kept_bytes: LARGE_BYTES.max(bytes / self.sources.len().max(1)), ..self }
     }
 
-    /// Whether the merge has met a large value, or [`Merge::unload_above`] has freed one.
+    /// Whether the merge has met a large value, or [`MergeCursor::unload_above`] has freed one.
     pub(crate) const fn may_unload(&self) -> bool {
         self.may_unload
     }
@@ -185,7 +185,7 @@ impl Merge {
         self.first().is_some_and(|source| source.value_bytes() > LARGE_BYTES)
     }
 
-    /// Frees all values with more than this many bytes. The current entry is invalid until [`Merge::load`] or the next step.
+    /// Frees all values with more than this many bytes. The current entry is invalid until [`MergeCursor::load`] or the next step.
     pub(crate) fn unload_above(&mut self, bytes: usize) {
         for source in &mut self.sources {
             self.may_unload |= source.value_bytes() > bytes;
@@ -195,7 +195,7 @@ impl Merge {
 
     /// Makes sure that the current entry has its value.
     pub(crate) fn load(&mut self) -> Result<()> {
-        self.change_first(Source::load)
+        self.change_first(MergeSource::load)
     }
 
     /// Returns the number of entries that the sources have stepped over without returning them.
@@ -203,7 +203,7 @@ impl Merge {
         self.skipped
     }
 
-    fn first(&self) -> Option<&Source> {
+    fn first(&self) -> Option<&MergeSource> {
         self.sources.get(self.heads.last()?.source)
     }
 
@@ -216,7 +216,7 @@ impl Merge {
     /// Returns the memtable that the current entry is in, if any.
     pub(crate) fn memtable(&self) -> Option<&Memtable> {
         match self.first() {
-            Some(Source::Memtable(m)) => Some(m.memtable()),
+            Some(MergeSource::Memtable(m)) => Some(m.memtable()),
             _ => None,
         }
     }
@@ -224,31 +224,31 @@ impl Merge {
     /// Returns the LSN that superseded the current entry, if it is in a history table.
     pub(crate) fn superseded(&self) -> Option<Lsn> {
         match self.first() {
-            Some(Source::History(h)) => Some(h.by),
+            Some(MergeSource::History(h)) => Some(h.by),
             _ => None,
         }
     }
 
     /// Returns the main table that the current entry is in, if any.
     pub(crate) fn main_table(&self) -> Option<&Table> {
-        self.first().filter(|source| !matches!(source, Source::History(_)))?.table()
+        self.first().filter(|source| !matches!(source, MergeSource::History(_)))?.table()
     }
 
-    /// As [`Merge::advance`], if a range delete covers the current entry. It may skip further entries that this one covers.
+    /// As [`MergeCursor::advance`], if a range delete covers the current entry. It may skip further entries that this one covers.
     pub(crate) fn advance_over(&mut self, range: &RangeDelete) -> Result<bool> {
         let reverse = self.reverse;
         self.change_first(|source| source.jump_over(range, reverse))?;
         self.advance()
     }
 
-    /// As [`Merge::advance`], but the source of the current entry may skip its entries up to `to`. The others do not move.
+    /// As [`MergeCursor::advance`], but the source of the current entry may skip its entries up to `to`. The others do not move.
     pub(crate) fn advance_source_to(&mut self, to: &[u8]) -> Result<bool> {
         self.change_first(|source| source.seek(to))?;
         self.advance()
     }
 
     /// Calls `change` with the source of the current entry, if there is one.
-    fn change_first(&mut self, change: impl FnOnce(&mut Source) -> Result<()>) -> Result<()> {
+    fn change_first(&mut self, change: impl FnOnce(&mut MergeSource) -> Result<()>) -> Result<()> {
         let first = self.heads.last().and_then(|head| self.sources.get_mut(head.source));
         first.map_or(Ok(()), change).inspect_err(|_| self.heads.clear())
     }
@@ -354,20 +354,25 @@ pub(crate) struct LevelCursor {
     /// The tables that were not read yet.
     left: Range<usize>,
     current: Option<TableCursor>,
-    bounds: Arc<Bounds>,
+    bounds: Arc<KeyBounds>,
     reverse: bool,
-    caching: Caching,
+    cache_policy: CachePolicy,
 }
 
 impl LevelCursor {
     /// Tables without entries must come first.
-    pub(crate) fn new(tables: &Arc<Vec<Arc<Table>>>, bounds: Arc<Bounds>, reverse: bool, caching: Caching) -> Self {
+    pub(crate) fn new(
+        tables: &Arc<Vec<Arc<Table>>>,
+        bounds: Arc<KeyBounds>,
+        reverse: bool,
+        cache_policy: CachePolicy,
+    ) -> Self {
         let before = |t: &Arc<Table>| t.properties().entries == 0 || t.properties().max_key < bounds.low;
         let not_behind =
             |t: &Arc<Table>| t.properties().entries == 0 || below_end(&t.properties().min_key, &bounds.high);
         let from = tables.partition_point(before);
         let left = from..tables.partition_point(not_behind).max(from);
-        Self { tables: Arc::clone(tables), left, current: None, bounds, reverse, caching }
+        Self { tables: Arc::clone(tables), left, current: None, bounds, reverse, cache_policy }
     }
 
     fn advance(&mut self) -> Result<bool> {
@@ -384,7 +389,7 @@ impl LevelCursor {
             };
             let table = Arc::clone(table);
             let bounds = Arc::clone(&self.bounds);
-            self.current = Some(TableCursor::new(table, bounds, self.reverse, self.caching));
+            self.current = Some(TableCursor::new(table, bounds, self.reverse, self.cache_policy));
         }
     }
 
@@ -418,7 +423,7 @@ pub(crate) struct HistoryCursor {
     key: Vec<u8>,
     versions: u64,
     /// The current version, if a point read has found it. The table's cursor is beyond its key then.
-    hit: Option<Hit>,
+    hit: Option<FoundVersion>,
     /// The length of its value, also while that is unloaded.
     hit_bytes: usize,
 }
@@ -432,7 +437,7 @@ impl HistoryCursor {
         self.hit = None;
         while self.table.advance()? {
             let Some(entry) = self.table.entry() else { break };
-            let s = Superseded::decode(entry.value.unwrap_or_default())?;
+            let s = SupersededVersion::decode(entry.value.unwrap_or_default())?;
             (self.by, self.present) = (s.by, (s.put, s.envelope_at));
             let Some(lsn) = self.lsn else { return Ok(true) };
             if entry.key != self.key {
@@ -462,7 +467,7 @@ impl HistoryCursor {
 
     fn look_up(&mut self, lsn: Lsn) -> Result<()> {
         self.hit = self.table.table().get_superseded(&self.key, key_hash(&self.key), lsn, &mut GetCounts::default())?;
-        self.hit_bytes = self.hit.as_ref().and_then(Hit::value).map_or(0, <[u8]>::len);
+        self.hit_bytes = self.hit.as_ref().and_then(FoundVersion::value).map_or(0, <[u8]>::len);
         Ok(())
     }
 

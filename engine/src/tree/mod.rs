@@ -21,10 +21,10 @@ use crate::limits::{Options, TIMELINE_LSN_JUMP};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
 use crate::record::{Record, RecordError, TimelineStart};
-use crate::space::Space;
-use crate::suspects::Suspects;
+use crate::space::SpaceBudget;
+use crate::suspects::SuspectFiles;
 use crate::table::cache::BlockCache;
-use crate::table::reader::{FileRemoval, Table};
+use crate::table::reader::{FileRemovalPermit, Table};
 use crate::table::{parse_table_name, table_name};
 
 mod changes;
@@ -64,15 +64,15 @@ mod waste;
 
 pub use changes::{Changes, KeyChange};
 pub use checkpoint::{Checkpoint, PinnedTables, install_manifest};
-pub(crate) use compaction::Swept;
+pub(crate) use compaction::SweepStep;
 pub use copy::{CheckpointFiles, TableCopy};
 pub use damage::DamagedTable;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub(crate) use excerpt::{install_excerpt, main_tables};
 pub use manifest::{ManifestSummary, manifest_tables};
-pub(crate) use overlay::Overlay;
-pub(crate) use pending::Pending;
+pub(crate) use overlay::OverlayView;
+pub(crate) use pending::UnappliedRecords;
 pub use pressure::Cause;
 pub use read_only::ReadOnly;
 pub(crate) use repair::repair_closed;
@@ -83,15 +83,15 @@ pub use usage::{ChildUsage, Usage, UsageQuery, child_name};
 pub use view::{Entry, Found, View};
 
 use compaction::{CompactionState, Sweeper};
-use damage::Damage;
-use manifest::{EpochStart, Event, HISTORY, LeveledTable, State};
+use damage::DamagedTables;
+use manifest::{EpochStart, HISTORY, LeveledTable, ManifestState, TimelineEvent};
 use manifest_file::Manifest;
-use memtable::{Change, ChunkPool, Memtable};
-use pressure::Pressure;
-use published::Published;
-use stats::Counters;
-use stop::Stop;
-use version::Version;
+use memtable::{ChunkPool, Memtable, RecordChanges};
+use pressure::WritePressure;
+use published::PublishedState;
+use stats::TreeCounters;
+use stop::StopState;
+use version::TreeVersion;
 
 #[derive(Debug)]
 struct Applier {
@@ -106,26 +106,26 @@ pub struct Tree {
     options: Options,
     tables_dir: PathBuf,
     cache: Arc<BlockCache>,
-    stop: Stop,
-    published: Published,
+    stop: StopState,
+    published: PublishedState,
     applier: Mutex<Applier>,
     manifest: Mutex<Manifest>,
     flushing: Mutex<()>,
     compacting: Mutex<CompactionState>,
     sweeper: Sweeper,
-    horizon: floor::Horizon,
-    damaged: Damage,
-    suspects: Suspects,
-    counters: Counters,
-    pressure: Pressure,
+    horizon: floor::HistoryHorizon,
+    damaged: DamagedTables,
+    suspects: SuspectFiles,
+    counters: TreeCounters,
+    pressure: WritePressure,
     barrier: Barrier,
-    space: OnceLock<Arc<Space>>,
+    space: OnceLock<Arc<SpaceBudget>>,
     flush_file: FileWait,
     merge_file: FileWait,
     pool: ChunkPool,
     pending_pool: ChunkPool,
-    removal: Arc<FileRemoval>,
-    pub(crate) retired: retired::Retired,
+    removal: Arc<FileRemovalPermit>,
+    pub(crate) retired: retired::RetiredTables,
 }
 
 impl Drop for Tree {
@@ -184,7 +184,7 @@ impl Tree {
     /// # Errors
     /// `Directory` if there is a tree already, `DiskFull`, `Io`, `Stopped`.
     pub fn create(env: Env, dir: &Path, options: &Options, base: Position) -> Result<Self> {
-        let stop = Stop::new(Arc::clone(&env.fatal));
+        let stop = StopState::new(Arc::clone(&env.fatal));
         if Self::exists(&env, dir)? {
             let what = "contains a tree already; open it, or choose an empty directory".into();
             return Err(Error::Directory { path: dir.to_owned(), what });
@@ -193,7 +193,7 @@ impl Tree {
             env.fs.create_dir_all(&d).map_err(|e| Error::io("create", &d, e))?;
         }
         env.fs.sync_dir(dir).map_err(|e| stop.fatal("sync", dir, &e))?;
-        let state = State { flushed: base, floor: (base.lsn, base.ts), ..State::default() };
+        let state = ManifestState { flushed: base, floor: (base.lsn, base.ts), ..ManifestState::default() };
         let manifest = Manifest::create(&env.fs, &manifest_dir(dir), state, &stop)?;
         let tree = Self::with(env, dir, options, manifest, stop)?;
         tree.tidy()?;
@@ -215,7 +215,7 @@ impl Tree {
     /// As [`Tree::open`], but changes nothing on disk, so that the caller can still refuse to start. Call
     /// [`Tree::tidy`] before anything else.
     pub(crate) fn open_unchanged(env: Env, dir: &Path, options: &Options) -> Result<Self> {
-        let stop = Stop::new(Arc::clone(&env.fatal));
+        let stop = StopState::new(Arc::clone(&env.fatal));
         let manifest = Manifest::open(&env.fs, &manifest_dir(dir))?;
         Self::with(env, dir, options, manifest, stop)
     }
@@ -234,20 +234,20 @@ impl Tree {
         manifest.remove_others()
     }
 
-    fn with(env: Env, dir: &Path, options: &Options, mut manifest: Manifest, stop: Stop) -> Result<Self> {
+    fn with(env: Env, dir: &Path, options: &Options, mut manifest: Manifest, stop: StopState) -> Result<Self> {
         manifest.set_rotate_bytes(options.manifest_bytes);
         let tables_dir = tables_dir(dir);
         let cache = Arc::new(BlockCache::of(options));
         let state = manifest.state();
         let pool = Memtable::pool(options.memtable_bytes);
         let active = Memtable::new(options.memtable_bytes, &pool);
-        let (removal, suspects) = (Arc::default(), Suspects::default());
-        let mut version = Version::new(active, state, Arc::clone(&cache), options);
+        let (removal, suspects) = (Arc::default(), SuspectFiles::default());
+        let mut version = TreeVersion::new(active, state, Arc::clone(&cache), options);
         let tables = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state);
         version.change_tables(&[], &tables.map_err(|e| manifest.explain(e))?);
         let applier = Applier { epochs: state.epochs.clone(), timeline: state.timeline };
         let sweeper = Sweeper::new(state.floor.0);
-        let published = Published::new(version, state.flushed);
+        let published = PublishedState::new(version, state.flushed);
         let tree = Self {
             env,
             // With zero, no memtable could ever be frozen.
@@ -261,18 +261,18 @@ impl Tree {
             flushing: Mutex::new(()),
             compacting: Mutex::default(),
             sweeper,
-            retired: retired::Retired::default(),
-            horizon: floor::Horizon::default(),
-            damaged: Damage::default(),
+            retired: retired::RetiredTables::default(),
+            horizon: floor::HistoryHorizon::default(),
+            damaged: DamagedTables::default(),
             suspects,
-            counters: Counters::default(),
-            pressure: Pressure::default(),
+            counters: TreeCounters::default(),
+            pressure: WritePressure::default(),
             barrier: Barrier::default(),
             space: OnceLock::new(),
             flush_file: FileWait::default(),
             merge_file: FileWait::default(),
             pool,
-            pending_pool: Pending::pool(options),
+            pending_pool: UnappliedRecords::pool(options),
             removal,
         };
         tree.after_version_change();
@@ -291,12 +291,12 @@ impl Tree {
         record.follows(&self.applied())?;
         let lsn = record.header.lsn;
         let malformed = |m: crate::codec::Malformed| Error::corruption(&self.tables_dir, 0, Some(lsn), m.0);
-        let change = Change::of(record).map_err(malformed)?;
+        let change = RecordChanges::of(record).map_err(malformed)?;
         let event = change.event;
         version.active.apply(record.position(), change).map_err(malformed)?;
         match event {
-            Some(Event::Epoch(e)) => applier.epochs.push(e),
-            Some(Event::Timeline(t)) => applier.timeline = Some(t),
+            Some(TimelineEvent::Epoch(e)) => applier.epochs.push(e),
+            Some(TimelineEvent::Timeline(t)) => applier.timeline = Some(t),
             None => {}
         }
         self.published.set_applied(record.position());
@@ -321,7 +321,7 @@ impl Tree {
             return Err(RecordError::Discontinuous { epoch: at.epoch, lsn: at.lsn, after: applied.lsn }.into());
         }
         let malformed = |m: crate::codec::Malformed| Error::corruption(&self.tables_dir, 0, Some(at.lsn), m.0);
-        version.active.apply(at, Change::of_batch(batch, at.lsn)).map_err(malformed)?;
+        version.active.apply(at, RecordChanges::of_batch(batch, at.lsn)).map_err(malformed)?;
         self.published.set_applied(at);
         if version.active.bytes() < self.options.memtable_bytes {
             return Ok(false);
@@ -339,7 +339,7 @@ impl Tree {
     }
 
     /// Sets the disk space that flushes and compactions must stay within. Called once, at open.
-    pub(crate) fn set_space(&self, space: Arc<Space>) {
+    pub(crate) fn set_space(&self, space: Arc<SpaceBudget>) {
         let _ = self.space.set(space);
     }
 
@@ -554,11 +554,11 @@ impl Tree {
         self.removal.stop();
     }
 
-    fn version(&self) -> Arc<Version> {
+    fn version(&self) -> Arc<TreeVersion> {
         self.published.version()
     }
 
-    fn change_version(&self, change: impl FnOnce(&mut Version)) {
+    fn change_version(&self, change: impl FnOnce(&mut TreeVersion)) {
         self.published.change(self.env.clock.monotonic(), change);
         self.after_version_change();
     }
@@ -598,9 +598,9 @@ fn open_tables(
     env: &Env,
     dir: &Path,
     cache: &Arc<BlockCache>,
-    removal: &Arc<FileRemoval>,
-    suspects: &Suspects,
-    state: &State,
+    removal: &Arc<FileRemovalPermit>,
+    suspects: &SuspectFiles,
+    state: &ManifestState,
 ) -> Result<Vec<(u8, Arc<Table>)>> {
     let deepest = state.tables.iter().map(|p| p.level).filter(|l| *l < HISTORY).max().unwrap_or_default();
     let mut tables = Vec::new();
@@ -619,7 +619,7 @@ fn open_tables(
     Ok(tables)
 }
 
-fn remove_unnamed(env: &Env, dir: &Path, state: &State) -> Result<()> {
+fn remove_unnamed(env: &Env, dir: &Path, state: &ManifestState) -> Result<()> {
     let names = env.fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
     let unnamed = |id: &u128| state.tables.get(*id).is_none();
     for id in names.iter().filter_map(|n| parse_table_name(n)).filter(unnamed) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::memtable::{Change, Memtable};
+use super::memtable::{Memtable, RecordChanges};
 use super::view::View;
 use crate::batch::Batch;
 use crate::error::Result;
@@ -13,7 +13,7 @@ const MEMTABLE_BYTES: usize = 64 << 10;
 
 /// The changes get the LSNs after the view. So nothing may be appended while this is used.
 #[derive(Debug)]
-pub(crate) struct Overlay {
+pub(crate) struct OverlayView {
     view: View,
     /// Created by the first read that follows a change.
     memtable: Option<Arc<Memtable>>,
@@ -21,7 +21,7 @@ pub(crate) struct Overlay {
     bytes: usize,
 }
 
-impl Overlay {
+impl OverlayView {
     pub(crate) const fn on(view: View) -> Self {
         Self { view, memtable: None, bytes: 0 }
     }
@@ -41,7 +41,7 @@ impl Overlay {
                 version = Arc::new(version.below(&[Arc::clone(&memtable)], lsn));
                 memtable
             });
-            memtable.apply(Position { lsn, ts, ..Position::default() }, Change::of_batch(&more, lsn))?;
+            memtable.apply(Position { lsn, ts, ..Position::default() }, RecordChanges::of_batch(&more, lsn))?;
             (self.view, self.bytes) = (View::new(version, lsn, ts), batch.raw().len());
         }
         Ok(self.view.clone())

@@ -8,7 +8,7 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::record::Record;
 
 use super::Tree;
-use super::memtable::{Change, ChunkPool, Memtable};
+use super::memtable::{ChunkPool, Memtable, RecordChanges};
 use super::view::View;
 
 /// The memory that is kept for the next records, as a fraction of the memory limit, and at most in bytes.
@@ -17,14 +17,14 @@ const POOL_BYTES_MAX: u64 = 4 << 20;
 
 /// Consecutive records that are not applied yet, in memtables of their own.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct UnappliedRecords {
     /// Newest first. They are small, because only whole memtables are removed.
     memtables: Vec<Arc<Memtable>>,
     pool: ChunkPool,
     last: Lsn,
 }
 
-impl Pending {
+impl UnappliedRecords {
     /// Creates the memory that the indexes of a tree reuse.
     pub(super) fn pool(options: &Options) -> ChunkPool {
         Memtable::pool((options.memory_limit / POOL_PART).min(POOL_BYTES_MAX) as usize)
@@ -40,7 +40,7 @@ impl Pending {
     /// # Errors
     /// The record is malformed.
     pub(crate) fn add(&mut self, record: &Record<'_>) -> Result<(), Malformed> {
-        let change = Change::of(record)?;
+        let change = RecordChanges::of(record)?;
         if !self.memtables.first().is_some_and(|memtable| memtable.fits_into_one_chunk(&change)) {
             self.memtables.insert(0, Arc::new(Memtable::of_one_chunk(&self.pool)));
         }
@@ -64,13 +64,13 @@ impl Pending {
 
 impl Tree {
     /// Creates an index for the records after `applied`.
-    pub(crate) fn pending_after(&self, applied: Lsn) -> Pending {
-        Pending { memtables: Vec::new(), pool: self.pending_pool.clone(), last: applied }
+    pub(crate) fn pending_after(&self, applied: Lsn) -> UnappliedRecords {
+        UnappliedRecords { memtables: Vec::new(), pool: self.pending_pool.clone(), last: applied }
     }
 
     /// Returns a view of the applied records and the `pending` ones, for a read at the time `now`. Both can contain the
     /// same records, but none may be missing between them.
-    pub(crate) fn view_with(&self, pending: Option<&Pending>, now: CommitTs) -> View {
+    pub(crate) fn view_with(&self, pending: Option<&UnappliedRecords>, now: CommitTs) -> View {
         let (version, applied, _) = self.published.now();
         match pending.filter(|p| p.last > applied) {
             Some(pending) => View::new(Arc::new(version.below(&pending.memtables, pending.last)), pending.last, now),

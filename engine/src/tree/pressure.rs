@@ -7,9 +7,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::compaction::layout::{Candidate, Targets, flushes};
+use super::compaction::layout::{LevelTargets, TableSummary, flushes};
 use super::manifest::LEVELS;
-use super::version::Version;
+use super::version::TreeVersion;
 use super::{Tree, lock};
 use crate::limits::Options;
 
@@ -42,7 +42,7 @@ pub enum Cause {
 
 /// How much to slow down writers.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Slow {
+pub(crate) struct Slowdown {
     pub(crate) cause: Cause,
     /// Greater than 0 and at most 2. At 1, writers should be as fast as the background work.
     pub(crate) by: f64,
@@ -52,7 +52,7 @@ pub(crate) struct Slow {
 
 /// The measures, updated with every new version. `level0` and `levels` are in thousandths.
 #[derive(Debug, Default)]
-pub(super) struct Pressure {
+pub(super) struct WritePressure {
     frozen: AtomicU64,
     level0: AtomicU64,
     levels: AtomicU64,
@@ -75,16 +75,16 @@ fn observe(rate: &AtomicU64, bytes: u64, took: Duration) {
     rate.store(next.max(1), Ordering::Relaxed);
 }
 
-impl Pressure {
-    pub(super) fn measure(&self, version: &Version, options: &Options, now: Duration) {
+impl WritePressure {
+    pub(super) fn measure(&self, version: &TreeVersion, options: &Options, now: Duration) {
         self.frozen.store(version.frozen.len() as u64, Ordering::Relaxed);
         let trigger = options.level0_tables.max(1) as f64;
         let [level0, ..] = &version.levels;
-        let level0: Vec<Candidate> = level0.iter().map(Candidate::of).collect();
+        let level0: Vec<TableSummary> = level0.iter().map(TableSummary::of).collect();
         self.level0.store(part(flushes(&level0).count() as f64 / trigger, LEVEL0_FROM, LEVEL0_FULL), Ordering::Relaxed);
         let sizes: [u64; LEVELS] =
             std::array::from_fn(|n| version.levels.get(n).map_or(0, |t| t.iter().map(|t| t.bytes()).sum()));
-        let targets = Targets::of(&sizes, options.level_base_bytes);
+        let targets = LevelTargets::of(&sizes, options.level_base_bytes);
         let over = |n: usize| sizes.get(n).map_or(0, |s| s.saturating_sub(targets.level(n)));
         let debt: u64 = (1..LEVELS - 1).map(over).sum();
         let full = trigger * options.memtable_bytes as f64;
@@ -118,7 +118,7 @@ impl Pressure {
 
 impl Tree {
     /// Returns how much to slow down writers, if at all.
-    pub(crate) fn slow(&self) -> Option<Slow> {
+    pub(crate) fn slow(&self) -> Option<Slowdown> {
         let p = &self.pressure;
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let rate = |n: &AtomicU64| if load(n) == 0 { RATE } else { load(n) };
@@ -138,7 +138,7 @@ impl Tree {
         let by = by as f64 / 1e3;
         // The measured speed can be far too high, because it leaves out the merges of deeper levels. This bounds level 0 anyway.
         let brake = (MAX - level0 as f64 / 1e3).min(1.0);
-        Some(Slow { cause, by, rate: (rate as f64 * brake / (by * by)).max(WRITE_RATE_MIN) })
+        Some(Slowdown { cause, by, rate: (rate as f64 * brake / (by * by)).max(WRITE_RATE_MIN) })
     }
 
     fn cannot_merge(&self) -> bool {
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn speeds_are_averaged() {
-        let p = Pressure::default();
+        let p = WritePressure::default();
         p.flushed(100, Duration::from_secs(1));
         assert_eq!(p.flush_rate.load(Ordering::Relaxed), 100);
         p.flushed(1_000, Duration::from_secs(1));

@@ -9,17 +9,17 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 
 use super::lock;
-use super::version::Version;
+use super::version::TreeVersion;
 use crate::lsn::{CommitTs, Lsn, Position};
 
 /// The current version and position. Each is replaced atomically.
 #[derive(Debug)]
-pub(super) struct Published {
-    version: ArcSwap<Version>,
+pub(super) struct PublishedState {
+    version: ArcSwap<TreeVersion>,
     /// Held while the version is replaced, so that no change is lost.
     changing: Mutex<()>,
     /// Replaced versions that readers may still use, with the time of their replacement, oldest first.
-    replaced: Mutex<Vec<(Duration, Weak<Version>)>>,
+    replaced: Mutex<Vec<(Duration, Weak<TreeVersion>)>>,
     applied: Mutex<Position>,
     /// LSN and timestamp of `applied`, for reads without a lock. A reader checks that `stamp` is even and did not
     /// change meanwhile.
@@ -28,8 +28,8 @@ pub(super) struct Published {
     ts: AtomicU64,
 }
 
-impl Published {
-    pub(super) fn new(version: Version, applied: Position) -> Self {
+impl PublishedState {
+    pub(super) fn new(version: TreeVersion, applied: Position) -> Self {
         Self {
             version: ArcSwap::from_pointee(version),
             changing: Mutex::new(()),
@@ -73,7 +73,7 @@ impl Published {
     ///
     /// The LSN is read first, so the version always contains all records up to it. Only the history floor of a newer
     /// version can be above that LSN.
-    pub(super) fn now(&self) -> (Guard<Arc<Version>>, Lsn, CommitTs) {
+    pub(super) fn now(&self) -> (Guard<Arc<TreeVersion>>, Lsn, CommitTs) {
         loop {
             let (lsn, ts) = self.applied_lsn();
             let version = self.version.load();
@@ -83,22 +83,22 @@ impl Published {
         }
     }
 
-    pub(super) fn version(&self) -> Arc<Version> {
+    pub(super) fn version(&self) -> Arc<TreeVersion> {
         self.version.load_full()
     }
 
-    /// Returns the current version for short use. This is cheaper than [`Published::version`].
-    pub(super) fn load(&self) -> Guard<Arc<Version>> {
+    /// Returns the current version for short use. This is cheaper than [`PublishedState::version`].
+    pub(super) fn load(&self) -> Guard<Arc<TreeVersion>> {
         self.version.load()
     }
 
     /// Calls `look` with the current version.
-    pub(super) fn with<R>(&self, look: impl FnOnce(&Version) -> R) -> R {
+    pub(super) fn with<R>(&self, look: impl FnOnce(&TreeVersion) -> R) -> R {
         look(&self.load())
     }
 
     /// Replaces the current version with a changed copy. `now` is the monotonic time.
-    pub(super) fn change(&self, now: Duration, change: impl FnOnce(&mut Version)) {
+    pub(super) fn change(&self, now: Duration, change: impl FnOnce(&mut TreeVersion)) {
         let _changing = lock(&self.changing);
         let mut version = (**self.version.load()).clone();
         change(&mut version);
@@ -109,7 +109,7 @@ impl Published {
     }
 
     /// Returns the replaced versions that readers still use, with the time of their replacement, oldest first.
-    pub(super) fn held(&self) -> Vec<(Duration, Arc<Version>)> {
+    pub(super) fn held(&self) -> Vec<(Duration, Arc<TreeVersion>)> {
         lock(&self.replaced).iter().filter_map(|(when, v)| Some((*when, v.upgrade()?))).collect()
     }
 }

@@ -35,14 +35,14 @@ struct Block {
 
 /// An index of range deletes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RangeIndex {
+pub(crate) struct RangeDeleteIndex {
     newest: Fragments<Lsn>,
     /// Sorted by LSN.
     blocks: Vec<Block>,
     bytes: usize,
 }
 
-impl RangeIndex {
+impl RangeDeleteIndex {
     pub(crate) fn of<'a>(ranges: impl Iterator<Item = &'a RangeDelete>) -> Self {
         let mut ranges: Vec<&RangeDelete> = ranges.collect();
         ranges.sort_by_key(|r| r.lsn);
@@ -95,7 +95,7 @@ impl RangeIndex {
         self.covering_fragment(key, at).map_or(Lsn::ZERO, |(_, _, lsn)| lsn)
     }
 
-    /// Returns a part of the range delete that [`RangeIndex::covering`] finds. It contains `key`.
+    /// Returns a part of the range delete that [`RangeDeleteIndex::covering`] finds. It contains `key`.
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
         let (start, end, lsn) = self.covering_fragment(key, at)?;
         Some(RangeDelete { start: start.to_vec(), end: end.to_vec(), lsn })
@@ -161,23 +161,23 @@ impl Block {
 }
 
 /// Memory that the LSNs of a fragment use in addition to the fragment.
-trait Weigh {
+trait HeapSize {
     fn bytes(&self) -> usize;
 }
 
-impl Weigh for Lsn {
+impl HeapSize for Lsn {
     fn bytes(&self) -> usize {
         0
     }
 }
 
-impl Weigh for Vec<Lsn> {
+impl HeapSize for Vec<Lsn> {
     fn bytes(&self) -> usize {
         self.len() * size_of::<Lsn>()
     }
 }
 
-fn size<T: Weigh>(start: &[u8], f: &Fragment<T>) -> usize {
+fn size<T: HeapSize>(start: &[u8], f: &Fragment<T>) -> usize {
     start.len() + f.end.len() + f.lsns.bytes() + 2 * size_of::<Fragment<T>>()
 }
 
@@ -187,7 +187,7 @@ const fn high(end: &[u8]) -> Bound<&[u8]> {
 
 /// Splits the fragment that contains `key`, unless it starts there. Returns the number of bytes by which the memory
 /// grew.
-fn cut<T: Weigh + Clone>(fragments: &mut Fragments<T>, key: &[u8]) -> usize {
+fn cut<T: HeapSize + Clone>(fragments: &mut Fragments<T>, key: &[u8]) -> usize {
     let before = fragments.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
     if let Some((_, f)) = before
         && below_end(key, &f.end)
@@ -241,7 +241,7 @@ pub(crate) mod tests {
         for (shape, range) in shapes.into_iter().enumerate() {
             let of = |i: usize| RangeDelete { start: range(i).0, end: range(i).1, lsn: Lsn(i as u64 + 1) };
             let ranges: Vec<_> = (0..n).map(of).collect();
-            let index = RangeIndex::of(ranges.iter());
+            let index = RangeDeleteIndex::of(ranges.iter());
             assert!(index.bytes() / n <= 8 * 2 * BLOCK_RANGES + 500, "shape {shape}: {} bytes each", index.bytes() / n);
             for i in (0..2 * n).step_by(if cfg!(feature = "slow-tests") { 97 } else { 997 }) {
                 let covers = || ranges.iter().filter(|r| r.contains(&key(i))).map(|r| r.lsn);
@@ -264,7 +264,7 @@ pub(crate) mod tests {
                 end: if *b == 12 { Vec::new() } else { vec![*b] },
                 lsn: Lsn(lsn),
             }).collect();
-            let index = RangeIndex::of(list.iter().rev());
+            let index = RangeDeleteIndex::of(list.iter().rev());
             for key in 0u8..14 {
                 let covers = || list.iter().filter(|r| r.contains(&[key])).map(|r| r.lsn);
                 for lsn in (0..list.len() as u64 + 2).step_by(times).map(Lsn) {

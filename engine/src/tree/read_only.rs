@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::manifest::whole_state;
 use super::memtable::Memtable;
-use super::version::Version;
+use super::version::TreeVersion;
 use super::{Tree, TreeStats, View, open_tables, tables_dir};
 use crate::env::Env;
 use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn, Position};
-use crate::suspects::Suspects;
+use crate::suspects::SuspectFiles;
 use crate::table::cache::BlockCache;
 
 /// A tree that is opened for reading only. Do not open the directory of a running store, because that store removes
@@ -38,8 +38,8 @@ impl ReadOnly {
         let state = whole_state(manifest)?;
         let cache = Arc::new(BlockCache::of(options));
         let active = Memtable::new(options.memtable_bytes, &Memtable::pool(options.memtable_bytes));
-        let tables = open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &Suspects::default(), &state)?;
-        let mut version = Version::new(active, &state, cache, options);
+        let tables = open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &SuspectFiles::default(), &state)?;
+        let mut version = TreeVersion::new(active, &state, cache, options);
         version.change_tables(&[], &tables);
         Ok(View::new(Arc::new(version), state.flushed.lsn, state.flushed.ts))
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::manifest::LEVELS;
 use super::manifest_file::Manifest;
-use super::stop::Stop;
+use super::stop::StopState;
 use super::{Tree, lock, manifest_dir, tables_dir};
 use crate::env::Env;
 use crate::error::{Error, Result};
@@ -76,7 +76,7 @@ fn unknown(dir: &Path, id: u128) -> Error {
 /// # Errors
 /// As [`Tree::repair_table`], and errors of reading the manifest.
 pub(crate) fn repair_closed(env: &Env, dir: &Path, id: u128, source: &Path) -> Result<()> {
-    let stop = Stop::new(Arc::clone(&env.fatal));
+    let stop = StopState::new(Arc::clone(&env.fatal));
     let manifest = Manifest::open(&env.fs, &manifest_dir(dir))?;
     let tables = tables_dir(dir);
     let file = manifest.state().tables.get(id).map(|p| p.file);
@@ -88,7 +88,7 @@ pub(crate) fn repair_closed(env: &Env, dir: &Path, id: u128, source: &Path) -> R
 
 /// Copies `source` to a temporary file next to the tables, syncs it and verifies it. After an error the copy is
 /// removed. The name is random, because another repair of the same table may be running.
-fn verified_copy(env: &Env, dir: &Path, file: &TableFile, source: &Path, stop: &Stop) -> Result<PathBuf> {
+fn verified_copy(env: &Env, dir: &Path, file: &TableFile, source: &Path, stop: &StopState) -> Result<PathBuf> {
     let fs = &env.fs;
     let path = dir.join(format!("{:032x}.{:016x}.{SUFFIX}", file.id, env.rng.next_u64()));
     let done = copy(fs, source, &path, file.bytes, stop).and_then(|()| {
@@ -112,7 +112,7 @@ fn verified_copy(env: &Env, dir: &Path, file: &TableFile, source: &Path, stop: &
     }
 }
 
-fn copy(fs: &Arc<dyn Fs>, source: &Path, to: &Path, bytes: u64, stop: &Stop) -> Result<()> {
+fn copy(fs: &Arc<dyn Fs>, source: &Path, to: &Path, bytes: u64, stop: &StopState) -> Result<()> {
     let from = fs.open(source, OpenMode::Read).map_err(|e| Error::io("open", source, e))?;
     let len = from.len().map_err(|e| Error::io("measure", source, e))?;
     if len != bytes {
@@ -131,7 +131,7 @@ fn copy(fs: &Arc<dyn Fs>, source: &Path, to: &Path, bytes: u64, stop: &Stop) -> 
     file.sync_data().map_err(|e| stop.fatal("sync", to, &e))
 }
 
-fn put_in_place(fs: &Arc<dyn Fs>, dir: &Path, id: u128, copy: &Path, stop: &Stop) -> Result<()> {
+fn put_in_place(fs: &Arc<dyn Fs>, dir: &Path, id: u128, copy: &Path, stop: &StopState) -> Result<()> {
     let path = dir.join(table_name(id));
     fs.rename(copy, &path).map_err(|e| {
         let _ = fs.remove_file(copy);

@@ -10,10 +10,10 @@ use crate::table::reader::Table;
 
 /// A handle of each obsolete table that readers may still use. `None` while no thread releases them.
 #[derive(Debug, Default)]
-pub(crate) struct Retired(Mutex<Option<Vec<Arc<Table>>>>);
+pub(crate) struct RetiredTables(Mutex<Option<Vec<Arc<Table>>>>);
 
-impl Retired {
-    /// Says whether a thread calls [`Retired::release`] regularly.
+impl RetiredTables {
+    /// Says whether a thread calls [`RetiredTables::release`] regularly.
     pub(crate) fn set_enabled(&self, is_enabled: bool) {
         *lock(&self.0) = is_enabled.then(Vec::new);
     }

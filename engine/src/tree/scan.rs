@@ -12,8 +12,8 @@ use crate::table::large_reads::{self, LARGE_BYTES};
 use crate::table::{EntryRef, RangeDelete};
 use crate::value::Value;
 
-use super::merge::Merge;
-use super::version::Version;
+use super::merge::MergeCursor;
+use super::version::TreeVersion;
 use super::view::{Entry, View};
 
 /// A key with its value, borrowed from a scan until its next step.
@@ -64,7 +64,7 @@ impl SkipCounter {
     }
 
     /// Counts the current entry of the merge as a wasted step. It is a delete, or the range delete with this LSN covers it.
-    fn record_waste(&mut self, merge: &Merge, version: &Version, range_lsn: Lsn) {
+    fn record_waste(&mut self, merge: &MergeCursor, version: &TreeVersion, range_lsn: Lsn) {
         self.all += 1;
         self.wasted += 1;
         if self.wasted < WASTE_UNIT {
@@ -84,9 +84,9 @@ impl SkipCounter {
 /// Iterates over a view, see [`View::scan`]. It ends after an error.
 #[derive(Debug)]
 pub struct Scan {
-    merge: Merge,
+    merge: MergeCursor,
     /// Keeps the memtables and tables that the scan reads.
-    version: Arc<Version>,
+    version: Arc<TreeVersion>,
     /// Whether there are range deletes.
     ranged: bool,
     /// The part of a range delete that has covered an entry last. It often covers the next one, too.

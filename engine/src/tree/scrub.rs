@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use super::{Tree, lock};
-use crate::finding::{Finding, Scrubbed};
+use crate::finding::{Finding, ScrubStep};
 use crate::table::TableFile;
 use crate::table::reader::Table;
 use crate::table::verify::TableCheck;
@@ -43,30 +43,30 @@ impl TableScrub {
     }
 
     /// Verifies about `bytes` more.
-    pub(crate) fn step(&mut self, tree: &Tree, bytes: u64) -> Scrubbed {
+    pub(crate) fn step(&mut self, tree: &Tree, bytes: u64) -> ScrubStep {
         // This handle keeps the file from being removed.
-        let Some(table) = self.table.upgrade() else { return Scrubbed::Gone };
+        let Some(table) = self.table.upgrade() else { return ScrubStep::Gone };
         let found = match &mut self.check {
             None => match TableCheck::open(&tree.env.fs, &self.path) {
                 Ok(check) => {
                     self.check = Some(check);
-                    return Scrubbed::Read(0);
+                    return ScrubStep::Read(0);
                 }
                 Err(e) => Finding::of(e, 0).map(|f| vec![f]),
             },
             Some(check) => {
                 if let Some(read) = check.step(bytes) {
-                    return Scrubbed::Read(read);
+                    return ScrubStep::Read(read);
                 }
-                let Some(check) = self.check.take() else { return Scrubbed::Gone };
+                let Some(check) = self.check.take() else { return ScrubStep::Gone };
                 check.findings(&self.path, Some(&self.file))
             }
         };
         // If the table was repaired or merged since, the result is no longer valid.
         if !tree.has_table(&table) {
-            return Scrubbed::Gone;
+            return ScrubStep::Gone;
         }
-        found.map_or_else(Scrubbed::Unread, Scrubbed::Whole)
+        found.map_or_else(ScrubStep::Unread, ScrubStep::Whole)
     }
 }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::compaction::version_filter::Dropped;
+use super::compaction::version_filter::DropCounts;
 use super::manifest::LEVELS;
 use super::memtable::Memtable;
-use super::version::Version;
+use super::version::TreeVersion;
 use super::{Tree, waste};
 use crate::table::reader::Table;
 
@@ -152,7 +152,7 @@ impl TreeStats {
 
 /// Counters since the tree was opened.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct TreeCounters {
     pub(super) flushes: AtomicU64,
     pub(super) flushed_bytes: AtomicU64,
     pub(super) compactions: AtomicU64,
@@ -164,9 +164,9 @@ pub(super) struct Counters {
     pub(super) merged_bytes: AtomicU64,
 }
 
-impl Counters {
+impl TreeCounters {
     /// Adds dropped entries by reason.
-    pub(super) fn dropped(&self, by_reason: &Dropped) {
+    pub(super) fn dropped(&self, by_reason: &DropCounts) {
         for (sum, n) in self.dropped.iter().zip(by_reason) {
             sum.fetch_add(*n, Ordering::Relaxed);
         }
@@ -262,7 +262,7 @@ impl Tree {
 }
 
 /// Returns the memory of memtables that are only in replaced versions.
-fn memtable_bytes(held: &[(Duration, Arc<Version>)], now: &Version) -> u64 {
+fn memtable_bytes(held: &[(Duration, Arc<TreeVersion>)], now: &TreeVersion) -> u64 {
     let mut seen: Vec<&Arc<Memtable>> = now.memtables().collect();
     let mut bytes = 0;
     for m in held.iter().flat_map(|(_, version)| version.memtables()) {

@@ -10,12 +10,12 @@ use crate::error::{Error, Result};
 
 /// Whether the tree has stopped, and why. Clones share the state.
 #[derive(Clone)]
-pub(crate) struct Stop {
+pub(crate) struct StopState {
     why: Arc<OnceLock<String>>,
     hook: FatalHook,
 }
 
-impl Stop {
+impl StopState {
     pub(crate) fn new(hook: FatalHook) -> Self {
         Self { why: Arc::default(), hook }
     }
@@ -34,8 +34,8 @@ impl Stop {
     }
 }
 
-impl std::fmt::Debug for Stop {
+impl std::fmt::Debug for StopState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Stop").field(&self.why.get()).finish()
+        f.debug_tuple("StopState").field(&self.why.get()).finish()
     }
 }

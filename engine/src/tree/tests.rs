@@ -37,9 +37,9 @@ pub(super) fn env(seed: u64) -> Env {
 
 /// Creates consecutive records.
 #[derive(Clone, Default)]
-pub(super) struct Head(pub(super) Position);
+pub(super) struct RecordGenerator(pub(super) Position);
 
-impl Head {
+impl RecordGenerator {
     fn record(&mut self, kind: Kind, ts_step: u64, body: &[u8]) -> Vec<u8> {
         let lsn = self.0.lsn.next();
         let ts = CommitTs(self.0.ts.0 + ts_step.max(1));
@@ -61,7 +61,7 @@ pub(super) fn apply(tree: &Tree, bytes: &[u8]) {
     tree.apply(&Record::decode(bytes).unwrap()).unwrap();
 }
 
-pub(super) fn put(head: &mut Head, tree: &Tree, key: &str, value: &str) -> Lsn {
+pub(super) fn put(head: &mut RecordGenerator, tree: &Tree, key: &str, value: &str) -> Lsn {
     let mut b = Batch::new();
     b.put(key.as_bytes(), value.as_bytes()).unwrap();
     apply(tree, &head.batch(1, &b));
@@ -216,7 +216,7 @@ fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let options = options(&rng);
     let mut tree = Tree::create(env(seed), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut model = Model::default();
     let mut log = Vec::new();
     let mut views = Vec::new();
@@ -308,7 +308,7 @@ fn the_model_detects_a_wrong_jump_and_a_wrongly_skipped_table() {
 fn a_merge_keeps_the_floor_that_a_flush_has_raised_meanwhile() {
     let (dir, options) = (tempfile::tempdir().unwrap(), Options { history_window_us: 0, ..Options::tiny() });
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut flush = || {
         ["a", "b", "a"].into_iter().for_each(|key| _ = put(&mut head, &tree, key, "value"));
         tree.flush_all().unwrap();
@@ -330,7 +330,7 @@ fn a_merge_keeps_the_floor_that_a_flush_has_raised_meanwhile() {
 fn within_one_record_the_last_operation_wins() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "a", "old");
     put(&mut head, &tree, "c", "old");
     let mut b = Batch::new();
@@ -349,7 +349,7 @@ fn within_one_record_the_last_operation_wins() {
 fn records_out_of_order_or_malformed_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "a", "1");
     let before = tree.applied();
     let mut skipping = head.clone();
@@ -369,7 +369,7 @@ fn reads_below_the_floor_or_in_the_future_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { history_window_us: 10, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..100 {
         put(&mut head, &tree, "k", &n.to_string());
     }
@@ -392,7 +392,7 @@ fn versions_that_no_read_can_see_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { history_window_us: 10, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut b = Batch::new();
     b.put(b"deleted", b"1").unwrap().put(b"range-1", b"1").unwrap().put(b"range-2", b"1").unwrap();
     b.put_expiring(b"expired", b"1", CommitTs(50)).unwrap().put_expiring(b"expiring", b"1", CommitTs(1000)).unwrap();
@@ -419,7 +419,7 @@ fn a_range_delete_is_not_dropped_before_what_it_covers() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { history_window_us: 0, table_bytes: 1, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "a", "1");
     put(&mut head, &tree, "m", "1");
     tree.flush_all().unwrap();
@@ -445,7 +445,7 @@ fn a_range_delete_is_not_dropped_before_what_it_covers() {
 fn a_file_is_removed_after_its_last_reader() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "a", "1");
     tree.flush_all().unwrap();
     let pinned = tree.pinned_tables();
@@ -464,7 +464,7 @@ fn a_file_is_removed_after_its_last_reader() {
 fn epochs_and_timeline_are_restored_from_the_manifest_and_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let start =
         TimelineStart { cluster: ClusterId(9), timeline: TimelineId(4), parent: TimelineId(0), fork: Lsn::ZERO };
     head.0.epoch = Epoch(1);
@@ -491,7 +491,7 @@ fn a_checkpoint_is_a_tree_of_its_own() {
     std::fs::create_dir(&from).unwrap();
     let tree = Tree::create(env(1), &from, &Options::tiny(), Position::default()).unwrap();
     let rng = SeededRng::new(11);
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut model = Model::default();
     for n in 0..300 {
         let bytes = head.batch(7, &random_batch(&rng, head.0.ts.0));
@@ -521,9 +521,9 @@ fn a_checkpoint_is_a_tree_of_its_own() {
     }
 }
 
-fn small_tree(dir: &Path) -> (Head, Vec<u8>, PathBuf) {
+fn small_tree(dir: &Path) -> (RecordGenerator, Vec<u8>, PathBuf) {
     let tree = Tree::create(env(1), dir, &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..4 {
         put(&mut head, &tree, "k", &n.to_string());
         tree.flush_all().unwrap();
@@ -600,7 +600,7 @@ fn a_large_manifest_is_replaced_and_removed() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { history_window_us: 0, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..450 {
         put(&mut head, &tree, "k", &n.to_string());
         settle(&tree);
@@ -619,7 +619,7 @@ fn a_large_manifest_is_replaced_and_removed() {
 fn a_damaged_block_fails_its_reads_only() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut b = Batch::new();
     for n in 0..100 {
         b.put(format!("{n:03}").as_bytes(), b"some value").unwrap();
@@ -650,7 +650,7 @@ fn readers_see_complete_records_during_flushes_and_compactions() {
     let rounds = AtomicU32::new(0);
     std::thread::scope(|s| {
         s.spawn(|| {
-            let mut head = Head::default();
+            let mut head = RecordGenerator::default();
             for n in 0..600u32 {
                 let mut b = Batch::new();
                 for k in 0..10 {
@@ -676,8 +676,10 @@ fn readers_see_complete_records_during_flushes_and_compactions() {
 #[test]
 fn arbitrary_manifest_bytes_never_panic() {
     let rng = SeededRng::new(3);
-    let state =
-        State { epochs: vec![EpochStart { epoch: Epoch(1), lsn: Lsn(1), ts: CommitTs(1) }], ..State::default() };
+    let state = ManifestState {
+        epochs: vec![EpochStart { epoch: Epoch(1), lsn: Lsn(1), ts: CommitTs(1) }],
+        ..ManifestState::default()
+    };
     let (good, chain) = manifest_file::state_bytes(&state);
     assert_ne!(chain, Chain::default());
     for _ in 0..3_000 {

@@ -10,23 +10,23 @@ use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn, Position};
 use crate::table::cache::BlockCache;
-use crate::table::cache::Caching;
+use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
-use crate::table::filter::{Probe, key_hash};
+use crate::table::filter::{FilterProbe, key_hash};
 use crate::table::reader::Table;
-use crate::table::{Bounds, GetCounts, Hit, RangeDelete, below_end, key_head};
+use crate::table::{FoundVersion, GetCounts, KeyBounds, RangeDelete, below_end, key_head};
 
-use super::flushed_ranges::FlushedRanges;
-use super::manifest::{LEVELS, State};
+use super::flushed_ranges::FlushedRangeDeletes;
+use super::manifest::{LEVELS, ManifestState};
 use super::memtable::{Memtable, MemtableCursor};
-use super::merge::{HistoryCursor, LevelCursor, Merge, Source};
+use super::merge::{HistoryCursor, LevelCursor, MergeCursor, MergeSource};
 use super::waste::FlushTrigger;
 
 /// Number of filters of level 0 to check at once.
 const TOGETHER: usize = 8;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Version {
+pub(crate) struct TreeVersion {
     pub(crate) active: Arc<Memtable>,
     /// Memtables that get no more records, newest first.
     pub(crate) frozen: Vec<Arc<Memtable>>,
@@ -39,7 +39,7 @@ pub(crate) struct Version {
     /// Tables of superseded versions. Only reads at an older LSN need them.
     pub(crate) history: Vec<Arc<Table>>,
     /// The range deletes of all tables.
-    pub(crate) ranges: Arc<FlushedRanges>,
+    pub(crate) ranges: Arc<FlushedRangeDeletes>,
     /// All records up to here are in tables.
     pub(crate) flushed: Position,
     /// The oldest position that can be read.
@@ -49,8 +49,8 @@ pub(crate) struct Version {
     pub(crate) flush_trigger: Arc<FlushTrigger>,
 }
 
-impl Version {
-    pub(crate) fn new(active: Memtable, state: &State, cache: Arc<BlockCache>, options: &Options) -> Self {
+impl TreeVersion {
+    pub(crate) fn new(active: Memtable, state: &ManifestState, cache: Arc<BlockCache>, options: &Options) -> Self {
         Self {
             active: Arc::new(active),
             frozen: Vec::new(),
@@ -126,7 +126,7 @@ impl Version {
         (0..).zip(&self.levels).find(|(_, tables)| tables.iter().any(|t| t.id() == id)).map(|(level, _)| level)
     }
 
-    /// Panics if [`Version::change_tables`] would make two tables of a level below level 0 overlap. Reads would miss keys there.
+    /// Panics if [`TreeVersion::change_tables`] would make two tables of a level below level 0 overlap. Reads would miss keys there.
     pub(super) fn assert_no_overlap(&self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
         let removed: BTreeSet<&u128> = removed.iter().collect();
         for (level, tables) in
@@ -197,7 +197,7 @@ impl Version {
         self.memtables().filter(|m| m.has_ranges()).map(|m| m.covering(key, lsn)).fold(in_tables, Lsn::max)
     }
 
-    /// Returns a part of the range delete that [`Version::covering`] finds. It contains `key`.
+    /// Returns a part of the range delete that [`TreeVersion::covering`] finds. It contains `key`.
     pub(crate) fn covering_range(&self, key: &[u8], lsn: Lsn) -> Option<RangeDelete> {
         let in_memtables = self.memtables().filter_map(|m| m.covering_range(key, lsn));
         in_memtables.chain(self.ranges.covering_range(key, lsn)).max_by_key(|range| range.lsn)
@@ -215,14 +215,14 @@ impl Version {
     }
 
     /// Returns the newest version of `key` at or below `lsn`, unless a range delete hides it.
-    pub(crate) fn get(&self, key: &[u8], lsn: Lsn) -> Result<Option<Hit>> {
+    pub(crate) fn get(&self, key: &[u8], lsn: Lsn) -> Result<Option<FoundVersion>> {
         let mut counts = GetCounts::default();
         let found = self.get_counted(key, lsn, &mut counts);
         self.cache.count_get(&counts);
         found
     }
 
-    fn get_counted(&self, key: &[u8], lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
+    fn get_counted(&self, key: &[u8], lsn: Lsn, counts: &mut GetCounts) -> Result<Option<FoundVersion>> {
         let hash = key_hash(key);
         let mut found = self.find(key, hash, lsn, counts)?;
         // Versions in history tables were superseded by flushed records, so newer reads never need them.
@@ -238,7 +238,7 @@ impl Version {
 
     /// Searches from new to old. Each part has older versions of the key than the part before, so the first match is
     /// the newest version.
-    fn find(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<Hit>> {
+    fn find(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<FoundVersion>> {
         if let Some(found) = self.memtables().find_map(|m| m.get(key, hash, lsn)) {
             return Ok(Some(found));
         }
@@ -262,44 +262,45 @@ impl Version {
 
     /// Merges all entries with keys in `low..high`. The result contains every version that a read at `lsn` can see, and
     /// others.
-    pub(crate) fn merge(&self, low: Vec<u8>, high: Vec<u8>, reverse: bool, lsn: Lsn) -> Merge {
-        let bounds = Bounds::new(low, high);
+    pub(crate) fn merge(&self, low: Vec<u8>, high: Vec<u8>, reverse: bool, lsn: Lsn) -> MergeCursor {
+        let bounds = KeyBounds::new(low, high);
         let mut sources = self.sources(&bounds, reverse, lsn, true);
         if lsn < self.flushed.lsn {
             let seen = |t: &&Arc<Table>| t.properties().min_lsn <= lsn && t.properties().superseded > lsn;
-            let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(&bounds), reverse, Caching::Keep);
+            let cursor =
+                |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(&bounds), reverse, CachePolicy::Keep);
             let seen = self.history.iter().filter(seen).filter(|t| overlaps(t, &bounds));
-            sources.extend(seen.map(|t| Source::History(HistoryCursor::new(cursor(t), Some(lsn)))));
+            sources.extend(seen.map(|t| MergeSource::History(HistoryCursor::new(cursor(t), Some(lsn)))));
         }
-        Merge::new(sources, reverse)
+        MergeCursor::new(sources, reverse)
     }
 
     /// Merges all versions of the keys within `bounds` up to `lsn`, and possibly newer ones.
-    pub(crate) fn merge_all(&self, bounds: &Arc<Bounds>, lsn: Lsn) -> Merge {
+    pub(crate) fn merge_all(&self, bounds: &Arc<KeyBounds>, lsn: Lsn) -> MergeCursor {
         let mut sources = self.sources(bounds, false, lsn, false);
-        let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), false, Caching::Keep);
+        let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), false, CachePolicy::Keep);
         let history = self.history.iter().filter(|t| overlaps(t, bounds));
-        sources.extend(history.map(|t| Source::History(HistoryCursor::new(cursor(t), None))));
-        Merge::new(sources, false)
+        sources.extend(history.map(|t| MergeSource::History(HistoryCursor::new(cursor(t), None))));
+        MergeCursor::new(sources, false)
     }
 
     /// Returns the memtables and tables, without history tables.
-    fn sources(&self, bounds: &Arc<Bounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<Source> {
+    fn sources(&self, bounds: &Arc<KeyBounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<MergeSource> {
         let [level0, sorted @ ..] = &self.levels;
         let count = self.memtables().count() + level0.len() + sorted.iter().filter(|l| !l.is_empty()).count();
-        let mut sources: Vec<Source> = Vec::with_capacity(count);
+        let mut sources: Vec<MergeSource> = Vec::with_capacity(count);
         for m in self.memtables().filter(|m| m.end().is_some()) {
             let cursor = MemtableCursor::new(Arc::clone(m), Arc::clone(bounds), reverse, lsn);
-            sources.push(Source::Memtable(if newest_only { cursor.newest_only() } else { cursor }));
+            sources.push(MergeSource::Memtable(if newest_only { cursor.newest_only() } else { cursor }));
         }
-        let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, Caching::Keep);
+        let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, CachePolicy::Keep);
         for table in level0.iter().filter(|t| overlaps(t, bounds)) {
             table.count_seek();
-            sources.push(Source::Table(cursor(table)));
+            sources.push(MergeSource::Table(cursor(table)));
         }
         for level in sorted.iter().filter(|l| !l.is_empty()) {
-            let level = LevelCursor::new(level, Arc::clone(bounds), reverse, Caching::Keep);
-            sources.push(Source::Level(level));
+            let level = LevelCursor::new(level, Arc::clone(bounds), reverse, CachePolicy::Keep);
+            sources.push(MergeSource::Level(level));
         }
         sources
     }
@@ -332,7 +333,7 @@ impl Version {
     }
 }
 
-pub(super) fn overlaps(table: &Table, bounds: &Bounds) -> bool {
+pub(super) fn overlaps(table: &Table, bounds: &KeyBounds) -> bool {
     let p = table.properties();
     p.entries > 0 && bounds.low <= p.max_key && below_end(&p.min_key, &bounds.high)
 }
@@ -345,11 +346,11 @@ fn find_overlapping(
     hash: u64,
     lsn: Lsn,
     counts: &mut GetCounts,
-) -> Result<Option<Hit>> {
+) -> Result<Option<FoundVersion>> {
     if tables.is_empty() {
         return Ok(None);
     }
-    let probe = Probe::of(hash);
+    let probe = FilterProbe::of(hash);
     for group in tables.chunks(TOGETHER) {
         let passed = group.iter().rev().fold(0_u32, |passed, t| passed << 1 | u32::from(t.may_hold(&probe)));
         counts.excluded += group.len() as u64 - u64::from(passed.count_ones());
@@ -371,7 +372,7 @@ fn find_at(
     hash: u64,
     lsn: Lsn,
     counts: &mut GetCounts,
-) -> Result<Option<Hit>> {
+) -> Result<Option<FoundVersion>> {
     let table = tables.get(at).filter(|t| t.properties().min_key.as_slice() <= key);
     table.map_or(Ok(None), |t| t.get(key, hash, lsn, counts))
 }

@@ -15,13 +15,13 @@ use crate::value::Value;
 
 use super::memtable::Memtable;
 use super::scan::Scan;
-use super::version::Version;
+use super::version::TreeVersion;
 
 /// A consistent view of the data. It is cheap to create and to clone. A long-lived view keeps memory and files that the
 /// tree no longer needs.
 #[derive(Clone)]
 pub struct View {
-    version: Arc<Version>,
+    version: Arc<TreeVersion>,
     lsn: Lsn,
     ts: CommitTs,
 }
@@ -47,11 +47,11 @@ pub struct Entry {
 }
 
 impl View {
-    pub(crate) const fn new(version: Arc<Version>, lsn: Lsn, ts: CommitTs) -> Self {
+    pub(crate) const fn new(version: Arc<TreeVersion>, lsn: Lsn, ts: CommitTs) -> Self {
         Self { version, lsn, ts }
     }
 
-    pub(super) const fn version(&self) -> &Arc<Version> {
+    pub(super) const fn version(&self) -> &Arc<TreeVersion> {
         &self.version
     }
 
@@ -168,7 +168,7 @@ impl fmt::Debug for View {
 
 /// Reads a key in a version of the tree at an LSN whose commit timestamp is `ts`.
 pub(super) fn look_up<R>(
-    version: &Version,
+    version: &TreeVersion,
     lsn: Lsn,
     ts: CommitTs,
     keyspace: Keyspace,

@@ -11,36 +11,36 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::{ClusterId, Error, Options, TimelineId};
 
-use crate::world::{Act, DIR, SPACES, World};
+use crate::world::{Action, DIR, SPACES, World};
 
-fn trace(seed: u64) -> Vec<Act> {
+fn trace(seed: u64) -> Vec<Action> {
     let rng = SeededRng::new(seed);
     let byte = || rng.next_u64() as u8;
     let word = || rng.next_u64() as u16;
     let space = |i: usize| if i.is_multiple_of(6) { SPACES[i / 6 % SPACES.len()] } else { Keyspace::USER };
     (0..170)
         .map(|i| match (i % 25, rng.below(10)) {
-            (24, _) => Act::Maintain,
-            (23, _) => Act::Freeze,
-            (12, _) if i > 60 => Act::Checkpoint,
-            (18, _) => Act::Cut((i % 3) as u8),
-            (3, _) => Act::Write(Durability::Synced, vec![(byte(), word())], None),
-            (7, _) => Act::Write(Durability::Written, vec![(byte(), word())], None),
-            (15, _) => Act::Write(Durability::Buffered, vec![(byte(), word())], None),
-            (11, _) => Act::Submit(Durability::Synced, vec![(byte(), word())], None),
-            (20, _) => Act::Submit(Durability::Buffered, vec![(byte(), word())], None),
-            (_, 0) => Act::Sync,
-            (_, 1) => Act::Commit,
-            (_, 2) => Act::Apply,
-            (_, 3) => Act::Delete(space(i), byte()),
-            (_, 4) if i % 4 == 0 => Act::DeleteRange(space(i), byte(), byte()),
-            _ => Act::Put(space(i), (0..1 + rng.below(6)).map(|_| (byte(), word())).collect()),
+            (24, _) => Action::Maintain,
+            (23, _) => Action::Freeze,
+            (12, _) if i > 60 => Action::Checkpoint,
+            (18, _) => Action::Cut((i % 3) as u8),
+            (3, _) => Action::Write(Durability::Synced, vec![(byte(), word())], None),
+            (7, _) => Action::Write(Durability::Written, vec![(byte(), word())], None),
+            (15, _) => Action::Write(Durability::Buffered, vec![(byte(), word())], None),
+            (11, _) => Action::Submit(Durability::Synced, vec![(byte(), word())], None),
+            (20, _) => Action::Submit(Durability::Buffered, vec![(byte(), word())], None),
+            (_, 0) => Action::Sync,
+            (_, 1) => Action::Commit,
+            (_, 2) => Action::Apply,
+            (_, 3) => Action::Delete(space(i), byte()),
+            (_, 4) if i % 4 == 0 => Action::DeleteRange(space(i), byte(), byte()),
+            _ => Action::Put(space(i), (0..1 + rng.below(6)).map(|_| (byte(), word())).collect()),
         })
         .collect()
 }
 
 /// Runs the trace until its first error.
-fn run(world: &mut World, acts: &[Act]) -> bool {
+fn run(world: &mut World, acts: &[Action]) -> bool {
     for act in acts {
         if world.act(act).is_err() {
             return false;
@@ -103,14 +103,17 @@ fn every_io(kind: FaultKind, then: Then) {
                 world.fs.kill();
                 let _ = world.fatal.take();
                 world.reopen();
-                assert!(run(&mut world, &[Act::Maintain]));
+                assert!(run(&mut world, &[Action::Maintain]));
                 world.store = None;
                 world.fs.crash_losing_unsynced();
                 world.reopen();
             }
             world.recover_from(&what);
             // The store continues to work.
-            assert!(run(&mut world, &[Act::Put(Keyspace::USER, vec![(1, 1)]), Act::Sync, Act::Commit, Act::Apply]));
+            assert!(run(
+                &mut world,
+                &[Action::Put(Keyspace::USER, vec![(1, 1)]), Action::Sync, Action::Commit, Action::Apply]
+            ));
             world.check_visible();
         }));
         if let Err(e) = outcome {
@@ -180,7 +183,7 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
         }
         if !stopped {
             assert_eq!(world.fatal.messages(), Vec::<String>::new(), "{what}");
-            for act in [Act::Sync, Act::Commit, Act::Apply, Act::Maintain] {
+            for act in [Action::Sync, Action::Commit, Action::Apply, Action::Maintain] {
                 world.act(&act).unwrap();
             }
             world.check_visible();
@@ -215,12 +218,12 @@ fn after_too_many_open_files_at_any_open_the_same_store_continues() {
                         *met.last_mut().unwrap() += 1;
                     }
                     // The checkpoint was created; only reading it failed.
-                    Err(Error::Io { action: "read", .. }) if matches!(act, Act::Checkpoint) => continue,
+                    Err(Error::Io { action: "read", .. }) if matches!(act, Action::Checkpoint) => continue,
                     Err(e) => panic!("{what}: {act:?}: {e}"),
                 }
                 world.act(act).unwrap_or_else(|e| panic!("{what}: {act:?} fails again: {e}"));
             }
-            for act in [Act::Sync, Act::Commit, Act::Apply, Act::Maintain] {
+            for act in [Action::Sync, Action::Commit, Action::Apply, Action::Maintain] {
                 world.act(&act).unwrap();
             }
             assert_eq!(world.fatal.messages(), Vec::<String>::new(), "{what}");

@@ -12,13 +12,13 @@ use mainstay_engine::restore::Builder;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, TimelineId};
 
-use crate::world::{Act, DIR, World};
+use crate::world::{Action, DIR, World};
 
 const IDENTITY: Identity = Identity { cluster: ClusterId(7), timeline: TimelineId(9) };
 
 fn put(world: &mut World, n: u64) {
     for i in 0..n {
-        world.act(&Act::Put(Keyspace::USER, vec![(i as u8, 190), (i as u8 + 7, 180)])).unwrap();
+        world.act(&Action::Put(Keyspace::USER, vec![(i as u8, 190), (i as u8 + 7, 180)])).unwrap();
     }
 }
 
@@ -26,7 +26,7 @@ fn put(world: &mut World, n: u64) {
 fn filled(seed: u64) -> World {
     let mut world = World::new(seed);
     put(&mut world, 80);
-    for act in [Act::Sync, Act::Commit, Act::Apply, Act::Freeze] {
+    for act in [Action::Sync, Action::Commit, Action::Apply, Action::Freeze] {
         world.act(&act).unwrap();
     }
     world
@@ -59,7 +59,7 @@ fn an_edit_that_is_only_in_the_page_cache_does_not_release_log() {
         world.fs.kill();
         let _ = world.fatal.take();
         world.reopen();
-        world.act(&Act::Maintain).unwrap();
+        world.act(&Action::Maintain).unwrap();
         world.store = None;
         world.fs.crash_losing_unsynced();
         world.reopen();
@@ -73,7 +73,7 @@ fn a_failed_truncation_is_not_completed_at_the_next_start() {
     for nth in 1..8 {
         let mut world = World::new(nth);
         put(&mut world, 10);
-        world.act(&Act::Sync).unwrap();
+        world.act(&Action::Sync).unwrap();
         world.fs.fail_nth(OpClass::SyncDir, nth, FaultKind::NoSpace);
         let cut = world.store().truncate_above(Lsn(6));
         world.fs.clear_faults();
@@ -83,8 +83,8 @@ fn a_failed_truncation_is_not_completed_at_the_next_start() {
                 // The error means that nothing was changed, so the records are still there and the store continues to
                 // work.
                 put(&mut world, 5);
-                world.act(&Act::Sync).unwrap();
-                world.act(&Act::Commit).unwrap();
+                world.act(&Action::Sync).unwrap();
+                world.act(&Action::Commit).unwrap();
                 world.store = None;
                 world.fs.kill();
                 world.reopen();
@@ -102,9 +102,9 @@ fn truncated_records_do_not_reappear_after_a_failed_sync() {
     for (seed, nth) in (0..20).flat_map(|seed| (1..6).map(move |nth| (seed, nth))) {
         let mut world = World::new(seed);
         put(&mut world, 10);
-        world.act(&Act::Sync).unwrap();
+        world.act(&Action::Sync).unwrap();
         world.fs.fail_nth(OpClass::SyncData, nth, FaultKind::Eio);
-        let cut = world.act(&Act::Cut(4));
+        let cut = world.act(&Action::Cut(4));
         world.store = None;
         world.fs.clear_faults();
         world.fs.kill();
@@ -141,7 +141,7 @@ fn a_segment_that_cannot_be_removed_leaves_no_gap() {
         let mut world = World::new(4);
         let slot = world.store().log().slot("reader", Lsn(0));
         put(&mut world, 100);
-        for act in [Act::Sync, Act::Commit, Act::Apply, Act::Freeze] {
+        for act in [Action::Sync, Action::Commit, Action::Apply, Action::Freeze] {
             world.act(&act).unwrap();
         }
         while world.store().tree().flush_step().unwrap() == Progress::Worked {}
@@ -162,21 +162,21 @@ fn log_is_released_when_a_flush_lacks_disk_space() {
     let mut world = World::new(6);
     let slot = world.store().log().slot("reader", Lsn(0));
     put(&mut world, 60);
-    for act in [Act::Sync, Act::Commit, Act::Apply, Act::Freeze, Act::Maintain] {
+    for act in [Action::Sync, Action::Commit, Action::Apply, Action::Freeze, Action::Maintain] {
         world.act(&act).unwrap();
     }
     put(&mut world, 4);
-    for act in [Act::Sync, Act::Commit, Act::Apply, Act::Freeze] {
+    for act in [Action::Sync, Action::Commit, Action::Apply, Action::Freeze] {
         world.act(&act).unwrap();
     }
     world.fs.set_capacity(world.fs.allocated());
-    assert!(matches!(world.act(&Act::Maintain), Err(Error::DiskFull { .. })));
+    assert!(matches!(world.act(&Action::Maintain), Err(Error::DiskFull { .. })));
     // The reader has caught up, so its log may be released, which frees enough space.
     slot.advance(Lsn(60));
     for _ in 0..3 {
-        let _ = world.act(&Act::Maintain);
+        let _ = world.act(&Action::Maintain);
     }
-    world.act(&Act::Maintain).unwrap();
+    world.act(&Action::Maintain).unwrap();
 }
 
 /// An embedded write is visible on return, even if memtables were waiting to be flushed before it.
@@ -263,8 +263,8 @@ fn a_restore_does_not_overwrite_a_store() {
 fn a_truncation_without_disk_space_leaves_no_file() {
     let mut world = World::new(11);
     put(&mut world, 10);
-    world.act(&Act::Sync).unwrap();
-    world.act(&Act::Maintain).unwrap();
+    world.act(&Action::Sync).unwrap();
+    world.act(&Action::Maintain).unwrap();
     let before = world.fs.allocated();
     world.fs.set_capacity(before + 1024);
     assert!(matches!(world.store().log().truncate_above(Lsn(2), Lsn(0)), Err(Error::DiskFull { .. })));
@@ -415,7 +415,7 @@ fn an_embedded_store_has_all_acknowledged_writes_after_a_crash() {
 #[test]
 fn records_not_in_the_log_cannot_be_committed() {
     let mut world = World::new(3);
-    assert!(world.act(&Act::Put(Keyspace::USER, vec![(1, 1)])).is_ok());
+    assert!(world.act(&Action::Put(Keyspace::USER, vec![(1, 1)])).is_ok());
     world.store().set_committed(Lsn(5));
     assert_eq!(world.store().committed().get(), Lsn(1));
 }
@@ -468,7 +468,7 @@ fn a_failed_sync_stops_the_store_with_any_durability() {
     let words = [Durability::Synced, Durability::Written, Durability::Buffered];
     for (seed, word) in (0..30).map(|seed| (seed, words[seed as usize % 3])) {
         let mut world = World::new(seed);
-        let write = |world: &mut World, word, k| world.act(&Act::Write(word, vec![(k, 150)], None));
+        let write = |world: &mut World, word, k| world.act(&Action::Write(word, vec![(k, 150)], None));
         (0..10).for_each(|k| write(&mut world, Durability::Synced, k).unwrap());
         (10..20).for_each(|k| write(&mut world, word, k).unwrap());
         world.fs.fail_next_sync();
@@ -504,7 +504,7 @@ fn damage_in_the_middle_of_the_manifest_is_refused_with_its_offset() {
     let mut world = filled(16);
     for k in 0..6 {
         put(&mut world, 6);
-        for act in [Act::Sync, Act::Commit, Act::Apply, Act::Freeze, Act::Maintain] {
+        for act in [Action::Sync, Action::Commit, Action::Apply, Action::Freeze, Action::Maintain] {
             world.act(&act).unwrap_or_else(|e| panic!("round {k}: {e}"));
         }
     }
@@ -542,8 +542,8 @@ fn after_a_log_failure_no_write_makes_unsynced_records_visible() {
     for (seed, word) in [(1, Durability::Written), (2, Durability::Buffered)] {
         for submitted in [false, true] {
             let mut world = World::new(seed);
-            world.act(&Act::Write(Durability::Synced, vec![(1, 10)], None)).unwrap();
-            world.act(&Act::Put(Keyspace::USER, vec![(2, 10)])).unwrap();
+            world.act(&Action::Write(Durability::Synced, vec![(1, 10)], None)).unwrap();
+            world.act(&Action::Put(Keyspace::USER, vec![(2, 10)])).unwrap();
             world.fs.fail_next_sync();
             assert!(matches!(world.store().log().sync_to(Lsn(2)), Err(Error::Stopped(_))));
             let mut batch = Batch::new();

@@ -8,7 +8,7 @@ use mainstay_engine::store::Durability;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 
-use crate::world::{Act, World};
+use crate::world::{Action, World};
 
 /// The first three and the last two keyspaces.
 const SPACES: [Keyspace; 5] = [Keyspace::SYSTEM, Keyspace::USER, Keyspace(2), Keyspace(0xfe), Keyspace(0xff)];
@@ -73,7 +73,7 @@ fn at_each_age(act: impl Fn(Keyspace, &mut Batch), left: impl Fn(&[u8]) -> bool)
             KEYS.iter().for_each(|k| _ = batch.put_with(acted, k, &Value::plain(&[acted.0])).unwrap());
             write(&world, &batch);
             assert_eq!(found(&world.store().view()), all, "{acted:?}");
-            world.act(&Act::Maintain).unwrap();
+            world.act(&Action::Maintain).unwrap();
             assert_eq!(found(&world.store().view()), all, "{acted:?}");
         }
     }

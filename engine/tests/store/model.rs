@@ -11,13 +11,13 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use proptest_state_machine::{ReferenceStateMachine, StateMachineTest};
 
 use crate::reads::Read;
-use crate::tails::Upto;
+use crate::tails::ReadLimit;
 use crate::transact::Transaction;
-use crate::world::{Act, If, SPACES, Want, World};
+use crate::world::{Action, ConditionKind, ModelCondition, SPACES, World};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    Do(Act),
+    Do(Action),
     PowerLoss,
     Kill,
     Close,
@@ -31,16 +31,21 @@ fn space() -> impl Strategy<Value = Keyspace> {
     prop_oneof![4 => Just(Keyspace::USER), 2 => proptest::sample::select(&SPACES[..])]
 }
 
-fn condition() -> impl Strategy<Value = If> {
-    let want = prop_oneof![Just(Want::Exists), Just(Want::Absent), Just(Want::Version), Just(Want::Value)];
-    (want, space(), any::<u8>(), prop_oneof![3 => Just(true), 1 => Just(false)])
+fn condition() -> impl Strategy<Value = ModelCondition> {
+    let kind = prop_oneof![
+        Just(ConditionKind::Exists),
+        Just(ConditionKind::Absent),
+        Just(ConditionKind::Version),
+        Just(ConditionKind::Value)
+    ];
+    (kind, space(), any::<u8>(), prop_oneof![3 => Just(true), 1 => Just(false)])
 }
 
-fn write() -> impl Strategy<Value = Act> {
+fn write() -> impl Strategy<Value = Action> {
     let durability = prop_oneof![Just(Durability::Synced), Just(Durability::Written), Just(Durability::Buffered)];
     let submitted = prop_oneof![2 => Just(false), 1 => Just(true)];
     let parts = (durability, pairs(), proptest::option::weighted(0.3, condition()), submitted);
-    parts.prop_map(|(d, p, c, submitted)| if submitted { Act::Submit(d, p, c) } else { Act::Write(d, p, c) })
+    parts.prop_map(|(d, p, c, submitted)| if submitted { Action::Submit(d, p, c) } else { Action::Write(d, p, c) })
 }
 
 fn reading() -> impl Strategy<Value = Read> {
@@ -71,34 +76,34 @@ fn transaction() -> impl Strategy<Value = Transaction> {
     })
 }
 
-fn upto() -> impl Strategy<Value = Upto> {
-    prop_oneof![1 => Just(Upto::Committed), 1 => Just(Upto::Durable), 2 => Just(Upto::Appended)]
+fn upto() -> impl Strategy<Value = ReadLimit> {
+    prop_oneof![1 => Just(ReadLimit::Committed), 1 => Just(ReadLimit::Durable), 2 => Just(ReadLimit::Appended)]
 }
 
-pub(crate) fn act() -> impl Strategy<Value = Act> {
+pub(crate) fn act() -> impl Strategy<Value = Action> {
     prop_oneof![
-        6 => (space(), pairs()).prop_map(|(s, p)| Act::Put(s, p)),
+        6 => (space(), pairs()).prop_map(|(s, p)| Action::Put(s, p)),
         6 => write(),
-        2 => (pairs(), condition()).prop_map(|(p, c)| Act::PutIf(p, c)),
-        3 => (space(), any::<u8>()).prop_map(|(s, k)| Act::Delete(s, k)),
-        1 => (space(), any::<u8>(), any::<u8>()).prop_map(|(s, a, b)| Act::DeleteRange(s, a, b)),
-        1 => (any::<u8>(), any::<u16>()).prop_map(|(k, v)| Act::Expiring(k, v)),
-        5 => transaction().prop_map(Act::Transact),
-        3 => Just(Act::Sync),
-        3 => Just(Act::Commit),
-        3 => Just(Act::Apply),
-        1 => Just(Act::Maintain),
-        4 => Just(Act::Step),
-        1 => Just(Act::Freeze),
-        1 => (0u8..6).prop_map(Act::Cut),
-        1 => Just(Act::Checkpoint),
+        2 => (pairs(), condition()).prop_map(|(p, c)| Action::PutIf(p, c)),
+        3 => (space(), any::<u8>()).prop_map(|(s, k)| Action::Delete(s, k)),
+        1 => (space(), any::<u8>(), any::<u8>()).prop_map(|(s, a, b)| Action::DeleteRange(s, a, b)),
+        1 => (any::<u8>(), any::<u16>()).prop_map(|(k, v)| Action::Expiring(k, v)),
+        5 => transaction().prop_map(Action::Transact),
+        3 => Just(Action::Sync),
+        3 => Just(Action::Commit),
+        3 => Just(Action::Apply),
+        1 => Just(Action::Maintain),
+        4 => Just(Action::Step),
+        1 => Just(Action::Freeze),
+        1 => (0u8..6).prop_map(Action::Cut),
+        1 => Just(Action::Checkpoint),
         // The history window is 1000 µs.
-        3 => (0u16..900).prop_map(Act::Pass),
-        8 => reading().prop_map(Act::Read),
-        3 => any::<u16>().prop_map(Act::Slot),
-        3 => (any::<u8>(), 0u8..4).prop_map(|(n, short)| Act::Advance(n, short)),
-        12 => (any::<u8>(), upto(), 1usize..4_000).prop_map(|(n, upto, bytes)| Act::Tail(n, upto, bytes)),
-        3 => proptest::option::weighted(0.8, 1u8..40).prop_map(Act::Scrub),
+        3 => (0u16..900).prop_map(Action::Pass),
+        8 => reading().prop_map(Action::Read),
+        3 => any::<u16>().prop_map(Action::Slot),
+        3 => (any::<u8>(), 0u8..4).prop_map(|(n, short)| Action::Advance(n, short)),
+        12 => (any::<u8>(), upto(), 1usize..4_000).prop_map(|(n, limit, bytes)| Action::Tail(n, limit, bytes)),
+        3 => proptest::option::weighted(0.8, 1u8..40).prop_map(Action::Scrub),
     ]
 }
 

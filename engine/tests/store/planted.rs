@@ -6,7 +6,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fault::{Bug, plant};
 use mainstay_engine::rng::{Rng, SeededRng};
 
-use crate::world::{Act, World};
+use crate::world::{Action, World};
 
 /// Runs random traces with power losses until one fails. Suppresses the panic messages.
 fn noticed(bug: Bug) -> bool {
@@ -23,14 +23,16 @@ fn trace(seed: u64) {
     let mut world = World::new(seed);
     for _ in 0..120 {
         let act = match rng.below(16) {
-            0..=6 => Act::Put(Keyspace::USER, (0..6).map(|_| (rng.next_u64() as u8, rng.next_u64() as u16)).collect()),
-            7 => Act::Delete(Keyspace::USER, rng.next_u64() as u8),
-            8 | 9 => Act::Sync,
-            10 => Act::Commit,
-            11 => Act::Apply,
-            12 => Act::Freeze,
-            13 => Act::Maintain,
-            14 => Act::Cut(rng.below(5) as u8),
+            0..=6 => {
+                Action::Put(Keyspace::USER, (0..6).map(|_| (rng.next_u64() as u8, rng.next_u64() as u16)).collect())
+            }
+            7 => Action::Delete(Keyspace::USER, rng.next_u64() as u8),
+            8 | 9 => Action::Sync,
+            10 => Action::Commit,
+            11 => Action::Apply,
+            12 => Action::Freeze,
+            13 => Action::Maintain,
+            14 => Action::Cut(rng.below(5) as u8),
             _ => {
                 world.store = None;
                 world.fs.crash();

@@ -9,7 +9,7 @@ use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, Lsn, Result};
 
-use crate::world::{Act, SPACES, Spaces, State, World, key};
+use crate::world::{Action, KeyspaceStates, SPACES, State, World, key};
 
 /// A read within a trace.
 #[derive(Clone, Debug)]
@@ -50,9 +50,9 @@ type Triple = (Vec<u8>, Lsn, Vec<u8>);
 
 /// Views and scans that stay open.
 #[derive(Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct OpenReads {
     scans: Vec<(Scan, IntoIter<Triple>)>,
-    views: Vec<(View, Spaces)>,
+    views: Vec<(View, KeyspaceStates)>,
 }
 
 /// Maximum number of open views, and of open scans.
@@ -81,8 +81,8 @@ pub(crate) fn read(view: &View) -> Result<State> {
 }
 
 /// Reads the data of all keyspaces.
-pub(crate) fn read_spaces(view: &View) -> Result<Spaces> {
-    let mut all = Spaces::new();
+pub(crate) fn read_spaces(view: &View) -> Result<KeyspaceStates> {
+    let mut all = KeyspaceStates::new();
     for space in SPACES {
         let state = read_space(view, space)?;
         if !state.is_empty() {
@@ -281,7 +281,7 @@ fn a_prefix_scan_returns_exactly_the_matching_keys() {
         world.store().write(&batch, &[], Durability::Synced).unwrap();
         if settled {
             world.store().tree().flush_all().unwrap();
-            world.act(&Act::Maintain).unwrap();
+            world.act(&Action::Maintain).unwrap();
         }
         let view = world.store().view();
         for (space, prefix) in spaces.iter().flat_map(|s| parts.iter().map(move |p| (*s, *p))) {

@@ -14,7 +14,7 @@ use mainstay_engine::table::parse_table_name;
 use mainstay_engine::{Error, Lsn};
 
 use super::reads::read;
-use super::scrub::{DIR, Home, home, options};
+use super::scrub::{DIR, StoreFixture, home, options};
 
 const SPARE: &str = "/spare";
 
@@ -30,45 +30,45 @@ fn id(path: &Path) -> u128 {
 }
 
 /// A store with a table whose first block is damaged, and a good copy of the table elsewhere.
-fn damaged(seed: u64) -> (Home, PathBuf, PathBuf) {
-    let home = home(seed);
-    home.put('m', 60);
-    home.store.tree().flush_all().unwrap();
-    let table = home.table_from("m000");
-    home.fs.prepare_dir(Path::new(SPARE)).unwrap();
+fn damaged(seed: u64) -> (StoreFixture, PathBuf, PathBuf) {
+    let fixture = home(seed);
+    fixture.put('m', 60);
+    fixture.store.tree().flush_all().unwrap();
+    let table = fixture.table_from("m000");
+    fixture.fs.prepare_dir(Path::new(SPARE)).unwrap();
     let good = Path::new(SPARE).join(table.file_name().unwrap());
-    copy(&home.fs, &table, &good);
-    home.fs.flip_bit(&table, 40, 3).unwrap();
-    (home, table, good)
+    copy(&fixture.fs, &table, &good);
+    fixture.fs.flip_bit(&table, 40, 3).unwrap();
+    (fixture, table, good)
 }
 
-fn is_damaged(home: &Home) -> bool {
-    matches!(home.get("m000"), Err(Error::Corruption { offset: 0, .. }))
+fn is_damaged(fixture: &StoreFixture) -> bool {
+    matches!(fixture.get("m000"), Err(Error::Corruption { offset: 0, .. }))
 }
 
 #[test]
 fn a_repair_restores_reads_and_merges() {
-    let (home, table, good) = damaged(1);
-    home.put('a', 40);
-    home.store.tree().flush_all().unwrap();
-    home.pass(4096);
-    assert!(is_damaged(&home) && home.get("m059").unwrap() && home.store.damage().len() == 1);
-    let before = home.store.view();
-    home.store.repair_table(id(&table), &good).unwrap();
-    assert!(home.get("m000").unwrap());
-    assert_eq!((home.store.damage(), home.store.scrub_findings()), (vec![], vec![]));
+    let (fixture, table, good) = damaged(1);
+    fixture.put('a', 40);
+    fixture.store.tree().flush_all().unwrap();
+    fixture.pass(4096);
+    assert!(is_damaged(&fixture) && fixture.get("m059").unwrap() && fixture.store.damage().len() == 1);
+    let before = fixture.store.view();
+    fixture.store.repair_table(id(&table), &good).unwrap();
+    assert!(fixture.get("m000").unwrap());
+    assert_eq!((fixture.store.damage(), fixture.store.scrub_findings()), (vec![], vec![]));
     // A view created before the repair keeps the damaged file.
     assert!(before.get(mainstay_engine::batch::Keyspace::USER, b"m000").is_err());
     drop(before);
-    home.pass(4096);
-    assert_eq!(home.store.scrub_findings(), []);
+    fixture.pass(4096);
+    assert_eq!(fixture.store.scrub_findings(), []);
     // Compaction no longer skips the table.
-    assert_eq!(home.store.tree().compact_all().unwrap(), Progress::Worked);
-    assert!(!home.files("table").contains(&table));
-    let all = read(&home.store.view()).unwrap();
+    assert_eq!(fixture.store.tree().compact_all().unwrap(), Progress::Worked);
+    assert!(!fixture.files("table").contains(&table));
+    let all = read(&fixture.store.view()).unwrap();
     assert_eq!(all.len(), 100);
-    home.store.close().unwrap();
-    let Home { env, store, .. } = home;
+    fixture.store.close().unwrap();
+    let StoreFixture { env, store, .. } = fixture;
     drop(store);
     let store = Store::open_embedded(env, Path::new(DIR), &options()).unwrap();
     assert_eq!(read(&store.view()).unwrap(), all);
@@ -79,105 +79,105 @@ fn a_repair_restores_reads_and_merges() {
 #[test]
 fn a_running_scrub_does_not_report_repaired_damage() {
     for steps in (0..150).step_by(3) {
-        let (home, table, good) = damaged(steps);
-        let _view = home.store.view();
+        let (fixture, table, good) = damaged(steps);
+        let _view = fixture.store.view();
         for _ in 0..steps {
-            let _ = home.store.scrub_step(200);
+            let _ = fixture.store.scrub_step(200);
         }
-        home.store.repair_table(id(&table), &good).unwrap();
-        assert_eq!((home.store.scrub_findings(), home.store.damage()), (vec![], vec![]), "after {steps} steps");
-        home.pass(200);
-        assert_eq!((home.store.scrub_findings(), home.store.damage()), (vec![], vec![]), "after {steps} steps");
+        fixture.store.repair_table(id(&table), &good).unwrap();
+        assert_eq!((fixture.store.scrub_findings(), fixture.store.damage()), (vec![], vec![]), "after {steps} steps");
+        fixture.pass(200);
+        assert_eq!((fixture.store.scrub_findings(), fixture.store.damage()), (vec![], vec![]), "after {steps} steps");
     }
 }
 
 /// A pass that is reading the old file must not affect findings on the new one.
 #[test]
 fn damage_to_the_new_copy_is_still_reported_after_a_pass_over_the_old_file() {
-    let (home, table, good) = damaged(7);
-    let before = home.store.view();
-    assert_eq!(home.store.scrub_step(200), Progress::Worked);
-    home.store.repair_table(id(&table), &good).unwrap();
-    home.fs.flip_bit(&table, 40, 3).unwrap();
-    assert!(home.store.scrub_table(id(&table)));
-    home.pass(200);
-    assert_eq!(home.store.scrub_stats().files_gone, 1);
-    assert_eq!((home.store.scrub_findings().len(), home.store.damage().len()), (1, 1));
+    let (fixture, table, good) = damaged(7);
+    let before = fixture.store.view();
+    assert_eq!(fixture.store.scrub_step(200), Progress::Worked);
+    fixture.store.repair_table(id(&table), &good).unwrap();
+    fixture.fs.flip_bit(&table, 40, 3).unwrap();
+    assert!(fixture.store.scrub_table(id(&table)));
+    fixture.pass(200);
+    assert_eq!(fixture.store.scrub_stats().files_gone, 1);
+    assert_eq!((fixture.store.scrub_findings().len(), fixture.store.damage().len()), (1, 1));
     drop(before);
 }
 
 #[test]
 fn a_single_table_can_be_checked_on_request() {
-    let (home, table, good) = damaged(6);
-    home.put('q', 60);
-    home.store.tree().flush_all().unwrap();
-    let whole = home.table_from("q000");
-    assert!(home.store.tree().damaged_tables().is_empty());
-    assert!(!home.store.scrub_table(id(&whole)) && !home.store.scrub_table(77));
-    assert!(home.store.scrub_table(id(&table)));
-    let told = home.store.tree().damaged_tables();
+    let (fixture, table, good) = damaged(6);
+    fixture.put('q', 60);
+    fixture.store.tree().flush_all().unwrap();
+    let whole = fixture.table_from("q000");
+    assert!(fixture.store.tree().damaged_tables().is_empty());
+    assert!(!fixture.store.scrub_table(id(&whole)) && !fixture.store.scrub_table(77));
+    assert!(fixture.store.scrub_table(id(&table)));
+    let told = fixture.store.tree().damaged_tables();
     let [t] = told.as_slice() else { panic!("{told:?}") };
-    let fs: Arc<dyn Fs> = Arc::clone(&home.fs) as Arc<dyn Fs>;
+    let fs: Arc<dyn Fs> = Arc::clone(&fixture.fs) as Arc<dyn Fs>;
     let is = TableView::open(&fs, &good).unwrap().properties();
     assert_eq!((t.file.id, &t.path, t.level, t.lsns), (is.id, &table, Some(0), is.lsns));
     assert_eq!((&t.keys, t.file.bytes, t.file.entries), (&is.keys, is.bytes, is.entries));
-    assert_eq!(t.file.blake3, *blake3::hash(&home.fs.read_all(&good).unwrap()).as_bytes());
+    assert_eq!(t.file.blake3, *blake3::hash(&fixture.fs.read_all(&good).unwrap()).as_bytes());
     assert_eq!(t.keys.as_ref().unwrap().0.key, b"m000");
     assert!(t.what.contains(table.to_str().unwrap()), "{}", t.what);
-    assert_eq!(home.store.scrub_findings().len(), 1);
-    home.store.repair_table(id(&table), &good).unwrap();
-    assert!(!home.store.scrub_table(id(&table)));
-    assert!(home.store.tree().damaged_tables().is_empty() && home.store.scrub_findings().is_empty());
+    assert_eq!(fixture.store.scrub_findings().len(), 1);
+    fixture.store.repair_table(id(&table), &good).unwrap();
+    assert!(!fixture.store.scrub_table(id(&table)));
+    assert!(fixture.store.tree().damaged_tables().is_empty() && fixture.store.scrub_findings().is_empty());
     // Damage of a table that has been merged is no longer reported.
-    home.fs.flip_bit(&whole, 40, 3).unwrap();
-    assert!(home.store.scrub_table(id(&whole)));
-    home.fs.flip_bit(&whole, 40, 3).unwrap();
-    home.pass(4096);
-    home.store.tree().compact_all().unwrap();
-    assert!(home.store.tree().damaged_tables().is_empty());
+    fixture.fs.flip_bit(&whole, 40, 3).unwrap();
+    assert!(fixture.store.scrub_table(id(&whole)));
+    fixture.fs.flip_bit(&whole, 40, 3).unwrap();
+    fixture.pass(4096);
+    fixture.store.tree().compact_all().unwrap();
+    assert!(fixture.store.tree().damaged_tables().is_empty());
 }
 
 /// Checks that a repair with an invalid copy is rejected and changes nothing.
-fn refuses(with: impl Fn(&Home, &Path, &Path)) -> Result<(), Error> {
-    let (home, table, good) = damaged(2);
-    with(&home, &table, &good);
-    let before = home.fs.read_all(&table).unwrap();
-    let done = home.store.repair_table(id(&table), &good);
+fn refuses(with: impl Fn(&StoreFixture, &Path, &Path)) -> Result<(), Error> {
+    let (fixture, table, good) = damaged(2);
+    with(&fixture, &table, &good);
+    let before = fixture.fs.read_all(&table).unwrap();
+    let done = fixture.store.repair_table(id(&table), &good);
     if done.is_err() {
-        assert_eq!(home.fs.read_all(&table).unwrap(), before, "changed by a repair that failed");
-        assert!(home.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("tmp")), "{:?}", home.fs.files());
-        assert!(is_damaged(&home) && home.fatal.messages().is_empty());
+        assert_eq!(fixture.fs.read_all(&table).unwrap(), before, "changed by a repair that failed");
+        assert!(fixture.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("tmp")), "{:?}", fixture.fs.files());
+        assert!(is_damaged(&fixture) && fixture.fatal.messages().is_empty());
     }
     done
 }
 
-fn flip_source(home: &Home, _: &Path, good: &Path) {
-    home.fs.flip_bit(good, 45, 1).unwrap();
+fn flip_source(fixture: &StoreFixture, _: &Path, good: &Path) {
+    fixture.fs.flip_bit(good, 45, 1).unwrap();
 }
 
 #[test]
 fn a_damaged_or_wrong_copy_is_rejected_without_effect() {
-    let other = |home: &Home, _: &Path, good: &Path| {
-        home.put('q', 60);
-        home.store.tree().flush_all().unwrap();
-        let other = home.table_from("q000");
-        home.fs.remove_file(good).unwrap();
-        copy(&home.fs, &other, good);
+    let other = |fixture: &StoreFixture, _: &Path, good: &Path| {
+        fixture.put('q', 60);
+        fixture.store.tree().flush_all().unwrap();
+        let other = fixture.table_from("q000");
+        fixture.fs.remove_file(good).unwrap();
+        copy(&fixture.fs, &other, good);
     };
-    let short = |home: &Home, _: &Path, good: &Path| {
-        home.fs.open(good, OpenMode::Write).unwrap().set_len(900).unwrap();
+    let short = |fixture: &StoreFixture, _: &Path, good: &Path| {
+        fixture.fs.open(good, OpenMode::Write).unwrap().set_len(900).unwrap();
     };
     for (name, with) in
-        [("damaged", &flip_source as &dyn Fn(&Home, &Path, &Path)), ("another", &other), ("cut short", &short)]
+        [("damaged", &flip_source as &dyn Fn(&StoreFixture, &Path, &Path)), ("another", &other), ("cut short", &short)]
     {
         match refuses(with) {
             Err(Error::Corruption { path, .. }) => assert!(path.starts_with(SPARE), "{name}: {path:?}"),
             other => panic!("{name}: {other:?}"),
         }
     }
-    assert!(matches!(refuses(|home, _, good| home.fs.remove_file(good).unwrap()), Err(Error::Io { .. })));
-    let (home, _, good) = damaged(3);
-    assert!(matches!(home.store.repair_table(77, &good), Err(Error::Directory { .. })));
+    assert!(matches!(refuses(|fixture, _, good| fixture.fs.remove_file(good).unwrap()), Err(Error::Io { .. })));
+    let (fixture, _, good) = damaged(3);
+    assert!(matches!(fixture.store.repair_table(77, &good), Err(Error::Directory { .. })));
 }
 
 /// Checks the test itself: without the verification, a damaged copy is used.
@@ -193,27 +193,27 @@ fn a_crash_during_a_repair_leaves_the_damaged_table_or_the_good_one() {
     let mut not = 0;
     for n in 1.. {
         let kind = if n % 2 == 0 { FaultKind::CrashAfter } else { FaultKind::CrashBefore };
-        let (home, table, good) = damaged(n);
-        home.fs.fail_at_io(home.fs.io_count() + n.div_ceil(2), kind);
-        let done = home.store.repair_table(id(&table), &good);
-        if !home.fs.power_is_off() {
+        let (fixture, table, good) = damaged(n);
+        fixture.fs.fail_at_io(fixture.fs.io_count() + n.div_ceil(2), kind);
+        let done = fixture.store.repair_table(id(&table), &good);
+        if !fixture.fs.power_is_off() {
             assert!(done.is_ok());
             break;
         }
-        let Home { fs, env, store, fatal } = home;
+        let StoreFixture { fs, env, store, fatal } = fixture;
         drop(store);
         fs.crash();
         let store = Store::open_embedded(env.clone(), Path::new(DIR), &options()).unwrap();
-        let home = Home { fs, env, fatal, store };
-        let is = is_damaged(&home);
+        let fixture = StoreFixture { fs, env, fatal, store };
+        let is = is_damaged(&fixture);
         assert!(!(is && done.is_ok()), "call {n}: done, and gone with the crash");
-        assert!(is || home.get("m000").unwrap(), "call {n}");
-        assert!(home.get("m059").unwrap(), "call {n}");
-        assert!(home.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("repair.tmp")), "call {n}");
+        assert!(is || fixture.get("m000").unwrap(), "call {n}");
+        assert!(fixture.get("m059").unwrap(), "call {n}");
+        assert!(fixture.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("repair.tmp")), "call {n}");
         if is {
             not += 1;
-            home.store.repair_table(id(&table), &good).unwrap();
-            assert!(home.get("m000").unwrap(), "call {n}");
+            fixture.store.repair_table(id(&table), &good).unwrap();
+            assert!(fixture.get("m000").unwrap(), "call {n}");
         } else {
             repaired += 1;
         }
@@ -224,16 +224,16 @@ fn a_crash_during_a_repair_leaves_the_damaged_table_or_the_good_one() {
 
 #[test]
 fn a_repair_without_disk_space_changes_nothing() {
-    let room = |home: &Home, _: &Path, _: &Path| home.fs.set_capacity(home.fs.allocated());
+    let room = |fixture: &StoreFixture, _: &Path, _: &Path| fixture.fs.set_capacity(fixture.fs.allocated());
     assert!(matches!(refuses(room), Err(Error::DiskFull { .. })));
 }
 
 #[test]
 fn a_store_that_does_not_open_can_be_repaired() {
     for missing in [false, true] {
-        let (home, table, good) = damaged(5);
-        assert!(matches!(Store::repair_closed(&home.env, Path::new(DIR), id(&table), &good), Err(Error::InUse(_))));
-        let Home { fs, env, store, .. } = home;
+        let (fixture, table, good) = damaged(5);
+        assert!(matches!(Store::repair_closed(&fixture.env, Path::new(DIR), id(&table), &good), Err(Error::InUse(_))));
+        let StoreFixture { fs, env, store, .. } = fixture;
         let last = store.committed().get();
         store.close().unwrap();
         drop(store);
@@ -256,28 +256,28 @@ fn a_store_that_does_not_open_can_be_repaired() {
 /// until the pin is dropped.
 #[test]
 fn pinned_tables_stay_after_a_repair_until_the_pin_is_dropped() {
-    let (home, table, good) = damaged(6);
-    home.put('a', 40);
-    home.store.tree().flush_all().unwrap();
-    let pin = home.store.tree().pinned_tables();
-    home.store.repair_table(id(&table), &good).unwrap();
-    let other = home.store.tree().pinned_tables();
-    assert_eq!(home.store.tree().compact_all().unwrap(), Progress::Worked);
+    let (fixture, table, good) = damaged(6);
+    fixture.put('a', 40);
+    fixture.store.tree().flush_all().unwrap();
+    let pin = fixture.store.tree().pinned_tables();
+    fixture.store.repair_table(id(&table), &good).unwrap();
+    let other = fixture.store.tree().pinned_tables();
+    assert_eq!(fixture.store.tree().compact_all().unwrap(), Progress::Worked);
     for pin in [other, pin] {
         for file in &pin.tables {
-            let path = home.store.tree().table_path(file.id);
-            assert!(home.fs.read_all(&path).is_ok(), "{} is pinned, and gone", path.display());
+            let path = fixture.store.tree().table_path(file.id);
+            assert!(fixture.fs.read_all(&path).is_ok(), "{} is pinned, and gone", path.display());
         }
     }
-    assert_eq!(home.files("table").len() as u64, home.store.stats().tree.tables());
+    assert_eq!(fixture.files("table").len() as u64, fixture.store.stats().tree.tables());
 }
 
 #[test]
 fn concurrent_repairs_of_a_table_both_succeed() {
-    let (home, table, good) = damaged(7);
-    let stall = home.fs.stall_syncs();
+    let (fixture, table, good) = damaged(7);
+    let stall = fixture.fs.stall_syncs();
     std::thread::scope(|scope| {
-        let repair = || home.store.repair_table(id(&table), &good);
+        let repair = || fixture.store.repair_table(id(&table), &good);
         let both = [scope.spawn(repair), scope.spawn(repair)];
         // Both repairs have written their copy.
         stall.wait_for(2);
@@ -286,6 +286,6 @@ fn concurrent_repairs_of_a_table_both_succeed() {
             one.join().unwrap().unwrap();
         }
     });
-    assert!(home.get("m000").unwrap());
-    assert!(home.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("tmp")), "{:?}", home.fs.files());
+    assert!(fixture.get("m000").unwrap());
+    assert!(fixture.fs.files().iter().all(|f| !f.to_str().unwrap().ends_with("tmp")), "{:?}", fixture.fs.files());
 }

@@ -12,7 +12,7 @@ use crate::world::World;
 
 /// How far a reader may read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Upto {
+pub(crate) enum ReadLimit {
     Committed,
     Durable,
     /// Including records that are only in memory.
@@ -21,7 +21,7 @@ pub(crate) enum Upto {
 
 /// A reader and its slot.
 #[derive(Debug)]
-pub(crate) struct Tail {
+pub(crate) struct TailReader {
     slot: Slot,
     reader: Reader,
     /// The last record read, or the one before the first.
@@ -32,7 +32,7 @@ pub(crate) struct Tail {
     cut: bool,
 }
 
-impl Tail {
+impl TailReader {
     /// Records that the log was truncated to `keep` records.
     pub(crate) fn note_cut(&mut self, keep: usize) {
         self.cut |= self.read > keep;
@@ -58,7 +58,7 @@ impl World {
         let slot = log.slot("tail", Lsn(at));
         let reader = log.reader(Lsn(at + 1))?;
         let at = usize::try_from(at).unwrap();
-        self.tails.push(Tail { slot, reader, read: at, at, cut: false });
+        self.tails.push(TailReader { slot, reader, read: at, at, cut: false });
         Ok(())
     }
 
@@ -79,12 +79,12 @@ impl World {
     }
 
     /// Lets a reader continue.
-    pub(crate) fn tail(&mut self, n: u8, upto: Upto, bytes_most: usize) -> Result<()> {
+    pub(crate) fn tail(&mut self, n: u8, limit: ReadLimit, bytes_most: usize) -> Result<()> {
         let Some(which) = self.tail_index(n) else { return Ok(()) };
-        let end = match upto {
-            Upto::Committed => self.store().committed().get(),
-            Upto::Durable => self.store().durable().get(),
-            Upto::Appended => Lsn::MAX,
+        let end = match limit {
+            ReadLimit::Committed => self.store().committed().get(),
+            ReadLimit::Durable => self.store().durable().get(),
+            ReadLimit::Appended => Lsn::MAX,
         };
         let mut tail = self.tails.remove(which);
         let lost = tail.slot.lost();

@@ -12,7 +12,7 @@ use mainstay_engine::store::{Identity, Newest, Store, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, Result, TimelineId};
 
-use crate::world::{DIR, Spaces, World, key};
+use crate::world::{DIR, KeyspaceStates, World, key};
 
 /// Reads a key, and with `scan` also a range: its bounds, the direction and the number of keys.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ impl Transaction {
         Ok(out)
     }
 
-    fn expected(&self, mut spaces: Spaces) -> Vec<Item> {
+    fn expected(&self, mut spaces: KeyspaceStates) -> Vec<Item> {
         let state = spaces.remove(&self.space).unwrap_or_default();
         let item = |(key, (lsn, data)): (&Vec<u8>, &(Lsn, Vec<u8>))| (key.clone(), *lsn, data.clone());
         let mut out: Vec<Item> = state.get_key_value(&key(self.k)).map(item).into_iter().collect();

@@ -15,8 +15,8 @@ use mainstay_engine::tree::ReadOnly;
 use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, CommitTs, Env, Error, Lsn, Options, Result, TimelineId};
 
-use crate::reads::{Held, Read, read_spaces};
-use crate::tails::{Tail, Upto};
+use crate::reads::{OpenReads, Read, read_spaces};
+use crate::tails::{ReadLimit, TailReader};
 use crate::transact::Transaction;
 
 pub(crate) const DIR: &str = "/data";
@@ -25,14 +25,14 @@ pub(crate) const DIR: &str = "/data";
 pub(crate) type State = BTreeMap<Vec<u8>, (Lsn, Vec<u8>)>;
 
 /// The states of all keyspaces that are not empty.
-pub(crate) type Spaces = BTreeMap<Keyspace, State>;
+pub(crate) type KeyspaceStates = BTreeMap<Keyspace, State>;
 
 /// The keyspaces in use: the first two, which are adjacent, and the last.
 pub(crate) const SPACES: [Keyspace; 3] = [Keyspace::SYSTEM, Keyspace::USER, Keyspace(u8::MAX)];
 
 /// The kinds of condition.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Want {
+pub(crate) enum ConditionKind {
     Exists,
     Absent,
     Version,
@@ -40,11 +40,11 @@ pub(crate) enum Want {
 }
 
 /// A condition on a key, and whether its expected value matches the model.
-pub(crate) type If = (Want, Keyspace, u8, bool);
+pub(crate) type ModelCondition = (ConditionKind, Keyspace, u8, bool);
 
 /// A step of a trace.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     Put(Keyspace, Vec<(u8, u16)>),
     Delete(Keyspace, u8),
     /// Deletes up to the end of the keyspace if the second key is the lowest one.
@@ -60,11 +60,11 @@ pub(crate) enum Act {
     Cut(u8),
     Checkpoint,
     /// An embedded write, which also commits everything before it.
-    Write(Durability, Vec<(u8, u16)>, Option<If>),
+    Write(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
     /// The same with `submit`. Without a background thread, the call completes the write.
-    Submit(Durability, Vec<(u8, u16)>, Option<If>),
+    Submit(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
     /// An append with a condition, which considers everything appended before it.
-    PutIf(Vec<(u8, u16)>, If),
+    PutIf(Vec<(u8, u16)>, ModelCondition),
     Transact(Transaction),
     /// One step of maintenance.
     Step,
@@ -76,55 +76,55 @@ pub(crate) enum Act {
     /// Advances one of the slots to this many records before its reader's position.
     Advance(u8, u8),
     /// Lets one of the readers continue, by at most this many bytes.
-    Tail(u8, Upto, usize),
+    Tail(u8, ReadLimit, usize),
     /// Runs this many steps of the scrub, or the rest of the pass.
     Scrub(Option<u8>),
 }
 
-impl Act {
+impl Action {
     fn name(&self) -> &'static str {
         match self {
-            Act::Put(Keyspace::USER, _) => "put",
-            Act::Put(..) => "put elsewhere",
-            Act::Delete(Keyspace::USER, _) => "delete",
-            Act::Delete(..) => "delete elsewhere",
-            Act::DeleteRange(Keyspace::USER, ..) => "delete range",
-            Act::DeleteRange(..) => "delete range elsewhere",
-            Act::Expiring(..) => "expiring",
-            Act::Sync => "sync",
-            Act::Commit => "commit",
-            Act::Apply => "apply",
-            Act::Maintain => "maintain",
-            Act::Freeze => "freeze",
-            Act::Cut(_) => "cut",
-            Act::Checkpoint => "checkpoint",
-            Act::Write(Durability::Synced, ..) => "write synced",
-            Act::Write(Durability::Written, ..) => "write written",
-            Act::Write(Durability::Buffered, ..) => "write buffered",
-            Act::Submit(Durability::Synced, ..) => "submit synced",
-            Act::Submit(Durability::Written, ..) => "submit written",
-            Act::Submit(Durability::Buffered, ..) => "submit buffered",
-            Act::PutIf(..) => "put if",
-            Act::Transact(_) => "transact",
-            Act::Step => "step",
-            Act::Pass(_) => "pass",
-            Act::Read(Read::Get(..)) => "get",
-            Act::Read(Read::MultiGet(..)) => "multi-get",
-            Act::Read(Read::Range { reverse: false, .. }) => "range",
-            Act::Read(Read::Range { reverse: true, .. }) => "range reverse",
-            Act::Read(Read::Prefix { reverse: false, .. }) => "prefix",
-            Act::Read(Read::Prefix { reverse: true, .. }) => "prefix reverse",
-            Act::Read(Read::AtLsn(_)) => "at LSN",
-            Act::Read(Read::AtTime(_)) => "at time",
-            Act::Read(Read::HoldScan { reverse: false, .. }) => "hold scan",
-            Act::Read(Read::HoldScan { reverse: true, .. }) => "hold scan reverse",
-            Act::Read(Read::FinishScan) => "finish scan",
-            Act::Read(Read::HoldView) => "hold view",
-            Act::Read(Read::CheckView) => "check view",
-            Act::Slot(_) => "slot",
-            Act::Advance(..) => "advance",
-            Act::Tail(..) => "tail",
-            Act::Scrub(_) => "scrub",
+            Action::Put(Keyspace::USER, _) => "put",
+            Action::Put(..) => "put elsewhere",
+            Action::Delete(Keyspace::USER, _) => "delete",
+            Action::Delete(..) => "delete elsewhere",
+            Action::DeleteRange(Keyspace::USER, ..) => "delete range",
+            Action::DeleteRange(..) => "delete range elsewhere",
+            Action::Expiring(..) => "expiring",
+            Action::Sync => "sync",
+            Action::Commit => "commit",
+            Action::Apply => "apply",
+            Action::Maintain => "maintain",
+            Action::Freeze => "freeze",
+            Action::Cut(_) => "cut",
+            Action::Checkpoint => "checkpoint",
+            Action::Write(Durability::Synced, ..) => "write synced",
+            Action::Write(Durability::Written, ..) => "write written",
+            Action::Write(Durability::Buffered, ..) => "write buffered",
+            Action::Submit(Durability::Synced, ..) => "submit synced",
+            Action::Submit(Durability::Written, ..) => "submit written",
+            Action::Submit(Durability::Buffered, ..) => "submit buffered",
+            Action::PutIf(..) => "put if",
+            Action::Transact(_) => "transact",
+            Action::Step => "step",
+            Action::Pass(_) => "pass",
+            Action::Read(Read::Get(..)) => "get",
+            Action::Read(Read::MultiGet(..)) => "multi-get",
+            Action::Read(Read::Range { reverse: false, .. }) => "range",
+            Action::Read(Read::Range { reverse: true, .. }) => "range reverse",
+            Action::Read(Read::Prefix { reverse: false, .. }) => "prefix",
+            Action::Read(Read::Prefix { reverse: true, .. }) => "prefix reverse",
+            Action::Read(Read::AtLsn(_)) => "at LSN",
+            Action::Read(Read::AtTime(_)) => "at time",
+            Action::Read(Read::HoldScan { reverse: false, .. }) => "hold scan",
+            Action::Read(Read::HoldScan { reverse: true, .. }) => "hold scan reverse",
+            Action::Read(Read::FinishScan) => "finish scan",
+            Action::Read(Read::HoldView) => "hold view",
+            Action::Read(Read::CheckView) => "check view",
+            Action::Slot(_) => "slot",
+            Action::Advance(..) => "advance",
+            Action::Tail(..) => "tail",
+            Action::Scrub(_) => "scrub",
         }
     }
 }
@@ -147,8 +147,8 @@ pub(crate) struct World {
     checkpoints: u32,
     /// The highest commit timestamp so far.
     pub(crate) newest_ts: CommitTs,
-    pub(crate) held: Held,
-    pub(crate) tails: Vec<Tail>,
+    pub(crate) held: OpenReads,
+    pub(crate) tails: Vec<TailReader>,
     /// How often each operation and each result occurred.
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
@@ -196,7 +196,7 @@ impl World {
             committed: 0,
             checkpoints: 0,
             newest_ts: CommitTs(0),
-            held: Held::default(),
+            held: OpenReads::default(),
             tails: Vec::new(),
             counts: BTreeMap::new(),
         }
@@ -236,32 +236,32 @@ impl World {
     }
 
     /// Builds the condition, and returns whether it holds after everything appended.
-    fn condition(&mut self, (want, keyspace, k, as_it_is): If) -> (Condition, bool) {
+    fn condition(&mut self, (kind, keyspace, k, as_it_is): ModelCondition) -> (Condition, bool) {
         let key = key(k);
         let now = self.store().time();
         let current = self.state(self.records.len(), now).get_mut(&keyspace).and_then(|s| s.remove(&key));
         let known = current.is_some();
         let (lsn, data) = current.unwrap_or_else(|| (Lsn(1), b"nothing".to_vec()));
-        let expect = match want {
-            Want::Exists => Expect::Exists,
-            Want::Absent => Expect::Absent,
-            Want::Version => Expect::Version(if as_it_is { lsn } else { lsn.next() }),
-            Want::Value => Expect::Value(if as_it_is { data } else { b"something else".to_vec() }),
+        let expect = match kind {
+            ConditionKind::Exists => Expect::Exists,
+            ConditionKind::Absent => Expect::Absent,
+            ConditionKind::Version => Expect::Version(if as_it_is { lsn } else { lsn.next() }),
+            ConditionKind::Value => Expect::Value(if as_it_is { data } else { b"something else".to_vec() }),
         };
-        let holds = match want {
-            Want::Exists => known,
-            Want::Absent => !known,
-            Want::Version | Want::Value => known && as_it_is,
+        let holds = match kind {
+            ConditionKind::Exists => known,
+            ConditionKind::Absent => !known,
+            ConditionKind::Version | ConditionKind::Value => known && as_it_is,
         };
-        self.count(match (want, holds) {
-            (Want::Exists, true) => "exists: held",
-            (Want::Exists, false) => "exists: refused",
-            (Want::Absent, true) => "absent: held",
-            (Want::Absent, false) => "absent: refused",
-            (Want::Version, true) => "version: held",
-            (Want::Version, false) => "version: refused",
-            (Want::Value, true) => "value: held",
-            (Want::Value, false) => "value: refused",
+        self.count(match (kind, holds) {
+            (ConditionKind::Exists, true) => "exists: held",
+            (ConditionKind::Exists, false) => "exists: refused",
+            (ConditionKind::Absent, true) => "absent: held",
+            (ConditionKind::Absent, false) => "absent: refused",
+            (ConditionKind::Version, true) => "version: held",
+            (ConditionKind::Version, false) => "version: refused",
+            (ConditionKind::Value, true) => "value: held",
+            (ConditionKind::Value, false) => "value: refused",
         });
         (Condition { keyspace, key, expect }, holds)
     }
@@ -269,7 +269,7 @@ impl World {
     /// Calls `put` with a condition. If the condition does not hold, `put` must fail without any effect.
     fn under(
         &mut self,
-        condition: Option<If>,
+        condition: Option<ModelCondition>,
         batch: &Batch,
         put: impl FnOnce(&Store, &[Condition]) -> Result<()>,
     ) -> Result<bool> {
@@ -297,7 +297,7 @@ impl World {
         &mut self,
         durability: Durability,
         pairs: &[(u8, u16)],
-        condition: Option<If>,
+        condition: Option<ModelCondition>,
         write: impl FnOnce(&Store, &Batch, &[Condition]) -> Result<()>,
     ) -> Result<()> {
         let batch = Self::puts(Keyspace::USER, pairs)?;
@@ -313,16 +313,16 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn act(&mut self, act: &Act) -> Result<()> {
+    pub(crate) fn act(&mut self, act: &Action) -> Result<()> {
         self.count(act.name());
         let mut batch = Batch::new();
         match act {
-            Act::Put(space, pairs) => self.append(&Self::puts(*space, pairs)?)?,
-            Act::Delete(space, k) => {
+            Action::Put(space, pairs) => self.append(&Self::puts(*space, pairs)?)?,
+            Action::Delete(space, k) => {
                 batch.delete_in(*space, &key(*k))?;
                 self.append(&batch)?;
             }
-            Act::DeleteRange(space, a, b) => {
+            Action::DeleteRange(space, a, b) => {
                 let a = key(*a);
                 let b = key(*b);
                 let end = if b == key(0) { &[][..] } else { &b };
@@ -334,48 +334,48 @@ impl World {
                 batch.put_with(*space, &b, &Value::plain(b"stays"))?;
                 self.append(&batch)?;
             }
-            Act::Expiring(k, v) => {
+            Action::Expiring(k, v) => {
                 let at = self.records.last().map_or(1_000_000, |r| r.1.0) + u64::from(v % 50);
                 batch.put_expiring(&key(*k), &value(*k, *v), CommitTs(at))?;
                 self.append(&batch)?;
             }
-            Act::Sync => {
+            Action::Sync => {
                 let all = self.records.len();
                 self.store().log().sync_to(Lsn(all as u64))?;
                 (self.durable, self.written) = (all, all);
             }
-            Act::Commit => {
+            Action::Commit => {
                 self.store().set_committed(Lsn(self.durable as u64));
                 self.committed = self.committed.max(self.durable);
             }
-            Act::Apply => self.store().apply_committed()?,
-            Act::Maintain => while self.store().maintain_step()? == Progress::Worked {},
-            Act::Freeze => self.store().tree().freeze(),
-            Act::Cut(n) => self.cut(usize::from(*n))?,
-            Act::Checkpoint => self.checkpoint()?,
-            Act::Write(durability, pairs, condition) => {
+            Action::Apply => self.store().apply_committed()?,
+            Action::Maintain => while self.store().maintain_step()? == Progress::Worked {},
+            Action::Freeze => self.store().tree().freeze(),
+            Action::Cut(n) => self.cut(usize::from(*n))?,
+            Action::Checkpoint => self.checkpoint()?,
+            Action::Write(durability, pairs, condition) => {
                 self.write(*durability, pairs, *condition, |s, b, c| s.write(b, c, *durability).map(drop))?;
             }
-            Act::Submit(durability, pairs, condition) => {
+            Action::Submit(durability, pairs, condition) => {
                 self.write(*durability, pairs, *condition, |s, b, c| {
                     let completion = s.submit(b, c, *durability)?;
                     assert!(completion.outcome().is_some(), "nobody else would complete it");
                     completion.wait().map(drop)
                 })?;
             }
-            Act::PutIf(pairs, condition) => {
+            Action::PutIf(pairs, condition) => {
                 let batch = Self::puts(Keyspace::USER, pairs)?;
                 let epoch = self.store().log().last().epoch;
                 self.under(Some(*condition), &batch, |s, c| s.append(epoch, &batch, c).map(drop))?;
             }
-            Act::Transact(transaction) => self.transact(transaction)?,
-            Act::Step => drop(self.store().maintain_step()?),
-            Act::Pass(us) => self.clock.advance(Duration::from_micros(u64::from(*us))),
-            Act::Read(read) => self.read(read)?,
-            Act::Slot(n) => self.slot(*n)?,
-            Act::Advance(n, short) => self.advance(*n, *short),
-            Act::Tail(n, upto, bytes) => self.tail(*n, *upto, *bytes)?,
-            Act::Scrub(steps) => self.scrub(*steps),
+            Action::Transact(transaction) => self.transact(transaction)?,
+            Action::Step => drop(self.store().maintain_step()?),
+            Action::Pass(us) => self.clock.advance(Duration::from_micros(u64::from(*us))),
+            Action::Read(read) => self.read(read)?,
+            Action::Slot(n) => self.slot(*n)?,
+            Action::Advance(n, short) => self.advance(*n, *short),
+            Action::Tail(n, limit, bytes) => self.tail(*n, *limit, *bytes)?,
+            Action::Scrub(steps) => self.scrub(*steps),
         }
         Ok(())
     }
@@ -424,13 +424,13 @@ impl World {
     }
 
     /// The expected state after `n` records.
-    pub(crate) fn at(&self, n: usize) -> Spaces {
+    pub(crate) fn at(&self, n: usize) -> KeyspaceStates {
         self.state(n, if n == 0 { CommitTs(0) } else { self.records[n - 1].1 })
     }
 
     /// The expected state after `n` records, for a read at commit time `now`.
-    pub(crate) fn state(&self, n: usize, now: CommitTs) -> Spaces {
-        let mut spaces = Spaces::new();
+    pub(crate) fn state(&self, n: usize, now: CommitTs) -> KeyspaceStates {
+        let mut spaces = KeyspaceStates::new();
         for (lsn, (body, _)) in (1..).map(Lsn).zip(&self.records[..n]) {
             for op in ops(body) {
                 let op = op.unwrap();
@@ -470,7 +470,7 @@ impl World {
     /// [`World::reopen`] if at least `kept` records must have survived.
     pub(crate) fn reopen_with(&mut self, kept: usize) {
         self.tails.clear();
-        (self.store, self.held) = (None, Held::default());
+        (self.store, self.held) = (None, OpenReads::default());
         let store = match Store::open_embedded(self.env.clone(), Path::new(DIR), &self.options) {
             Ok(store) => store,
             Err(e) => panic!("the store does not open: {e}"),

@@ -45,8 +45,8 @@ impl From<Error> for FetchError {
     }
 }
 
-impl From<mainstay_tasks::Aborted> for FetchError {
-    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+impl From<mainstay_tasks::AbortError> for FetchError {
+    fn from(aborted: mainstay_tasks::AbortError) -> Self {
         Self::Own(aborted.into())
     }
 }

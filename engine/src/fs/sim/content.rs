@@ -5,7 +5,7 @@
 use std::mem;
 use std::ops::Range;
 
-use super::dice::Fate;
+use super::dice::CrashOutcome;
 
 /// Size of a sector in bytes. A write of one sector is atomic, and space is allocated in sectors.
 pub(super) const SECTOR: usize = 512;
@@ -17,7 +17,7 @@ enum Change {
 }
 
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Content {
+pub(super) struct FileContent {
     /// The content that readers see.
     current: Vec<u8>,
     /// The content on the disk.
@@ -31,7 +31,7 @@ pub(super) struct Content {
     sectors: u64,
 }
 
-impl Content {
+impl FileContent {
     pub(super) fn len(&self) -> usize {
         self.current.len()
     }
@@ -119,12 +119,12 @@ impl Content {
     }
 
     /// Applies a power failure.
-    pub(super) fn crash(&mut self, fate: &mut Fate) {
+    pub(super) fn crash(&mut self, outcome: &mut CrashOutcome) {
         for change in mem::take(&mut self.pending) {
             match change {
-                Change::Write { offset, bytes } => crash_write(&mut self.durable, offset, &bytes, fate),
+                Change::Write { offset, bytes } => crash_write(&mut self.durable, offset, &bytes, outcome),
                 Change::SetLen(len) => {
-                    if fate.survives() {
+                    if outcome.survives() {
                         self.durable.resize(len, 0);
                     }
                 }
@@ -176,20 +176,20 @@ fn put(to: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 
 /// Applies an unsynced write after a power failure. Any subset of its sectors survives. If the file grew, it may have
 /// its new length without the data, and then contains zeros or random bytes instead.
-fn crash_write(medium: &mut Vec<u8>, offset: usize, bytes: &[u8], fate: &mut Fate) {
+fn crash_write(medium: &mut Vec<u8>, offset: usize, bytes: &[u8], outcome: &mut CrashOutcome) {
     let old_len = medium.len();
     let end = offset + bytes.len();
-    let kept: Vec<_> = pieces(offset, bytes.len()).filter(|_| fate.survives()).collect();
+    let kept: Vec<_> = pieces(offset, bytes.len()).filter(|_| outcome.survives()).collect();
     let mut len = kept.last().map_or(old_len, |piece| piece.end.max(old_len));
-    if len < end && fate.coin() {
+    if len < end && outcome.coin() {
         len = end;
     }
     if len > old_len {
         medium.resize(len, 0);
-        if fate.coin() {
+        if outcome.coin() {
             // A gap before the write was never allocated, so it reads as zeros on every file system.
             if let Some(grown) = medium.get_mut(old_len.max(offset)..) {
-                fate.junk(grown);
+                outcome.junk(grown);
             }
         }
     }

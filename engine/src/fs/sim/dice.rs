@@ -9,9 +9,9 @@ use crate::rng::{Rng, SeededRng};
 
 /// A random number generator for one purpose at one moment.
 #[derive(Debug)]
-pub(super) struct Dice(SeededRng);
+pub(super) struct ScopedRng(SeededRng);
 
-impl Dice {
+impl ScopedRng {
     pub(super) fn new(seed: u64, purpose: &str, moment: u64, which: u64) -> Self {
         let mixed = xxh3_64_with_seed(purpose.as_bytes(), seed)
             ^ xxh3_64_with_seed(&moment.to_le_bytes(), 1)
@@ -38,28 +38,28 @@ impl Dice {
 
 /// Decides which unsynced changes of a file or of the names survive a crash.
 #[derive(Debug)]
-pub(super) enum Fate {
+pub(super) enum CrashOutcome {
     /// None survive.
     Nothing,
     /// Each change survives with probability `keep` / 4. If `ordered`, no change after the first lost one survives, as
     /// on a file system with a journal.
-    Random { dice: Dice, keep: usize, ordered: bool, lost: bool },
+    Random { rng: ScopedRng, keep: usize, ordered: bool, lost: bool },
 }
 
-impl Fate {
+impl CrashOutcome {
     /// Chooses the probability at random too, so that different seeds include "all survive" and "none survive".
-    pub(super) fn random(dice: Dice) -> Self {
-        let keep = dice.below(5);
-        let ordered = dice.below(3) == 0;
-        Self::Random { dice, keep, ordered, lost: false }
+    pub(super) fn random(rng: ScopedRng) -> Self {
+        let keep = rng.below(5);
+        let ordered = rng.below(3) == 0;
+        Self::Random { rng, keep, ordered, lost: false }
     }
 
     /// Returns whether the next change survives.
     pub(super) fn survives(&mut self) -> bool {
         match self {
             Self::Nothing => false,
-            Self::Random { dice, keep, ordered, lost } => {
-                let kept = dice.below(4) < *keep && !(*ordered && *lost);
+            Self::Random { rng, keep, ordered, lost } => {
+                let kept = rng.below(4) < *keep && !(*ordered && *lost);
                 *lost |= !kept;
                 kept
             }
@@ -70,14 +70,14 @@ impl Fate {
     pub(super) fn coin(&self) -> bool {
         match self {
             Self::Nothing => false,
-            Self::Random { dice, .. } => dice.coin(),
+            Self::Random { rng, .. } => rng.coin(),
         }
     }
 
     /// Fills a range that was allocated but never written with random bytes.
     pub(super) fn junk(&self, buf: &mut [u8]) {
-        if let Self::Random { dice, .. } = self {
-            dice.fill(buf);
+        if let Self::Random { rng, .. } = self {
+            rng.fill(buf);
         }
     }
 }

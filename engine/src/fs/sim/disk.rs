@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::content::Content;
-use super::dice::{Dice, Fate};
+use super::content::FileContent;
+use super::dice::{CrashOutcome, ScopedRng};
 use super::faults::{Call, Faults, SimError, Verdict, no_space, too_many_files};
-use super::names::{Ino, Names};
+use super::names::{DirectoryTree, Ino};
 use crate::fs::OpenMode;
 
 /// Maximum length of a file in bytes. A length from damaged data must fail here instead of allocating that much memory.
@@ -24,7 +24,7 @@ const UNSIZED: u64 = 1 << 40;
 
 #[derive(Clone, Debug, Default, Hash)]
 struct Inode {
-    content: Content,
+    content: FileContent,
     handles: u64,
     modified_us: Option<u64>,
 }
@@ -32,7 +32,7 @@ struct Inode {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Disk {
     seed: u64,
-    names: Names,
+    names: DirectoryTree,
     files: BTreeMap<Ino, Inode>,
     locks: BTreeSet<Ino>,
     /// Directories that are open for their next sync. The most recently synced one is the last.
@@ -61,7 +61,7 @@ impl Disk {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             seed,
-            names: Names::new(),
+            names: DirectoryTree::new(),
             files: BTreeMap::new(),
             locks: BTreeSet::new(),
             kept: Vec::new(),
@@ -299,16 +299,16 @@ impl Disk {
     }
 
     pub(super) fn read(&mut self, ino: Ino, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let dice = Dice::new(self.seed, "read", self.faults.count(), ino);
-        if self.interruptions && dice.below(3) == 0 {
+        let rng = ScopedRng::new(self.seed, "read", self.faults.count(), ino);
+        if self.interruptions && rng.below(3) == 0 {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        let short = self.short_reads && buf.len() > 1 && dice.coin();
+        let short = self.short_reads && buf.len() > 1 && rng.coin();
         let content = self.inode(ino)?.content.bytes();
         let Some(rest) = usize::try_from(offset).ok().and_then(|at| content.get(at..)) else { return Ok(0) };
         let mut n = rest.len().min(buf.len());
         if short && n > 1 {
-            n = 1 + dice.below(n - 1);
+            n = 1 + rng.below(n - 1);
         }
         buf[..n].copy_from_slice(&rest[..n]);
         self.read_bytes += n as u64;
@@ -318,7 +318,7 @@ impl Disk {
     pub(super) fn write(&mut self, ino: Ino, bytes: &[u8], offset: u64, fault: Option<io::Error>) -> io::Result<()> {
         let at = position(offset.checked_add(bytes.len() as u64)).map(|end| end - bytes.len())?;
         let room = self.free();
-        let partial = Dice::new(self.seed, "write", self.faults.count(), ino).below(bytes.len() + 1);
+        let partial = ScopedRng::new(self.seed, "write", self.faults.count(), ino).below(bytes.len() + 1);
         let fits = self.inode(ino)?.content.fitting(at, bytes.len(), room);
         self.full += u64::from(fits < bytes.len());
         let content = &mut self.inode(ino)?.content;
@@ -339,7 +339,7 @@ impl Disk {
     }
 
     pub(super) fn sync_data(&mut self, ino: Ino, fault: Option<io::Error>) -> io::Result<()> {
-        let evict = Dice::new(self.seed, "failed sync", self.faults.count(), ino).coin();
+        let evict = ScopedRng::new(self.seed, "failed sync", self.faults.count(), ino).coin();
         let content = &mut self.inode(ino)?.content;
         match fault {
             Some(e) => {
@@ -399,19 +399,23 @@ impl Disk {
         self.crashes += 1;
         let seed = self.seed;
         let moment = self.crashes;
-        let fate = |purpose, ino| {
-            if random { Fate::random(Dice::new(seed, purpose, moment, ino)) } else { Fate::Nothing }
+        let outcome = |purpose, ino| {
+            if random {
+                CrashOutcome::random(ScopedRng::new(seed, purpose, moment, ino))
+            } else {
+                CrashOutcome::Nothing
+            }
         };
-        self.names.crash(&mut fate("names", 0));
+        self.names.crash(&mut outcome("names", 0));
         for (ino, inode) in &mut self.files {
-            inode.content.crash(&mut fate("data", *ino));
+            inode.content.crash(&mut outcome("data", *ino));
         }
         self.end_process();
     }
 
     /// Replaces the disk with an empty one and ends the process.
     pub(super) fn wipe(&mut self) {
-        self.names = Names::new();
+        self.names = DirectoryTree::new();
         self.files.clear();
         self.end_process();
     }

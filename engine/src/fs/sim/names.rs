@@ -8,7 +8,7 @@ use std::io;
 use std::mem;
 use std::path::{Component, Path, PathBuf};
 
-use super::dice::Fate;
+use super::dice::CrashOutcome;
 
 /// Number of a file or directory. Never reused.
 pub(super) type Ino = u64;
@@ -39,14 +39,14 @@ struct Op(Vec<Edit>);
 
 /// All directories and their names.
 #[derive(Clone, Debug, Hash)]
-pub(super) struct Names {
+pub(super) struct DirectoryTree {
     dirs: BTreeMap<Ino, Dir>,
     /// Changes that are not durable yet, oldest first.
     ops: Vec<Op>,
     next: Ino,
 }
 
-impl Names {
+impl DirectoryTree {
     pub(super) fn new() -> Self {
         Self { dirs: BTreeMap::from([(ROOT, Dir::default())]), ops: Vec::new(), next: ROOT + 1 }
     }
@@ -185,14 +185,14 @@ impl Names {
     }
 
     /// Applies a power failure.
-    pub(super) fn crash(&mut self, fate: &mut Fate) {
+    pub(super) fn crash(&mut self, outcome: &mut CrashOutcome) {
         for Op(edits) in mem::take(&mut self.ops) {
-            if !fate.survives() {
+            if !outcome.survives() {
                 continue;
             }
             // A file that moved between directories may appear in both.
             let across = edits.first().zip(edits.get(1)).is_some_and(|(a, b)| a.dir != b.dir);
-            let both = across && fate.coin();
+            let both = across && outcome.coin();
             for e in edits {
                 if e.to.is_some() || !both {
                     self.make_durable(e);

@@ -4,7 +4,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 /// What all calls of one kind pass, without holding the lock of the disk.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct StallGate {
     counts: Mutex<Counts>,
     changed: Condvar,
 }
@@ -17,7 +17,7 @@ struct Counts {
     waiting: u32,
 }
 
-impl Gate {
+impl StallGate {
     fn counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -40,7 +40,7 @@ impl Gate {
 
 /// While this value exists, every new call of its kind waits. Other calls continue.
 #[derive(Debug)]
-pub struct Stall(Arc<Gate>);
+pub struct Stall(Arc<StallGate>);
 
 impl Stall {
     /// Waits until this many calls wait.

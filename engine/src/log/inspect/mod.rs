@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::Bytes;
-use super::frame::{self, NoFrame};
-use super::segment::{self, FRAMES_AT, Found, Header};
+use super::files::SegmentBytes;
+use super::frame::{self, FrameError};
+use super::segment::{self, DecodedHeader, FRAMES_AT, Header};
 use crate::error::{Error, Result};
 use crate::fs::{File, Fs, OpenMode, read_exact_at};
 use crate::lsn::{Lsn, Position};
@@ -20,7 +20,7 @@ mod walk;
 #[cfg(feature = "sim")]
 pub(super) use tails::parse_cut_tail_name;
 pub use tails::{CutTailFile, RecordFile, cut_tails};
-pub(crate) use tails::{Intended, read_cut_intent};
+pub(crate) use tails::{IntentContent, read_cut_intent};
 pub use walk::Unfinished;
 pub(crate) use walk::{SegmentWalk, find_evidence, headerless_damage};
 
@@ -87,9 +87,9 @@ impl LogFile {
         let mut head = vec![0; usize::try_from(bytes.min(FRAMES_AT)).unwrap_or_default()];
         read_exact_at(&*file, &mut head, 0).map_err(io)?;
         let state = match Header::decode(&head) {
-            Found::Header(h) => SegmentState::Used(h.into()),
-            Found::Nothing => SegmentState::Blank,
-            Found::Newer(v) => SegmentState::Newer(v),
+            DecodedHeader::Header(h) => SegmentState::Used(h.into()),
+            DecodedHeader::Nothing => SegmentState::Blank,
+            DecodedHeader::Newer(v) => SegmentState::Newer(v),
         };
         Ok(Self { path: path.to_owned(), sequence, bytes, state })
     }
@@ -123,7 +123,7 @@ pub fn log_files(fs: &dyn Fs, log_dir: &Path) -> Result<Vec<LogFile>> {
 
 /// A buffered file. Memory use is bounded by the largest range requested.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct BufferedFile {
     file: Arc<dyn File>,
     path: PathBuf,
     /// Length of the file when it was opened.
@@ -132,7 +132,7 @@ pub(super) struct Window {
     buf_at: u64,
 }
 
-impl Window {
+impl BufferedFile {
     pub(super) fn open(fs: &dyn Fs, path: &Path) -> Result<Self> {
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", path, e))?;
         let end = file.len().map_err(|e| Error::io("measure", path, e))?;
@@ -167,9 +167,9 @@ impl Window {
     }
 }
 
-impl Bytes for Window {
+impl SegmentBytes for BufferedFile {
     fn from(&mut self, at: u64, need: usize) -> Result<&[u8]> {
-        Window::from(self, at, need)
+        BufferedFile::from(self, at, need)
     }
 }
 
@@ -189,7 +189,7 @@ pub struct FrameView<'a> {
 /// Reads the frames of one segment.
 #[derive(Debug)]
 pub struct SegmentReader {
-    window: Window,
+    window: BufferedFile,
     salt: u32,
     at: u64,
 }
@@ -200,7 +200,7 @@ impl SegmentReader {
     /// # Errors
     /// `Io`.
     pub fn open(fs: &dyn Fs, path: &Path, header: &SegmentHeader) -> Result<Self> {
-        Ok(Self { window: Window::open(fs, path)?, salt: header.salt, at: FRAMES_AT })
+        Ok(Self { window: BufferedFile::open(fs, path)?, salt: header.salt, at: FRAMES_AT })
     }
 
     /// Offset of the next frame.
@@ -244,7 +244,7 @@ impl SegmentReader {
             let have = bytes.len();
             match frame::decode(bytes, Some(self.salt)) {
                 Ok(f) if f.len as u64 <= room => return Ok(Some(f.len)),
-                Err(NoFrame::Short(n)) if n > have && n as u64 <= room => need = n,
+                Err(FrameError::Short(n)) if n > have && n as u64 <= room => need = n,
                 Ok(_) | Err(_) => return Ok(None),
             }
         }

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::truncate::{DIVERGED, INTENT, Intent, cut_tail_name};
-use super::Window;
+use super::super::truncate::{DIVERGED, INTENT, TruncationIntent, cut_tail_name};
+use super::BufferedFile;
 use crate::error::{Error, Result};
 use crate::finding::Finding;
 use crate::fs::{Fs, read_file};
@@ -11,7 +11,7 @@ use crate::lsn::{Chain, Epoch, Lsn, Position};
 use crate::record::{HEADER_BYTES, RECORD_BYTES_MAX, Record, RecordError};
 
 /// The content of the intent file.
-pub(crate) enum Intended {
+pub(crate) enum IntentContent {
     /// No truncation is in progress.
     None,
     /// The new end of the log, and the chain hash of the first truncated record.
@@ -21,14 +21,14 @@ pub(crate) enum Intended {
 }
 
 /// Reads the intent file `log/cut`.
-pub(crate) fn read_cut_intent(fs: &dyn Fs, log_dir: &Path) -> Result<Intended> {
+pub(crate) fn read_cut_intent(fs: &dyn Fs, log_dir: &Path) -> Result<IntentContent> {
     let path = log_dir.join(INTENT);
     match read_file(fs, &path, 4096) {
-        Ok(bytes) => Ok(match Intent::decode(&bytes) {
-            Ok(i) => Intended::Cut(i.end, i.first_cut),
-            Err(e) => Intended::Damaged(Finding { path, offset: 0, lsn: None, what: e.0.into() }),
+        Ok(bytes) => Ok(match TruncationIntent::decode(&bytes) {
+            Ok(i) => IntentContent::Cut(i.end, i.first_cut),
+            Err(e) => IntentContent::Damaged(Finding { path, offset: 0, lsn: None, what: e.0.into() }),
         }),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Intended::None),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(IntentContent::None),
         Err(e) => Err(Error::io("read", &path, e)),
     }
 }
@@ -61,7 +61,7 @@ impl CutTailFile {
         let epoch = Epoch(epoch);
         let from = Lsn(from);
         let to = Lsn(to);
-        let bytes = Window::open(fs, path)?.end;
+        let bytes = BufferedFile::open(fs, path)?.end;
         Ok(Some(Self { path: path.to_owned(), epoch, from, to, committed, bytes }))
     }
 
@@ -140,7 +140,7 @@ pub fn cut_tails(fs: &dyn Fs, dir: &Path) -> Result<Vec<CutTailFile>> {
 /// Reads a file of consecutive records.
 #[derive(Debug)]
 pub struct RecordFile {
-    window: Window,
+    window: BufferedFile,
     at: u64,
 }
 
@@ -150,7 +150,7 @@ impl RecordFile {
     /// # Errors
     /// `Io`.
     pub fn open(fs: &dyn Fs, path: &Path) -> Result<Self> {
-        Ok(Self { window: Window::open(fs, path)?, at: 0 })
+        Ok(Self { window: BufferedFile::open(fs, path)?, at: 0 })
     }
 
     /// Offset of the next record.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::files::{expected_salt, find_record};
 use super::super::frame;
-use super::{SegmentHeader, SegmentReader, WINDOW_BYTES, Window};
+use super::{BufferedFile, SegmentHeader, SegmentReader, WINDOW_BYTES};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::lsn::{Chain, Lsn, Position};
@@ -28,7 +28,7 @@ pub struct Unfinished {
 
 /// Where the valid frames of a segment end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Breach {
+pub(crate) struct InvalidFrame {
     pub(crate) offset: u64,
     /// What is wrong there; `None` if there is no frame at all.
     pub(crate) what: Option<String>,
@@ -50,7 +50,7 @@ pub(crate) struct SegmentWalk {
     /// A truncation in progress: the new end, and the chain hash of the first truncated record.
     cut: Option<(Position, Chain)>,
     pub(crate) at_cut: bool,
-    breach: Option<Breach>,
+    invalid_frame: Option<InvalidFrame>,
 }
 
 impl SegmentWalk {
@@ -73,7 +73,7 @@ impl SegmentWalk {
             met: None,
             cut,
             at_cut: false,
-            breach: None,
+            invalid_frame: None,
         };
         walk.note_position();
         Ok(walk)
@@ -92,8 +92,8 @@ impl SegmentWalk {
     }
 
     /// Where the valid frames end, and why.
-    pub(crate) fn breach(&self) -> Breach {
-        self.breach.clone().unwrap_or(Breach { offset: self.reader.offset(), what: None })
+    pub(crate) fn invalid_frame(&self) -> InvalidFrame {
+        self.invalid_frame.clone().unwrap_or(InvalidFrame { offset: self.reader.offset(), what: None })
     }
 
     /// Reads the invalid frame again. Returns whether it is valid now.
@@ -102,7 +102,7 @@ impl SegmentWalk {
             return Ok(false);
         }
         self.reader.look_again();
-        self.breach = None;
+        self.invalid_frame = None;
         self.frame()
     }
 
@@ -141,7 +141,7 @@ impl SegmentWalk {
             }
             Err(what) => {
                 self.reader.at = offset;
-                self.breach = Some(Breach { offset, what });
+                self.invalid_frame = Some(InvalidFrame { offset, what });
                 Ok(false)
             }
         }
@@ -158,7 +158,7 @@ pub(crate) fn find_evidence(
     from: u64,
     lsn: Lsn,
 ) -> Result<(Option<(u64, Lsn)>, u64)> {
-    let mut window = Window::open(fs, path)?;
+    let mut window = BufferedFile::open(fs, path)?;
     let end = window.end;
     let first = window.from(from, frame::HEADER_BYTES)?;
     let first = first.get(..frame::HEADER_BYTES).unwrap_or(first);
@@ -189,7 +189,7 @@ pub(crate) fn headerless_damage(
     end: Lsn,
     before: Option<(u64, u32)>,
 ) -> Result<Option<String>> {
-    Ok(find_record(&mut Window::open(fs, path)?, end, expected_salt(before, seq))?.damage())
+    Ok(find_record(&mut BufferedFile::open(fs, path)?, end, expected_salt(before, seq))?.damage())
 }
 
 /// Bytes needed to examine one offset: a frame header and the checksum of its record.
@@ -198,7 +198,7 @@ const LOOK_BYTES: usize = frame::HEADER_BYTES + 8;
 /// Calls `look` for every offset from `from` on at which a frame could start, except in pages of zeros.
 fn scan(fs: &dyn Fs, path: &Path, from: u64, mut look: impl FnMut(u64, &[u8])) -> Result<()> {
     const ZEROS: [u8; 4096] = [0; 4096];
-    let mut window = Window::open(fs, path)?;
+    let mut window = BufferedFile::open(fs, path)?;
     let mut at = from;
     while at < window.end {
         let bytes = window.from(at, WINDOW_BYTES + LOOK_BYTES)?;

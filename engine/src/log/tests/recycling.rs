@@ -184,7 +184,7 @@ fn values_that_look_like_frames_do_not_prevent_opening() {
     }
     w.flush(&log).unwrap();
     // The prepared segment contains old frames after its first blocks.
-    let ahead = lock(&log.shared.prepare).blank.as_ref().map(|b| b.name().to_owned()).unwrap();
+    let ahead = lock(&log.shared.preparation).blank.as_ref().map(|b| b.name().to_owned()).unwrap();
     assert!(find_frames(&w.fs.read_all(&ahead).unwrap()) > 10, "this tests nothing");
     log.close().unwrap();
     drop(log);

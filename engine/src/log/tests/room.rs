@@ -8,7 +8,7 @@ const DIR: &str = "/data";
 
 struct World {
     fs: Arc<SimFs>,
-    space: Arc<Space>,
+    space: Arc<SpaceBudget>,
     log: Log,
     kept_back: u64,
 }
@@ -20,7 +20,7 @@ fn world(segment_bytes: u64) -> World {
     let (env, _) = Env::sim(fs.clone(), SimClock::new(CommitTs(1)), 1);
     let options = Options { segment_bytes, ..Options::tiny() };
     let (log, _) = Log::open(&env, Path::new(DIR), &options, Lsn::ZERO, Position::default()).unwrap();
-    let space = Arc::new(Space::new(&env.fs, Path::new(DIR), &options));
+    let space = Arc::new(SpaceBudget::new(&env.fs, Path::new(DIR), &options));
     log.set_space(Arc::clone(&space));
     World { fs, space, log, kept_back: segment_bytes + options.disk_reserve_bytes }
 }

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use crate::table::successor;
 use crate::tree::waste;
 
-use super::layout::{Candidate, LevelLayout};
+use super::layout::{LevelLayout, TableSummary};
 use super::picker::{PickerOptions, Plan};
 
 /// The inputs of a merge, and its target level.
 #[derive(Debug)]
 pub(super) struct MergeInputs<'a> {
-    tables: BTreeMap<u128, &'a Candidate>,
+    tables: BTreeMap<u128, &'a TableSummary>,
     level: usize,
 }
 
@@ -22,7 +22,7 @@ impl<'a> MergeInputs<'a> {
     /// Returns the inputs for a merge of these tables alone, or `None` if it is not allowed.
     pub(super) fn exactly(
         options: &PickerOptions,
-        tables: impl IntoIterator<Item = &'a Candidate>,
+        tables: impl IntoIterator<Item = &'a TableSummary>,
         level: usize,
     ) -> Option<Self> {
         let inputs = Self { tables: tables.into_iter().map(|t| (t.id, t)).collect(), level };
@@ -34,14 +34,14 @@ impl<'a> MergeInputs<'a> {
     pub(super) fn of(
         layout: &'a LevelLayout,
         options: &PickerOptions,
-        taken: &[&'a Candidate],
+        taken: &[&'a TableSummary],
         level: usize,
     ) -> Option<Self> {
         if taken.iter().any(|t| options.avoids(t)) {
             return None;
         }
         // Tables without entries have only range deletes, which go into the last output.
-        let mut needed: Vec<&Candidate> = layout.level(level).iter().take_while(|t| t.keys.is_none()).collect();
+        let mut needed: Vec<&TableSummary> = layout.level(level).iter().take_while(|t| t.keys.is_none()).collect();
         let mut neighbors = Vec::new();
         for table in taken {
             let mut next = table.first_key_from(&[]);
@@ -67,7 +67,7 @@ impl<'a> MergeInputs<'a> {
         Self::exactly(options, needed().chain(neighbors), level).or_else(|| Self::exactly(options, needed(), level))
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &'a Candidate> {
+    pub(super) fn tables(&self) -> impl Iterator<Item = &'a TableSummary> {
         self.tables.values().copied()
     }
 
@@ -89,7 +89,7 @@ impl<'a> MergeInputs<'a> {
 pub(super) fn has_small_neighbor(
     layout: &LevelLayout,
     options: &PickerOptions,
-    table: &Candidate,
+    table: &TableSummary,
     level: usize,
 ) -> bool {
     let (before, after) = layout.split_at(level, table.span().0);
@@ -100,9 +100,9 @@ pub(super) fn has_small_neighbor(
 /// Returns the first tables of `outward` that a merge of `table` absorbs. It stops when they would make up a large one.
 fn small_run<'a>(
     options: &PickerOptions,
-    table: &Candidate,
-    outward: impl Iterator<Item = &'a Candidate>,
-) -> impl Iterator<Item = &'a Candidate> {
+    table: &TableSummary,
+    outward: impl Iterator<Item = &'a TableSummary>,
+) -> impl Iterator<Item = &'a TableSummary> {
     let mut bytes = 0;
     outward.take_while(move |t| {
         let has_room = bytes < options.large_bytes;

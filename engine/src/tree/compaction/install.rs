@@ -9,22 +9,26 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::table::format::Origin;
 use crate::table::reader::Table;
 use crate::tree::manifest::{Edit, LAST_LEVEL, LeveledTable};
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::Job;
+use super::job::MergeJob;
 use super::subcompaction::Subcompaction;
-use super::version_filter::{Dropped, Reason};
+use super::version_filter::{DropCounts, DropReason};
 
 impl Tree {
     /// Removes tables in which no read at or above `floor` can see anything, and raises the history floor to it.
-    pub(super) fn delete_tables(&self, version: &Version, ids: Vec<u128>, floor: (Lsn, CommitTs)) -> Result<()> {
+    pub(super) fn delete_tables(&self, version: &TreeVersion, ids: Vec<u128>, floor: (Lsn, CommitTs)) -> Result<()> {
         let edit = Edit { removed: ids.clone(), floor: Some(floor), ..Edit::default() };
         self.install(edit, &[])?;
-        let mut dropped = Dropped::default();
+        let mut dropped = DropCounts::default();
         let ids: BTreeSet<u128> = ids.into_iter().collect();
         for table in version.all_tables().filter(|t| ids.contains(&t.id())) {
-            let why = if table.properties().origin == Origin::History { Reason::History } else { Reason::RangeDeleted };
+            let why = if table.properties().origin == Origin::History {
+                DropReason::History
+            } else {
+                DropReason::RangeDeleted
+            };
             if let Some(count) = dropped.get_mut(why as usize) {
                 *count += table.properties().entries;
             }
@@ -36,7 +40,7 @@ impl Tree {
     }
 
     /// Moves a table to another level without rewriting it.
-    pub(super) fn move_table(&self, version: &Version, id: u128, level: u8) -> Result<()> {
+    pub(super) fn move_table(&self, version: &TreeVersion, id: u128, level: u8) -> Result<()> {
         let Some(table) = version.tables().find(|t| t.id() == id).cloned() else { return Ok(()) };
         let placed = lock(&self.manifest).state().tables.get(id);
         let Some(placed) = placed else { return Ok(()) };
@@ -52,7 +56,7 @@ impl Tree {
     }
 
     /// Adds the outputs of a finished job to the tree. The caller must hold the lock of [`super::CompactionState`].
-    pub(super) fn install_job(&self, job: &Job, parts: &mut [Subcompaction]) -> Result<()> {
+    pub(super) fn install_job(&self, job: &MergeJob, parts: &mut [Subcompaction]) -> Result<()> {
         let added: Vec<LeveledTable> = parts.iter().flat_map(|p| p.outputs.done()).copied().collect();
         let open = |p: &LeveledTable| {
             self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t))

@@ -11,23 +11,23 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::cache::Caching;
+use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::format::Origin;
 use crate::table::read_ahead::READ_AHEAD_BYTES;
 use crate::table::reader::Table;
-use crate::table::times::Times;
-use crate::table::{Bounds, RangeDelete};
+use crate::table::times::CommitTimestamps;
+use crate::table::{KeyBounds, RangeDelete};
 use crate::tree::manifest::HISTORY;
-use crate::tree::merge::{LevelCursor, Merge, Source};
-use crate::tree::version::Version;
+use crate::tree::merge::{LevelCursor, MergeCursor, MergeSource};
+use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, waste};
 
 use super::layout::LevelLayout;
 use super::other_tables::OtherTables;
-use super::outputs::Outputs;
+use super::outputs::OutputTables;
 use super::picker::HISTORY_SMALL_BYTES;
-use super::subcompaction::{Kind, Subcompaction, cut};
+use super::subcompaction::{Subcompaction, SubcompactionKind, cut};
 use super::version_filter::VersionFilter;
 
 /// Maximum size of the commit timestamps in one history table, in bytes.
@@ -42,7 +42,7 @@ const AHEAD_LEAST: u64 = 4 << 20;
 
 /// A merge of several tables.
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct MergeJob {
     pub(super) inputs: Vec<Arc<Table>>,
     pub(super) floor: (Lsn, CommitTs),
     /// Monotonic time of its start, and the size of its inputs from level 0 if it moves them down.
@@ -52,16 +52,16 @@ pub(super) struct Job {
     ranges: Vec<RangeDelete>,
 }
 
-impl Job {
+impl MergeJob {
     /// Creates a job that merges the tables `ids` into `level`, and its parts. With `above`, it also drops the versions
     /// that those tables hide.
     pub(super) fn new(
         tree: &Tree,
-        version: &Version,
+        version: &TreeVersion,
         ids: &[u128],
         level: u8,
         floor: (Lsn, CommitTs),
-        above: Option<&Arc<Version>>,
+        above: Option<&Arc<TreeVersion>>,
     ) -> (Self, Vec<Subcompaction>) {
         let ids: BTreeSet<u128> = ids.iter().copied().collect();
         let is_input = |t: &Table| ids.contains(&t.id());
@@ -72,14 +72,16 @@ impl Job {
         let level0_bytes = level0.iter().filter(|t| level > 0 && is_input(t)).map(|t| t.properties().raw_bytes).sum();
         let target = version.levels.get(usize::from(level)).filter(|_| level > 0).into_iter().flat_map(|l| l.iter());
         let fences: Vec<&[u8]> = target.filter(|t| !is_input(t)).map(|t| &*t.properties().min_key).collect();
-        let part = |(number, bounds): (usize, Arc<Bounds>)| {
+        let part = |(number, bounds): (usize, Arc<KeyBounds>)| {
             let kind = if level == HISTORY {
-                Kind::History(floor.0)
+                SubcompactionKind::History(floor.0)
             } else {
                 let others = OtherTables::of_merge(version, usize::from(level), is_input);
-                Kind::Main(VersionFilter::new(Arc::clone(&version.ranges), floor, others).with_above(above.cloned()))
+                SubcompactionKind::Main(
+                    VersionFilter::new(Arc::clone(&version.ranges), floor, others).with_above(above.cloned()),
+                )
             };
-            let mut outputs = Outputs::new(tree, Origin::Compaction, level, max_ts);
+            let mut outputs = OutputTables::new(tree, Origin::Compaction, level, max_ts);
             outputs.set_fences(&fences);
             Subcompaction::new(number, kind, merge(version, &ids, &bounds), outputs, !ranges.is_empty())
         };
@@ -110,12 +112,12 @@ impl Job {
             // Add the range deletes to an existing table. Create a table only if there is none.
             let last = parts.iter().rposition(|p| p.outputs.has_open_main()).unwrap_or_default();
             for (n, part) in parts.iter_mut().enumerate() {
-                part.outputs.finish_main(if n == last { &self.ranges } else { &[] }, &Times::default())?;
+                part.outputs.finish_main(if n == last { &self.ranges } else { &[] }, &CommitTimestamps::default())?;
             }
         }
         if let Some((first, others)) = parts.split_first_mut() {
             for part in others {
-                part.outputs.finish_history(&Times::default())?;
+                part.outputs.finish_history(&CommitTimestamps::default())?;
             }
             self.keep_times(&mut first.outputs)?;
             first.outputs.sync()?;
@@ -136,11 +138,11 @@ impl Job {
 
     /// Writes the commit timestamps above the floor to history tables. In the main tables, every later merge would have
     /// to rewrite them.
-    fn keep_times(&self, outputs: &mut Outputs) -> Result<()> {
+    fn keep_times(&self, outputs: &mut OutputTables) -> Result<()> {
         let span = |t: &Arc<Table>| (t.properties().first_time.0, t.properties().last_time.0);
         let mut inputs: Vec<_> = self.inputs.iter().filter(|t| span(t).1 > self.floor.0).cloned().collect();
         inputs.sort_by_key(span);
-        let mut kept = Times::default();
+        let mut kept = CommitTimestamps::default();
         // Usually the inputs have separate ranges of LSNs. Only the timestamps of overlapping ones are in memory at the
         // same time.
         while let Some((_, mut end)) = inputs.first().map(span) {
@@ -169,7 +171,7 @@ impl Job {
 }
 
 /// Returns the range deletes of the inputs that are above the floor, or that hide something outside of the inputs.
-fn ranges_left(version: &Version, inputs: &[Arc<Table>], ids: &BTreeSet<u128>, floor: Lsn) -> Vec<RangeDelete> {
+fn ranges_left(version: &TreeVersion, inputs: &[Arc<Table>], ids: &BTreeSet<u128>, floor: Lsn) -> Vec<RangeDelete> {
     if inputs.iter().all(|t| t.ranges().is_empty()) {
         return Vec::new();
     }
@@ -180,7 +182,7 @@ fn ranges_left(version: &Version, inputs: &[Arc<Table>], ids: &BTreeSet<u128>, f
 
 /// Divides the keys into ranges, one per merging thread if there is enough data. A merge within level 0 is meant to
 /// reduce the number of tables, so it is not divided.
-fn parts_of(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<Bounds>> {
+fn parts_of(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<KeyBounds>> {
     let bytes: u64 = inputs.iter().map(|t| t.bytes()).sum();
     // Small history tables would have to be merged again.
     let least =
@@ -191,24 +193,29 @@ fn parts_of(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<Bounds>> {
     let at_once = (tree.options.memory_limit / MEMORY_PART).max(AHEAD_LEAST) / ahead.max(1);
     let parts = usize::try_from(enough.min(at_once)).unwrap_or(usize::MAX).min(tree.options.merge_threads);
     if level == 0 || parts < 2 {
-        return vec![Bounds::all()];
+        return vec![KeyBounds::all()];
     }
     let samples = inputs.iter().map(|t| {
         let count = t.bytes().saturating_mul(SAMPLES) / bytes.max(1);
         t.sample_keys(usize::try_from(count).unwrap_or_default() + 1)
     });
     // The merge will find the same error and report the damaged table.
-    samples.collect::<Result<Vec<_>>>().map_or_else(|_| vec![Bounds::all()], |s| cut(s.concat(), parts))
+    samples.collect::<Result<Vec<_>>>().map_or_else(|_| vec![KeyBounds::all()], |s| cut(s.concat(), parts))
 }
 
-fn merge(version: &Version, ids: &BTreeSet<u128>, bounds: &Arc<Bounds>) -> Merge {
+fn merge(version: &TreeVersion, ids: &BTreeSet<u128>, bounds: &Arc<KeyBounds>) -> MergeCursor {
     let picked = |tables: &[Arc<Table>]| tables.iter().filter(|t| ids.contains(&t.id())).cloned().collect::<Vec<_>>();
-    let cursor = |t: Arc<Table>| TableCursor::new(t, Arc::clone(bounds), false, Caching::Bypass);
+    let cursor = |t: Arc<Table>| TableCursor::new(t, Arc::clone(bounds), false, CachePolicy::Bypass);
     let [level0, sorted @ ..] = &version.levels;
     let alone = picked(level0).into_iter().chain(picked(&version.history));
-    let mut sources: Vec<Source> = alone.map(|t| Source::Table(cursor(t))).collect();
+    let mut sources: Vec<MergeSource> = alone.map(|t| MergeSource::Table(cursor(t))).collect();
     for tables in sorted.iter().map(|l| picked(l)).filter(|t| !t.is_empty()) {
-        sources.push(Source::Level(LevelCursor::new(&Arc::new(tables), Arc::clone(bounds), false, Caching::Bypass)));
+        sources.push(MergeSource::Level(LevelCursor::new(
+            &Arc::new(tables),
+            Arc::clone(bounds),
+            false,
+            CachePolicy::Bypass,
+        )));
     }
-    Merge::new(sources, false).with_memory(WAITING_VALUES_BYTES)
+    MergeCursor::new(sources, false).with_memory(WAITING_VALUES_BYTES)
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use crate::fault::TreeBug;
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::cache::Caching;
+use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::reader::Table;
-use crate::table::{Bounds, RangeDelete, below_end, is_system_key};
-use crate::tree::flushed_ranges::FlushedRanges;
+use crate::table::{KeyBounds, RangeDelete, below_end, is_system_key};
+use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::manifest::LEVELS;
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 
 /// Ratio between the target sizes of two adjacent levels.
 pub(super) const FANOUT: u64 = 10;
@@ -24,7 +24,7 @@ pub(super) trait KeySet: Debug {
 
 impl KeySet for Table {
     fn first_from(self: Arc<Self>, from: &[u8]) -> Option<Vec<u8>> {
-        let mut cursor = TableCursor::new(self, Bounds::new(from.to_vec(), Vec::new()), false, Caching::Keep);
+        let mut cursor = TableCursor::new(self, KeyBounds::new(from.to_vec(), Vec::new()), false, CachePolicy::Keep);
         loop {
             // The merge will meet the same error, and report it.
             let Ok(_) = cursor.advance() else { return Some(from.to_vec()) };
@@ -38,7 +38,7 @@ impl KeySet for Table {
 
 /// The properties of a table that matter for the selection.
 #[derive(Clone, Debug, Default)]
-pub(in crate::tree) struct Candidate {
+pub(in crate::tree) struct TableSummary {
     pub(super) id: u128,
     pub(super) bytes: u64,
     /// Size of the entries before compression.
@@ -68,7 +68,7 @@ pub(in crate::tree) struct Candidate {
     pub(super) seeks: u64,
 }
 
-impl Candidate {
+impl TableSummary {
     pub(in crate::tree) fn of(table: &Arc<Table>) -> Self {
         let p = table.properties();
         Self {
@@ -121,7 +121,7 @@ impl Candidate {
 
 /// Groups the tables of level 0, which are sorted from new to old, by the flush or merge that has written them. The groups have
 /// separate ranges of LSNs, so the order of two groups is that of their versions of any key.
-pub(in crate::tree) fn flushes(level0: &[Candidate]) -> impl Iterator<Item = &[Candidate]> {
+pub(in crate::tree) fn flushes(level0: &[TableSummary]) -> impl Iterator<Item = &[TableSummary]> {
     let mut min_lsn = Lsn::MAX;
     level0.chunk_by(move |newer, older| {
         min_lsn = min_lsn.min(newer.min_lsn);
@@ -133,14 +133,14 @@ pub(in crate::tree) fn flushes(level0: &[Candidate]) -> impl Iterator<Item = &[C
 #[derive(Clone, Debug, Default)]
 pub(super) struct LevelLayout {
     /// Level 0 is sorted from new to old. The others are sorted by key, and start with their tables without entries.
-    pub(super) levels: [Vec<Candidate>; LEVELS],
-    pub(super) history: Vec<Candidate>,
-    pub(super) ranges: Arc<FlushedRanges>,
+    pub(super) levels: [Vec<TableSummary>; LEVELS],
+    pub(super) history: Vec<TableSummary>,
+    pub(super) ranges: Arc<FlushedRangeDeletes>,
 }
 
 impl LevelLayout {
-    pub(super) fn of(version: &Version) -> Self {
-        let candidates = |tables: &[Arc<Table>]| tables.iter().map(Candidate::of).collect();
+    pub(super) fn of(version: &TreeVersion) -> Self {
+        let candidates = |tables: &[Arc<Table>]| tables.iter().map(TableSummary::of).collect();
         Self {
             levels: std::array::from_fn(|n| version.levels.get(n).map(|t| candidates(t)).unwrap_or_default()),
             history: candidates(&version.history),
@@ -148,11 +148,11 @@ impl LevelLayout {
         }
     }
 
-    pub(super) fn level(&self, level: usize) -> &[Candidate] {
+    pub(super) fn level(&self, level: usize) -> &[TableSummary] {
         self.levels.get(level).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &Candidate> {
+    pub(super) fn tables(&self) -> impl Iterator<Item = &TableSummary> {
         self.levels.iter().flatten()
     }
 
@@ -166,19 +166,23 @@ impl LevelLayout {
     }
 
     /// Divides a level below level 0 into the tables that end before `key`, and the others.
-    pub(super) fn split_at(&self, level: usize, key: &[u8]) -> (&[Candidate], &[Candidate]) {
+    pub(super) fn split_at(&self, level: usize, key: &[u8]) -> (&[TableSummary], &[TableSummary]) {
         let tables = self.level(level);
         tables.split_at(tables.partition_point(|t| t.span().1 < key))
     }
 
     /// Returns the tables of a level below level 0 that overlap a table.
-    pub(super) fn overlapping<'a>(&'a self, level: usize, table: &'a Candidate) -> impl Iterator<Item = &'a Candidate> {
+    pub(super) fn overlapping<'a>(
+        &'a self,
+        level: usize,
+        table: &'a TableSummary,
+    ) -> impl Iterator<Item = &'a TableSummary> {
         self.split_at(level, table.span().0).1.iter().take_while(|t| t.overlaps(table))
     }
 
     /// Returns the tables in which a range delete may cover entries, each with its level.
-    pub(super) fn touched_by<'a>(&'a self, range: &'a RangeDelete) -> impl Iterator<Item = (usize, &'a Candidate)> {
-        let starts_in_time = |t: &&Candidate| below_end(t.span().0, &range.end);
+    pub(super) fn touched_by<'a>(&'a self, range: &'a RangeDelete) -> impl Iterator<Item = (usize, &'a TableSummary)> {
+        let starts_in_time = |t: &&TableSummary| below_end(t.span().0, &range.end);
         let level0 =
             self.level(0).iter().filter(starts_in_time).filter(|t| *range.start <= *t.span().1).map(|t| (0, t));
         let sorted = (1..LEVELS).flat_map(move |level| {
@@ -190,12 +194,12 @@ impl LevelLayout {
 
 /// Target sizes of the levels in bytes, and the level into which level 0 is merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Targets {
+pub(crate) struct LevelTargets {
     pub(crate) base: usize,
     pub(crate) bytes: [u64; LEVELS],
 }
 
-impl Targets {
+impl LevelTargets {
     /// Computes the targets from the size of the largest level, like the dynamic level sizes of RocksDB. The targets
     /// then change little while data moves down. Each level above the deepest one is smaller by [`FANOUT`], until one
     /// has at most `base_bytes`. That is the base level, and the levels above it should be empty.
@@ -231,7 +235,7 @@ mod tests {
 
     #[test]
     fn more_levels_are_used_as_the_last_one_grows() {
-        let of = |last: u64| Targets::of(&[0, 0, 0, 0, 0, 0, last], 1000);
+        let of = |last: u64| LevelTargets::of(&[0, 0, 0, 0, 0, 0, last], 1000);
         assert_eq!((of(0).base, of(0).bytes), (6, [0, 0, 0, 0, 0, 0, 1000]));
         assert_eq!(of(900).base, 6);
         assert_eq!((of(2000).base, of(2000).bytes), (5, [0, 0, 0, 0, 0, 200, 2000]));
@@ -241,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_level_above_the_base_is_emptied_first() {
-        let t = Targets::of(&[0, 0, 7, 0, 0, 0, 900], 1000);
+        let t = LevelTargets::of(&[0, 0, 7, 0, 0, 0, 900], 1000);
         assert_eq!((t.base, t.level(2)), (2, 0));
     }
 }

@@ -6,7 +6,7 @@
 use crate::tree::waste;
 
 use super::inputs::MergeInputs;
-use super::layout::{Candidate, FANOUT, LevelLayout, flushes};
+use super::layout::{FANOUT, LevelLayout, TableSummary, flushes};
 use super::picker::{PickerOptions, Plan, move_down};
 
 /// Maximum number of flushes in one merge.
@@ -44,8 +44,9 @@ fn pick_move(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Opti
 
 /// Returns the inputs for a merge of as many of the oldest flushes as possible.
 fn oldest_flushes<'a>(layout: &'a LevelLayout, options: &PickerOptions, base: usize) -> Option<MergeInputs<'a>> {
-    let flushes: Vec<&[Candidate]> = flushes(layout.level(0)).collect();
-    let oldest: Vec<&Candidate> = flushes.iter().rev().take(FLUSHES_MAX).flat_map(|flush| flush.iter().rev()).collect();
+    let flushes: Vec<&[TableSummary]> = flushes(layout.level(0)).collect();
+    let oldest: Vec<&TableSummary> =
+        flushes.iter().rev().take(FLUSHES_MAX).flat_map(|flush| flush.iter().rev()).collect();
     (1..=oldest.len()).rev().find_map(|count| MergeInputs::of(layout, options, oldest.get(..count)?, base))
 }
 
@@ -72,10 +73,10 @@ fn can_wait(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<
 
 /// Picks the newest adjacent flushes of similar size, if there are at least this many, to merge them within level 0.
 pub(super) fn pick_within(layout: &LevelLayout, options: &PickerOptions, at_least: usize) -> Option<Plan> {
-    let flushes: Vec<&[Candidate]> = flushes(layout.level(0)).collect();
+    let flushes: Vec<&[TableSummary]> = flushes(layout.level(0)).collect();
     (0..flushes.len().min(FLUSHES_MAX)).find_map(|first| {
         let mut bytes = 0;
-        let is_similar = |flush: &&&[Candidate]| {
+        let is_similar = |flush: &&&[TableSummary]| {
             let (newer, own) = (bytes, flush.iter().map(|t| t.bytes).sum::<u64>());
             bytes += own;
             (newer == 0 || own <= newer * TIER_RATIO) && !flush.iter().any(|t| options.avoids(t))
@@ -89,12 +90,12 @@ pub(super) fn pick_within(layout: &LevelLayout, options: &PickerOptions, at_leas
 /// Picks a merge that the wasted steps of scans justify: of the tables with those steps into the base level, or else of the newest one
 /// with the flushes before it.
 pub(super) fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Option<Plan> {
-    let is_scanned = |t: &Candidate| t.wasted_steps > 0;
+    let is_scanned = |t: &TableSummary| t.wasted_steps > 0;
     let wasted: u64 = layout.level(0).iter().map(|t| t.wasted_steps).sum();
     if wasted < waste::price(0) {
         return None;
     }
-    let mut taken: Vec<&Candidate> = Vec::new();
+    let mut taken: Vec<&TableSummary> = Vec::new();
     for table in layout.level(0) {
         if is_scanned(table) || taken.iter().any(|newer| newer.overlaps(table)) {
             taken.push(table);
@@ -103,7 +104,7 @@ pub(super) fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, base: 
     let down = MergeInputs::of(layout, options, &taken, base).filter(MergeInputs::is_justified_by_scans);
     let within = || {
         let flushes = flushes(layout.level(0)).skip_while(|flush| !flush.iter().any(is_scanned));
-        let flushes: Vec<&[Candidate]> = flushes.take(FLUSHES_MAX).collect();
+        let flushes: Vec<&[TableSummary]> = flushes.take(FLUSHES_MAX).collect();
         let run = |count: usize| MergeInputs::exactly(options, flushes.iter().take(count).copied().flatten(), 0);
         (2..=flushes.len()).rev().filter_map(run).find(MergeInputs::is_justified_by_scans)
     };

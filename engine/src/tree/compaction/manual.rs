@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::exec::Progress;
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::Job;
+use super::job::MergeJob;
 use super::layout::LevelLayout;
 use super::picker::{PickerOptions, pick_all_history, pick_all_main, pick_delete_only, pick_small};
 use super::run::STEP_BYTES;
@@ -65,14 +65,14 @@ impl Tree {
     }
 
     /// Rewrites a table of level 0 without the versions that no read can see. No other job may be running.
-    pub(in crate::tree) fn rewrite_at_once(&self, version: &Version, id: u128) -> Result<()> {
+    pub(in crate::tree) fn rewrite_at_once(&self, version: &TreeVersion, id: u128) -> Result<()> {
         let _compacting = lock(&self.compacting);
-        let (job, parts) = Job::new(self, version, &[id], 0, version.floor, Some(&Arc::new(version.above(id))));
+        let (job, parts) = MergeJob::new(self, version, &[id], 0, version.floor, Some(&Arc::new(version.above(id))));
         self.run_job_to_end(&job, parts)
     }
 
     /// The caller must hold the lock of [`super::CompactionState`].
-    fn run_job_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
+    fn run_job_to_end(&self, job: &MergeJob, mut parts: Vec<Subcompaction>) -> Result<()> {
         for part in &mut parts {
             while !self.merge_entries(part, STEP_BYTES)? {}
         }

@@ -30,5 +30,5 @@ mod tests;
 pub(super) mod version_filter;
 
 pub(super) use state::CompactionState;
+pub(crate) use sweep::SweepStep;
 pub(super) use sweep::Sweeper;
-pub(crate) use sweep::Swept;

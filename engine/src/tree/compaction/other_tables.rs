@@ -6,7 +6,7 @@ use crate::lsn::Lsn;
 use crate::table::GetCounts;
 use crate::table::filter::key_hash;
 use crate::table::reader::Table;
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 
 /// Tables that are sorted by key and do not overlap, with a position in them.
 #[derive(Debug)]
@@ -38,13 +38,13 @@ pub(in crate::tree) struct OtherTables {
 
 impl OtherTables {
     /// Returns the tables for a flush. A concurrent compaction moves keys between them, but does not add any.
-    pub(in crate::tree) fn of_flush(version: &Version) -> Self {
+    pub(in crate::tree) fn of_flush(version: &TreeVersion) -> Self {
         let [level0, sorted @ ..] = &version.levels;
         Self { above: Vec::new(), below: each_alone(level0.iter()).chain(whole(sorted)).collect() }
     }
 
     /// Returns the tables for a merge into `level`. Inputs within level 0 must be adjacent if the output stays there.
-    pub(super) fn of_merge(version: &Version, level: usize, is_input: impl Fn(&Table) -> bool) -> Self {
+    pub(super) fn of_merge(version: &TreeVersion, level: usize, is_input: impl Fn(&Table) -> bool) -> Self {
         let [level0, sorted @ ..] = &version.levels;
         let newer = if level == 0 { level0.iter().take_while(|t| !is_input(t)).count() } else { level0.len() };
         let others = |from: usize, to: usize| each_alone(level0.iter().take(to).skip(from).filter(|t| !is_input(t)));

@@ -3,7 +3,7 @@
 //! A main table ends when it is full, before a table that stays in its level, and after the system keys. Those sort first and change with
 //! most writes, so a table that had both kinds of keys would overlap everything up to its last key.
 //!
-//! If the outputs are dropped before [`Outputs::keep`], their files are removed.
+//! If the outputs are dropped before [`OutputTables::keep`], their files are removed.
 
 use std::path::PathBuf;
 
@@ -13,22 +13,22 @@ use crate::fault::{Bug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::builder::{BuildError, TableBuilder};
 use crate::table::format::Origin;
-use crate::table::times::Times;
+use crate::table::times::CommitTimestamps;
 use crate::table::{EntryRef, RangeDelete, TableFile, is_system_key, table_name};
 use crate::tree::Tree;
 use crate::tree::manifest::HISTORY;
 use crate::tree::manifest::LeveledTable;
-use crate::tree::stop::Stop;
+use crate::tree::stop::StopState;
 
 /// Maximum size of a history table in bytes. Its index and filter are in memory until it is finished.
 const HISTORY_BYTES: u64 = 64 << 20;
 
 /// The output tables of a flush or of a part of a merge.
 #[derive(Debug)]
-pub(crate) struct Outputs {
+pub(crate) struct OutputTables {
     env: Env,
     dir: PathBuf,
-    stop: Stop,
+    stop: StopState,
     block_bytes: usize,
     table_bytes: u64,
     /// Whether a flush or a compaction creates the main tables, and their level.
@@ -44,7 +44,7 @@ pub(crate) struct Outputs {
     keep: bool,
 }
 
-impl Outputs {
+impl OutputTables {
     /// Creates outputs for main tables of `level`. `max_ts` is the commit timestamp of the newest record that the
     /// entries were made from.
     pub(crate) fn new(tree: &Tree, origin: Origin, level: u8, max_ts: CommitTs) -> Self {
@@ -81,7 +81,7 @@ impl Outputs {
             has_passed_fence || b.bytes() >= self.table_bytes || is_system_key(b.last_key()) != is_system_key(entry.key)
         };
         if self.main.as_deref().is_some_and(has_ended) {
-            self.end_main(&[], &Times::default())?;
+            self.end_main(&[], &CommitTimestamps::default())?;
         }
         if planted(Bug::LoseInCompaction) && self.origin == Origin::Compaction {
             return Ok(());
@@ -109,7 +109,7 @@ impl Outputs {
 
     fn history(&mut self) -> Result<&mut TableBuilder> {
         if self.history.as_ref().is_some_and(|b| b.bytes() >= HISTORY_BYTES) {
-            self.end_history(&Times::default())?;
+            self.end_history(&CommitTimestamps::default())?;
         }
         let builder = match self.history.take() {
             Some(b) => b,
@@ -123,14 +123,14 @@ impl Outputs {
             .map(Box::new)
     }
 
-    fn end_main(&mut self, ranges: &[RangeDelete], times: &Times) -> Result<()> {
+    fn end_main(&mut self, ranges: &[RangeDelete], times: &CommitTimestamps) -> Result<()> {
         let Some(builder) = self.main.take() else { return Ok(()) };
         let file = builder.finish(ranges, times, self.max_ts).map_err(|e| self.build_error(e))?;
         self.done.push(LeveledTable { level: self.level, file });
         Ok(())
     }
 
-    fn end_history(&mut self, times: &Times) -> Result<()> {
+    fn end_history(&mut self, times: &CommitTimestamps) -> Result<()> {
         let Some(builder) = self.history.take() else { return Ok(()) };
         let file = builder.finish(&[], times, self.max_ts).map_err(|e| self.build_error(e))?;
         self.done.push(LeveledTable { level: HISTORY, file });
@@ -146,7 +146,7 @@ impl Outputs {
     }
 
     /// Finishes the main tables. The last one gets range deletes and commit timestamps, and is created if needed.
-    pub(crate) fn finish_main(&mut self, ranges: &[RangeDelete], times: &Times) -> Result<()> {
+    pub(crate) fn finish_main(&mut self, ranges: &[RangeDelete], times: &CommitTimestamps) -> Result<()> {
         if !ranges.is_empty() || times.count() > 0 {
             self.main()?;
         }
@@ -154,7 +154,7 @@ impl Outputs {
     }
 
     /// Finishes the current history table. It gets the commit timestamps, and is created if needed.
-    pub(crate) fn finish_history(&mut self, times: &Times) -> Result<()> {
+    pub(crate) fn finish_history(&mut self, times: &CommitTimestamps) -> Result<()> {
         if times.count() > 0 {
             self.history()?;
         }
@@ -197,7 +197,7 @@ impl Outputs {
     }
 }
 
-impl Drop for Outputs {
+impl Drop for OutputTables {
     fn drop(&mut self) {
         // After a failed sync, the manifest on disk may name these tables, so keep them.
         if self.keep || self.stop.check().is_err() {

@@ -23,7 +23,7 @@ use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 use crate::tree::waste;
 
 use super::inputs::{MergeInputs, has_small_neighbor};
-use super::layout::{Candidate, LevelLayout, Targets, flushes};
+use super::layout::{LevelLayout, LevelTargets, TableSummary, flushes};
 use super::level0;
 
 /// A level that exceeds its target by more than this factor goes before level 0, however many tables wait there. Each merge of
@@ -69,7 +69,7 @@ pub(super) enum Plan {
 pub(super) struct PickerOptions {
     /// Number of flushes in level 0 that triggers a merge.
     pub(super) level0_tables: usize,
-    /// See [`Targets::of`].
+    /// See [`LevelTargets::of`].
     pub(super) base_bytes: u64,
     /// A table whose entries have fewer bytes before compression is small. Merges absorb the small tables beside their outputs.
     pub(super) large_bytes: u64,
@@ -83,18 +83,18 @@ pub(super) struct PickerOptions {
 }
 
 impl PickerOptions {
-    pub(super) fn avoids(&self, t: &Candidate) -> bool {
+    pub(super) fn avoids(&self, t: &TableSummary) -> bool {
         self.avoid.contains(&t.id)
     }
 
-    pub(super) const fn is_small(&self, t: &Candidate) -> bool {
+    pub(super) const fn is_small(&self, t: &TableSummary) -> bool {
         t.raw_bytes < self.large_bytes
     }
 }
 
 /// Picks the most important work, in the order of the table above.
 pub(super) fn pick(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
-    let targets = Targets::of(&layout.sizes(), options.base_bytes);
+    let targets = LevelTargets::of(&layout.sizes(), options.base_bytes);
     pick_delete_only(layout, options)
         .or_else(|| pick_history(layout, options, HISTORY_TABLES_MAX))
         .or_else(|| {
@@ -120,7 +120,7 @@ pub(super) fn pick_small(layout: &LevelLayout, options: &PickerOptions) -> Optio
 pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
     let floor = options.floor.0;
     let over = layout.history.iter().filter(|t| t.superseded <= floor);
-    let is_covered = |t: &&Candidate| {
+    let is_covered = |t: &&TableSummary| {
         // The table's own range deletes go with it. So newer ones must cover their keys, too, unless no other table has such keys.
         let is_needless = |r: &RangeDelete| {
             layout.touched_by(r).all(|(_, other)| other.id == t.id)
@@ -149,7 +149,7 @@ pub(super) fn pick_all_history(layout: &LevelLayout, _: &PickerOptions) -> Optio
 }
 
 /// Returns the levels that exceed their limits, sorted by the ratio by which they do. The worst one comes first.
-fn due_levels(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> impl Iterator<Item = usize> {
+fn due_levels(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTargets) -> impl Iterator<Item = usize> {
     let mut due = Vec::new();
     let waiting = flushes(layout.level(0)).count();
     if waiting > 0 && waiting >= options.level0_tables {
@@ -167,21 +167,21 @@ fn due_levels(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) 
 
 /// Picks the cheapest way to make a level smaller: a move, or the table that overlaps the fewest bytes of the next level, relative to
 /// its size.
-fn pick_level(layout: &LevelLayout, options: &PickerOptions, targets: &Targets, level: usize) -> Option<Plan> {
+fn pick_level(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTargets, level: usize) -> Option<Plan> {
     if level == 0 {
         return level0::pick_due(layout, options, targets.base);
     }
     let tables = layout.level(level);
     tables.iter().find_map(|t| Some(Plan::Move(t.id, move_down(layout, options, t, level)? as u8))).or_else(|| {
         let cost = |t| layout.overlapping(level + 1, t).map(|o| o.bytes).sum::<u64>() as f64 / t.bytes.max(1) as f64;
-        let mut by_cost: Vec<(f64, &Candidate)> = tables.iter().map(|t| (cost(t), t)).collect();
+        let mut by_cost: Vec<(f64, &TableSummary)> = tables.iter().map(|t| (cost(t), t)).collect();
         by_cost.sort_by(|a, b| a.0.total_cmp(&b.0));
         by_cost.into_iter().find_map(|(_, t)| merge_down(layout, options, t, level)).map(MergeInputs::plan)
     })
 }
 
 /// Returns the deepest level that a table can reach without passing one that it overlaps. That may be its own.
-fn deepest_free_level(layout: &LevelLayout, table: &Candidate, from: usize) -> usize {
+fn deepest_free_level(layout: &LevelLayout, table: &TableSummary, from: usize) -> usize {
     (from + 1..LEVELS).find(|level| layout.overlapping(*level, table).next().is_some()).unwrap_or(LEVELS) - 1
 }
 
@@ -189,7 +189,7 @@ fn deepest_free_level(layout: &LevelLayout, table: &Candidate, from: usize) -> u
 pub(super) fn move_down(
     layout: &LevelLayout,
     options: &PickerOptions,
-    table: &Candidate,
+    table: &TableSummary,
     from: usize,
 ) -> Option<usize> {
     let to = deepest_free_level(layout, table, from);
@@ -201,7 +201,7 @@ pub(super) fn move_down(
 fn merge_down<'a>(
     layout: &'a LevelLayout,
     options: &PickerOptions,
-    table: &'a Candidate,
+    table: &'a TableSummary,
     from: usize,
 ) -> Option<MergeInputs<'a>> {
     let to = deepest_free_level(layout, table, from).max(from + 1).min(LEVELS - 1);
@@ -209,7 +209,7 @@ fn merge_down<'a>(
 }
 
 /// Picks tables whose deleted keys have cost scans as much as a merge does. It drops the deletes, or takes them closer to what they hide.
-fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> Option<Plan> {
+fn pick_scanned(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTargets) -> Option<Plan> {
     level0::pick_scanned(layout, options, targets.base).or_else(|| {
         let tables = (1..LEVELS).flat_map(|level| layout.level(level).iter().map(move |t| (level, t)));
         let scanned = tables.filter(|(_, t)| t.wasted_steps >= waste::price(t.bytes));
@@ -232,9 +232,9 @@ fn pick_tombstone_heavy(layout: &LevelLayout, options: &PickerOptions) -> Option
 /// Picks small history tables, if there are at least this many. The limit for tables without entries is lower: a
 /// merge of larger ones would create as many tables as it reads.
 fn pick_history(layout: &LevelLayout, options: &PickerOptions, at_least: usize) -> Option<Plan> {
-    let small_below = |t: &Candidate| if t.entries > 0 { HISTORY_SMALL_BYTES } else { TIMES_SMALL_BYTES };
-    let is_small = |t: &&Candidate| t.bytes < small_below(t) && !options.avoids(t);
-    let small: Vec<&Candidate> = layout.history.iter().filter(is_small).collect();
+    let small_below = |t: &TableSummary| if t.entries > 0 { HISTORY_SMALL_BYTES } else { TIMES_SMALL_BYTES };
+    let is_small = |t: &&TableSummary| t.bytes < small_below(t) && !options.avoids(t);
+    let small: Vec<&TableSummary> = layout.history.iter().filter(is_small).collect();
     if small.len() < at_least {
         return None;
     }
@@ -267,9 +267,9 @@ fn pick_bottom_rewrite(layout: &LevelLayout, options: &PickerOptions) -> Option<
 fn with_covered_tables<'a>(
     layout: &'a LevelLayout,
     options: &PickerOptions,
-    table: &'a Candidate,
+    table: &'a TableSummary,
     level: usize,
-) -> Option<Vec<&'a Candidate>> {
+) -> Option<Vec<&'a TableSummary>> {
     let (old, new) = table.ranges.split_at(table.ranges.partition_point(|r| r.lsn <= options.floor.0));
     if old.len() < new.len().max(1) {
         return None;
@@ -285,7 +285,7 @@ fn with_covered_tables<'a>(
 }
 
 /// Estimates the number of expired entries, as if all expiry times were distributed evenly.
-fn expired(t: &Candidate, now: CommitTs) -> u64 {
+fn expired(t: &TableSummary, now: CommitTs) -> u64 {
     let (first, last) = t.expiry;
     if t.expiring == 0 || now.0 < first {
         return 0;
@@ -296,7 +296,7 @@ fn expired(t: &Candidate, now: CommitTs) -> u64 {
 }
 
 /// When the tree is idle, merges the upper levels down if they are large compared to the deepest one.
-fn pick_idle(layout: &LevelLayout, options: &PickerOptions, targets: &Targets) -> Option<Plan> {
+fn pick_idle(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTargets) -> Option<Plan> {
     let sizes = layout.sizes();
     let deepest = layout.deepest().unwrap_or(LEVELS - 1);
     let bottom = sizes.get(deepest).copied().unwrap_or_default();

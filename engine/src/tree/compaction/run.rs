@@ -15,13 +15,13 @@ use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
 use crate::tree::manifest::HISTORY;
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::Job;
+use super::job::MergeJob;
 use super::layout::LevelLayout;
 use super::picker::{PickerOptions, Plan, pick, pick_delete_only};
-use super::state::{CompactionState, TakenPart};
+use super::state::{CompactionState, RunningSubcompaction};
 use super::subcompaction::Subcompaction;
 
 /// Bytes to merge in one step.
@@ -148,7 +148,7 @@ impl Tree {
         (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
-    pub(super) fn picker_options(&self, version: &Version, idle: bool) -> Result<PickerOptions> {
+    pub(super) fn picker_options(&self, version: &TreeVersion, idle: bool) -> Result<PickerOptions> {
         let mut avoid = self.damaged.ids();
         avoid.extend(version.all_tables().filter(|t| !t.is_local()).map(|t| t.id()));
         Ok(PickerOptions {
@@ -183,7 +183,7 @@ impl Tree {
         let level = version.level_of(id).filter(|_| state.running.is_none() && !options.avoid.contains(&id));
         if let Some(level) = level {
             let above = Arc::new(version.above(id));
-            state.set_job(self, Job::new(self, &version, &[id], level, options.floor, Some(&above)), Some(bytes));
+            state.set_job(self, MergeJob::new(self, &version, &[id], level, options.floor, Some(&above)), Some(bytes));
             // A later sweep finds the table again.
             let _ = self.check_room(&mut state);
         }
@@ -194,15 +194,19 @@ impl Tree {
     pub(super) fn start_plan(
         &self,
         state: &mut CompactionState,
-        version: &Version,
+        version: &TreeVersion,
         plan: Plan,
         floor: (Lsn, CommitTs),
     ) -> Result<()> {
         match plan {
             Plan::Delete(ids) => self.delete_tables(version, ids, floor)?,
             Plan::Move(id, level) => self.move_table(version, id, level)?,
-            Plan::Merge(ids, level) => state.set_job(self, Job::new(self, version, &ids, level, floor, None), None),
-            Plan::MergeHistory(ids) => state.set_job(self, Job::new(self, version, &ids, HISTORY, floor, None), None),
+            Plan::Merge(ids, level) => {
+                state.set_job(self, MergeJob::new(self, version, &ids, level, floor, None), None)
+            }
+            Plan::MergeHistory(ids) => {
+                state.set_job(self, MergeJob::new(self, version, &ids, HISTORY, floor, None), None)
+            }
         }
         Ok(())
     }
@@ -233,13 +237,17 @@ impl Tree {
     }
 
     /// Merges about this many bytes of a part without the lock, and returns it to its job.
-    fn work_on_part(&self, mut taken: TakenPart, bytes: usize) -> Result<Progress> {
+    fn work_on_part(&self, mut taken: RunningSubcompaction, bytes: usize) -> Result<Progress> {
         let merged = self.merge_entries(&mut taken.part, bytes);
         self.return_part(taken, merged)
     }
 
     /// Gives a part back to its job after a step with the result `merged`. An error cancels the job.
-    fn return_part(&self, TakenPart { number, part }: TakenPart, merged: Result<bool>) -> Result<Progress> {
+    fn return_part(
+        &self,
+        RunningSubcompaction { number, part }: RunningSubcompaction,
+        merged: Result<bool>,
+    ) -> Result<Progress> {
         let mut state = lock(&self.compacting);
         // The job was canceled, so neither the part nor its error matters.
         let Some(running) = state.job(number) else { return Ok(Progress::Worked) };
@@ -287,7 +295,7 @@ mod tests {
     use super::*;
     use crate::error::Error;
     use crate::limits::Options;
-    use crate::tree::tests::{Head, check_files, env, get, put};
+    use crate::tree::tests::{RecordGenerator, check_files, env, get, put};
 
     /// Returns a tree that has just started a merge with several parts.
     fn merging(dir: &std::path::Path) -> Tree {
@@ -295,7 +303,7 @@ mod tests {
         let memtable_bytes = 1 << 20;
         let options = Options { table_bytes, memtable_bytes, merge_threads: 3, ..Options::tiny() };
         let tree = Tree::create(env(1), dir, &options, crate::lsn::Position::default()).unwrap();
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         for round in 0..3 {
             for n in 0..200 {
                 put(&mut head, &tree, &format!("{n:03}"), &format!("{round} {n} {:x<40}", ""));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::space::CompactionReservation;
 use crate::tree::Tree;
 
-use super::job::Job;
+use super::job::MergeJob;
 use super::run::STEP_BYTES;
 use super::subcompaction::Subcompaction;
 
@@ -25,7 +25,7 @@ pub(in crate::tree) struct CompactionState {
 pub(super) struct ActiveCompaction {
     /// Identifies the job.
     pub(super) number: u64,
-    pub(super) job: Arc<Job>,
+    pub(super) job: Arc<MergeJob>,
     pub(super) waiting: VecDeque<Subcompaction>,
     merged: Vec<Subcompaction>,
     /// Bytes that each part had written after its last step.
@@ -35,7 +35,7 @@ pub(super) struct ActiveCompaction {
 }
 
 /// A part that a thread is working on.
-pub(super) struct TakenPart {
+pub(super) struct RunningSubcompaction {
     /// Number of its job.
     pub(super) number: u64,
     pub(super) part: Subcompaction,
@@ -89,7 +89,7 @@ impl CompactionState {
     pub(super) fn set_job(
         &mut self,
         tree: &Tree,
-        (job, mut parts): (Job, Vec<Subcompaction>),
+        (job, mut parts): (MergeJob, Vec<Subcompaction>),
         rewrite_bytes: Option<u64>,
     ) {
         self.started += 1;
@@ -106,10 +106,10 @@ impl CompactionState {
         self.running.as_ref().is_none_or(ready)
     }
 
-    pub(super) fn take_part(&mut self) -> Option<TakenPart> {
+    pub(super) fn take_part(&mut self) -> Option<RunningSubcompaction> {
         let running = self.running.as_mut()?;
         let part = running.waiting.pop_front()?;
-        Some(TakenPart { number: running.number, part })
+        Some(RunningSubcompaction { number: running.number, part })
     }
 
     /// Returns the running job if it has this number.

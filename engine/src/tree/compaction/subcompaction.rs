@@ -5,19 +5,19 @@ use std::sync::Arc;
 use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::space::CompactionReservation;
-use crate::table::superseded::Superseded;
-use crate::table::times::Times;
-use crate::table::{Bounds, EntryRef};
-use crate::tree::merge::Merge;
+use crate::table::superseded::SupersededVersion;
+use crate::table::times::CommitTimestamps;
+use crate::table::{EntryRef, KeyBounds};
+use crate::tree::merge::MergeCursor;
 
-use super::outputs::Outputs;
-use super::version_filter::{Dropped, Fate, Reason, VersionFilter};
+use super::outputs::OutputTables;
+use super::version_filter::{DropCounts, DropReason, FilterDecision, VersionFilter};
 
 /// Bytes of keys and values after which a part reports how much disk space its outputs take.
 const REPORT_BYTES: u64 = 32 << 10;
 
 #[derive(Debug)]
-pub(super) enum Kind {
+pub(super) enum SubcompactionKind {
     Main(VersionFilter),
     /// Merges history tables. Versions that were superseded at or below this LSN are dropped.
     History(Lsn),
@@ -28,14 +28,14 @@ pub(super) enum Kind {
 pub(super) struct Subcompaction {
     /// Number of the part, in the order of keys.
     pub(super) number: usize,
-    pub(super) outputs: Outputs,
-    pub(super) dropped: Dropped,
+    pub(super) outputs: OutputTables,
+    pub(super) dropped: DropCounts,
     /// Bytes of keys and values merged so far.
     pub(super) processed: u64,
     /// Number of entries read so far.
     pub(super) read: u64,
-    kind: Kind,
-    merge: Merge,
+    kind: SubcompactionKind,
+    merge: MergeCursor,
     /// Whether the last main table stays open, because range deletes will be added to it.
     stays_open: bool,
     /// The last field, so that it ends after the files of the inputs or of discarded outputs are removed.
@@ -43,11 +43,17 @@ pub(super) struct Subcompaction {
 }
 
 impl Subcompaction {
-    pub(super) fn new(number: usize, kind: Kind, merge: Merge, outputs: Outputs, stays_open: bool) -> Self {
+    pub(super) fn new(
+        number: usize,
+        kind: SubcompactionKind,
+        merge: MergeCursor,
+        outputs: OutputTables,
+        stays_open: bool,
+    ) -> Self {
         Self {
             number,
             outputs,
-            dropped: Dropped::default(),
+            dropped: DropCounts::default(),
             processed: 0,
             read: 0,
             kind,
@@ -76,18 +82,18 @@ impl Subcompaction {
         while self.processed < end {
             if !self.merge.advance()? {
                 if !self.stays_open {
-                    self.outputs.finish_main(&[], &Times::default())?;
+                    self.outputs.finish_main(&[], &CommitTimestamps::default())?;
                 }
                 return Ok(true);
             }
             let Some(entry) = self.merge.entry() else { continue };
             self.read += 1;
             self.processed += (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
-            match fate(&mut self.kind, entry)? {
-                (Fate::Keep, true) => self.outputs.add(entry)?,
-                (Fate::Keep, false) => self.outputs.add_history(entry)?,
-                (Fate::Superseded(by), _) => self.outputs.add_superseded(entry, by)?,
-                (Fate::Drop(why), _) => {
+            match decide(&mut self.kind, entry)? {
+                (FilterDecision::Keep, true) => self.outputs.add(entry)?,
+                (FilterDecision::Keep, false) => self.outputs.add_history(entry)?,
+                (FilterDecision::Superseded(by), _) => self.outputs.add_superseded(entry, by)?,
+                (FilterDecision::Drop(why), _) => {
                     if let Some(count) = self.dropped.get_mut(why as usize) {
                         *count += 1;
                     }
@@ -99,21 +105,21 @@ impl Subcompaction {
 }
 
 /// Decides what happens to an entry, and whether it belongs in a main table.
-fn fate(kind: &mut Kind, entry: EntryRef<'_>) -> Result<(Fate, bool)> {
+fn decide(kind: &mut SubcompactionKind, entry: EntryRef<'_>) -> Result<(FilterDecision, bool)> {
     match kind {
-        Kind::Main(filter) => Ok((filter.judge(entry)?, true)),
-        Kind::History(floor) => {
-            let by = Superseded::decode(entry.value.unwrap_or_default())?.by;
-            Ok((if by <= *floor { Fate::Drop(Reason::History) } else { Fate::Keep }, false))
+        SubcompactionKind::Main(filter) => Ok((filter.judge(entry)?, true)),
+        SubcompactionKind::History(floor) => {
+            let by = SupersededVersion::decode(entry.value.unwrap_or_default())?.by;
+            Ok((if by <= *floor { FilterDecision::Drop(DropReason::History) } else { FilterDecision::Keep }, false))
         }
     }
 }
 
 /// A key of an input, and the approximate number of bytes between the previous sample and it.
-pub(super) type Sample = (Vec<u8>, u64);
+pub(super) type KeySample = (Vec<u8>, u64);
 
 /// Divides all keys into at most `parts` ranges of similar size. All versions of a key are in the same range.
-pub(super) fn cut(mut samples: Vec<Sample>, parts: usize) -> Vec<Arc<Bounds>> {
+pub(super) fn cut(mut samples: Vec<KeySample>, parts: usize) -> Vec<Arc<KeyBounds>> {
     samples.sort_unstable();
     let all: u64 = samples.iter().map(|(_, bytes)| bytes).sum();
     let mut cuts: Vec<Vec<u8>> = Vec::new();
@@ -128,7 +134,7 @@ pub(super) fn cut(mut samples: Vec<Sample>, parts: usize) -> Vec<Arc<Bounds>> {
     }
     let lows = std::iter::once(Vec::new()).chain(cuts.iter().cloned());
     let highs = cuts.iter().cloned().chain(std::iter::once(Vec::new()));
-    lows.zip(highs).map(|(low, high)| Bounds::new(low, high)).collect()
+    lows.zip(highs).map(|(low, high)| KeyBounds::new(low, high)).collect()
 }
 
 #[cfg(test)]

@@ -15,11 +15,11 @@ use std::time::Duration;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::reader::Table;
-use crate::tree::version::Version;
+use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
 use super::other_tables::OtherTables;
-use super::version_filter::{Fate, VersionFilter};
+use super::version_filter::{FilterDecision, VersionFilter};
 
 /// Number of blocks that are sampled in each table.
 const SAMPLES: usize = 64;
@@ -46,7 +46,7 @@ const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor:
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Swept {
+pub(crate) enum SweepStep {
     Nothing,
     Worked,
     /// The sweep waits until the memtables are flushed.
@@ -59,7 +59,7 @@ pub(crate) enum Swept {
 /// The sweeps of a tree.
 #[derive(Debug)]
 pub(in crate::tree) struct Sweeper {
-    sweeping: Mutex<Sweeping>,
+    state: Mutex<SweeperState>,
     /// The last LSN before which the history was given up, and for which a sweep has finished.
     dropped: AtomicU64,
 }
@@ -67,15 +67,15 @@ pub(in crate::tree) struct Sweeper {
 impl Sweeper {
     /// `floor` is the history floor of the tree that is opened.
     pub(in crate::tree) fn new(floor: Lsn) -> Self {
-        Self { sweeping: Mutex::default(), dropped: AtomicU64::new(floor.0) }
+        Self { state: Mutex::default(), dropped: AtomicU64::new(floor.0) }
     }
 }
 
 #[derive(Debug, Default)]
-struct Sweeping {
+struct SweeperState {
     sweep: Option<Sweep>,
     /// What the last sweep has looked at, and how much disk space it has left.
-    last: Option<(Subject, u64)>,
+    last: Option<(SweepInputs, u64)>,
     /// When the need for a sweep was last checked, and how long the last one took to sample the tables.
     checked: Option<Duration>,
     took: Duration,
@@ -83,7 +83,7 @@ struct Sweeping {
 
 /// All that the findings of a sweep depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Subject {
+struct SweepInputs {
     /// The oldest position that must stay readable. It may not be flushed yet.
     horizon: (Lsn, CommitTs),
     /// A checksum of the IDs of all tables on this machine.
@@ -93,7 +93,7 @@ struct Subject {
 
 #[derive(Debug)]
 struct Sweep {
-    subject: Subject,
+    inputs: SweepInputs,
     /// The LSN before which it gives up the history, or zero.
     drops: Lsn,
     /// The end of the tables when it began.
@@ -125,18 +125,18 @@ impl Tree {
     ///
     /// # Errors
     /// As [`Tree::compact_step`].
-    pub(crate) fn sweep_step(&self, is_idle: bool, is_short: bool) -> Result<Swept> {
+    pub(crate) fn sweep_step(&self, is_idle: bool, is_short: bool) -> Result<SweepStep> {
         self.stop.check()?;
-        let mut state = lock(&self.sweeper.sweeping);
+        let mut state = lock(&self.sweeper.state);
         self.note_last_record();
         if self.merging().0 {
-            return Ok(Swept::Nothing);
+            return Ok(SweepStep::Nothing);
         }
         let drops = self.given_up_history();
         let must_drop = drops > self.dropped_history();
-        let can_wait = |sweep: &Sweep| sweep.stage == Stage::Sampling && !sweep.subject.is_urgent;
+        let can_wait = |sweep: &Sweep| sweep.stage == Stage::Sampling && !sweep.inputs.is_urgent;
         if !(is_idle || is_short || must_drop) && state.sweep.as_ref().is_some_and(can_wait) {
-            return Ok(Swept::Nothing);
+            return Ok(SweepStep::Nothing);
         }
         match state.sweep.take().filter(|sweep| !must_drop || sweep.drops == drops) {
             // After an error, a later sweep starts from the beginning.
@@ -145,42 +145,42 @@ impl Tree {
             None if (is_idle || is_short) && self.pause_has_ended(&state, is_short) => {
                 self.begin_sweep(&mut state, Lsn::ZERO, is_short)
             }
-            None => Ok(Swept::Nothing),
+            None => Ok(SweepStep::Nothing),
         }
     }
 
-    fn pause_has_ended(&self, state: &Sweeping, is_urgent: bool) -> bool {
+    fn pause_has_ended(&self, state: &SweeperState, is_urgent: bool) -> bool {
         let effort = if is_urgent { URGENT } else { RELAXED };
         let of_window = Duration::from_micros(self.options.history_window_us / effort.window_part);
         let pause = of_window.max(state.took.saturating_mul(effort.pause_factor)).max(PAUSE_MIN);
         state.checked.is_none_or(|at| self.env.clock.monotonic().saturating_sub(at) >= pause)
     }
 
-    fn begin_sweep(&self, state: &mut Sweeping, drops: Lsn, is_urgent: bool) -> Result<Swept> {
+    fn begin_sweep(&self, state: &mut SweeperState, drops: Lsn, is_urgent: bool) -> Result<SweepStep> {
         state.checked = Some(self.env.clock.monotonic());
         let horizon = self.horizon()?;
         self.raise_floor(false)?;
         let version = self.version();
         let tables = version.all_tables().filter(|t| t.is_local()).fold(0, |sum, t| sum ^ t.id());
-        let subject = Subject { horizon, tables, is_urgent };
+        let inputs = SweepInputs { horizon, tables, is_urgent };
         // With more space, a rewrite may fit that did not before.
         let has_more_space = |before: u64| is_urgent && self.free_bytes() > before.saturating_add(self.gain_min());
-        if drops == Lsn::ZERO && state.last.is_some_and(|(last, free)| last == subject && !has_more_space(free)) {
-            return Ok(Swept::Nothing);
+        if drops == Lsn::ZERO && state.last.is_some_and(|(last, free)| last == inputs && !has_more_space(free)) {
+            return Ok(SweepStep::Nothing);
         }
         // Sampling would download the tables that are not on this machine yet.
         let is_local = version.all_tables().all(|t| t.is_local());
         let unsampled = version.tables().filter(|_| is_local).map(|t| t.id()).collect();
         state.took = Duration::ZERO;
         let (flushed, worthwhile) = (version.flushed.lsn, Vec::new());
-        state.sweep = Some(Sweep { subject, drops, flushed, unsampled, worthwhile, gain: 0, stage: Stage::Sampling });
-        Ok(Swept::Worked)
+        state.sweep = Some(Sweep { inputs, drops, flushed, unsampled, worthwhile, gain: 0, stage: Stage::Sampling });
+        Ok(SweepStep::Worked)
     }
 
-    fn continue_sweep(&self, state: &mut Sweeping, mut sweep: Sweep) -> Result<Swept> {
-        let Subject { horizon, is_urgent, .. } = sweep.subject;
+    fn continue_sweep(&self, state: &mut SweeperState, mut sweep: Sweep) -> Result<SweepStep> {
+        let SweepInputs { horizon, is_urgent, .. } = sweep.inputs;
         let is_flushed = horizon.0 <= self.flushed().lsn;
-        let mut swept = Swept::Worked;
+        let mut step = SweepStep::Worked;
         match sweep.stage {
             Stage::Sampling => match sweep.unsampled.pop() {
                 Some(id) => {
@@ -191,7 +191,7 @@ impl Tree {
                 None if is_flushed || self.is_worth_a_flush(&sweep) => sweep.stage = Stage::Flushing,
                 None => return Ok(self.end_sweep(state, &sweep)),
             },
-            Stage::Flushing if !is_flushed => swept = Swept::NeedsFlush,
+            Stage::Flushing if !is_flushed => step = SweepStep::NeedsFlush,
             Stage::Flushing => {
                 self.raise_floor(sweep.drops > Lsn::ZERO)?;
                 // The flush has added tables.
@@ -199,7 +199,7 @@ impl Tree {
                 let new = version.tables().filter(|t| t.properties().max_lsn > sweep.flushed && t.is_local());
                 sweep.unsampled = new.map(|t| t.id()).collect();
                 sweep.stage = Stage::Rewriting;
-                swept = if is_urgent { Swept::NeedsSpace } else { Swept::Worked };
+                step = if is_urgent { SweepStep::NeedsSpace } else { SweepStep::Worked };
             }
             Stage::Rewriting => {
                 if let Some(id) = sweep.unsampled.pop() {
@@ -213,12 +213,12 @@ impl Tree {
             }
         }
         state.sweep = Some(sweep);
-        Ok(swept)
+        Ok(step)
     }
 
     fn is_worth_a_flush(&self, sweep: &Sweep) -> bool {
         // Memtables count toward the space that writes must leave, and may be full of deleted values.
-        let unflushed = if sweep.subject.is_urgent { self.unflushed_bytes() } else { 0 };
+        let unflushed = if sweep.inputs.is_urgent { self.unflushed_bytes() } else { 0 };
         sweep.drops > Lsn::ZERO || sweep.gain.max(unflushed) >= self.gain_min()
     }
 
@@ -230,10 +230,10 @@ impl Tree {
         self.env.fs.free_bytes(&self.tables_dir).unwrap_or_default()
     }
 
-    fn end_sweep(&self, state: &mut Sweeping, sweep: &Sweep) -> Swept {
-        state.last = Some((sweep.subject, self.free_bytes()));
+    fn end_sweep(&self, state: &mut SweeperState, sweep: &Sweep) -> SweepStep {
+        state.last = Some((sweep.inputs, self.free_bytes()));
         self.sweeper.dropped.fetch_max(sweep.drops.0, Ordering::Relaxed);
-        Swept::Finished
+        SweepStep::Finished
     }
 
     /// Notes a table if it is worth a rewrite.
@@ -241,8 +241,8 @@ impl Tree {
         let version = self.version();
         let table = version.tables().find(|t| t.id() == id).filter(|_| !self.damaged.ids().contains(&id));
         let Some(table) = table else { return Ok(()) };
-        let effort = if sweep.subject.is_urgent { URGENT } else { RELAXED };
-        match self.useless_bytes(&version, table, sweep.subject.horizon) {
+        let effort = if sweep.inputs.is_urgent { URGENT } else { RELAXED };
+        match self.useless_bytes(&version, table, sweep.inputs.horizon) {
             Ok(useless) if useless > 0 && useless >= table.bytes() / effort.useless_part => {
                 sweep.worthwhile.push((table.bytes().saturating_sub(useless), id));
                 sweep.gain += useless;
@@ -272,7 +272,7 @@ impl Tree {
     /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.
     pub(in crate::tree) fn useless_bytes(
         &self,
-        version: &Version,
+        version: &TreeVersion,
         table: &Arc<Table>,
         floor: (Lsn, CommitTs),
     ) -> Result<u64> {
@@ -288,7 +288,7 @@ impl Tree {
         table.sample_entries(SAMPLES, |entry| {
             let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
             all += bytes;
-            useless += if matches!(filter.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
+            useless += if matches!(filter.judge(entry)?, FilterDecision::Drop(_)) { bytes } else { 0 };
             Ok(())
         })?;
         let share = u128::from(table.bytes()) * u128::from(useless) / u128::from(all.max(1));

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::layout::{Candidate, KeySet, LevelLayout, flushes};
+use super::layout::{KeySet, LevelLayout, TableSummary, flushes};
 use super::picker::{PickerOptions, Plan, pick};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::RangeDelete;
-use crate::tree::flushed_ranges::FlushedRanges;
+use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 use crate::tree::waste::price;
 
@@ -25,8 +25,8 @@ fn options() -> PickerOptions {
     }
 }
 
-fn table(id: u128, first: u8, last: u8, bytes: u64) -> Candidate {
-    Candidate {
+fn table(id: u128, first: u8, last: u8, bytes: u64) -> TableSummary {
+    TableSummary {
         id,
         bytes,
         raw_bytes: bytes,
@@ -37,7 +37,7 @@ fn table(id: u128, first: u8, last: u8, bytes: u64) -> Candidate {
         min_lsn: Lsn(id as u64),
         max_lsn: Lsn(id as u64),
         max_ts: CommitTs(id as u64),
-        ..Candidate::default()
+        ..TableSummary::default()
     }
 }
 
@@ -48,16 +48,16 @@ impl KeySet for BTreeSet<u8> {
 }
 
 /// Returns a table that has only these keys, which must be ascending.
-fn sparse(id: u128, keys: &[u8], bytes: u64) -> Candidate {
+fn sparse(id: u128, keys: &[u8], bytes: u64) -> TableSummary {
     let key_set: Arc<BTreeSet<u8>> = Arc::new(keys.iter().copied().collect());
-    Candidate { key_set: Some(key_set), ..table(id, keys[0], keys[keys.len() - 1], bytes) }
+    TableSummary { key_set: Some(key_set), ..table(id, keys[0], keys[keys.len() - 1], bytes) }
 }
 
 fn merge(ids: &[u128], level: u8) -> Option<Plan> {
     Some(Plan::Merge(ids.to_vec(), level))
 }
 
-fn layout(level0: Vec<Candidate>, last: Vec<Candidate>) -> LevelLayout {
+fn layout(level0: Vec<TableSummary>, last: Vec<TableSummary>) -> LevelLayout {
     let mut out = LevelLayout::default();
     out.levels[0] = level0;
     out.levels[LEVELS - 1] = last;
@@ -79,7 +79,7 @@ fn tables_without_overlap_move_to_the_deepest_level_oldest_first() {
 #[test]
 fn a_table_moves_past_older_ones_that_it_does_not_overlap_even_with_range_deletes() {
     let ranges = [RangeDelete { start: vec![1], end: vec![2], lsn: Lsn(2) }].into();
-    let s = |first| vec![Candidate { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
+    let s = |first| vec![TableSummary { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
     let at = |first| pick(&layout(s(first), vec![table(11, 1, 2, 10)]), &options());
     assert_eq!((at(5), at(4)), (Some(Plan::Move(2, LAST_LEVEL)), merge(&[1, 2, 11], LAST_LEVEL)));
 }
@@ -107,8 +107,8 @@ fn small_tables_beside_the_outputs_are_absorbed() {
 #[test]
 fn the_two_tables_of_a_flush_count_once() {
     let flush = |n: u64| {
-        let system = Candidate { max_ts: CommitTs(n), ..table(u128::from(2 * n), 0, 0, 10) };
-        [system, Candidate { max_ts: CommitTs(n), ..table(u128::from(2 * n - 1), 1, 9, 10) }]
+        let system = TableSummary { max_ts: CommitTs(n), ..table(u128::from(2 * n), 0, 0, 10) };
+        [system, TableSummary { max_ts: CommitTs(n), ..table(u128::from(2 * n - 1), 1, 9, 10) }]
     };
     let last = vec![table(11, 0, 0, 10), table(12, 1, 9, 10)];
     assert_eq!(pick(&layout(flush(1).to_vec(), last.clone()), &options()), None);
@@ -136,7 +136,7 @@ fn small_flushes_are_merged_with_each_other_until_they_justify_a_large_merge() {
 fn an_expensive_merge_waits_for_more_flushes_until_that_has_a_cost() {
     let options = PickerOptions { base_bytes: 100_000, ..options() };
     let merges = |flushes: u128, bytes, seeks, options: &PickerOptions| {
-        let level0 = (1..=flushes).rev().map(|id| Candidate { seeks, ..table(id, 1, 9, bytes) }).collect();
+        let level0 = (1..=flushes).rev().map(|id| TableSummary { seeks, ..table(id, 1, 9, bytes) }).collect();
         pick(&layout(level0, vec![table(11, 1, 9, 50_000)]), options).is_some()
     };
     assert!(!merges(3, 1_000, 10, &options));
@@ -151,7 +151,7 @@ fn an_expensive_merge_waits_for_more_flushes_until_that_has_a_cost() {
 fn scans_cause_only_the_merges_that_their_wasted_steps_justify() {
     let options = PickerOptions { level0_tables: 8, base_bytes: 1 << 30, ..options() };
     let at = |wasted_steps| {
-        let scanned = Candidate { wasted_steps, deletes: 1, ..table(4, 2, 3, 1_000) };
+        let scanned = TableSummary { wasted_steps, deletes: 1, ..table(4, 2, 3, 1_000) };
         let level0 = vec![table(5, 1, 9, 1_000), scanned, table(3, 7, 8, 1_000), table(2, 3, 4, 1_000)];
         pick(&layout(level0, vec![table(11, 1, 5, 1_000_000), table(12, 6, 9, 1_000_000)]), &options)
     };
@@ -206,9 +206,9 @@ fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
 fn useless_tables_are_deleted_without_being_read() {
     let mut burier = table(3, 1, 1, 10);
     burier.ranges = vec![RangeDelete { start: vec![4], end: vec![8], lsn: Lsn(30) }].into();
-    let ranges = Arc::new(FlushedRanges::of(&burier.ranges));
+    let ranges = Arc::new(FlushedRangeDeletes::of(&burier.ranges));
     let mut s = LevelLayout { ranges, ..layout(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
-    s.history = vec![Candidate { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
+    s.history = vec![TableSummary { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
     let at = |floor| pick(&s, &PickerOptions { floor: (Lsn(floor), CommitTs(floor)), ..options() });
     assert_eq!(at(29), None);
     assert_eq!(at(30), Some(Plan::Delete(vec![1])), "the range does not cover the other table");
@@ -220,8 +220,8 @@ fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
     let at = |own_start: u8, newer_start: u8| {
         let range = |start: u8, end: u8, lsn| RangeDelete { start: vec![start], end: vec![end], lsn: Lsn(lsn) };
         let (own, newer) = (range(own_start, 10, 20), range(newer_start, 16, 30));
-        let last = vec![table(11, 1, 5, 10), Candidate { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
-        let s = LevelLayout { ranges: Arc::new(FlushedRanges::of(&[own, newer])), ..layout(vec![], last) };
+        let last = vec![table(11, 1, 5, 10), TableSummary { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
+        let s = LevelLayout { ranges: Arc::new(FlushedRangeDeletes::of(&[own, newer])), ..layout(vec![], last) };
         pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() }) == Some(Plan::Delete(vec![20]))
     };
     assert_eq!([at(6, 10), at(5, 10), at(5, 5)], [true, false, true]);
@@ -229,9 +229,9 @@ fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
 
 #[test]
 fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
-    let at = |lsns: &[u64], above: Vec<Candidate>| {
+    let at = |lsns: &[u64], above: Vec<TableSummary>| {
         let ranges = lsns.iter().map(|lsn| RangeDelete { start: vec![2], end: vec![3], lsn: Lsn(*lsn) }).collect();
-        let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), Candidate { ranges, ..table(99, 20, 25, 10) }];
+        let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), TableSummary { ranges, ..table(99, 20, 25, 10) }];
         pick(&layout(above, last), &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() })
     };
     assert_eq!(at(&[50, 51], vec![]), merge(&[11, 99], LAST_LEVEL));
@@ -241,15 +241,15 @@ fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
 
 #[test]
 fn a_table_of_the_deepest_level_with_many_useless_entries_is_rewritten() {
-    let at = |t: Candidate, floor| {
+    let at = |t: TableSummary, floor| {
         pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
     };
-    let full_of_deletes = Candidate { deletes: 3, ..table(9, 1, 9, 10) };
+    let full_of_deletes = TableSummary { deletes: 3, ..table(9, 1, 9, 10) };
     assert_eq!(at(full_of_deletes.clone(), 1), Some(Plan::Merge(vec![9], LAST_LEVEL)));
-    let young = Candidate { max_lsn: Lsn(51), ..full_of_deletes };
+    let young = TableSummary { max_lsn: Lsn(51), ..full_of_deletes };
     assert_eq!(at(young, 1), Some(Plan::Merge(vec![9], LAST_LEVEL)), "deletes at the bottom hide nothing, ever");
-    let expiring = Candidate { expiring: 10, expiry: (100, 199), ..table(9, 1, 9, 10) };
-    assert_eq!(at(Candidate { max_lsn: Lsn(51), ..expiring.clone() }, 130), None, "older reads see them");
+    let expiring = TableSummary { expiring: 10, expiry: (100, 199), ..table(9, 1, 9, 10) };
+    assert_eq!(at(TableSummary { max_lsn: Lsn(51), ..expiring.clone() }, 130), None, "older reads see them");
     assert_eq!(at(expiring.clone(), 110), None);
     assert_eq!(at(expiring, 130), Some(Plan::Merge(vec![9], LAST_LEVEL)));
 }
@@ -257,7 +257,8 @@ fn a_table_of_the_deepest_level_with_many_useless_entries_is_rewritten() {
 #[test]
 fn deletes_move_down_to_what_they_hide_or_are_dropped() {
     let mut s = LevelLayout::default();
-    s.levels[5] = vec![Candidate { deletes: 5, ..table(1, 1, 4, 10) }, Candidate { deletes: 4, ..table(2, 6, 9, 10) }];
+    s.levels[5] =
+        vec![TableSummary { deletes: 5, ..table(1, 1, 4, 10) }, TableSummary { deletes: 4, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
     assert_eq!(pick(&s, &options()), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)), "half of it is deletes");
     s.levels[5].remove(0);
@@ -268,9 +269,9 @@ fn deletes_move_down_to_what_they_hide_or_are_dropped() {
     assert_eq!(pick(&s, &options()), merge(&[2, 12], LAST_LEVEL), "scans have to skip them");
     s.levels[6][1] = table(12, 20, 30, 9_000);
     assert_eq!(pick(&s, &options()), merge(&[2], LAST_LEVEL), "rewritten, not moved");
-    let scanned = Candidate { wasted_steps: price(10), deletes: 1, ..table(3, 2, 3, 10) };
+    let scanned = TableSummary { wasted_steps: price(10), deletes: 1, ..table(3, 2, 3, 10) };
     assert_eq!(pick(&layout(vec![], vec![scanned]), &options()), merge(&[3], LAST_LEVEL));
-    s.levels[5] = vec![Candidate { deletes: 10, ..table(1, 1, 4, 10) }];
+    s.levels[5] = vec![TableSummary { deletes: 10, ..table(1, 1, 4, 10) }];
     s.levels[6][0].entries = 1_000;
     assert_eq!(pick(&s, &options()), None, "a few deletes do not justify the rewrite of a large table");
 }
@@ -278,7 +279,8 @@ fn deletes_move_down_to_what_they_hide_or_are_dropped() {
 #[test]
 fn a_damaged_table_does_not_block_deletes_elsewhere() {
     let mut s = LevelLayout::default();
-    s.levels[5] = vec![Candidate { deletes: 5, ..table(1, 1, 4, 10) }, Candidate { deletes: 5, ..table(2, 6, 9, 10) }];
+    s.levels[5] =
+        vec![TableSummary { deletes: 5, ..table(1, 1, 4, 10) }, TableSummary { deletes: 5, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
     let options = PickerOptions { avoid: BTreeSet::from([11]), ..options() };
     assert_eq!(pick(&s, &options), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
@@ -287,7 +289,7 @@ fn a_damaged_table_does_not_block_deletes_elsewhere() {
 #[test]
 fn expired_entries_are_estimated_for_the_whole_range_of_times() {
     let at = |expiry, floor| {
-        let t = Candidate { expiring: 10, expiry, ..table(9, 1, 9, 10) };
+        let t = TableSummary { expiring: 10, expiry, ..table(9, 1, 9, 10) };
         pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
     };
     let due = Some(Plan::Merge(vec![9], LAST_LEVEL));
@@ -299,7 +301,7 @@ fn expired_entries_are_estimated_for_the_whole_range_of_times() {
 
 #[test]
 fn small_history_tables_are_merged() {
-    let history: Vec<_> = (0..16).map(|n| Candidate { superseded: Lsn(9), ..table(n, 1, 9, 10) }).collect();
+    let history: Vec<_> = (0..16).map(|n| TableSummary { superseded: Lsn(9), ..table(n, 1, 9, 10) }).collect();
     let s = LevelLayout { history, ..LevelLayout::default() };
     assert_eq!(pick(&s, &options()), Some(Plan::MergeHistory((0..16).collect())));
 }
@@ -307,7 +309,7 @@ fn small_history_tables_are_merged() {
 #[test]
 fn history_tables_without_entries_are_not_merged_repeatedly() {
     let pick = |count: u128, bytes: u64| {
-        let times = |n| Candidate { entries: 0, keys: None, last_time: Lsn(9), ..table(n, 1, 9, bytes) };
+        let times = |n| TableSummary { entries: 0, keys: None, last_time: Lsn(9), ..table(n, 1, 9, bytes) };
         pick(&LevelLayout { history: (0..count).map(times).collect(), ..LevelLayout::default() }, &options())
     };
     // A merge creates tables of 8 MiB from them, and a smaller last one.
@@ -320,7 +322,7 @@ fn history_tables_without_entries_are_not_merged_repeatedly() {
 #[test]
 fn under_steady_writes_history_tables_are_merged_in_small_steps() {
     let history = |count: u128| {
-        (100..100 + count).map(|n| Candidate { superseded: Lsn(9), ..table(n, 1, 9, 10 << 20) }).collect()
+        (100..100 + count).map(|n| TableSummary { superseded: Lsn(9), ..table(n, 1, 9, 10 << 20) }).collect()
     };
     let due = layout(vec![table(2, 1, 9, 10), table(1, 1, 9, 10)], vec![]);
     let few = pick(&LevelLayout { history: history(63), ..due.clone() }, &options());
@@ -339,7 +341,7 @@ fn an_idle_tree_is_compacted_until_nothing_is_left_to_do() {
 }
 
 /// Generates the tables of a level that do not overlap.
-fn sorted(first_id: u128) -> impl Strategy<Value = Vec<Candidate>> {
+fn sorted(first_id: u128) -> impl Strategy<Value = Vec<TableSummary>> {
     proptest::collection::vec((0u8..6, 0u8..6, 1u64..800), 0..6).prop_map(move |steps| {
         let mut at = 0u8;
         let mut out = Vec::new();
@@ -353,14 +355,14 @@ fn sorted(first_id: u128) -> impl Strategy<Value = Vec<Candidate>> {
 }
 
 /// Generates level 0, from new to old. Its tables have few keys, and some belong to the same flush.
-fn any_level0() -> impl Strategy<Value = Vec<Candidate>> {
+fn any_level0() -> impl Strategy<Value = Vec<TableSummary>> {
     let keys = proptest::collection::btree_set(0u8..70, 1..5);
     let wasted = prop_oneof![Just(0), price(0)..price(3_000)];
     proptest::collection::vec((keys, 1u64..300, wasted, any::<bool>()), 0..6).prop_map(|tables| {
         let mut flush = 0;
         let of = |((keys, bytes, wasted_steps, is_new), id): ((BTreeSet<u8>, _, _, bool), _)| {
             flush += u64::from(is_new);
-            Candidate { wasted_steps, max_ts: CommitTs(flush), ..sparse(id, &Vec::from_iter(keys), bytes) }
+            TableSummary { wasted_steps, max_ts: CommitTs(flush), ..sparse(id, &Vec::from_iter(keys), bytes) }
         };
         let mut level0: Vec<_> = tables.into_iter().zip(1..).map(of).collect();
         level0.reverse();
@@ -376,16 +378,16 @@ fn any_layout() -> impl Strategy<Value = LevelLayout> {
     })
 }
 
-fn keys_of(table: &Candidate) -> impl Iterator<Item = u8> {
+fn keys_of(table: &TableSummary) -> impl Iterator<Item = u8> {
     (0..=u8::MAX).filter(|key| table.first_key_from(&[*key]) == Some(vec![*key]))
 }
 
-fn spans(table: &Candidate, key: u8) -> bool {
+fn spans(table: &TableSummary, key: u8) -> bool {
     (table.span().0[0]..=table.span().1[0]).contains(&key)
 }
 
 /// Returns level, age and tables. The versions of a key must be in ascending positions from new to old.
-fn places(s: &LevelLayout) -> Vec<(usize, usize, &Candidate)> {
+fn places(s: &LevelLayout) -> Vec<(usize, usize, &TableSummary)> {
     let level = |l: usize| s.levels[l].iter().enumerate().map(move |(n, t)| (l, if l == 0 { n } else { 0 }, t));
     (0..LEVELS).flat_map(level).collect()
 }
@@ -415,7 +417,7 @@ proptest! {
             let mut at: Vec<_> = ids.iter().map(|id| at(id).unwrap()).collect();
             at.sort_unstable();
             prop_assert!(at.windows(2).all(|w| w[0] + 1 == w[1]), "a table in between was left out");
-            let is_split = |flush: &[Candidate]| flush.iter().any(|t| ids.contains(&t.id) != ids.contains(&flush[0].id));
+            let is_split = |flush: &[TableSummary]| flush.iter().any(|t| ids.contains(&t.id) != ids.contains(&flush[0].id));
             prop_assert!(!flushes(&s.levels[0]).any(is_split), "a part of a flush was left out");
             return Ok(());
         }
@@ -423,7 +425,7 @@ proptest! {
         let inputs: Vec<_> = all.iter().filter(|(_, _, t)| ids.contains(&t.id)).collect();
         prop_assert_eq!(inputs.len(), ids.len());
         for (level, age, other) in all.iter().filter(|(_, _, t)| !ids.contains(&t.id)) {
-            let meets = |t: &Candidate| if is_move { t.overlaps(other) } else { keys_of(t).any(|key| spans(other, key)) };
+            let meets = |t: &TableSummary| if is_move { t.overlaps(other) } else { keys_of(t).any(|key| spans(other, key)) };
             for (from, input_age, input) in inputs.iter().filter(|(_, _, t)| meets(t)) {
                 prop_assert!(*level != to, "a key of table {} falls into {}, which stays", input.id, other.id);
                 let older = (*level, *age) > (*from, *input_age);
@@ -454,8 +456,8 @@ proptest! {
             let keys = Vec::from_iter(taken.iter().flat_map(keys_of).collect::<BTreeSet<u8>>());
             let bytes = taken.iter().map(|t| t.bytes).sum::<u64>();
             if to == 0 {
-                let Candidate { min_lsn, max_lsn, max_ts, .. } = taken[0];
-                s.levels[0].insert(at.unwrap(), Candidate { min_lsn, max_lsn, max_ts, ..sparse(1000 * (round + 1), &keys, bytes) });
+                let TableSummary { min_lsn, max_lsn, max_ts, .. } = taken[0];
+                s.levels[0].insert(at.unwrap(), TableSummary { min_lsn, max_lsn, max_ts, ..sparse(1000 * (round + 1), &keys, bytes) });
                 continue;
             }
             let stay = s.levels[to].clone();

@@ -15,24 +15,24 @@ use crate::error::Result;
 use crate::fault::{Bug, TreeBug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::EntryRef;
-use crate::tree::flushed_ranges::FlushedRanges;
-use crate::tree::version::Version;
+use crate::tree::flushed_ranges::FlushedRangeDeletes;
+use crate::tree::version::TreeVersion;
 use crate::value::Value;
 
 use super::other_tables::OtherTables;
 
 /// What to do with a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum FilterDecision {
     Keep,
     /// Write it to a history table. Reads at this LSN and above do not see it.
     Superseded(Lsn),
-    Drop(Reason),
+    Drop(DropReason),
 }
 
 /// Why a version is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum DropReason {
     /// A newer version replaced it, at or below the floor.
     Superseded = 0,
     /// A range delete covers it, at or below the floor.
@@ -44,34 +44,38 @@ pub(crate) enum Reason {
     History = 4,
 }
 
-/// Number of dropped versions by [`Reason`].
-pub(crate) type Dropped = [u64; 5];
+/// Number of dropped versions by [`DropReason`].
+pub(crate) type DropCounts = [u64; 5];
 
 /// Decides about the versions of each key, which must come from new to old.
 #[derive(Debug)]
 pub(in crate::tree) struct VersionFilter {
-    ranges: Arc<FlushedRanges>,
+    ranges: Arc<FlushedRangeDeletes>,
     floor: (Lsn, CommitTs),
     others: OtherTables,
     key: Vec<u8>,
     /// LSN of the previous version of `key`.
     newer: Option<Lsn>,
     /// The memtables and tables above the input, if their newer versions count.
-    above: Option<Arc<Version>>,
+    above: Option<Arc<TreeVersion>>,
 }
 
 impl VersionFilter {
-    pub(in crate::tree) const fn new(ranges: Arc<FlushedRanges>, floor: (Lsn, CommitTs), others: OtherTables) -> Self {
+    pub(in crate::tree) const fn new(
+        ranges: Arc<FlushedRangeDeletes>,
+        floor: (Lsn, CommitTs),
+        others: OtherTables,
+    ) -> Self {
         // Keys start with a keyspace byte, so the initial, empty key equals none.
         Self { ranges, floor, others, key: Vec::new(), newer: None, above: None }
     }
 
     /// Also drops the versions that `above` hides from all reads at or above the floor.
-    pub(super) fn with_above(self, above: Option<Arc<Version>>) -> Self {
+    pub(super) fn with_above(self, above: Option<Arc<TreeVersion>>) -> Self {
         Self { above, ..self }
     }
 
-    pub(in crate::tree) fn judge(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
+    pub(in crate::tree) fn judge(&mut self, entry: EntryRef<'_>) -> Result<FilterDecision> {
         if entry.key != self.key {
             self.key.clear();
             self.key.extend_from_slice(entry.key);
@@ -81,36 +85,37 @@ impl VersionFilter {
         let Some(newer) = self.newer.replace(entry.lsn) else { return self.newest(entry, deleted) };
         let by = deleted.map_or(newer, |d| d.min(newer));
         if by > self.floor.0 {
-            return Ok(Fate::Superseded(by));
+            return Ok(FilterDecision::Superseded(by));
         }
-        Ok(Fate::Drop(if by < newer { Reason::RangeDeleted } else { Reason::Superseded }))
+        Ok(FilterDecision::Drop(if by < newer { DropReason::RangeDeleted } else { DropReason::Superseded }))
     }
 
     /// `deleted` is the LSN of the earliest range delete that covers the entry.
-    fn newest(&mut self, entry: EntryRef<'_>, deleted: Option<Lsn>) -> Result<Fate> {
+    fn newest(&mut self, entry: EntryRef<'_>, deleted: Option<Lsn>) -> Result<FilterDecision> {
         let (floor, floor_ts) = self.floor;
         if deleted.is_some_and(|lsn| lsn <= floor) {
-            return Ok(Fate::Drop(Reason::RangeDeleted));
+            return Ok(FilterDecision::Drop(DropReason::RangeDeleted));
         }
         if entry.lsn < floor && self.above.as_ref().is_some_and(|above| above.hides(entry.key, entry.lsn, floor)) {
-            return Ok(Fate::Drop(Reason::Superseded));
+            return Ok(FilterDecision::Drop(DropReason::Superseded));
         }
         let useless = match entry.value {
-            None => Some(Reason::Delete),
+            None => Some(DropReason::Delete),
             Some(envelope) if entry.lsn <= floor && Value::decode(envelope)?.expired_at(floor_ts) => {
-                Some(Reason::Expired)
+                Some(DropReason::Expired)
             }
             Some(_) => None,
         };
         if let Some(why) = useless
-            && (!self.others.may_have_older(entry.key) || (why == Reason::Delete && planted(Bug::DropHidingDeletes)))
+            && (!self.others.may_have_older(entry.key)
+                || (why == DropReason::Delete && planted(Bug::DropHidingDeletes)))
         {
-            return Ok(Fate::Drop(why));
+            return Ok(FilterDecision::Drop(why));
         }
         // A delete above is dropped once no main table has an older version. If it came before the range delete, reads between
         // the two would then find this version in its history table.
         let is_next =
             |lsn: &Lsn| !self.others.may_have_newer(entry.key, *lsn) || TreeBug::IgnoreVersionsAbove.is_planted();
-        Ok(deleted.filter(is_next).map_or(Fate::Keep, Fate::Superseded))
+        Ok(deleted.filter(is_next).map_or(FilterDecision::Keep, FilterDecision::Superseded))
     }
 }

@@ -32,9 +32,9 @@ const PUT: u32 = 1 << 31;
 
 /// Address of an entry. The upper half is the number of the chunk, and the lower half the offset in units of 8 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Addr(u32);
+pub(super) struct EntryAddress(u32);
 
-impl Addr {
+impl EntryAddress {
     /// Value of unused slots.
     pub(super) const NONE: Self = Self(u32::MAX);
 
@@ -49,7 +49,7 @@ impl Addr {
 
 /// An entry of the arena.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct ArenaEntry<'a> {
     pub(super) lsn: Lsn,
     pub(super) key: &'a [u8],
     /// The envelope of a put; `None` for a delete.
@@ -104,13 +104,13 @@ impl Arena {
 
     /// Copies an entry into the arena. The first byte of the key can be separate. The caller must have checked
     /// [`Arena::has_room`].
-    pub(super) fn push(&mut self, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) -> Addr {
+    pub(super) fn push(&mut self, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) -> EntryAddress {
         let key_len = usize::from(key.0.is_some()) + key.1.len();
         let bytes = value.unwrap_or_default();
         let put = if value.is_some() { PUT } else { 0 };
         let at = self.place((HEADER + key_len + bytes.len()).next_multiple_of(UNIT));
         let chunk = &mut self.chunks[at];
-        let addr = Addr((at as u32) << 16 | (chunk.len() / UNIT) as u32);
+        let addr = EntryAddress((at as u32) << 16 | (chunk.len() / UNIT) as u32);
         chunk.extend_from_slice(&lsn.0.to_le_bytes());
         chunk.extend_from_slice(&(key_len as u32).to_le_bytes());
         chunk.extend_from_slice(&(bytes.len() as u32 | put).to_le_bytes());
@@ -154,7 +154,7 @@ impl Arena {
     }
 
     /// Gives an entry another LSN and value. Returns false unless it is a put whose value has this length.
-    pub(super) fn overwrite(&mut self, addr: Addr, lsn: Lsn, value: &[u8]) -> bool {
+    pub(super) fn overwrite(&mut self, addr: EntryAddress, lsn: Lsn, value: &[u8]) -> bool {
         let entry = self.entry(addr);
         if entry.value.map(<[u8]>::len) != Some(value.len()) {
             return false;
@@ -168,7 +168,7 @@ impl Arena {
 
     /// Brings the first `lines` cache lines at an address into the processor's cache. Nothing depends on these reads, so the cache
     /// misses of consecutive calls overlap.
-    pub(super) fn prefetch(&self, addr: Addr, lines: usize) {
+    pub(super) fn prefetch(&self, addr: EntryAddress, lines: usize) {
         let chunk = &self.chunks[addr.chunk()];
         for line in 0..lines {
             black_box(chunk.get(addr.offset() + line * CACHE_LINE).copied());
@@ -177,13 +177,13 @@ impl Arena {
 
     /// Returns the entry at an address from [`Arena::push`].
     #[inline]
-    pub(super) fn entry(&self, addr: Addr) -> Entry<'_> {
+    pub(super) fn entry(&self, addr: EntryAddress) -> ArenaEntry<'_> {
         let (lsn, rest) = word(&self.chunks[addr.chunk()][addr.offset()..]);
         let (lens, rest) = word(rest);
         let value_len = (lens >> 32) as u32;
         let (key, rest) = rest.split_at(lens as u32 as usize);
         let value = (value_len & PUT != 0).then(|| &rest[..(value_len & !PUT) as usize]);
-        Entry { lsn: Lsn(lsn), key, value }
+        ArenaEntry { lsn: Lsn(lsn), key, value }
     }
 }
 
@@ -202,7 +202,7 @@ fn word(bytes: &[u8]) -> (u64, &[u8]) {
 mod tests {
     use super::*;
 
-    fn check(arena: &Arena, addr: Addr, lsn: u64, key: &[u8], value: Option<&[u8]>) {
+    fn check(arena: &Arena, addr: EntryAddress, lsn: u64, key: &[u8], value: Option<&[u8]>) {
         let e = arena.entry(addr);
         assert_eq!((e.lsn, e.key.len(), e.value.map(<[u8]>::len)), (Lsn(lsn), key.len(), value.map(<[u8]>::len)));
         assert!(e.key == key && e.value == value);

@@ -11,21 +11,21 @@ use crate::codec::Malformed;
 use crate::lsn::Lsn;
 use crate::record::{Kind, Record, TimelineStart};
 use crate::table::{RangeDelete, internal_end, internal_key};
-use crate::tree::manifest::{EpochStart, Event};
+use crate::tree::manifest::{EpochStart, TimelineEvent};
 
 use super::arena::OVERHEAD;
 
 /// The verified changes of a record. Puts and deletes are borrowed from the record.
 #[derive(Debug)]
-pub(crate) struct Change<'a> {
-    pub(super) work: Work<'a>,
+pub(crate) struct RecordChanges<'a> {
+    pub(super) plan: InsertPlan<'a>,
     /// Maximum memory that puts and deletes need, in bytes.
     pub(super) bytes: usize,
-    pub(crate) event: Option<Event>,
+    pub(crate) event: Option<TimelineEvent>,
 }
 
 #[derive(Debug)]
-pub(super) enum Work<'a> {
+pub(super) enum InsertPlan<'a> {
     Nothing,
     /// A batch with a single put or delete.
     One(Op<'a>),
@@ -36,7 +36,7 @@ pub(super) enum Work<'a> {
     Settled(BTreeMap<Vec<u8>, Option<&'a [u8]>>, Vec<RangeDelete>),
 }
 
-impl<'a> Change<'a> {
+impl<'a> RecordChanges<'a> {
     pub(crate) fn of(record: &Record<'a>) -> Result<Self, Malformed> {
         let h = &record.header;
         let mut out = Self::nothing();
@@ -50,15 +50,17 @@ impl<'a> Change<'a> {
                 })?;
                 return Ok(Self::of_ops(ops, count, ranges, last, h.lsn));
             }
-            Kind::EpochStart => out.event = Some(Event::Epoch(EpochStart { epoch: h.epoch, lsn: h.lsn, ts: h.ts })),
-            Kind::TimelineStart => out.event = Some(Event::Timeline(TimelineStart::decode(record.body)?)),
+            Kind::EpochStart => {
+                out.event = Some(TimelineEvent::Epoch(EpochStart { epoch: h.epoch, lsn: h.lsn, ts: h.ts }))
+            }
+            Kind::TimelineStart => out.event = Some(TimelineEvent::Timeline(TimelineStart::decode(record.body)?)),
         }
         Ok(out)
     }
 
     /// Returns a change that only adds LSN and commit timestamp.
     pub(crate) const fn nothing() -> Self {
-        Self { work: Work::Nothing, bytes: 0, event: None }
+        Self { plan: InsertPlan::Nothing, bytes: 0, event: None }
     }
 
     /// Returns the changes of a batch that is not encoded as a record.
@@ -68,16 +70,16 @@ impl<'a> Change<'a> {
 
     /// `one` is the operation of a batch with a single one.
     fn of_ops(ops: &'a [u8], count: usize, ranges: bool, one: Option<Op<'a>>, lsn: Lsn) -> Self {
-        let work = match one {
+        let plan = match one {
             _ if ranges => settle(ops, lsn),
-            Some(op) if count == 1 => Work::One(op),
-            _ => Work::InOrder(ops),
+            Some(op) if count == 1 => InsertPlan::One(op),
+            _ => InsertPlan::InOrder(ops),
         };
-        Self { work, bytes: ops.len() + count * OVERHEAD, event: None }
+        Self { plan, bytes: ops.len() + count * OVERHEAD, event: None }
     }
 }
 
-fn settle(raw: &[u8], lsn: Lsn) -> Work<'_> {
+fn settle(raw: &[u8], lsn: Lsn) -> InsertPlan<'_> {
     let mut entries: BTreeMap<Vec<u8>, Option<&[u8]>> = BTreeMap::new();
     let mut ranges = Vec::new();
     for op in raw_ops(raw) {
@@ -101,5 +103,5 @@ fn settle(raw: &[u8], lsn: Lsn) -> Work<'_> {
             }
         }
     }
-    Work::Settled(entries, ranges)
+    InsertPlan::Settled(entries, ranges)
 }

@@ -24,7 +24,7 @@ const FIRST_KEYS_MAX: usize = 1 << 20;
 struct Block([AtomicU64; WORDS]);
 
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(super) struct MemtableFilter {
     parts: [OnceLock<Box<[Block]>>; PARTS],
     used: AtomicUsize,
     first_keys: usize,
@@ -57,7 +57,7 @@ fn holds(part: &[Block], hash: u64) -> bool {
     })
 }
 
-impl Filter {
+impl MemtableFilter {
     /// Creates a filter for a memtable that is frozen at `memtable_bytes`.
     pub(super) fn new(memtable_bytes: usize) -> Self {
         let first_keys = (memtable_bytes / ENTRY_BYTES).clamp(FIRST_KEYS_MIN, FIRST_KEYS_MAX);
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn there_are_no_false_negatives_and_few_false_positives() {
         for memtable_bytes in [0, 1 << 10, 1 << 20, 16 << 20] {
-            let filter = Filter::new(memtable_bytes);
+            let filter = MemtableFilter::new(memtable_bytes);
             let mut size = FilterSize::default();
             assert!(!filter.may_contain(hash(1)));
             for n in 0..50_000 {
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn versions_of_one_key_count_once() {
-        let filter = Filter::new(1 << 10);
+        let filter = MemtableFilter::new(1 << 10);
         let mut size = FilterSize::default();
         (0..10_000).for_each(|_| filter.add(hash(7), &mut size));
         assert_eq!(size.bytes(), 64);

@@ -10,11 +10,11 @@ use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::table::budget::{self, BYTES_PER_STEP};
 use crate::table::large_reads::{self, LARGE_BYTES};
-use crate::table::{Bounds, EntryRef, VERSIONS_BEFORE_SEEK, below_end};
+use crate::table::{EntryRef, KeyBounds, VERSIONS_BEFORE_SEEK, below_end};
 
 use super::Memtable;
-use super::arena::Entry;
-use super::slots::Probe;
+use super::arena::ArenaEntry;
+use super::slots::SearchKey;
 
 /// Limits per lock: copied entries, visited entries and copied bytes.
 const CHUNK_ITEMS: usize = 64;
@@ -74,7 +74,7 @@ impl Chunk {
 #[derive(Debug)]
 pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
-    bounds: Arc<Bounds>,
+    bounds: Arc<KeyBounds>,
     reverse: bool,
     lsn: Lsn,
     /// Whether to return only the newest version of each key.
@@ -93,7 +93,7 @@ pub(crate) struct MemtableCursor {
 
 impl MemtableCursor {
     /// Creates a cursor before the first entry. Call [`MemtableCursor::advance`] next.
-    pub(crate) fn new(memtable: Arc<Memtable>, bounds: Arc<Bounds>, reverse: bool, lsn: Lsn) -> Self {
+    pub(crate) fn new(memtable: Arc<Memtable>, bounds: Arc<KeyBounds>, reverse: bool, lsn: Lsn) -> Self {
         Self {
             memtable,
             bounds,
@@ -170,7 +170,7 @@ impl MemtableCursor {
         Ok(true)
     }
 
-    /// Skips entries, see [`Bounds::after_seek`]. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
+    /// Skips entries, see [`KeyBounds::after_seek`]. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
     pub(crate) fn seek(&mut self, to: &[u8]) {
         let is_skipped = |key: &[u8]| if self.reverse { key >= to } else { below_end(key, to) };
         while self.chunk.get(self.next).is_some_and(|entry| is_skipped(entry.key)) {
@@ -187,22 +187,22 @@ impl MemtableCursor {
         let inner = self.memtable.read();
         let (reverse, lsn) = (self.reverse, self.lsn);
         self.max_lsn = inner.end.map_or(Lsn::ZERO, |end| end.lsn);
-        let walk_from = |from: Option<Probe<'_>>| {
+        let walk_from = |from: Option<SearchKey<'_>>| {
             inner.trees.walk(&inner.arena, from.as_ref(), reverse).map(|addr| inner.arena.entry(addr)).peekable()
         };
         // No entry has one of these LSNs, so a walk from there leaves out all versions of a key.
         let beyond = if reverse { Lsn::MAX } else { Lsn::ZERO };
         let edge = if reverse { &self.bounds.high } else { &self.bounds.low };
         let mut walk = walk_from(match &self.last {
-            Some((key, lsn)) => Some(Probe { key, lsn: *lsn }),
-            None => (!edge.is_empty()).then_some(Probe { key: edge, lsn: Lsn::MAX }),
+            Some((key, lsn)) => Some(SearchKey { key, lsn: *lsn }),
+            None => (!edge.is_empty()).then_some(SearchKey { key: edge, lsn: Lsn::MAX }),
         });
         if let Some((key, lsn)) = &self.last {
             // Skip the last visited entry, unless it was overwritten.
             walk.next_if(|entry| entry.lsn == *lsn && entry.key == key);
         }
         let is_inside =
-            |e: &Entry<'_>| if reverse { e.key >= &*self.bounds.low } else { below_end(e.key, &self.bounds.high) };
+            |e: &ArenaEntry<'_>| if reverse { e.key >= &*self.bounds.low } else { below_end(e.key, &self.bounds.high) };
         let mut visits = 0;
         self.done = true;
         while let Some(first) = walk.next_if(is_inside) {
@@ -216,13 +216,13 @@ impl MemtableCursor {
                     if reverse || newest.is_none() {
                         newest = inner.find(first.key, lsn).map(|addr| inner.arena.entry(addr));
                     }
-                    walk = walk_from(Some(Probe { key: first.key, lsn: beyond }));
+                    walk = walk_from(Some(SearchKey { key: first.key, lsn: beyond }));
                 } else if entry.lsn <= lsn && (reverse || newest.is_none()) {
                     newest = Some(entry);
                 }
             }
             visits += versions;
-            if let Some(Entry { key, lsn, value }) = newest {
+            if let Some(ArenaEntry { key, lsn, value }) = newest {
                 self.chunk.push(EntryRef { key, lsn, value });
             }
             let is_full = self.chunk.bytes.len() >= CHUNK_BYTES || self.chunk.large_bytes > 0;

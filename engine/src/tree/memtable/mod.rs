@@ -13,11 +13,11 @@ use crate::batch::{Keyspace, Op, is_session_key, raw_ops};
 use crate::codec::Malformed;
 use crate::lsn::{CommitTs, Lsn, Position};
 use crate::table::filter::key_hash;
-use crate::table::times::Times;
-use crate::table::{EntryRef, Hit, InternalKey, RangeDelete, is_system_key};
+use crate::table::times::CommitTimestamps;
+use crate::table::{EntryRef, FoundVersion, InternalKey, RangeDelete, is_system_key};
 
-use super::manifest::Event;
-use super::range_index::RangeIndex;
+use super::manifest::TimelineEvent;
+use super::range_index::RangeDeleteIndex;
 
 mod arena;
 mod change;
@@ -31,15 +31,15 @@ mod tests;
 mod tree;
 mod trees;
 
-pub(crate) use change::Change;
+pub(crate) use change::RecordChanges;
 pub(crate) use chunk_pool::ChunkPool;
 pub(crate) use iter::MemtableCursor;
 
-use arena::{Addr, Arena, Entry};
-use change::Work;
-use filter::{Filter, FilterSize};
-use slots::Probe;
-use trees::Trees;
+use arena::{Arena, ArenaEntry, EntryAddress};
+use change::InsertPlan;
+use filter::{FilterSize, MemtableFilter};
+use slots::SearchKey;
+use trees::KeyspaceTrees;
 
 /// Maximum number of operations to add before readers can take the lock.
 const APPLY_OPS: usize = 128;
@@ -49,14 +49,14 @@ const READ_AHEAD: (usize, usize) = (32, 3);
 #[derive(Debug, Default)]
 struct Inner {
     arena: Arena,
-    trees: Trees,
+    trees: KeyspaceTrees,
     size: FilterSize,
     ranges: Vec<RangeDelete>,
-    range_index: RangeIndex,
+    range_index: RangeDeleteIndex,
     /// Memory of the bounds in `ranges`.
     bound_bytes: usize,
-    times: Times,
-    events: Vec<Event>,
+    times: CommitTimestamps,
+    events: Vec<TimelineEvent>,
     end: Option<Position>,
     /// Number of puts of system keys by their first byte, here and in the earlier memtables of the tree.
     system_puts: BTreeMap<u8, u64>,
@@ -68,14 +68,14 @@ pub(crate) struct Memtable {
     inner: RwLock<Inner>,
     // These are read without the lock. A reader's view is created after the records that it can see were added, so it
     // sees their changes.
-    filter: Filter,
+    filter: MemtableFilter,
     has_ranges: AtomicBool,
     wasted_steps: AtomicU64,
     bytes: AtomicUsize,
 }
 
 impl Inner {
-    fn add(&mut self, filter: &Filter, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) {
+    fn add(&mut self, filter: &MemtableFilter, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) {
         if let (Some(space), key) = key
             && is_session_key(Keyspace(space), key)
             && value.is_some_and(|value| self.overwrite(lsn, &InternalKey::new(Keyspace(space), key), value))
@@ -100,15 +100,15 @@ impl Inner {
     }
 
     /// Returns the newest version of `key` at or below `lsn`.
-    fn find(&self, key: &[u8], lsn: Lsn) -> Option<Addr> {
-        let addr = self.trees.of(key)?.at_or_after(&self.arena, &Probe { key, lsn })?;
+    fn find(&self, key: &[u8], lsn: Lsn) -> Option<EntryAddress> {
+        let addr = self.trees.of(key)?.at_or_after(&self.arena, &SearchKey { key, lsn })?;
         (self.arena.entry(addr).key == key).then_some(addr)
     }
 
     fn bytes(&self) -> usize {
         let lists = self.range_index.bytes()
             + self.ranges.capacity() * size_of::<RangeDelete>()
-            + self.events.capacity() * size_of::<Event>();
+            + self.events.capacity() * size_of::<TimelineEvent>();
         // The capacity of a vector is at most twice its length.
         let times = 2 * self.times.used_bytes();
         self.arena.bytes() + self.trees.bytes() + self.size.bytes() + self.bound_bytes + lists + times
@@ -125,7 +125,7 @@ impl Memtable {
     pub(crate) fn new(memtable_bytes: usize, pool: &ChunkPool) -> Self {
         Self {
             inner: RwLock::new(Inner { arena: Arena::new(pool.clone()), ..Inner::default() }),
-            filter: Filter::new(memtable_bytes),
+            filter: MemtableFilter::new(memtable_bytes),
             has_ranges: AtomicBool::new(false),
             wasted_steps: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
@@ -140,7 +140,7 @@ impl Memtable {
     }
 
     /// Returns whether a memtable from [`Memtable::of_one_chunk`] has room for a change.
-    pub(crate) fn fits_into_one_chunk(&self, change: &Change<'_>) -> bool {
+    pub(crate) fn fits_into_one_chunk(&self, change: &RecordChanges<'_>) -> bool {
         // Range deletes and timestamps are outside of the chunk.
         self.bytes() < 2 * arena::CHUNK && self.read().arena.used_bytes() + change.bytes <= arena::CHUNK
     }
@@ -165,7 +165,7 @@ impl Memtable {
     }
 
     /// Adds a record. Readers see it after the tree publishes its LSN. After an error nothing was added.
-    pub(crate) fn apply(&self, at: Position, change: Change<'_>) -> Result<(), Malformed> {
+    pub(crate) fn apply(&self, at: Position, change: RecordChanges<'_>) -> Result<(), Malformed> {
         let mut inner = self.write();
         if !inner.arena.has_room(change.bytes) {
             return Err(Malformed("the memtable is full: it was not frozen in time"));
@@ -173,15 +173,15 @@ impl Memtable {
         inner.times.push(at.lsn, at.ts)?;
         inner.end = Some(at);
         inner.events.extend(change.event);
-        match change.work {
-            Work::Nothing => {}
-            Work::One(op) => {
+        match change.plan {
+            InsertPlan::Nothing => {}
+            InsertPlan::One(op) => {
                 if let Some((space, key, value)) = parts(op) {
                     inner.add(&self.filter, at.lsn, (space, key), value);
                 }
             }
-            Work::InOrder(ops) => inner = self.add_all(inner, at.lsn, &mut raw_ops(ops).filter_map(parts)),
-            Work::Settled(entries, ranges) => {
+            InsertPlan::InOrder(ops) => inner = self.add_all(inner, at.lsn, &mut raw_ops(ops).filter_map(parts)),
+            InsertPlan::Settled(entries, ranges) => {
                 inner.bound_bytes += ranges.iter().map(|r| r.start.capacity() + r.end.capacity()).sum::<usize>();
                 ranges.iter().for_each(|r| inner.range_index.insert(r));
                 inner.ranges.extend(ranges);
@@ -221,7 +221,7 @@ impl Memtable {
                 return Ok(());
             }
             next.iter().for_each(|addr| arena.prefetch(*addr, READ_AHEAD.1));
-            for Entry { key, lsn, value } in next.drain(..).map(|addr| arena.entry(addr)) {
+            for ArenaEntry { key, lsn, value } in next.drain(..).map(|addr| arena.entry(addr)) {
                 visit(EntryRef { key, lsn, value })?;
             }
         }
@@ -246,7 +246,7 @@ impl Memtable {
         self.read().end
     }
 
-    pub(crate) fn events(&self) -> Vec<Event> {
+    pub(crate) fn events(&self) -> Vec<TimelineEvent> {
         self.read().events.clone()
     }
 
@@ -254,7 +254,7 @@ impl Memtable {
         if self.has_ranges() { self.read().ranges.clone() } else { Vec::new() }
     }
 
-    pub(crate) fn times(&self) -> Times {
+    pub(crate) fn times(&self) -> CommitTimestamps {
         self.read().times.clone()
     }
 
@@ -278,7 +278,7 @@ impl Memtable {
         if self.has_ranges() { self.read().range_index.covering(key, at) } else { Lsn::ZERO }
     }
 
-    /// See [`RangeIndex::covering_range`].
+    /// See [`RangeDeleteIndex::covering_range`].
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
         if self.has_ranges() { self.read().range_index.covering_range(key, at) } else { None }
     }
@@ -289,13 +289,13 @@ impl Memtable {
     }
 
     /// Returns the newest version of `key` at or below `lsn`. `hash` is the key's [`key_hash`].
-    pub(crate) fn get(&self, key: &[u8], hash: u64, lsn: Lsn) -> Option<Hit> {
+    pub(crate) fn get(&self, key: &[u8], hash: u64, lsn: Lsn) -> Option<FoundVersion> {
         if !self.filter.may_contain(hash) {
             return None;
         }
         let inner = self.read();
         let entry = inner.arena.entry(inner.find(key, lsn)?);
-        Some(Hit::copied(entry.lsn, entry.value))
+        Some(FoundVersion::copied(entry.lsn, entry.value))
     }
 }
 
@@ -306,7 +306,7 @@ fn parts(op: Op<'_>) -> Option<Parts<'_>> {
     match op {
         Op::Put { keyspace, key, envelope } => Some((Some(keyspace.0), key, Some(envelope))),
         Op::Delete { keyspace, key } => Some((Some(keyspace.0), key, None)),
-        // Batches with range deletes use [`Work::Settled`] instead.
+        // Batches with range deletes use [`InsertPlan::Settled`] instead.
         Op::DeleteRange { .. } => None,
     }
 }

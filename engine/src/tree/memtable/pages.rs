@@ -6,19 +6,19 @@ use std::ops::{Index, IndexMut};
 const PAGE: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct Pages<T> {
+pub(super) struct PagedVec<T> {
     pages: Vec<Vec<T>>,
     /// Number of nodes that the allocated memory can hold.
     capacity: usize,
 }
 
-impl<T> Default for Pages<T> {
+impl<T> Default for PagedVec<T> {
     fn default() -> Self {
         Self { pages: Vec::new(), capacity: 0 }
     }
 }
 
-impl<T> Pages<T> {
+impl<T> PagedVec<T> {
     /// Adds a node and returns its number.
     pub(super) fn push(&mut self, node: T) -> u32 {
         if self.pages.last().is_none_or(|p| p.len() == PAGE) {
@@ -43,7 +43,7 @@ impl<T> Pages<T> {
     }
 }
 
-impl<T> Index<u32> for Pages<T> {
+impl<T> Index<u32> for PagedVec<T> {
     type Output = T;
 
     fn index(&self, at: u32) -> &T {
@@ -51,7 +51,7 @@ impl<T> Index<u32> for Pages<T> {
     }
 }
 
-impl<T> IndexMut<u32> for Pages<T> {
+impl<T> IndexMut<u32> for PagedVec<T> {
     fn index_mut(&mut self, at: u32) -> &mut T {
         &mut self.pages[at as usize / PAGE][at as usize % PAGE]
     }

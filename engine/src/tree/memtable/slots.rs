@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use crate::lsn::Lsn;
 use crate::table::head_of;
 
-use super::arena::{Addr, Arena, Entry};
+use super::arena::{Arena, ArenaEntry, EntryAddress};
 
 /// Number of slots in a node. A leaf then fills eight cache lines.
 pub(super) const SLOTS: usize = LINES * LINE;
@@ -22,18 +22,18 @@ const REHEAD: usize = 4;
 
 /// A position in the order of entries: by key (ascending), then LSN (descending).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe<'a> {
+pub(super) struct SearchKey<'a> {
     pub(super) key: &'a [u8],
     pub(super) lsn: Lsn,
 }
 
-impl<'a> Probe<'a> {
-    pub(super) const fn of(entry: &Entry<'a>) -> Self {
+impl<'a> SearchKey<'a> {
+    pub(super) const fn of(entry: &ArenaEntry<'a>) -> Self {
         Self { key: entry.key, lsn: entry.lsn }
     }
 
     /// Compares `entry` with this position. Both keys share the first `prefix` bytes.
-    fn order_of(&self, entry: &Entry<'_>, prefix: usize) -> Ordering {
+    fn order_of(&self, entry: &ArenaEntry<'_>, prefix: usize) -> Ordering {
         let ours = self.key.get(prefix..);
         let theirs = entry.key.get(prefix..);
         theirs.cmp(&ours).then_with(|| self.lsn.cmp(&entry.lsn))
@@ -55,17 +55,17 @@ pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 
 #[derive(Clone, Debug)]
 #[repr(C)]
-pub(super) struct Slots {
+pub(super) struct NodeSlots {
     heads: [[u64; LINE]; LINES],
-    addrs: [Addr; SLOTS],
+    addrs: [EntryAddress; SLOTS],
     len: u32,
     /// All keys that can be searched in this node share this many bytes.
     prefix: u32,
 }
 
-impl Slots {
+impl NodeSlots {
     pub(super) const fn new(prefix: usize) -> Self {
-        Self { heads: [[UNUSED; LINE]; LINES], addrs: [Addr::NONE; SLOTS], len: 0, prefix: prefix as u32 }
+        Self { heads: [[UNUSED; LINE]; LINES], addrs: [EntryAddress::NONE; SLOTS], len: 0, prefix: prefix as u32 }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -80,7 +80,7 @@ impl Slots {
         self.prefix as usize
     }
 
-    pub(super) fn addr(&self, at: usize) -> Addr {
+    pub(super) fn addr(&self, at: usize) -> EntryAddress {
         self.addrs[at]
     }
 
@@ -93,8 +93,8 @@ impl Slots {
     }
 
     /// Returns the slot at this position, or as an error the first slot after it.
-    pub(super) fn find(&self, arena: &Arena, probe: &Probe<'_>) -> Result<usize, usize> {
-        let head = head(probe.key, self.prefix());
+    pub(super) fn find(&self, arena: &Arena, search_key: &SearchKey<'_>) -> Result<usize, usize> {
+        let head = head(search_key.key, self.prefix());
         let mut low = self.first_not_below(head);
         let heads = &self.heads.as_flattened()[..self.len()];
         let ties = heads.iter().skip(low).take_while(|h| **h == head).count();
@@ -103,7 +103,7 @@ impl Slots {
         // cache miss.
         let mut middle = low;
         while low < high {
-            match probe.order_of(&arena.entry(self.addrs[middle]), self.prefix()) {
+            match search_key.order_of(&arena.entry(self.addrs[middle]), self.prefix()) {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return Ok(middle),
                 Ordering::Greater => high = middle,
@@ -114,17 +114,17 @@ impl Slots {
     }
 
     /// Returns whether the position is after all slots.
-    pub(super) fn all_below(&self, arena: &Arena, probe: &Probe<'_>) -> bool {
+    pub(super) fn all_below(&self, arena: &Arena, search_key: &SearchKey<'_>) -> bool {
         let Some(last) = self.len().checked_sub(1) else { return true };
-        let head = head(probe.key, self.prefix());
+        let head = head(search_key.key, self.prefix());
         match self.heads.as_flattened()[last].cmp(&head) {
-            Ordering::Equal => probe.order_of(&arena.entry(self.addrs[last]), self.prefix()) == Ordering::Less,
+            Ordering::Equal => search_key.order_of(&arena.entry(self.addrs[last]), self.prefix()) == Ordering::Less,
             other => other == Ordering::Less,
         }
     }
 
     /// Inserts an entry at a slot. The node must not be full.
-    pub(super) fn insert(&mut self, at: usize, key: &[u8], addr: Addr) {
+    pub(super) fn insert(&mut self, at: usize, key: &[u8], addr: EntryAddress) {
         let len = self.len();
         let heads = self.heads.as_flattened_mut();
         heads.copy_within(at..len, at + 1);
@@ -135,7 +135,7 @@ impl Slots {
     }
 
     /// Replaces an entry with another one of the same key and LSN.
-    pub(super) fn replace(&mut self, at: usize, addr: Addr) {
+    pub(super) fn replace(&mut self, at: usize, addr: EntryAddress) {
         self.addrs[at] = addr;
     }
 
@@ -189,16 +189,16 @@ mod tests {
     #[test]
     fn heads_as_high_as_an_unused_slot_are_found() {
         let mut arena = Arena::default();
-        let mut slots = Slots::new(0);
+        let mut slots = NodeSlots::new(0);
         let keys = [&[255; 7][..], &[255; 8], &[255; 9]];
         for (n, key) in keys.iter().enumerate() {
-            let probe = Probe { key, lsn: Lsn(1) };
-            assert_eq!(slots.find(&arena, &probe), Err(n));
+            let search_key = SearchKey { key, lsn: Lsn(1) };
+            assert_eq!(slots.find(&arena, &search_key), Err(n));
             slots.insert(n, key, arena.push(Lsn(1), (None, key), None));
-            assert_eq!(slots.find(&arena, &probe), Ok(n));
-            assert_eq!(slots.find(&arena, &Probe { lsn: Lsn(0), ..probe }), Err(n + 1));
+            assert_eq!(slots.find(&arena, &search_key), Ok(n));
+            assert_eq!(slots.find(&arena, &SearchKey { lsn: Lsn(0), ..search_key }), Err(n + 1));
         }
         slots.truncate(1);
-        assert_eq!(slots.find(&arena, &Probe { key: keys[1], lsn: Lsn(1) }), Err(1));
+        assert_eq!(slots.find(&arena, &SearchKey { key: keys[1], lsn: Lsn(1) }), Err(1));
     }
 }

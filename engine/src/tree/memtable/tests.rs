@@ -10,9 +10,9 @@ use crate::batch::{Batch, Keyspace, SESSION};
 use crate::clock::{Clock, OsClock};
 use crate::record::Record;
 use crate::rng::{Rng, SeededRng};
-use crate::table::testing::{Item, Stored, owned};
-use crate::table::{Bounds, below_end, internal_end, internal_key};
-use crate::tree::tests::Head;
+use crate::table::testing::{Item, StoredOp, owned};
+use crate::table::{KeyBounds, below_end, internal_end, internal_key};
+use crate::tree::tests::RecordGenerator;
 use crate::value::Value;
 
 impl Iterator for MemtableCursor {
@@ -27,7 +27,7 @@ impl Iterator for MemtableCursor {
 /// The expected content of a memtable.
 #[derive(Default)]
 struct Model {
-    entries: BTreeMap<(Vec<u8>, Reverse<Lsn>), Stored>,
+    entries: BTreeMap<(Vec<u8>, Reverse<Lsn>), StoredOp>,
     ranges: Vec<RangeDelete>,
 }
 
@@ -38,10 +38,10 @@ impl Model {
         for op in ops(record.body) {
             match op.unwrap() {
                 Op::Put { keyspace, key, envelope } => {
-                    of_record.insert(internal_key(keyspace, key), Stored::Put(envelope.to_vec()));
+                    of_record.insert(internal_key(keyspace, key), StoredOp::Put(envelope.to_vec()));
                 }
                 Op::Delete { keyspace, key } => {
-                    of_record.insert(internal_key(keyspace, key), Stored::Delete);
+                    of_record.insert(internal_key(keyspace, key), StoredOp::Delete);
                 }
                 Op::DeleteRange { keyspace, start, end } => {
                     let start = internal_key(keyspace, start);
@@ -55,7 +55,7 @@ impl Model {
         self.entries.extend(of_record.into_iter().map(|(k, v)| ((k, Reverse(lsn)), v)));
     }
 
-    fn get(&self, key: &[u8], lsn: Lsn) -> Option<(Lsn, Stored)> {
+    fn get(&self, key: &[u8], lsn: Lsn) -> Option<(Lsn, StoredOp)> {
         let from = (key.to_vec(), Reverse(lsn));
         let ((k, l), v) = self.entries.range(from..).next()?;
         (k == key).then(|| (l.0, v.clone()))
@@ -152,7 +152,7 @@ fn random_batch(shape: Shape, rng: &dyn Rng, n: &mut u64, ranges: bool) -> Batch
 struct Run {
     shape: Shape,
     rng: SeededRng,
-    head: Head,
+    head: RecordGenerator,
     memtable: Arc<Memtable>,
     model: Model,
     n: u64,
@@ -161,13 +161,20 @@ struct Run {
 impl Run {
     fn new(shape: Shape, seed: u64) -> Self {
         let memtable = Arc::new(Memtable::new([1 << 10, 64 << 10, 32 << 20][seed as usize % 3], &ChunkPool::default()));
-        Self { shape, rng: SeededRng::new(seed), head: Head::default(), memtable, model: Model::default(), n: 0 }
+        Self {
+            shape,
+            rng: SeededRng::new(seed),
+            head: RecordGenerator::default(),
+            memtable,
+            model: Model::default(),
+            n: 0,
+        }
     }
 
     fn apply(&mut self, batch: &Batch) {
         let bytes = self.head.batch(1, batch);
         let record = Record::decode(&bytes).unwrap();
-        self.memtable.apply(record.position(), Change::of(&record).unwrap()).unwrap();
+        self.memtable.apply(record.position(), RecordChanges::of(&record).unwrap()).unwrap();
         self.model.apply(&record);
     }
 
@@ -220,7 +227,7 @@ impl Run {
 
     fn scan(&self, low: &[u8], high: &[u8], reverse: bool, lsn: Lsn) -> Vec<Item> {
         let iter =
-            MemtableCursor::new(Arc::clone(&self.memtable), Bounds::new(low.to_vec(), high.to_vec()), reverse, lsn);
+            MemtableCursor::new(Arc::clone(&self.memtable), KeyBounds::new(low.to_vec(), high.to_vec()), reverse, lsn);
         iter.collect()
     }
 
@@ -236,7 +243,7 @@ impl Run {
                 if reverse {
                     newest.reverse();
                 }
-                let bounds = Bounds::new(low.clone(), high.clone());
+                let bounds = KeyBounds::new(low.clone(), high.clone());
                 let cursor = MemtableCursor::new(Arc::clone(&self.memtable), bounds, reverse, lsn).newest_only();
                 assert!(cursor.eq(newest), "{what}: newest of {low:?}..{high:?} at {lsn}, reverse {reverse}");
             }
@@ -282,12 +289,12 @@ fn seeks_find_the_next_leaf() {
                     let e = inner.arena.entry(addr);
                     (e.key.to_vec(), Reverse(e.lsn))
                 };
-                let probe = Probe { key, lsn };
+                let search_key = SearchKey { key, lsn };
                 let mut want = run.model.entries.range((key.clone(), Reverse(lsn))..).map(|(k, _)| k.clone());
-                let mut got = inner.trees.walk(&inner.arena, Some(&probe), false).map(place);
+                let mut got = inner.trees.walk(&inner.arena, Some(&search_key), false).map(place);
                 assert!(got.next() == want.next() && got.next() == want.next(), "{shape:?}: forward at {lsn}");
                 let mut want = run.model.entries.range(..(key.clone(), Reverse(lsn))).rev().map(|(k, _)| k.clone());
-                let mut got = inner.trees.walk(&inner.arena, Some(&probe), true).map(place);
+                let mut got = inner.trees.walk(&inner.arena, Some(&search_key), true).map(place);
                 assert!(got.next() == want.next() && got.next() == want.next(), "{shape:?}: backward at {lsn}");
             }
         }
@@ -302,7 +309,7 @@ fn an_iterator_does_not_see_new_records() {
         let lsn = run.head.0.lsn;
         for reverse in [false, true] {
             let want = run.model.scan(&[], &[], reverse, lsn);
-            let mut iter = MemtableCursor::new(Arc::clone(&run.memtable), Bounds::all(), reverse, lsn);
+            let mut iter = MemtableCursor::new(Arc::clone(&run.memtable), KeyBounds::all(), reverse, lsn);
             for item in want {
                 run.step();
                 assert!(iter.next().unwrap() == item, "{shape:?}, reverse {reverse}");
@@ -335,7 +342,7 @@ fn the_result_of_a_session_overwrites_the_one_before_and_no_scan_misses_another_
     }
     for reverse in [false, true] {
         let mut others = 0;
-        for item in MemtableCursor::new(Arc::clone(&run.memtable), Bounds::all(), reverse, run.head.0.lsn) {
+        for item in MemtableCursor::new(Arc::clone(&run.memtable), KeyBounds::all(), reverse, run.head.0.lsn) {
             others += usize::from(item.key.ends_with(b"x") && item.key.len() > 10);
             if others % 8 == 0 {
                 write_all(&mut run, &session, b"another");
@@ -360,8 +367,8 @@ fn a_large_record_is_added_completely_or_not_at_all() {
     let bytes = run.head.batch(1, &b);
     let record = Record::decode(&bytes).unwrap();
     let old = Position { ts: CommitTs(0), ..record.position() };
-    assert!(run.memtable.apply(old, Change::of(&record).unwrap()).is_err());
-    let change = Change { bytes: 64 << 30, ..Change::of(&record).unwrap() };
+    assert!(run.memtable.apply(old, RecordChanges::of(&record).unwrap()).is_err());
+    let change = RecordChanges { bytes: 64 << 30, ..RecordChanges::of(&record).unwrap() };
     assert!(run.memtable.apply(record.position(), change).is_err());
     assert_eq!((run.memtable.bytes(), run.memtable.end()), before);
     assert!(run.scan(&[], &[], false, Lsn::MAX) == run.model.scan(&[], &[], false, Lsn::MAX));
@@ -381,7 +388,7 @@ fn the_reported_memory_is_correct_and_leaves_are_full() {
             user += key.len() + 100;
             let bytes = run.head.batch(1, &b);
             let record = Record::decode(&bytes).unwrap();
-            run.memtable.apply(record.position(), Change::of(&record).unwrap()).unwrap();
+            run.memtable.apply(record.position(), RecordChanges::of(&record).unwrap()).unwrap();
         }
         let (_, full) = run.memtable.read().trees.of(&[Keyspace::USER.0]).unwrap().shape();
         assert!(full >= least, "{shape:?}: leaves are {full} % full");
@@ -394,7 +401,7 @@ const TIMED: usize = 500_000;
 
 /// Returns records that each put a 16-byte key, generated by `key`, and a 100-byte value.
 fn timed_records(key: impl Fn(u64) -> u64) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     (0..TIMED as u64)
         .map(|n| {
             let k = format!("{:016}", key(n)).into_bytes();
@@ -448,7 +455,7 @@ fn timings() {
             let m = Arc::new(Memtable::new(32 << 20, &ChunkPool::default()));
             rows[0].push(ns_each(&clock, TIMED, || {
                 for r in &decoded {
-                    m.apply(r.position(), Change::of(r).unwrap()).unwrap();
+                    m.apply(r.position(), RecordChanges::of(r).unwrap()).unwrap();
                 }
             }));
             let mut alone = Inner::default();
@@ -464,7 +471,7 @@ fn timings() {
             rows[1].push(ns_each(&clock, TIMED, || assert_eq!(found(&sought), TIMED)));
             let absent: Vec<Vec<u8>> = sought.iter().map(|k| [k.as_slice(), b"!"].concat()).collect();
             rows[2].push(ns_each(&clock, TIMED, || assert_eq!(found(&absent), 0)));
-            let scan = || MemtableCursor::new(Arc::clone(&m), Bounds::all(), false, Lsn::MAX).count();
+            let scan = || MemtableCursor::new(Arc::clone(&m), KeyBounds::all(), false, Lsn::MAX).count();
             rows[3].push(ns_each(&clock, TIMED, || assert_eq!(scan(), TIMED)));
             rows[4].push((m.bytes() / TIMED) as u128);
             rows[6].push(miss_ns(&clock, &rng));

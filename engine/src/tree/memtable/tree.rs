@@ -8,9 +8,9 @@
 //! and right edge of the tree have only one separator. Their keys start with `shared`, the common prefix of all keys. So a
 //! search never compares prefixes. If a new key does not start with `shared`, the nodes at the edges get new heads.
 
-use super::arena::{Addr, Arena, Entry};
-use super::pages::Pages;
-use super::slots::{Probe, SLOTS, Slots, common_prefix};
+use super::arena::{Arena, ArenaEntry, EntryAddress};
+use super::pages::PagedVec;
+use super::slots::{NodeSlots, SLOTS, SearchKey, common_prefix};
 
 const _: () = assert!(size_of::<Leaf>() == 512, "a leaf is eight cache lines");
 
@@ -21,7 +21,7 @@ const NO_LEAF: u32 = u32::MAX;
 #[derive(Debug)]
 #[repr(C, align(64))]
 struct Leaf {
-    slots: Slots,
+    slots: NodeSlots,
     before: u32,
     after: u32,
     /// The slot of the last added entry.
@@ -32,20 +32,20 @@ struct Leaf {
 #[derive(Debug)]
 #[repr(C, align(64))]
 struct Inner {
-    slots: Slots,
+    slots: NodeSlots,
     children: [u32; SLOTS + 1],
 }
 
 impl Inner {
     /// Returns the child that contains a position.
-    fn child_of(&self, arena: &Arena, probe: &Probe<'_>) -> usize {
-        match self.slots.find(arena, probe) {
+    fn child_of(&self, arena: &Arena, search_key: &SearchKey<'_>) -> usize {
+        match self.slots.find(arena, search_key) {
             Ok(at) => at + 1,
             Err(at) => at,
         }
     }
 
-    fn insert(&mut self, at: usize, key: &[u8], separator: Addr, child: u32) {
+    fn insert(&mut self, at: usize, key: &[u8], separator: EntryAddress, child: u32) {
         self.children.copy_within(at + 1..=self.slots.len(), at + 2);
         self.children[at + 1] = child;
         self.slots.insert(at, key, separator);
@@ -55,22 +55,22 @@ impl Inner {
 /// The separators before and after a node.
 #[derive(Clone, Copy, Debug)]
 struct Separators {
-    low: Option<Addr>,
-    high: Option<Addr>,
+    low: Option<EntryAddress>,
+    high: Option<EntryAddress>,
 }
 
 /// A new node to the right of an existing one.
 struct Split {
-    separator: Addr,
+    separator: EntryAddress,
     right: u32,
     /// Whether only the new entry is in the new node, because entries are added in ascending order.
     ascending: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Tree {
-    leaves: Pages<Leaf>,
-    inners: Pages<Inner>,
+pub(super) struct BTree {
+    leaves: PagedVec<Leaf>,
+    inners: PagedVec<Inner>,
     root: u32,
     /// Number of levels of inner nodes.
     height: u32,
@@ -80,11 +80,11 @@ pub(super) struct Tree {
     empty: bool,
 }
 
-impl Default for Tree {
+impl Default for BTree {
     fn default() -> Self {
         Self {
-            leaves: Pages::default(),
-            inners: Pages::default(),
+            leaves: PagedVec::default(),
+            inners: PagedVec::default(),
             root: 0,
             height: 0,
             last: 0,
@@ -94,14 +94,14 @@ impl Default for Tree {
     }
 }
 
-impl Tree {
+impl BTree {
     /// Returns the allocated memory in bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.leaves.bytes() + self.inners.bytes() + self.shared.capacity()
     }
 
     /// Adds an entry, or replaces one with the same key and LSN.
-    pub(super) fn insert(&mut self, arena: &Arena, addr: Addr) {
+    pub(super) fn insert(&mut self, arena: &Arena, addr: EntryAddress) {
         let entry = arena.entry(addr);
         if self.empty {
             return self.start(&entry, addr);
@@ -110,14 +110,14 @@ impl Tree {
             self.shorten(arena, common_prefix(&self.shared, entry.key));
         }
         let last = &mut self.leaves[self.last];
-        if !last.slots.is_full() && last.slots.all_below(arena, &Probe::of(&entry)) {
+        if !last.slots.is_full() && last.slots.all_below(arena, &SearchKey::of(&entry)) {
             let end = last.slots.len();
             last.newest = end as u32;
             return last.slots.insert(end, entry.key, addr);
         }
         let separators = Separators { low: None, high: None };
         let Some(split) = self.insert_below(arena, self.root, self.height, separators, addr) else { return };
-        let mut slots = Slots::new(self.shared.len());
+        let mut slots = NodeSlots::new(self.shared.len());
         slots.insert(0, arena.entry(split.separator).key, split.separator);
         let mut children = [NO_LEAF; SLOTS + 1];
         (children[0], children[1]) = (self.root, split.right);
@@ -125,9 +125,9 @@ impl Tree {
         self.height += 1;
     }
 
-    fn start(&mut self, entry: &Entry<'_>, addr: Addr) {
+    fn start(&mut self, entry: &ArenaEntry<'_>, addr: EntryAddress) {
         self.shared = entry.key.to_vec();
-        let mut slots = Slots::new(self.shared.len());
+        let mut slots = NodeSlots::new(self.shared.len());
         slots.insert(0, entry.key, addr);
         self.root = self.leaves.push(Leaf { slots, before: NO_LEAF, after: NO_LEAF, newest: 0 });
         self.last = self.root;
@@ -137,7 +137,7 @@ impl Tree {
     /// Shortens the common prefix of all keys to `len` bytes.
     fn shorten(&mut self, arena: &Arena, len: usize) {
         self.shared.truncate(len);
-        let shorten = |slots: &mut Slots| slots.set_shared(arena, slots.prefix().min(len));
+        let shorten = |slots: &mut NodeSlots| slots.set_shared(arena, slots.prefix().min(len));
         for right in [false, true] {
             let mut at = self.root;
             for _ in 0..self.height {
@@ -150,7 +150,7 @@ impl Tree {
     }
 
     /// Returns the length of the common prefix of all keys between two separators.
-    fn shared_between(&self, arena: &Arena, low: Option<Addr>, high: Option<Addr>) -> usize {
+    fn shared_between(&self, arena: &Arena, low: Option<EntryAddress>, high: Option<EntryAddress>) -> usize {
         let Some((low, high)) = low.zip(high) else { return self.shared.len() };
         common_prefix(arena.entry(low).key, arena.entry(high).key)
     }
@@ -161,13 +161,13 @@ impl Tree {
         at: u32,
         height: u32,
         separators: Separators,
-        addr: Addr,
+        addr: EntryAddress,
     ) -> Option<Split> {
         if height == 0 {
             return self.insert_leaf(arena, at, separators, addr);
         }
         let node = &self.inners[at];
-        let i = node.child_of(arena, &Probe::of(&arena.entry(addr)));
+        let i = node.child_of(arena, &SearchKey::of(&arena.entry(addr)));
         let below = Separators {
             low: i.checked_sub(1).map(|i| node.slots.addr(i)).or(separators.low),
             high: if i < node.slots.len() { Some(node.slots.addr(i)) } else { separators.high },
@@ -181,10 +181,10 @@ impl Tree {
         None
     }
 
-    fn insert_leaf(&mut self, arena: &Arena, at: u32, separators: Separators, addr: Addr) -> Option<Split> {
+    fn insert_leaf(&mut self, arena: &Arena, at: u32, separators: Separators, addr: EntryAddress) -> Option<Split> {
         let entry = arena.entry(addr);
         let Leaf { slots, newest, .. } = &mut self.leaves[at];
-        let i = match slots.find(arena, &Probe::of(&entry)) {
+        let i = match slots.find(arena, &SearchKey::of(&entry)) {
             Ok(i) => {
                 slots.replace(i, addr);
                 return None;
@@ -219,7 +219,7 @@ impl Tree {
     }
 
     /// Creates a leaf to the right of another one.
-    fn link(&mut self, left: u32, slots: Slots, newest: u32) -> u32 {
+    fn link(&mut self, left: u32, slots: NodeSlots, newest: u32) -> u32 {
         let after = self.leaves[left].after;
         let right = self.leaves.push(Leaf { slots, before: left, after, newest });
         self.leaves[left].after = right;
@@ -238,7 +238,7 @@ impl Tree {
         let mut children = [NO_LEAF; SLOTS + 1];
         let (separator, mut right) = if ascending {
             children[0] = below.right;
-            (below.separator, Inner { slots: Slots::new(node.slots.prefix()), children })
+            (below.separator, Inner { slots: NodeSlots::new(node.slots.prefix()), children })
         } else {
             let middle = SLOTS / 2;
             let separator = node.slots.addr(middle);
@@ -262,17 +262,17 @@ impl Tree {
 
     /// Returns the first entry at or after a position, or the end. If all slots of a leaf are before the position, this
     /// is the slot after the last one, and the entry is the first one of the next leaf.
-    fn seek(&self, arena: &Arena, probe: &Probe<'_>) -> (u32, usize) {
-        if !probe.key.starts_with(&self.shared) {
+    fn seek(&self, arena: &Arena, search_key: &SearchKey<'_>) -> (u32, usize) {
+        if !search_key.key.starts_with(&self.shared) {
             // All keys start with `shared`, so all of them are on the same side of this key.
-            return if probe.key < self.shared.as_slice() { self.first() } else { self.end() };
+            return if search_key.key < self.shared.as_slice() { self.first() } else { self.end() };
         }
         let mut at = self.root;
         for _ in 0..self.height {
             let node = &self.inners[at];
-            at = node.children[node.child_of(arena, probe)];
+            at = node.children[node.child_of(arena, search_key)];
         }
-        let (Ok(i) | Err(i)) = self.leaves[at].slots.find(arena, probe);
+        let (Ok(i) | Err(i)) = self.leaves[at].slots.find(arena, search_key);
         (at, i)
     }
 
@@ -286,36 +286,36 @@ impl Tree {
     }
 
     /// Returns the first entry at or after a position.
-    pub(super) fn at_or_after(&self, arena: &Arena, probe: &Probe<'_>) -> Option<Addr> {
-        self.walk(arena, Some(probe), false).next()
+    pub(super) fn at_or_after(&self, arena: &Arena, search_key: &SearchKey<'_>) -> Option<EntryAddress> {
+        self.walk(arena, Some(search_key), false).next()
     }
 
     /// Iterates over the entries at or after a position, or over all, in ascending order. With `reverse`, iterates over
     /// those before it, or over all, in descending order.
-    pub(super) fn walk(&self, arena: &Arena, from: Option<&Probe<'_>>, reverse: bool) -> Walk<'_> {
+    pub(super) fn walk(&self, arena: &Arena, from: Option<&SearchKey<'_>>, reverse: bool) -> BTreeIter<'_> {
         let (leaf, slot) = match from {
             _ if self.empty => (NO_LEAF, 0),
-            Some(probe) => self.seek(arena, probe),
+            Some(search_key) => self.seek(arena, search_key),
             None if reverse => self.end(),
             None => self.first(),
         };
-        Walk { tree: self, leaf, slot, reverse }
+        BTreeIter { tree: self, leaf, slot, reverse }
     }
 }
 
-/// The iterator of [`Tree::walk`].
-pub(super) struct Walk<'a> {
-    tree: &'a Tree,
+/// The iterator of [`BTree::walk`].
+pub(super) struct BTreeIter<'a> {
+    tree: &'a BTree,
     leaf: u32,
     /// The next slot, or in reverse the slot after it.
     slot: usize,
     reverse: bool,
 }
 
-impl Iterator for Walk<'_> {
-    type Item = Addr;
+impl Iterator for BTreeIter<'_> {
+    type Item = EntryAddress;
 
-    fn next(&mut self) -> Option<Addr> {
+    fn next(&mut self) -> Option<EntryAddress> {
         while self.leaf != NO_LEAF {
             let leaf = &self.tree.leaves[self.leaf];
             if self.reverse {
@@ -338,7 +338,7 @@ impl Iterator for Walk<'_> {
 }
 
 #[cfg(test)]
-impl Tree {
+impl BTree {
     /// Returns the number of levels, and the percentage of used slots in leaves.
     pub(super) fn shape(&self) -> (u32, usize) {
         let mut leaf = 0;

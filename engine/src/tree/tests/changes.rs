@@ -51,7 +51,7 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
 fn a_delete_is_found_after_it_was_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "k", "old");
     let mut batch = Batch::new();
     batch.delete(b"k").unwrap();

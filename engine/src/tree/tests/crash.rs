@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Head, Model, apply, check_view, get, put, random_batch};
+use super::{Model, RecordGenerator, apply, check_view, get, put, random_batch};
 use crate::clock::SimClock;
 use crate::env::{Env, SimFatal};
 use crate::error::{Error, Result};
@@ -63,7 +63,7 @@ struct Script {
 impl Script {
     fn new(seed: u64) -> Self {
         let rng = SeededRng::new(seed);
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         let mut model = Model::default();
         let mut records = Vec::new();
         for _ in 0..40 {
@@ -331,7 +331,7 @@ fn a_repair_with_too_many_open_files_changes_nothing() {
     for nth in 1.. {
         let world = World::new(nth);
         let tree = Tree::create(world.env.clone(), Path::new(DATA), &Options::tiny(), Position::default()).unwrap();
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         put(&mut head, &tree, "key", "value");
         tree.flush_all().unwrap();
         let id = tree.pinned_tables().tables[0].id;

@@ -6,7 +6,7 @@ use super::*;
 use crate::clock::SimClock;
 use crate::fs::sim::SimFs;
 
-fn overwrite(tree: &Tree, head: &mut Head, value: &str) {
+fn overwrite(tree: &Tree, head: &mut RecordGenerator, value: &str) {
     for n in 0..300 {
         while tree.needs_flush() {
             tree.flush_step().unwrap();
@@ -23,7 +23,7 @@ fn the_resources_of_a_view_are_reported_and_freed_with_it() {
     let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), 1);
     let options = Options { history_window_us: 0, ..Options::tiny() };
     let tree = Tree::create(env, Path::new("data"), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     overwrite(&tree, &mut head, "the first value");
     settle(&tree);
     put(&mut head, &tree, "000001", "in the memtable of the view");

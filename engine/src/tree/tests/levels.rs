@@ -20,7 +20,7 @@ fn flush(tree: &Tree) {
 }
 
 /// Overwrites 1500 keys at random until several levels are full. Returns the newest values.
-fn grow(tree: &Tree, head: &mut Head, rng: &dyn Rng) -> BTreeMap<String, String> {
+fn grow(tree: &Tree, head: &mut RecordGenerator, rng: &dyn Rng) -> BTreeMap<String, String> {
     let mut now = BTreeMap::new();
     for n in 0..6_000u64 {
         let key = numbered(rng.below(1_500));
@@ -40,7 +40,7 @@ fn levels_do_not_overlap_and_have_each_key_about_once() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(3), dir.path(), &many_levels(0), Position::default()).unwrap();
     let rng = SeededRng::new(3);
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let now = grow(&tree, &mut head, &rng);
     flush(&tree);
     drain(&tree);
@@ -66,7 +66,7 @@ fn levels_do_not_overlap_and_have_each_key_about_once() {
 fn ascending_keys_are_written_once() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(4), dir.path(), &many_levels(0), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..2_000 {
         put(&mut head, &tree, &numbered(n), "value");
         if tree.has_frozen() {
@@ -83,7 +83,7 @@ fn ascending_keys_are_written_once() {
 fn superseded_versions_move_to_history_tables_and_are_dropped_later() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(5), dir.path(), &many_levels(1_000), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let lsns: Vec<Lsn> = (0..40).map(|n| put(&mut head, &tree, "k", &n.to_string())).collect();
     flush(&tree);
     let stats = tree.stats();
@@ -114,7 +114,7 @@ fn superseded_versions_move_to_history_tables_and_are_dropped_later() {
 /// Moves a key to the deepest level and deletes it. The delete moves down by one level only.
 fn hidden_by_a_delete(tree: &Tree) -> Option<String> {
     let rng = SeededRng::new(6);
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, tree, "000700", "old");
     grow(tree, &mut head, &rng);
     flush(tree);
@@ -160,7 +160,7 @@ fn planted_bugs_in_compaction_are_detected() {
     }
     assert!(seen, "a delete that was dropped too early was not detected");
     let tree = Tree::create(env(7), dir.path(), &many_levels(0), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "a", "1");
     flush(&tree);
     let _planted = plant(Bug::LoseInCompaction);
@@ -172,7 +172,7 @@ fn planted_bugs_in_compaction_are_detected() {
 fn expired_values_are_dropped_without_further_writes() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(8), dir.path(), &many_levels(100), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..200 {
         let mut b = Batch::new();
         b.put_expiring(numbered(n).as_bytes(), b"a value", CommitTs(2_000)).unwrap();
@@ -195,7 +195,7 @@ fn expired_values_are_dropped_without_further_writes() {
 fn a_thousand_range_deletes_hide_the_right_keys() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(9), dir.path(), &many_levels(1_000_000), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..3_000 {
         put(&mut head, &tree, &numbered(n), "v");
     }
@@ -217,7 +217,7 @@ fn a_thousand_range_deletes_hide_the_right_keys() {
 }
 
 /// Writes `n` keys in records of a thousand, moves them to the deepest level, and deletes all except the last one.
-fn deleted_but_one(tree: &Tree, head: &mut Head, n: u64) {
+fn deleted_but_one(tree: &Tree, head: &mut RecordGenerator, n: u64) {
     for delete in [false, true] {
         for first in (0..n).step_by(1_000) {
             let mut b = Batch::new();
@@ -256,7 +256,7 @@ fn compaction_removes_deletes_that_a_scan_had_to_skip() {
         let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, ..many_levels(u64::MAX) };
         let options = Options { level_base_bytes: 1 << 30, table_bytes: 1 << 20, level0_tables: 4, ..options };
         let tree = Tree::create(env(10), dir.path(), &options, Position::default()).unwrap();
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         deleted_but_one(&tree, &mut head, 101_000);
         let before = tree.view();
         assert_eq!(seek(&before, reverse).0, None, "all keys below the bound are deleted");
@@ -290,7 +290,7 @@ fn entries_skipped_elsewhere_do_not_flush_the_active_memtable() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, ..many_levels(u64::MAX) };
         let tree = Tree::create(env(11), dir.path(), &options, Position::default()).unwrap();
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         let mut expiring = Batch::new();
         for n in 0..3_000 {
             expiring.put_expiring(numbered(n).as_bytes(), b"v", CommitTs(2)).unwrap();
@@ -333,8 +333,8 @@ fn entries_skipped_elsewhere_do_not_flush_the_active_memtable() {
 fn a_delete_is_kept_while_an_older_table_of_its_level_has_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(11), dir.path(), &many_levels(0), Position::default()).unwrap();
-    let mut head = Head::default();
-    let writes = |head: &mut Head, keys: &[&str]| {
+    let mut head = RecordGenerator::default();
+    let writes = |head: &mut RecordGenerator, keys: &[&str]| {
         for key in keys {
             put(head, &tree, key, "a value that is read in full");
         }
@@ -365,7 +365,7 @@ fn a_delete_is_kept_while_an_older_table_of_its_level_has_its_key() {
 fn every_dropped_entry_is_counted_with_its_reason() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(12), dir.path(), &many_levels(10), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for n in 0..200 {
         put(&mut head, &tree, &numbered(n), "v");
     }
@@ -408,7 +408,7 @@ fn ten_thousand_range_deletes_cost_a_read_one_search_in_tables_and_one_in_the_me
         let dir = tempfile::tempdir().unwrap();
         let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, ..many_levels(u64::MAX) };
         let tree = Tree::create(env(13), dir.path(), &options, Position::default()).unwrap();
-        let mut head = Head::default();
+        let mut head = RecordGenerator::default();
         for first in (0..20_000).step_by(1_000) {
             let mut b = Batch::new();
             for n in first..first + 1_000 {
@@ -452,7 +452,7 @@ fn between_two_deletes() -> Option<String> {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { level0_tables: 8, ..many_levels(u64::MAX) };
     let tree = Tree::create(env(14), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "k", "old");
     flush(&tree);
     tree.compact_all().unwrap();
@@ -482,7 +482,7 @@ fn a_flush_drops_the_deletes_of_keys_that_the_filters_below_exclude() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, table_bytes: 1 << 20, ..many_levels(0) };
     let tree = Tree::create(env(15), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     (0..=5_000).step_by(10).for_each(|n| _ = put(&mut head, &tree, &numbered(n), "v"));
     flush(&tree);
     (0..5_000).for_each(|n| apply(&tree, &head.batch(1, Batch::new().delete(numbered(n).as_bytes()).unwrap())));
@@ -498,7 +498,7 @@ fn a_flush_does_not_index_all_range_deletes_again() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 30, ..many_levels(u64::MAX) };
     let tree = Tree::create(env(16), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     (0..21_000).step_by(500).for_each(|n| _ = put(&mut head, &tree, &numbered(n), "v"));
     flush(&tree);
     let mut delete = |keys: std::ops::Range<u64>| {

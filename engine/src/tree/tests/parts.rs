@@ -10,7 +10,7 @@ fn run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { merge_threads: 4, table_bytes: 300, level_base_bytes: 2_000, ..options(&rng) };
     let tree = Tree::create(env(seed), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut model = Model::default();
     let mut views = Vec::new();
     let over = AtomicBool::new(false);

@@ -8,7 +8,7 @@ fn grown(dir: &Path, seed: u64) -> (Tree, Vec<Position>) {
     let options = Options { history_window_us: 400, ..Options::tiny() };
     let tree = Tree::create(env(seed), dir, &options, Position::default()).unwrap();
     let rng = SeededRng::new(seed);
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let mut positions = Vec::new();
     for n in 0..300 {
         apply(&tree, &head.batch(1 + rng.below(9), &random_batch(&rng, head.0.ts.0)));

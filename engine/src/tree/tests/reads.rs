@@ -6,7 +6,7 @@ use crate::table::internal_key;
 
 /// Writes keys of one byte. Separators then equal the last key of their block, so it is known which block a search
 /// reads.
-fn fill(head: &mut Head, tree: &Tree, keys: impl Iterator<Item = u8>) {
+fn fill(head: &mut RecordGenerator, tree: &Tree, keys: impl Iterator<Item = u8>) {
     for key in keys {
         let mut b = Batch::new();
         b.put(&[key], &[b'v'; 20]).unwrap();
@@ -39,7 +39,7 @@ fn point_reads_count_tables_blocks_and_filters_exactly() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 1 << 20, memory_limit: 64 << 20, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let even = || (0..=254u8).step_by(2);
     fill(&mut head, &tree, even());
     let blocks = tree.version().levels[0][0].properties().data_blocks;
@@ -77,7 +77,7 @@ fn a_point_read_of_two_tables_counts_both() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 1 << 20, memory_limit: 64 << 20, level0_tables: 9, ..Options::tiny() };
     let tree = Tree::create(env(2), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     let even = || (0..=252u8).step_by(2);
     let odd = || (1..=255u8).step_by(2);
     fill(&mut head, &tree, even());
@@ -106,7 +106,7 @@ fn reads_of_many_threads_are_all_counted() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 1 << 20, memory_limit: 64 << 20, ..Options::tiny() };
     let tree = Tree::create(env(3), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     fill(&mut head, &tree, 0..=255);
     std::thread::scope(|s| {
         for _ in 0..40 {

@@ -1,7 +1,7 @@
 //! Tests repairs while a merge or a scrub reads the damaged file.
 
 use super::*;
-use crate::finding::Scrubbed;
+use crate::finding::ScrubStep;
 use crate::inspect::TableView;
 
 #[test]
@@ -9,7 +9,7 @@ fn a_repair_cancels_a_merge_that_reads_the_damaged_file() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 1 << 20, memory_limit: 8 << 20, history_window_us: 0, ..Options::tiny() };
     let tree = Tree::create(env(8), dir.path(), &options, Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     for round in 0..3 {
         for n in 0..400 {
             put(&mut head, &tree, &format!("{n:06}"), &format!("value {n} of {round}"));
@@ -45,7 +45,7 @@ fn a_repair_cancels_a_merge_that_reads_the_damaged_file() {
 fn damage_reported_after_the_repair_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::create(env(9), dir.path(), &Options::tiny(), Position::default()).unwrap();
-    let mut head = Head::default();
+    let mut head = RecordGenerator::default();
     put(&mut head, &tree, "key", "value");
     tree.flush_all().unwrap();
     let mut scrub = tree.tables_to_scrub().remove(0);
@@ -57,8 +57,8 @@ fn damage_reported_after_the_repair_is_ignored() {
     std::fs::write(&path, &bytes).unwrap();
     let found = loop {
         match scrub.step(&tree, 4096) {
-            Scrubbed::Read(_) => {}
-            Scrubbed::Whole(found) => break found,
+            ScrubStep::Read(_) => {}
+            ScrubStep::Whole(found) => break found,
             other => panic!("{other:?}"),
         }
     };

@@ -76,7 +76,7 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
 fn what_was_not_read_in_time_is_not_reported_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let (tree, mut head) =
-        (Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap(), Head::default());
+        (Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap(), RecordGenerator::default());
     ["a/1", "b/1"].iter().for_each(|key| _ = put(&mut head, &tree, key, "flushed"));
     tree.flush_all().unwrap();
     ["c/1", "d"].iter().for_each(|key| _ = put(&mut head, &tree, key, "in memory"));

@@ -8,7 +8,7 @@ const MEMORY_MAX: usize = 2 << 20;
 const NAME_OVERHEAD: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Sizes {
+pub(super) struct ChildSizes {
     by_name: HashMap<Vec<u8>, u64>,
     memory: usize,
     /// Set when names were forgotten: a new name is kept only with more bytes than this.
@@ -17,7 +17,7 @@ pub(super) struct Sizes {
     pub(super) total: u64,
 }
 
-impl Sizes {
+impl ChildSizes {
     pub(super) fn add(&mut self, name: &[u8], bytes: u64) {
         self.total += bytes;
         if let Some(sum) = self.by_name.get_mut(name) {

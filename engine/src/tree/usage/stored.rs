@@ -13,12 +13,12 @@ use std::sync::Arc;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::table::reader::Table;
-use crate::table::{Bounds, internal_key, internal_prefix_end, large_reads, successor};
+use crate::table::{KeyBounds, internal_key, internal_prefix_end, large_reads, successor};
 use crate::tree::memtable::MemtableCursor;
 use crate::tree::version::overlaps;
 use crate::tree::view::View;
 
-use super::sizes::Sizes;
+use super::sizes::ChildSizes;
 use super::{ChildUsage, Usage, UsageQuery, child_name};
 
 /// What each of the two passes over the tables may read, in bytes.
@@ -39,9 +39,9 @@ struct Run {
 
 struct Search<'a> {
     query: UsageQuery<'a>,
-    bounds: Arc<Bounds>,
+    bounds: Arc<KeyBounds>,
     tables: Vec<&'a Table>,
-    sizes: Sizes,
+    sizes: ChildSizes,
     /// What the current pass may still read.
     bytes_left: u64,
     is_late: &'a dyn Fn() -> bool,
@@ -51,7 +51,7 @@ struct Search<'a> {
 pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() -> bool) -> Result<Usage> {
     let bounds = Arc::new(bounds_of_prefix(query.prefix));
     let tables = view.version().all_tables().map(|table| &**table).filter(|table| overlaps(table, &bounds)).collect();
-    let mut search = Search { query, bounds, tables, sizes: Sizes::default(), bytes_left: PASS_BYTES, is_late };
+    let mut search = Search { query, bounds, tables, sizes: ChildSizes::default(), bytes_left: PASS_BYTES, is_late };
     for memtable in view.version().memtables() {
         search.add_memtable(MemtableCursor::new(
             Arc::clone(memtable),
@@ -84,8 +84,8 @@ pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() ->
     })
 }
 
-fn bounds_of_prefix(prefix: &[u8]) -> Bounds {
-    Bounds { low: internal_key(Keyspace::USER, prefix), high: internal_prefix_end(Keyspace::USER, prefix) }
+fn bounds_of_prefix(prefix: &[u8]) -> KeyBounds {
+    KeyBounds { low: internal_key(Keyspace::USER, prefix), high: internal_prefix_end(Keyspace::USER, prefix) }
 }
 
 impl Search<'_> {
@@ -99,9 +99,9 @@ impl Search<'_> {
         child_name(name, self.query.prefix.len(), self.query.separator).is_some()
     }
 
-    fn bounds_of(&self, name: &[u8]) -> Bounds {
+    fn bounds_of(&self, name: &[u8]) -> KeyBounds {
         let bounds = bounds_of_prefix(name);
-        if self.is_prefix(name) { bounds } else { Bounds { high: successor(&bounds.low), ..bounds } }
+        if self.is_prefix(name) { bounds } else { KeyBounds { high: successor(&bounds.low), ..bounds } }
     }
 
     fn may_read(&self) -> bool {

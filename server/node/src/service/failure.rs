@@ -102,8 +102,8 @@ pub fn without_advice(text: &str) -> &str {
     text.strip_suffix("; restore this node from a replica or a backup").unwrap_or(text)
 }
 
-impl From<mainstay_tasks::Aborted> for Failure {
-    fn from(aborted: mainstay_tasks::Aborted) -> Self {
+impl From<mainstay_tasks::AbortError> for Failure {
+    fn from(aborted: mainstay_tasks::AbortError) -> Self {
         Error::from(aborted).into()
     }
 }
