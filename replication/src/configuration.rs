@@ -7,7 +7,7 @@ use mainstay_engine::Epoch;
 use mainstay_engine::codec::{Cursor, Malformed, put_slice, put_varint};
 
 use crate::policy::Policy;
-use crate::rule::{DiskId, MEMBERS_MAX, Member, Mode, NodeId, Part, Rule};
+use crate::rule::{CommitRule, DiskId, MEMBERS_MAX, Member, Mode, NodeId, Part};
 
 /// The newest format of a cluster that this release reads. Whatever the release before cannot read belongs to a new format, and
 /// may be written only when [`Configuration::format`] has reached it.
@@ -19,7 +19,7 @@ const PREDECESSORS_MAX: usize = 16;
 
 /// Orders the configurations of a cluster: first by the epoch that proposed it, then by version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Number {
+pub struct ConfigurationId {
     /// The epoch whose primary proposed it.
     pub epoch: Epoch,
     /// Counts the proposals of that primary, from 0.
@@ -30,13 +30,13 @@ pub struct Number {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// Its place in the order.
-    pub number: Number,
+    pub id: ConfigurationId,
     /// The format that every member reads.
     pub format: u32,
     /// Members and commit mode.
-    pub rule: Rule,
+    pub rule: CommitRule,
     /// Rules that may still be in force while this configuration is not confirmed.
-    pub predecessors: Vec<Rule>,
+    pub predecessors: Vec<CommitRule>,
     /// Whether it is known that every later election finds this configuration.
     pub confirmed: bool,
 }
@@ -44,9 +44,9 @@ pub struct Configuration {
 impl Configuration {
     /// The first configuration of a new cluster. Epoch 0 has no primary: the first election follows.
     #[must_use]
-    pub fn first(rule: Rule) -> Self {
+    pub fn first(rule: CommitRule) -> Self {
         Self {
-            number: Number::default(),
+            id: ConfigurationId::default(),
             format: rule.needed_format(),
             rule,
             predecessors: Vec::new(),
@@ -55,15 +55,15 @@ impl Configuration {
     }
 
     /// The rules that an election has to satisfy.
-    pub fn active(&self) -> impl Iterator<Item = &Rule> {
+    pub fn active(&self) -> impl Iterator<Item = &CommitRule> {
         let predecessors = if self.confirmed { &[][..] } else { &self.predecessors };
         std::iter::once(&self.rule).chain(predecessors)
     }
 
     /// Number and confirmation: what a node says about the configuration that it holds.
     #[must_use]
-    pub const fn held(&self) -> (Number, bool) {
-        (self.number, self.confirmed)
+    pub const fn held(&self) -> (ConfigurationId, bool) {
+        (self.id, self.confirmed)
     }
 
     /// All members, also those that only a predecessor names.
@@ -76,8 +76,8 @@ impl Configuration {
     /// Appends the encoded configuration to `out`. In format 1 it has no field for the format, as in the releases that know no
     /// other one.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.number.epoch.0);
-        put_varint(out, self.number.version.into());
+        put_varint(out, self.id.epoch.0);
+        put_varint(out, self.id.version.into());
         let names_format = self.format > 1;
         out.push(u8::from(self.confirmed) | u8::from(names_format) << 1);
         if names_format {
@@ -98,7 +98,8 @@ impl Configuration {
 
     fn decode_up_to(newest: u32, c: &mut Cursor<'_>) -> Result<Self, Malformed> {
         let bad = Malformed("configuration");
-        let number = Number { epoch: Epoch(c.varint()?), version: u32::try_from(c.varint()?).map_err(|_| bad)? };
+        let number =
+            ConfigurationId { epoch: Epoch(c.varint()?), version: u32::try_from(c.varint()?).map_err(|_| bad)? };
         let flags = c.u8()?;
         let confirmed = flags & 1 == 1;
         let format = match flags {
@@ -112,14 +113,14 @@ impl Configuration {
         let rule = decode_rule(c, format)?;
         let count = usize::try_from(c.varint()?).ok().filter(|n| *n <= PREDECESSORS_MAX).ok_or(bad)?;
         let predecessors = (0..count).map(|_| decode_rule(c, format)).collect::<Result<_, _>>()?;
-        Ok(Self { number, format, rule, predecessors, confirmed })
+        Ok(Self { id: number, format, rule, predecessors, confirmed })
     }
 }
 
 /// Adds a rule to the predecessors of a new configuration, unless an equal one is there. Returns false when there are
 /// too many; the configuration must not be used then.
 #[must_use]
-pub(crate) fn add_predecessor(rules: &mut Vec<Rule>, rule: &Rule) -> bool {
+pub(crate) fn add_predecessor(rules: &mut Vec<CommitRule>, rule: &CommitRule) -> bool {
     let mut rule = rule.clone();
     if matches!(rule.mode, Mode::Quorum | Mode::Sync) {
         // These rules do not depend on the primary. Without it more of them are equal.
@@ -140,7 +141,7 @@ pub(crate) fn flag(c: &mut Cursor<'_>) -> Result<bool, Malformed> {
     }
 }
 
-fn encode_rule(rule: &Rule, format: u32, out: &mut Vec<u8>) {
+fn encode_rule(rule: &CommitRule, format: u32, out: &mut Vec<u8>) {
     let (mode, k) = match rule.mode {
         Mode::Sync => (0, 0),
         Mode::Quorum => (1, 0),
@@ -172,7 +173,7 @@ fn encode_rule(rule: &Rule, format: u32, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_rule(c: &mut Cursor<'_>, format: u32) -> Result<Rule, Malformed> {
+fn decode_rule(c: &mut Cursor<'_>, format: u32) -> Result<CommitRule, Malformed> {
     let mode = match (c.u8()?, c.u8()?) {
         (0, 0) => Mode::Sync,
         (1, 0) => Mode::Quorum,
@@ -185,7 +186,7 @@ fn decode_rule(c: &mut Cursor<'_>, format: u32) -> Result<Rule, Malformed> {
     let count = usize::try_from(c.varint()?).ok().filter(|n| *n <= MEMBERS_MAX).ok_or(Malformed("members"))?;
     let members = (0..count).map(|_| decode_member(c, format)).collect::<Result<_, _>>()?;
     let policy = if format > 1 { Policy::decode(c)? } else { Policy::default() };
-    let rule = Rule { mode, min_in_sync, primary, members, policy };
+    let rule = CommitRule { mode, min_in_sync, primary, members, policy };
     rule.check().map(|()| rule).map_err(|_| Malformed("commit rule"))
 }
 
@@ -227,11 +228,13 @@ mod tests {
             zone: format!("zone-{n}"),
         };
         let members = vec![member(1, Part::Voter), member(2, Part::Witness), member(7, Part::Joining)];
-        let rule = Rule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members, policy: Policy::default() };
-        let number = Number { epoch: Epoch(9), version: 3 };
+        let rule =
+            CommitRule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members, policy: Policy::default() };
+        let number = ConfigurationId { epoch: Epoch(9), version: 3 };
         let mut configuration =
-            Configuration { number, format: 2, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
-        let others = [rule.clone(), Rule { primary: DiskId(5), ..rule.clone() }, Rule { mode: Mode::Async, ..rule }];
+            Configuration { id: number, format: 2, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
+        let others =
+            [rule.clone(), CommitRule { primary: DiskId(5), ..rule.clone() }, CommitRule { mode: Mode::Async, ..rule }];
         assert!(others.iter().all(|rule| add_predecessor(&mut configuration.predecessors, rule)));
         assert_eq!(configuration.predecessors.len(), 2, "mode sync does not depend on the primary");
         let mut bytes = Vec::new();
@@ -257,7 +260,7 @@ mod tests {
             client_addr: "b".into(),
             zone: String::new(),
         };
-        let rule = Rule {
+        let rule = CommitRule {
             mode: Mode::Quorum,
             min_in_sync: 1,
             primary: DiskId(2),

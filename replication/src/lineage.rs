@@ -23,7 +23,7 @@ pub trait LogFacts {
 
 /// How a replica can join a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comparison {
+pub enum LogComparison {
     /// The logs are equal up to the replica's end. The replica needs the records from this LSN on.
     Stream {
         /// First LSN that the replica needs.
@@ -46,21 +46,25 @@ pub enum Comparison {
 ///
 /// # Errors
 /// The log cannot be read.
-pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn) -> Result<Comparison> {
+pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn) -> Result<LogComparison> {
     if last.lsn == Lsn::ZERO {
-        return Ok(if log.oldest() <= Lsn(1) { Comparison::Stream { from: Lsn(1) } } else { Comparison::Checkpoint });
+        return Ok(if log.oldest() <= Lsn(1) {
+            LogComparison::Stream { from: Lsn(1) }
+        } else {
+            LogComparison::Checkpoint
+        });
     }
     if let Some(here) = log.position_at(last.lsn)? {
         if (here.epoch, here.chain) == (last.epoch, last.chain) {
-            return Ok(Comparison::Stream { from: last.lsn.next() });
+            return Ok(LogComparison::Stream { from: last.lsn.next() });
         }
         if here.epoch == last.epoch {
-            return Ok(Comparison::Diverged);
+            return Ok(LogComparison::Diverged);
         }
     }
     if last.lsn < log.oldest() && last.lsn.next() != log.oldest() {
         // The replica's end is older than this log, so the two logs cannot be compared.
-        return Ok(Comparison::Checkpoint);
+        return Ok(LogComparison::Checkpoint);
     }
     let epochs = log.epochs();
     // The replica's last epoch ends in this log before the first later epoch.
@@ -70,7 +74,7 @@ pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn
     if (Lsn(1)..=to).contains(&epoch_start) && log.position_at(to)?.is_some_and(|here| here.epoch < last.epoch) {
         to = epoch_start.prev();
     }
-    Ok(if to < commit { Comparison::Diverged } else { Comparison::Truncate { to } })
+    Ok(if to < commit { LogComparison::Diverged } else { LogComparison::Truncate { to } })
 }
 
 /// Returns the last LSN up to which two logs have the same records, or `None` if this is unknown. Each log is described
@@ -137,18 +141,18 @@ mod tests {
     fn joins() {
         let log = Fake { runs: vec![(1, 1, 10), (3, 11, 20)], oldest: 1 };
         let cases = [
-            (pos(3, 20), 20, Comparison::Stream { from: Lsn(21) }),
-            (pos(1, 10), 5, Comparison::Stream { from: Lsn(11) }),
-            (pos(0, 0), 0, Comparison::Stream { from: Lsn(1) }),
+            (pos(3, 20), 20, LogComparison::Stream { from: Lsn(21) }),
+            (pos(1, 10), 5, LogComparison::Stream { from: Lsn(11) }),
+            (pos(0, 0), 0, LogComparison::Stream { from: Lsn(1) }),
             // An old primary with an uncommitted tail of epoch 1.
-            (pos(1, 14), 9, Comparison::Truncate { to: Lsn(10) }),
-            (pos(1, 30), 10, Comparison::Truncate { to: Lsn(10) }),
+            (pos(1, 14), 9, LogComparison::Truncate { to: Lsn(10) }),
+            (pos(1, 30), 10, LogComparison::Truncate { to: Lsn(10) }),
             // A tail of an epoch that this log never had.
-            (pos(2, 12), 10, Comparison::Truncate { to: Lsn(10) }),
+            (pos(2, 12), 10, LogComparison::Truncate { to: Lsn(10) }),
             // A replica that has more records of the current epoch than the primary.
-            (pos(3, 25), 18, Comparison::Truncate { to: Lsn(20) }),
+            (pos(3, 25), 18, LogComparison::Truncate { to: Lsn(20) }),
             // Committed records that this log does not have are never cut [I8].
-            (pos(1, 14), 12, Comparison::Diverged),
+            (pos(1, 14), 12, LogComparison::Diverged),
         ];
         for (last, commit, expected) in cases {
             assert_eq!(compare(&log, last, Lsn::ZERO, Lsn(commit)).unwrap(), expected, "{last:?} {commit}");
@@ -163,7 +167,7 @@ mod tests {
         {
             assert_eq!(
                 compare(&log, last, Lsn(start), Lsn(2)).unwrap(),
-                Comparison::Truncate { to: Lsn(to) },
+                LogComparison::Truncate { to: Lsn(to) },
                 "{last:?}"
             );
         }
@@ -173,15 +177,15 @@ mod tests {
     fn records_with_equal_numbers_but_different_chain_hashes_diverge() {
         let log = Fake { runs: vec![(1, 1, 10)], oldest: 1 };
         let other = Position { chain: Chain([9; 16]), ..pos(1, 7) };
-        assert_eq!(compare(&log, other, Lsn::ZERO, Lsn(0)).unwrap(), Comparison::Diverged);
+        assert_eq!(compare(&log, other, Lsn::ZERO, Lsn(0)).unwrap(), LogComparison::Diverged);
     }
 
     #[test]
     fn a_replica_needs_a_checkpoint_if_the_log_no_longer_has_its_next_record() {
         let log = Fake { runs: vec![(1, 1, 100)], oldest: 50 };
-        assert_eq!(compare(&log, pos(1, 20), Lsn::ZERO, Lsn(20)).unwrap(), Comparison::Checkpoint);
-        assert_eq!(compare(&log, pos(0, 0), Lsn::ZERO, Lsn(0)).unwrap(), Comparison::Checkpoint);
-        assert_eq!(compare(&log, pos(1, 60), Lsn::ZERO, Lsn(60)).unwrap(), Comparison::Stream { from: Lsn(61) });
+        assert_eq!(compare(&log, pos(1, 20), Lsn::ZERO, Lsn(20)).unwrap(), LogComparison::Checkpoint);
+        assert_eq!(compare(&log, pos(0, 0), Lsn::ZERO, Lsn(0)).unwrap(), LogComparison::Checkpoint);
+        assert_eq!(compare(&log, pos(1, 60), Lsn::ZERO, Lsn(60)).unwrap(), LogComparison::Stream { from: Lsn(61) });
     }
 
     #[test]

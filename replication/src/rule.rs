@@ -1,7 +1,7 @@
 //! The commit rule: which nodes must have a record on disk before it is committed, and which votes prove that no
 //! committed record is missing.
 //!
-//! Both questions use one predicate, [`Rule::commits`], so that they cannot disagree \[I6\]. A node is identified by its
+//! Both questions use one predicate, [`CommitRule::commits`], so that they cannot disagree \[I6\]. A node is identified by its
 //! disk: after a disk was replaced or wiped, the node is a different member and its old promises do not count.
 
 use std::fmt;
@@ -46,7 +46,7 @@ pub enum Mode {
         /// Replicas besides the primary.
         k: u8,
     },
-    /// Durable on the primary. With `max_lag`, that is only enough for the acknowledgement: see [`Rule::commit_mode`].
+    /// Durable on the primary. With `max_lag`, that is only enough for the acknowledgement: see [`CommitRule::commit_mode`].
     Async,
 }
 
@@ -155,11 +155,11 @@ pub fn are_apart(zone: &str, other: &str) -> bool {
     !zone.is_empty() && !other.is_empty() && zone != other
 }
 
-/// A set of members, as bits over their index in [`Rule::members`].
+/// A set of members, as bits over their index in [`CommitRule::members`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Set(u16);
+pub struct MemberSet(u16);
 
-impl Set {
+impl MemberSet {
     /// Number of members in the set.
     #[must_use]
     pub const fn len(self) -> usize {
@@ -172,18 +172,18 @@ impl Set {
         self.0 == 0
     }
 
-    const fn contains_all(self, other: Set) -> bool {
+    const fn contains_all(self, other: MemberSet) -> bool {
         self.0 & other.0 == other.0
     }
 
-    const fn and(self, other: Set) -> Set {
-        Set(self.0 & other.0)
+    const fn and(self, other: MemberSet) -> MemberSet {
+        MemberSet(self.0 & other.0)
     }
 }
 
 /// Who the members are and when their acknowledgements commit a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rule {
+pub struct CommitRule {
     /// The commit mode.
     pub mode: Mode,
     /// Mode `sync`: minimum number of copies of an acknowledged write.
@@ -214,7 +214,7 @@ pub enum RuleError {
     },
 }
 
-impl Rule {
+impl CommitRule {
     /// Checks that the rule can commit anything at all.
     ///
     /// # Errors
@@ -283,59 +283,59 @@ impl Rule {
         self.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = in_sync);
     }
 
-    fn select(&self, which: impl Fn(&Member) -> bool) -> Set {
+    fn select(&self, which: impl Fn(&Member) -> bool) -> MemberSet {
         let bit = |(i, m)| if which(m) { 1u16 << i } else { 0 };
-        Set((0..16).zip(&self.members).map(bit).fold(0, |set, bit| set | bit))
+        MemberSet((0..16).zip(&self.members).map(bit).fold(0, |set, bit| set | bit))
     }
 
     /// The set of the members on these disks. Other disks are ignored.
     #[must_use]
-    pub fn set(&self, contains: impl Fn(DiskId) -> bool) -> Set {
+    pub fn set(&self, contains: impl Fn(DiskId) -> bool) -> MemberSet {
         self.select(|m| contains(m.disk))
     }
 
     /// All voters, witnesses included.
     #[must_use]
-    pub fn voters(&self) -> Set {
+    pub fn voters(&self) -> MemberSet {
         self.select(|m| matches!(m.part, Part::Voter | Part::Witness))
     }
 
     /// The voters with data.
     #[must_use]
-    pub fn data(&self) -> Set {
+    pub fn data(&self) -> MemberSet {
         self.select(|m| m.part == Part::Voter)
     }
 
     /// The voters that mode `sync` waits for.
     #[must_use]
-    pub fn in_sync(&self) -> Set {
+    pub fn in_sync(&self) -> MemberSet {
         self.select(Member::is_in_sync)
     }
 
     /// Whether `nodes` contains a majority of the voters.
     #[must_use]
-    pub fn is_majority(&self, nodes: Set) -> bool {
+    pub fn is_majority(&self, nodes: MemberSet) -> bool {
         nodes.and(self.voters()).len() * 2 > self.voters().len()
     }
 
     /// Whether `nodes` contains a majority of the voters with data.
     #[must_use]
-    pub fn is_majority_of_data(&self, nodes: Set) -> bool {
+    pub fn is_majority_of_data(&self, nodes: MemberSet) -> bool {
         nodes.and(self.data()).len() * 2 > self.data().len()
     }
 
     /// Whether a record that is durable on exactly these nodes is committed \[I6\]. More nodes never undo a commit.
     #[must_use]
-    pub fn commits(&self, durable: Set) -> bool {
+    pub fn commits(&self, durable: MemberSet) -> bool {
         self.commits_with(durable, self.set(|d| d == self.primary), self.in_sync())
     }
 
     /// Whether these nodes commit once one of them leads, and the others have left the in-sync set (R12).
-    pub(crate) fn has_enough_copies(&self, nodes: Set) -> bool {
-        self.commits_with(nodes, Set::default(), Set::default())
+    pub(crate) fn has_enough_copies(&self, nodes: MemberSet) -> bool {
+        self.commits_with(nodes, MemberSet::default(), MemberSet::default())
     }
 
-    fn commits_with(&self, durable: Set, primary: Set, in_sync: Set) -> bool {
+    fn commits_with(&self, durable: MemberSet, primary: MemberSet, in_sync: MemberSet) -> bool {
         let durable = durable.and(self.data());
         let on_primary = || durable.contains_all(primary) && !durable.is_empty();
         match self.commit_mode() {
@@ -349,13 +349,13 @@ impl Rule {
     /// Whether the other nodes could not commit anything among themselves. Then every committed record is on one of
     /// `nodes` (R4). `nodes` must leave out the voters that cannot vouch for their log.
     #[must_use]
-    pub fn is_blocked_by(&self, nodes: Set) -> bool {
-        !self.commits(Set(!nodes.0))
+    pub fn is_blocked_by(&self, nodes: MemberSet) -> bool {
+        !self.commits(MemberSet(!nodes.0))
     }
 
     /// Whether answers from `nodes` prove that no other node leads: every election needs a node that answered.
     #[must_use]
-    pub fn proves_leadership(&self, nodes: Set) -> bool {
+    pub fn proves_leadership(&self, nodes: MemberSet) -> bool {
         self.is_majority(nodes) || self.commits(nodes)
     }
 
@@ -377,7 +377,7 @@ impl Rule {
 
     /// Whether a primary among these nodes can confirm this rule and commit with them alone.
     #[must_use]
-    pub fn works_with(&self, up: Set) -> bool {
+    pub fn works_with(&self, up: MemberSet) -> bool {
         self.is_majority(up) && self.has_enough_copies(up)
     }
 }
@@ -386,7 +386,7 @@ impl Rule {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn rule(mode: Mode, data: u64, witnesses: u64) -> Rule {
+    pub(crate) fn rule(mode: Mode, data: u64, witnesses: u64) -> CommitRule {
         let member = |n| Member {
             node: NodeId(n),
             disk: DiskId(n),
@@ -396,7 +396,7 @@ pub(crate) mod tests {
             client_addr: String::new(),
             zone: String::new(),
         };
-        Rule {
+        CommitRule {
             mode,
             min_in_sync: 1,
             primary: DiskId(1),
@@ -412,13 +412,13 @@ pub(crate) mod tests {
     }
 
     /// Calls `check` for every size, mode, primary and in-sync set that contains the primary.
-    fn for_all_rules(n_max: u8, mut check: impl FnMut(&Rule, u16)) {
+    fn for_all_rules(n_max: u8, mut check: impl FnMut(&CommitRule, u16)) {
         for n in 1..=n_max {
             for mode in modes(n) {
                 for primary in 1..=u64::from(n) {
                     let sets = if mode == Mode::Sync { 1..1u16 << n } else { (1 << n) - 1..1 << n };
                     for in_sync in sets.filter(|s| s & 1 << (primary - 1) != 0) {
-                        let mut rule = Rule { primary: DiskId(primary), ..rule(mode, n.into(), 0) };
+                        let mut rule = CommitRule { primary: DiskId(primary), ..rule(mode, n.into(), 0) };
                         rule.members.iter_mut().enumerate().for_each(|(i, m)| m.in_sync = in_sync & 1 << i != 0);
                         check(&rule, 1 << n);
                     }
@@ -430,9 +430,9 @@ pub(crate) mod tests {
     #[test]
     fn more_copies_never_undo_a_commit() {
         for_all_rules(6, |rule, sets| {
-            for s in (0..sets).filter(|s| rule.commits(Set(*s))) {
+            for s in (0..sets).filter(|s| rule.commits(MemberSet(*s))) {
                 for more in (0..rule.members.len()).map(|i| 1 << i) {
-                    assert!(rule.commits(Set(s | more)), "{rule:?} {s:b} {more:b}");
+                    assert!(rule.commits(MemberSet(s | more)), "{rule:?} {s:b} {more:b}");
                 }
             }
         });
@@ -443,8 +443,8 @@ pub(crate) mod tests {
     fn blocking_votes_meet_every_committing_set_and_no_others_do() {
         for_all_rules(6, |rule, sets| {
             for votes in 1..sets {
-                let meets_all = (0..sets).filter(|s| rule.commits(Set(*s))).all(|s| s & votes != 0);
-                assert_eq!(rule.is_blocked_by(Set(votes)), meets_all, "{rule:?} votes {votes:b}");
+                let meets_all = (0..sets).filter(|s| rule.commits(MemberSet(*s))).all(|s| s & votes != 0);
+                assert_eq!(rule.is_blocked_by(MemberSet(votes)), meets_all, "{rule:?} votes {votes:b}");
             }
         });
     }
@@ -468,7 +468,8 @@ pub(crate) mod tests {
         assert!(rule(Mode::Quorum, 3, 0).check().is_ok());
         assert_eq!(rule(Mode::Quorum, 10, 0).check(), Err(RuleError::Members));
         assert!(matches!(rule(Mode::SemiSync { k: 2 }, 2, 1).check(), Err(RuleError::TooFew { needs: 3, has: 2, .. })));
-        let twice = Rule { members: vec![rule(Mode::Async, 1, 0).members[0].clone(); 2], ..rule(Mode::Async, 1, 0) };
+        let twice =
+            CommitRule { members: vec![rule(Mode::Async, 1, 0).members[0].clone(); 2], ..rule(Mode::Async, 1, 0) };
         assert_eq!(twice.check(), Err(RuleError::Members));
     }
 

@@ -1,17 +1,17 @@
 //! What the loss of some members would cost, for the data and for writes.
 //!
-//! Every report derives its promise from [`Survival::if_lost`], which asks the commit rule about the nodes that reach each other.
+//! Every report derives its promise from [`SurvivalFacts::if_lost`], which asks the commit rule about the nodes that reach each other.
 //! Nothing here decides anything for the cluster.
 //! The simulation in `core/sim/losses.rs` destroys members, and compares the result with the promise.
 
 use std::time::Duration;
 
 use crate::configuration::Configuration;
-use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule, are_apart};
+use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part, are_apart};
 
 /// What happens to acknowledged writes, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Data {
+pub enum DurabilityImpact {
     /// Each of them is on a disk that remains.
     Safe,
     /// Only those within `max_lag` can be lost.
@@ -22,7 +22,7 @@ pub enum Data {
 
 /// What happens to new writes, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Writes {
+pub enum AvailabilityImpact {
     /// The primary commits them without a pause.
     Continue,
     /// They wait for an election, or for a smaller in-sync set.
@@ -31,7 +31,7 @@ pub enum Writes {
     Stop,
 }
 
-impl Data {
+impl DurabilityImpact {
     /// The name in the protocol and in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -43,7 +43,7 @@ impl Data {
     }
 }
 
-impl Writes {
+impl AvailabilityImpact {
     /// The name in the protocol and in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -57,28 +57,28 @@ impl Writes {
 
 /// The cost of a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cost {
+pub struct FailureImpact {
     /// For acknowledged writes.
-    pub data: Data,
+    pub data: DurabilityImpact,
     /// `data` relies on the disk of this node, which is down. Nothing proves that it still exists.
     pub relies_on: Option<NodeId>,
     /// For new writes.
-    pub writes: Writes,
+    pub writes: AvailabilityImpact,
     /// They resume only after this wait for another zone (R39).
     pub wait: Duration,
 }
 
-impl Cost {
+impl FailureImpact {
     /// Whether the cluster goes on by itself, and loses no committed record.
     #[must_use]
     pub fn is_survived(self) -> bool {
-        self.data != Data::AtRisk && self.writes != Writes::Stop
+        self.data != DurabilityImpact::AtRisk && self.writes != AvailabilityImpact::Stop
     }
 }
 
 /// Why a primary cannot commit now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
+pub enum CommitBlocker {
     /// Only this many voters with data have caught up.
     TooFewCopies(usize),
     /// It waits for the last in-sync member outside its zone, for at most this much longer (R39).
@@ -87,10 +87,10 @@ pub enum Outage {
 
 /// What a primary knows about its cluster at one moment.
 #[derive(Clone, Debug)]
-pub struct Survival {
+pub struct SurvivalFacts {
     pub(crate) configuration: Configuration,
     /// The earlier rules that an election can find if no voter holds that configuration. `None` if they are not known.
-    pub(crate) superseded: Option<Vec<Rule>>,
+    pub(crate) superseded: Option<Vec<CommitRule>>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(crate) is_established: bool,
     /// The primary has just been elected, so the others may not have answered yet.
@@ -113,10 +113,10 @@ pub struct Survival {
     pub(crate) awaited: Option<(NodeId, Duration)>,
 }
 
-impl Survival {
+impl SurvivalFacts {
     /// A cluster with this rule in which all is well.
     #[must_use]
-    pub fn at_best(mut rule: Rule) -> Self {
+    pub fn at_best(mut rule: CommitRule) -> Self {
         rule.members.iter_mut().for_each(|m| m.in_sync = true);
         let all: Vec<_> = rule.members.iter().map(|m| m.disk).collect();
         Self {
@@ -137,7 +137,7 @@ impl Survival {
 
     /// The newest rule.
     #[must_use]
-    pub const fn rule(&self) -> &Rule {
+    pub const fn rule(&self) -> &CommitRule {
         &self.configuration.rule
     }
 
@@ -149,34 +149,35 @@ impl Survival {
 
     /// Returns the cost if these members were destroyed now, with their disks.
     #[must_use]
-    pub fn if_lost(&self, is_lost: impl Fn(&Member) -> bool) -> Cost {
+    pub fn if_lost(&self, is_lost: impl Fn(&Member) -> bool) -> FailureImpact {
         let rest: Vec<_> = self.configuration.everybody().filter(|m| !is_lost(m)).collect();
         let up: Vec<_> = rest.iter().copied().filter(|m| self.caught_up.contains(&m.disk)).collect();
         let is_complete = |m: &&&Member| m.part.has_data() && self.complete.contains(&m.disk);
         let copy = rest.iter().filter(is_complete).min_by_key(|m| !m.is_in_sync());
         let active = || self.configuration.active();
         let data = if copy.is_none() || !active().all(|rule| rule.is_blocked_by(rule.set(among(&rest)))) {
-            Data::AtRisk
+            DurabilityImpact::AtRisk
         } else if !among(&rest)(self.rule().primary) && active().any(|rule| rule.max_lag().is_some()) {
-            Data::Bounded
+            DurabilityImpact::Bounded
         } else {
-            Data::Safe
+            DurabilityImpact::Safe
         };
-        let relies_on = copy.filter(|_| data != Data::AtRisk && !up.iter().any(|m| is_complete(&m))).map(|m| m.node);
+        let relies_on =
+            copy.filter(|_| data != DurabilityImpact::AtRisk && !up.iter().any(|m| is_complete(&m))).map(|m| m.node);
         let writes = self.writes_with(&up);
-        let waits = writes == Writes::Resume && self.loses_other_zones(&up);
-        Cost { data, relies_on, writes, wait: if waits { self.degrade_after } else { Duration::ZERO } }
+        let waits = writes == AvailabilityImpact::Resume && self.loses_other_zones(&up);
+        FailureImpact { data, relies_on, writes, wait: if waits { self.degrade_after } else { Duration::ZERO } }
     }
 
-    fn writes_with(&self, up: &[&Member]) -> Writes {
+    fn writes_with(&self, up: &[&Member]) -> AvailabilityImpact {
         let primary = self.rule().primary;
         let commits = self.configuration.active().all(|rule| rule.commits(rule.set(among(up))))
             && self.in_sync().all(|m| among(up)(m.disk));
         match among(up)(primary) {
-            true if self.is_established && commits => Writes::Continue,
-            true if self.confirms(&self.reached_by(primary, up)) => Writes::Resume,
-            false if self.replaces_primary(up) => Writes::Resume,
-            _ => Writes::Stop,
+            true if self.is_established && commits => AvailabilityImpact::Continue,
+            true if self.confirms(&self.reached_by(primary, up)) => AvailabilityImpact::Resume,
+            false if self.replaces_primary(up) => AvailabilityImpact::Resume,
+            _ => AvailabilityImpact::Stop,
         }
     }
 
@@ -217,13 +218,13 @@ impl Survival {
         let active = || self.configuration.active();
         // A member that loses its vote may have the newest log, but cannot lead (R4).
         let vouches = |disk| among(nodes)(disk) && self.can_lead(disk);
-        let elects = |rule: &Rule| {
+        let elects = |rule: &CommitRule| {
             rule.is_blocked_by(rule.set(vouches)) && (rule.max_lag().is_none() || rule.policy.accepts_loss)
         };
         let is_elected = if nodes.iter().any(|m| m.part.votes() && self.informed.contains(&m.disk)) {
             active().all(elects)
         } else {
-            let works = |rule: &Rule| rule.works_with(rule.set(among(nodes)));
+            let works = |rule: &CommitRule| rule.works_with(rule.set(among(nodes)));
             self.superseded.as_ref().is_some_and(|old| active().chain(old).all(|rule| works(rule) && elects(rule)))
         };
         is_elected && self.confirms(nodes)
@@ -244,7 +245,7 @@ impl Survival {
     }
 
     /// Returns the cost of each zone that has a voter. A member without a zone counts as lost with each of them.
-    pub fn zones(&self) -> impl Iterator<Item = (&str, Cost)> {
+    pub fn zones(&self) -> impl Iterator<Item = (&str, FailureImpact)> {
         self.rule().zones().into_iter().map(|zone| (zone, self.if_lost(|m| !are_apart(&m.zone, zone))))
     }
 
@@ -257,11 +258,11 @@ impl Survival {
     }
 
     /// Returns the cost of each member.
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, Cost)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, FailureImpact)> {
         self.rule().members.iter().map(|lost| (lost.node, self.if_lost(|m| m.node == lost.node)))
     }
 
-    /// How many more voters can fail, whichever they are, so that the cluster [survives](Cost::is_survived).
+    /// How many more voters can fail, whichever they are, so that the cluster [survives](FailureImpact::is_survived).
     #[must_use]
     pub fn tolerated_failures(&self) -> usize {
         let votes = |disk| self.configuration.active().filter_map(|rule| rule.member(disk)).any(|m| m.part.votes());
@@ -280,14 +281,14 @@ impl Survival {
 
     /// Returns why the primary cannot commit now. The short pause of a failover, or of R12, is no outage.
     #[must_use]
-    pub fn outage(&self) -> Option<Outage> {
+    pub fn outage(&self) -> Option<CommitBlocker> {
         let rule = self.rule();
         let is_copy = |disk| self.caught_up.contains(&disk) && rule.member(disk).is_some_and(|m| m.part == Part::Voter);
         let copies = rule.set(is_copy);
         if rule.has_enough_copies(copies) || self.is_new {
-            return self.awaited.map(|(node, left)| Outage::WaitsFor(node, left));
+            return self.awaited.map(|(node, left)| CommitBlocker::WaitsFor(node, left));
         }
-        Some(Outage::TooFewCopies(copies.len()))
+        Some(CommitBlocker::TooFewCopies(copies.len()))
     }
 }
 
@@ -297,22 +298,22 @@ fn among(members: &[&Member]) -> impl Fn(DiskId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Data::{AtRisk, Bounded, Safe};
-    use super::Writes::{Continue, Resume, Stop};
+    use super::AvailabilityImpact::{Continue, Resume, Stop};
+    use super::DurabilityImpact::{AtRisk, Bounded, Safe};
     use super::*;
     use crate::policy::MaxLag;
     use crate::rule::tests::rule;
 
     /// Each letter is the zone of a node, and a capital is a witness. Node 1 is the primary.
-    fn cluster(layout: &str, mode: Mode, min_in_sync: u8) -> Survival {
+    fn cluster(layout: &str, mode: Mode, min_in_sync: u8) -> SurvivalFacts {
         let witnesses = layout.chars().filter(char::is_ascii_uppercase).count() as u64;
-        let mut rule = Rule { min_in_sync, ..rule(mode, layout.len() as u64 - witnesses, witnesses) };
+        let mut rule = CommitRule { min_in_sync, ..rule(mode, layout.len() as u64 - witnesses, witnesses) };
         rule.members.iter_mut().zip(layout.to_lowercase().chars()).for_each(|(m, zone)| m.zone = zone.into());
-        Survival::at_best(rule)
+        SurvivalFacts::at_best(rule)
     }
 
-    fn costs(cluster: &Survival) -> Vec<(Data, Writes)> {
-        cluster.zones().map(|(_, cost)| (cost.data, cost.writes)).take(2).collect()
+    fn costs(cluster: &SurvivalFacts) -> Vec<(DurabilityImpact, AvailabilityImpact)> {
+        cluster.zones().map(|(_, impact)| (impact.data, impact.writes)).take(2).collect()
     }
 
     #[test]
@@ -371,18 +372,19 @@ mod tests {
     #[test]
     fn a_copy_on_a_node_that_is_down_is_named() {
         let mut cluster = cluster("abC", Mode::Sync, 2);
-        let of_primary = |cluster: &Survival| cluster.nodes().map(|(_, cost)| (cost.data, cost.relies_on)).next();
+        let of_primary =
+            |cluster: &SurvivalFacts| cluster.nodes().map(|(_, impact)| (impact.data, impact.relies_on)).next();
         assert_eq!((of_primary(&cluster), cluster.outage()), (Some((Safe, None)), None));
         cluster.set_down(NodeId(2));
         assert_eq!(of_primary(&cluster), Some((Safe, Some(NodeId(2)))));
-        assert_eq!(cluster.outage(), Some(Outage::TooFewCopies(1)));
+        assert_eq!(cluster.outage(), Some(CommitBlocker::TooFewCopies(1)));
         cluster.complete.truncate(1);
         assert_eq!(of_primary(&cluster), Some((AtRisk, None)));
     }
 
     #[test]
     fn tolerated_failures_count_what_heals_without_an_operator() {
-        let of = |mode, n| Survival::at_best(rule(mode, n, 0)).tolerated_failures();
+        let of = |mode, n| SurvivalFacts::at_best(rule(mode, n, 0)).tolerated_failures();
         assert_eq!((of(Mode::Quorum, 1), of(Mode::Quorum, 3), of(Mode::Quorum, 5)), (0, 1, 2));
         assert_eq!((of(Mode::Sync, 2), of(Mode::Sync, 3)), (0, 1));
         assert_eq!((of(Mode::SemiSync { k: 1 }, 3), of(Mode::Async, 3)), (1, 0));

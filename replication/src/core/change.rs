@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
-use crate::configuration::{Configuration, Number, add_predecessor};
+use super::{Core, Effect, Message, PeerId, REPLACE_AFTER, Role, omits};
+use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
 use crate::policy::MaxLag;
-use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
+use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
 /// Longest time that a member waits before it returns to the in-sync set (R13).
 const RETURN_MAX: Duration = Duration::from_secs(600);
@@ -14,7 +14,7 @@ const DEPARTURES_COUNT_FOR: Duration = Duration::from_secs(3600);
 
 /// What an operator can change while the cluster runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ConfigurationChange {
     /// Another commit mode.
     Mode {
         /// The mode.
@@ -49,36 +49,36 @@ pub enum Change {
 /// Why a request was refused, for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(pub String);
+pub struct ChangeRefusal(pub String);
 
 impl Core {
     pub(super) fn refuse(&mut self, why: impl Into<String>) {
-        self.effects.push(Effect::Refused(Refused(why.into())));
+        self.effects.push(Effect::Refused(ChangeRefusal(why.into())));
     }
 
     /// Proposes a change, unless it would drop the last in-sync member in another zone too early (R39).
-    pub(super) fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+    pub(super) fn propose(&mut self, change: impl FnOnce(&mut CommitRule)) -> Result<(), ChangeRefusal> {
         let Some(old) = self.configuration() else { return self.propose_in(1, change) };
         let new = old.rule.with(change);
         if self.degrade_delay(&old.rule, &new).is_some() {
             let why = "the primary waits for the last in-sync copy outside its zone (node.degrade_after)";
-            return Err(Refused(why.into()));
+            return Err(ChangeRefusal(why.into()));
         }
         self.propose_in(old.format, |rule| *rule = new)
     }
 
     /// Proposes an operator's change, unless the nodes that answer now could not go on under the new rule (R35).
-    pub(super) fn propose_if_workable(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+    pub(super) fn propose_if_workable(&mut self, change: impl FnOnce(&mut CommitRule)) -> Result<(), ChangeRefusal> {
         let (Role::Primary(state), Some(old)) = (&self.role, self.rule()) else { return self.propose(change) };
         let new = old.with(change);
         let answers = |disk| {
-            let heard = state.peers.get(&disk).and_then(|peer| peer.heard);
-            disk == self.me.disk || heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout)
+            let heard = state.peers.get(&disk).and_then(|peer| peer.last_heard_at);
+            disk == self.me.disk || heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.timeouts().timeout)
         };
         if new != *old && new.check().is_ok() && !new.works_with(new.set(answers)) {
             let silent = new.members.iter().filter(|m| m.part.votes() && !answers(m.disk));
             let silent = silent.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
-            return Err(Refused(format!(
+            return Err(ChangeRefusal(format!(
                 "this change would stop the cluster, because these nodes do not answer: {silent}. Start them first, or remove \
                  them with `mainstay cluster remove`"
             )));
@@ -87,34 +87,38 @@ impl Core {
     }
 
     /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
-    pub(super) fn propose_in(&mut self, format: u32, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+    pub(super) fn propose_in(
+        &mut self,
+        format: u32,
+        change: impl FnOnce(&mut CommitRule),
+    ) -> Result<(), ChangeRefusal> {
         let keeps_read_leases = omits!(self, OldReadLeases);
         let is_complete = self.is_change_complete();
         let (Role::Primary(state), Some(old)) = (&mut self.role, &self.promise.configuration) else {
-            return Err(Refused("this node is not the primary".into()));
+            return Err(ChangeRefusal("this node is not the primary".into()));
         };
         let rule = old.rule.with(change);
         if rule == old.rule && format == old.format {
             return Ok(());
         }
-        rule.check().map_err(|e| Refused(e.to_string()))?;
+        rule.check().map_err(|e| ChangeRefusal(e.to_string()))?;
         if rule.needed_format() > format {
-            return Err(Refused(
+            return Err(ChangeRefusal(
                 "this needs the new release on all nodes; upgrade them, and start those that are down".into(),
             ));
         }
         let mut predecessors = if old.confirmed { Vec::new() } else { old.predecessors.clone() };
         if old.confirmed && !add_predecessor(&mut predecessors, &old.rule) {
-            return Err(Refused("too many unconfirmed configurations".into()));
+            return Err(ChangeRefusal("too many unconfirmed configurations".into()));
         }
-        let number = Number { epoch: state.epoch, version: old.number.version + 1 };
+        let number = ConfigurationId { epoch: state.epoch, version: old.id.version + 1 };
         if rule.policy.distance != old.rule.policy.distance {
-            state.change_times(number, keeps_read_leases);
+            state.change_timeouts(number, keeps_read_leases);
         }
         // A voter may hold a proposal that this one replaces.
         state.superseded =
             if is_complete { Some(Vec::new()) } else { state.superseded.take().filter(|_| old.confirmed) };
-        self.promise.configuration = Some(Configuration { number, format, rule, predecessors, confirmed: false });
+        self.promise.configuration = Some(Configuration { id: number, format, rule, predecessors, confirmed: false });
         state.heartbeat_at = self.facts.now;
         self.save();
         // A cluster of one has nobody to wait for.
@@ -124,11 +128,11 @@ impl Core {
 
     /// Whether the configuration may get other members or another mode now. A change replaces one that is not confirmed
     /// yet, because that one may need a node that is gone.
-    pub(super) fn may_change(&self) -> Result<(), Refused> {
+    pub(super) fn may_change(&self) -> Result<(), ChangeRefusal> {
         match &self.role {
-            Role::Primary(r) if r.hand_over.is_some() => Err(Refused("the primary is handing over".into())),
+            Role::Primary(r) if r.hand_over.is_some() => Err(ChangeRefusal("the primary is handing over".into())),
             Role::Primary(_) => Ok(()),
-            Role::Following | Role::Candidate(_) => Err(Refused("this node is not the primary".into())),
+            Role::Following | Role::Candidate(_) => Err(ChangeRefusal("this node is not the primary".into())),
         }
     }
 
@@ -138,7 +142,7 @@ impl Core {
         min_in_sync: u8,
         max_lag: Option<MaxLag>,
         accepts_loss: bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         let caught_up = self.caught_up();
         self.propose_if_workable(|rule| {
             let present = (rule.mode, rule.min_in_sync, rule.policy.max_lag, rule.policy.accepts_loss);
@@ -152,34 +156,36 @@ impl Core {
         })
     }
 
-    pub(super) fn on_change(&mut self, change: Change) {
+    pub(super) fn on_change(&mut self, change: ConfigurationChange) {
         let changed = self.may_change().and_then(|()| match change {
-            Change::Mode { mode, min_in_sync } => self.change_mode(mode, min_in_sync, None, false),
-            Change::Bounded { max_lag, accepts_loss } => self.change_mode(Mode::Async, 1, Some(max_lag), accepts_loss),
-            Change::PreferZones(zones) => self.prefer_zones(zones),
-            Change::AddVoter(node) => self.add_voter(node),
-            Change::Replace { old, new } => self.replace(old, new),
-            Change::SpareAfter(time) => self.set_spare_after(time),
-            Change::Remove(node) if node == self.me.node => {
-                Err(Refused("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
+            ConfigurationChange::Mode { mode, min_in_sync } => self.change_mode(mode, min_in_sync, None, false),
+            ConfigurationChange::Bounded { max_lag, accepts_loss } => {
+                self.change_mode(Mode::Async, 1, Some(max_lag), accepts_loss)
             }
-            Change::Remove(node) => match self.rule().and_then(|r| r.by_node(node)) {
+            ConfigurationChange::PreferZones(zones) => self.prefer_zones(zones),
+            ConfigurationChange::AddVoter(node) => self.add_voter(node),
+            ConfigurationChange::Replace { old, new } => self.replace(old, new),
+            ConfigurationChange::SpareAfter(time) => self.set_spare_after(time),
+            ConfigurationChange::Remove(node) if node == self.me.node => {
+                Err(ChangeRefusal("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
+            }
+            ConfigurationChange::Remove(node) => match self.rule().and_then(|r| r.by_node(node)) {
                 Some(_) => self.propose_if_workable(|rule| rule.members.retain(|m| m.node != node)),
-                None => Err(Refused(format!("there is no node {node} in this cluster"))),
+                None => Err(ChangeRefusal(format!("there is no node {node} in this cluster"))),
             },
         });
-        if let Err(Refused(why)) = changed {
+        if let Err(ChangeRefusal(why)) = changed {
             self.refuse(why);
         }
     }
 
     /// Answers a probe. A member that has moved to another address gets its entry changed.
-    pub(super) fn on_probe(&mut self, from: Peer, addr: String, client_addr: String) {
+    pub(super) fn on_probe(&mut self, from: PeerId, addr: String, client_addr: String) {
         let report = self.report(self.facts.last);
         self.send(addr.clone(), Some(from.disk), Message::Report(report));
         let known = self.rule().and_then(|r| r.member(from.disk));
         if known.is_some_and(|m| m.addr != addr || m.client_addr != client_addr) && self.may_change().is_ok() {
-            let moved = |rule: &mut Rule| {
+            let moved = |rule: &mut CommitRule| {
                 for m in rule.members.iter_mut().filter(|m| m.disk == from.disk) {
                     (m.addr, m.client_addr) = (addr.clone(), client_addr.clone());
                 }
@@ -192,7 +198,7 @@ impl Core {
     /// Asks the members of a cluster to take this node in. Only their primary can do that. `restored` is a node that is meant to
     /// replace that cluster, which a promotion would undo.
     pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool, restored: Option<NodeId>) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let part = if self.start.part == Part::Voter { Part::Joining } else { self.start.part };
         for (addr, disk) in members {
             self.send(addr, Some(disk), Message::Join { part });
@@ -202,7 +208,7 @@ impl Core {
                 "this node is empty, and waits for node {node}, whose restored data cannot form a cluster while another node \
                  has old data"
             ));
-        } else if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * times.timeout {
+        } else if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * timeouts.timeout {
             self.refuse(
                 "this node is empty, and cannot vote before a primary has taken it in, but there is none; start the nodes \
                  that have data. If too many disks are gone forever, name their nodes in `mainstay cluster promote \
@@ -212,14 +218,14 @@ impl Core {
     }
 
     /// A node asks to be taken in: a new node, or a known one with a new disk (R14).
-    pub(super) fn on_join(&mut self, from: Peer, addr: String, client_addr: String, part: Part) {
+    pub(super) fn on_join(&mut self, from: PeerId, addr: String, client_addr: String, part: Part) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return };
         let known = rule.by_node(from.node).map(|m| m.disk);
         if known == Some(from.disk) || part == Part::Voter || self.may_change().is_err() {
             return;
         }
         let joined = if let Some(old) = known {
-            let heard = state.peers.get(&old).and_then(|p| p.heard).unwrap_or(state.since());
+            let heard = state.peers.get(&old).and_then(|p| p.last_heard_at).unwrap_or(state.since());
             if old == self.me.disk || self.facts.now.saturating_sub(heard) < REPLACE_AFTER {
                 let why = format!(
                     "node {} of this cluster is running, or was until a moment ago; start this node with another \
@@ -248,15 +254,15 @@ impl Core {
                 rule.members.sort_by_key(|m| m.node);
             })
         };
-        if let Err(Refused(why)) = joined {
+        if let Err(ChangeRefusal(why)) = joined {
             self.send(addr, Some(from.disk), Message::JoinRefused { why });
         }
     }
 
     /// The new disk votes at once, because perhaps no write can be committed before it has caught up. If writes wait for the old
     /// disk under R39, they wait for the new one instead, for the rest of that time.
-    fn replace_disk(&mut self, old: DiskId, mut new: Member) -> Result<(), Refused> {
-        let replace = |rule: &mut Rule, new: &Member| {
+    fn replace_disk(&mut self, old: DiskId, mut new: Member) -> Result<(), ChangeRefusal> {
+        let replace = |rule: &mut CommitRule, new: &Member| {
             rule.members.iter_mut().filter(|m| m.disk == old).for_each(|m| m.clone_from(new))
         };
         let awaited =
@@ -271,7 +277,8 @@ impl Core {
             state.peers.remove(&old);
             if let Some(stalled) = stalled {
                 let peer = state.peers.entry(new.disk).or_default();
-                (peer.heard, peer.advanced) = (Some(self.facts.now), self.facts.now.saturating_sub(stalled));
+                (peer.last_heard_at, peer.last_progress_at) =
+                    (Some(self.facts.now), self.facts.now.saturating_sub(stalled));
             }
         }
         Ok(())
@@ -298,22 +305,22 @@ impl Core {
 
     /// Records which nodes have kept up with the commit LSN, and since when.
     fn note_who_keeps_up(&mut self) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let now = self.facts.now;
         let Role::Primary(state) = &mut self.role else { return };
         let own = state.durable;
         let since = state.since();
         let is_established = state.is_established;
-        let (_, next, noted) = state.earlier_commit;
-        if now.saturating_sub(noted) >= times.read_lease {
-            state.earlier_commit = (next, state.commit, now);
+        let (_, next, noted) = state.commit_samples;
+        if now.saturating_sub(noted) >= timeouts.read_lease {
+            state.commit_samples = (next, state.commit, now);
         }
-        let needed = state.earlier_commit.0.max(state.epoch_start);
+        let needed = state.commit_samples.0.max(state.epoch_start);
         for peer in state.peers.values_mut() {
-            let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
+            let is_here = peer.last_heard_at.is_some_and(|at| now.saturating_sub(at) < timeouts.timeout);
             if peer.durable >= own {
                 // No record waits for it.
-                peer.advanced = now;
+                peer.last_progress_at = now;
             }
             // While all records wait for a stuck disk, the commit LSN does not move on.
             let keeps_up = is_here && is_established && peer.durable >= needed && !peer.is_stuck(own, since, now);
@@ -340,7 +347,7 @@ impl Core {
     pub(super) fn holds_up_writes(&self, member: &Member) -> bool {
         let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return false };
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
-        let is_silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= self.times().timeout;
+        let is_silent = now.saturating_sub(peer.last_heard_at.unwrap_or(state.since())) >= self.timeouts().timeout;
         let is_stuck = peer.is_stuck(state.durable, state.since(), now);
         member.disk != self.me.disk && member.is_in_sync() && (is_silent || is_stuck)
     }
@@ -364,7 +371,7 @@ impl Core {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let is_back = |disk: &DiskId| {
             let count = state.departures.iter().filter(|(d, _)| d == disk).count().saturating_sub(1).min(10);
-            let wait = (self.times().timeout * (1 << count)).min(RETURN_MAX);
+            let wait = (self.timeouts().timeout * (1 << count)).min(RETURN_MAX);
             let since = state.peers.get(disk).and_then(|p| p.kept_up_since);
             since.is_some_and(|at| self.facts.now.saturating_sub(at) >= wait)
         };
@@ -372,7 +379,7 @@ impl Core {
     }
 }
 
-fn exchange(rule: &mut Rule, gone: DiskId, substitute: Option<DiskId>) {
+fn exchange(rule: &mut CommitRule, gone: DiskId, substitute: Option<DiskId>) {
     rule.set_in_sync(gone, false);
     if let Some(disk) = substitute {
         rule.set_in_sync(disk, true);

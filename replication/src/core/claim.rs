@@ -84,13 +84,13 @@ mod tests {
 
     use mainstay_engine::{Epoch, Lsn};
 
-    use super::super::{Effect, Event, Facts, Force, LogEnd, Promise, Refused, Start};
+    use super::super::{ChangeRefusal, CoreOptions, Effect, Event, ForcedPromotion, LocalFacts, LogEnd, Promise};
     use super::*;
     use crate::rule::{DiskId, NodeId, Part};
 
     #[test]
     fn a_node_whose_claim_is_denied_leads_only_after_an_operator_has_decided() {
-        let start = Start {
+        let start = CoreOptions {
             node: NodeId(1),
             addr: "a:1".into(),
             client_addr: "a:2".into(),
@@ -112,9 +112,9 @@ mod tests {
             ms += 1000;
             let last = LogEnd { epoch: Epoch(epoch.unwrap_or(0)), lsn: Lsn(epoch.unwrap_or(0)) };
             let has_data = epoch.is_some();
-            core.step(Facts { now: Duration::from_millis(ms), last, has_data, ..Facts::default() }, event)
+            core.step(LocalFacts { now: Duration::from_millis(ms), last, has_data, ..LocalFacts::default() }, event)
         };
-        let refusal = Effect::Refused(Refused("why".into()));
+        let refusal = Effect::Refused(ChangeRefusal("why".into()));
         let denied = || Event::Claim(Claim::Denied("why".into()));
         step(denied(), None);
         assert_eq!(step(Event::Tick, None), std::slice::from_ref(&refusal));
@@ -123,12 +123,12 @@ mod tests {
 
         step(denied(), Some(0));
         assert_eq!(step(Event::Tick, Some(0)), std::slice::from_ref(&refusal));
-        assert_eq!(step(Event::Force(Force::default()), Some(0)), [refusal]);
+        assert_eq!(step(Event::Force(ForcedPromotion::default()), Some(0)), [refusal]);
         // The second time, the node leads already.
         for (before, claim) in [(0, None), (1, Some(Claim::Disputed))] {
             claim.into_iter().for_each(|claim| drop(step(Event::Claim(claim), Some(before))));
             let epoch = Epoch(before + 1);
-            let decision = Force { accept_loss: true, ..Force::default() };
+            let decision = ForcedPromotion { accept_loss: true, ..ForcedPromotion::default() };
             assert!(step(Event::Force(decision), Some(before)).contains(&Effect::SyncLog { epoch }));
             // What the server finds meanwhile changes nothing.
             step(if before == 0 { denied() } else { Event::Claim(Claim::Undisputed) }, Some(before));

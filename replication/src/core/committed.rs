@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use mainstay_engine::Epoch;
 
-use super::{Core, LogEnd, Peer, Progress, Report};
+use super::{Core, LogEnd, NodeReport, PeerId, PrimaryProgress};
 use crate::rule::DiskId;
 
 impl Core {
@@ -19,7 +19,12 @@ impl Core {
     }
 
     /// Notes what a heartbeat says about the primary's log.
-    pub(super) fn note_progress(&mut self, from: Peer, epoch: Epoch, Progress { commit, durable }: Progress) {
+    pub(super) fn note_progress(
+        &mut self,
+        from: PeerId,
+        epoch: Epoch,
+        PrimaryProgress { commit, durable }: PrimaryProgress,
+    ) {
         if !self.accepts(epoch, from.disk) {
             return;
         }
@@ -32,7 +37,7 @@ impl Core {
     }
 
     /// Returns a committed record that a log which ends at `own` lacks, if this node or a voter knows one.
-    pub(super) fn missing_commit(&self, own: LogEnd, votes: &BTreeMap<DiskId, &Report>) -> Option<LogEnd> {
+    pub(super) fn missing_commit(&self, own: LogEnd, votes: &BTreeMap<DiskId, &NodeReport>) -> Option<LogEnd> {
         // This rule would make up for one that a simulation leaves out.
         #[cfg(any(test, feature = "sim"))]
         if self.omitted.is_some() {

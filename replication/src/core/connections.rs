@@ -16,7 +16,7 @@ const PROOF_TIME: Duration = PROBE_INTERVAL.saturating_add(STALL);
 
 /// The probes of a member.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Probes {
+pub(super) struct MemberProbes {
     /// When each member last answered.
     answers: BTreeMap<DiskId, Duration>,
     /// No probe is sent before this time.
@@ -25,7 +25,7 @@ pub(super) struct Probes {
 
 /// What a primary knows about the connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Connections {
+pub(super) struct ConnectionHealth {
     /// When each member last replied to a heartbeat, and whom it reached then.
     replies: BTreeMap<DiskId, (Duration, Option<Vec<DiskId>>)>,
     /// Since when each connection between two running voters has had no proof.
@@ -42,7 +42,7 @@ impl Core {
         let due = rule.members.iter().filter(|m| m.part.votes() && m.disk != self.me.disk && is_due(m.disk));
         for (addr, disk) in due.map(|m| (m.addr.clone(), m.disk)).collect::<Vec<_>>() {
             self.send(addr, Some(disk), Message::Probe);
-            self.probes.next_at = now + self.times().read_lease;
+            self.probes.next_at = now + self.timeouts().read_lease;
         }
     }
 
@@ -73,7 +73,7 @@ impl Core {
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Vec::new() };
         let reply = |m: &Member| {
             let (at, reaches) = state.connections.replies.get(&m.disk)?;
-            (self.facts.now.saturating_sub(*at) < self.times().timeout).then_some(reaches)
+            (self.facts.now.saturating_sub(*at) < self.timeouts().timeout).then_some(reaches)
         };
         let proves = |from: &Member, to: &Member| match reply(from) {
             None => false,
@@ -99,7 +99,7 @@ impl Core {
     /// On a primary: the pairs of running voters that have had the time to prove their connection, and have not.
     pub(super) fn broken_connections(&self) -> Vec<[NodeId; 2]> {
         let Role::Primary(state) = &self.role else { return Vec::new() };
-        let is_long = |since: Duration| self.facts.now.saturating_sub(since) >= self.times().timeout;
+        let is_long = |since: Duration| self.facts.now.saturating_sub(since) >= self.timeouts().timeout;
         state.connections.unproven_since.iter().filter(|(_, since)| is_long(**since)).map(|(pair, _)| *pair).collect()
     }
 }

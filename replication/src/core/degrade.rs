@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::{Core, Role};
-use crate::rule::{Member, Mode, NodeId, Rule, are_apart};
+use crate::rule::{CommitRule, Member, Mode, NodeId, are_apart};
 
 impl Core {
     /// Whether a member is known to run in another zone than this node.
@@ -17,7 +17,7 @@ impl Core {
     }
 
     /// Returns for how much longer this node must not change `old` to `new` without an operator. `None` if it may now.
-    pub(super) fn degrade_delay(&self, old: &Rule, new: &Rule) -> Option<Duration> {
+    pub(super) fn degrade_delay(&self, old: &CommitRule, new: &CommitRule) -> Option<Duration> {
         let protects = |m: &&Member| m.is_in_sync() && self.is_in_other_zone(m);
         let follows_other_zone = old.member(old.primary).is_some_and(|m| self.is_in_other_zone(m));
         if old.commit_mode() != Mode::Sync || follows_other_zone || new.members.iter().any(|m| protects(&m)) {
@@ -28,7 +28,7 @@ impl Core {
     }
 
     /// Whether R39 allows this change of the present rule now.
-    pub(super) fn may_degrade(&self, change: impl FnOnce(&mut Rule)) -> bool {
+    pub(super) fn may_degrade(&self, change: impl FnOnce(&mut CommitRule)) -> bool {
         self.rule().is_some_and(|old| self.degrade_delay(old, &old.with(change)).is_none())
     }
 
@@ -36,7 +36,11 @@ impl Core {
     pub(super) fn stalled_for(&self, member: &Member) -> Duration {
         let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return Duration::ZERO };
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
-        now.saturating_sub(peer.heard.unwrap_or(state.since())).max(peer.stuck_for(state.durable, state.since(), now))
+        now.saturating_sub(peer.last_heard_at.unwrap_or(state.since())).max(peer.stuck_for(
+            state.durable,
+            state.since(),
+            now,
+        ))
     }
 
     /// The member that only this rule keeps in the in-sync set, and for how much longer.

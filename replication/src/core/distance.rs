@@ -74,7 +74,7 @@ impl Core {
     }
 
     /// Proposes the times that fit the farthest voter.
-    pub(super) fn adjust_times(&mut self) {
+    pub(super) fn adjust_timeouts(&mut self) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
         let voters = rule.members.iter().filter(|m| matches!(m.part, Part::Voter | Part::Witness));
         let others = voters.filter(|m| m.disk != self.me.disk);

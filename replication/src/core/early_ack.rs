@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use mainstay_engine::Lsn;
 
-use super::{Core, Effect, Facts, Peer, Report, Role, omits};
-use crate::configuration::{Configuration, Number};
+use super::{Core, Effect, LocalFacts, NodeReport, PeerId, Role, omits};
+use crate::configuration::{Configuration, ConfigurationId};
 use crate::policy::MaxLag;
-use crate::rule::{DiskId, Mode, Rule};
+use crate::rule::{CommitRule, DiskId, Mode};
 
 /// Maximum number of acknowledged records that are not committed. A new primary leaves this many LSNs unused, so that no
 /// other write gets the version of a lost one. It is a part of the protocol: all nodes must use the same number.
@@ -24,7 +24,7 @@ const MARKS_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     lsn: Lsn,
-    /// [`Facts::log_bytes`].
+    /// [`LocalFacts::log_bytes`].
     bytes: u64,
     /// The last time at which the log was seen to end here. Every later record is younger.
     time: Duration,
@@ -32,7 +32,7 @@ struct Mark {
 
 /// How far a primary has acknowledged writes that may not be committed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Acknowledged {
+pub struct EarlyAckPosition {
     /// Writes up to here may be acknowledged.
     pub lsn: Lsn,
     /// The bound is reached, so new writes have to wait (R26).
@@ -41,9 +41,9 @@ pub struct Acknowledged {
 
 /// An election without the former primary, which may have had acknowledged writes that no other node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Failover {
+pub struct UnplannedFailover {
     /// The former primary.
-    pub from: Peer,
+    pub from: PeerId,
     /// The bound that it kept.
     pub max_lag: MaxLag,
     /// Its log was on its disk at least up to here. If it returns with less, its disk was set back.
@@ -52,22 +52,22 @@ pub struct Failover {
 
 /// What a primary knows about the records that are not committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct EarlyAcks {
-    acknowledged: Acknowledged,
+pub(super) struct EarlyAckTracker {
+    acknowledged: EarlyAckPosition,
     /// End of the LSNs that this primary has left unused.
     pub(super) skipped_to: Lsn,
     /// Ascending. Only the first one can be committed.
     marks: VecDeque<Mark>,
-    pub(super) failover: Option<Failover>,
+    pub(super) failover: Option<UnplannedFailover>,
 }
 
-impl EarlyAcks {
+impl EarlyAckTracker {
     /// The records that a configuration has to hold before it is confirmed, besides the committed ones (R8).
     pub(super) fn needed(&self) -> Lsn {
         self.acknowledged.lsn.max(self.skipped_to)
     }
 
-    fn note(&mut self, facts: &Facts, commit: Lsn) {
+    fn note(&mut self, facts: &LocalFacts, commit: Lsn) {
         while self.marks.get(1).is_some_and(|m| m.lsn <= commit) {
             self.marks.pop_front();
         }
@@ -96,10 +96,10 @@ impl Core {
     /// How far this node acknowledges writes before their commit. Zero unless it is a primary with `max_lag`, or was one in
     /// this epoch.
     #[must_use]
-    pub const fn acknowledged(&self) -> Acknowledged {
+    pub const fn acknowledged(&self) -> EarlyAckPosition {
         match &self.role {
             Role::Primary(state) => state.early_acks.acknowledged,
-            _ => Acknowledged { lsn: Lsn::ZERO, holds_writes: false },
+            _ => EarlyAckPosition { lsn: Lsn::ZERO, holds_writes: false },
         }
     }
 
@@ -108,7 +108,7 @@ impl Core {
     #[must_use]
     pub fn replicated(&self) -> Lsn {
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Lsn::ZERO };
-        let on_majority = |rule: &Rule| {
+        let on_majority = |rule: &CommitRule| {
             let durable = |disk| state.durable_on(disk, self.me.disk);
             let quorum = |lsn: &Lsn| rule.is_majority_of_data(rule.set(|disk| durable(disk) >= *lsn));
             rule.members.iter().map(|m| durable(m.disk)).filter(quorum).max().unwrap_or_default()
@@ -119,7 +119,7 @@ impl Core {
 
     /// The failover that made this node the primary, if it may have lost acknowledged writes.
     #[must_use]
-    pub const fn failover(&self) -> Option<Failover> {
+    pub const fn failover(&self) -> Option<UnplannedFailover> {
         match &self.role {
             Role::Primary(state) => state.early_acks.failover,
             _ => None,
@@ -135,7 +135,7 @@ impl Core {
     /// Acknowledges what is on the local disk, as far as the bound allows.
     pub(super) fn acknowledge_early(&mut self) {
         let now = self.facts.now;
-        let max_lag = self.rule().and_then(Rule::max_lag);
+        let max_lag = self.rule().and_then(CommitRule::max_lag);
         // While a change is pending, the new rule has to catch up with what is acknowledged.
         let is_confirmed = self.configuration().is_some_and(|c| c.confirmed);
         // The primary stops before another one can be elected (R27).
@@ -160,7 +160,7 @@ impl Core {
     }
 
     /// Whether the rule's primary may have acknowledged records that none of these voters has.
-    pub(super) fn misses_primary(&self, rule: &Rule, votes: &BTreeMap<DiskId, &Report>) -> bool {
+    pub(super) fn misses_primary(&self, rule: &CommitRule, votes: &BTreeMap<DiskId, &NodeReport>) -> bool {
         let can_vouch = match votes.get(&rule.primary) {
             Some(report) => report.can_vouch,
             None => rule.primary == self.me.disk && self.can_vouch(),
@@ -169,12 +169,17 @@ impl Core {
     }
 
     /// Returns what an election with these votes may lose.
-    pub(super) fn possible_loss(&self, newest: &Configuration, votes: &BTreeMap<DiskId, &Report>) -> Option<Failover> {
+    pub(super) fn possible_loss(
+        &self,
+        newest: &Configuration,
+        votes: &BTreeMap<DiskId, &NodeReport>,
+    ) -> Option<UnplannedFailover> {
         // The first configuration of a cluster never had a primary.
-        let rule = newest.active().find(|r| self.misses_primary(r, votes) && newest.number != Number::default())?;
-        let from = Peer { node: rule.member(rule.primary)?.node, disk: rule.primary };
+        let rule =
+            newest.active().find(|r| self.misses_primary(r, votes) && newest.id != ConfigurationId::default())?;
+        let from = PeerId { node: rule.member(rule.primary)?.node, disk: rule.primary };
         let durable = self.primary_durable.filter(|(primary, _)| *primary == from).map_or(Lsn::ZERO, |(_, lsn)| lsn);
-        Some(Failover { from, max_lag: rule.max_lag()?, durable })
+        Some(UnplannedFailover { from, max_lag: rule.max_lag()?, durable })
     }
 
     /// Leaves the LSNs unused that a former primary may have given to writes. Even if it has voted, the primary before it may

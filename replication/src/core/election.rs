@@ -10,17 +10,18 @@ use std::time::Duration;
 use mainstay_engine::Epoch;
 
 use super::{
-    Claim, Core, Effect, LogEnd, Message, Peer, PrimaryState, Promise, Refused, Report, Role, STALL, Times, omits,
+    ChangeRefusal, Claim, Core, Effect, LogEnd, Message, NodeReport, PeerId, PrimaryState, Promise, Role, STALL,
+    Timeouts, omits,
 };
-use crate::configuration::{Configuration, Number, add_predecessor};
-use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
+use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
+use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
 /// Maximum number of nodes whose answers are remembered: more than a cluster has members.
 const REPLIES_MAX: usize = 64;
 
 /// What an operator accepts so that a node can lead (R5).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Force {
+pub struct ForcedPromotion {
     /// Lead although committed records may be missing.
     pub accept_loss: bool,
     /// Voters that are gone forever, with their disks. They count as having voted and leave the configuration.
@@ -32,21 +33,21 @@ pub struct Force {
 
 /// A node that collects votes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Candidate {
+pub struct CandidateState {
     epoch: Epoch,
     since: Duration,
     /// When to repeat requests that were not answered.
     ask_at: Duration,
     /// End of this node's own log, once it is synced.
     own: Option<LogEnd>,
-    votes: BTreeMap<DiskId, Report>,
+    votes: BTreeMap<DiskId, NodeReport>,
     /// Voters that have voted for another candidate in this epoch.
     refusals: BTreeSet<DiskId>,
     take_over: Option<Epoch>,
-    force: Force,
+    force: ForcedPromotion,
 }
 
-impl Candidate {
+impl CandidateState {
     /// Whether an operator accepts a loss so that this node leads.
     pub(super) const fn accepts_loss(&self) -> bool {
         self.force.accept_loss
@@ -55,19 +56,19 @@ impl Candidate {
 
 /// The probes of a node without a live primary, and their replies (R18).
 #[derive(Clone, Debug, Default)]
-pub(super) struct PreVote {
+pub(super) struct PreVoteState {
     /// This node neither probes nor stands before that.
     wait_until: Duration,
     /// When to probe next.
     probe_at: Duration,
     /// Since when there is no primary.
     since: Option<Duration>,
-    replies: BTreeMap<Peer, (Duration, Report)>,
+    replies: BTreeMap<PeerId, (Duration, NodeReport)>,
     /// The newest format that each node reads, by its last answer to a probe.
-    reads: BTreeMap<Peer, u32>,
+    reads: BTreeMap<PeerId, u32>,
 }
 
-impl PreVote {
+impl PreVoteState {
     /// Forgets everything, because there is a primary.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
@@ -88,11 +89,11 @@ impl PreVote {
     }
 
     /// The answers of the last probes, by disk.
-    fn recent_replies(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
-        self.replies_within(now, 2 * times.read_lease)
+    fn recent_replies(&self, now: Duration, timeouts: Timeouts) -> BTreeMap<DiskId, &NodeReport> {
+        self.replies_within(now, 2 * timeouts.read_lease)
     }
 
-    fn replies_within(&self, now: Duration, age: Duration) -> BTreeMap<DiskId, &Report> {
+    fn replies_within(&self, now: Duration, age: Duration) -> BTreeMap<DiskId, &NodeReport> {
         let is_recent = |at: Duration| now.saturating_sub(at) < age;
         self.replies.iter().filter(|(_, (at, _))| is_recent(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
     }
@@ -120,7 +121,7 @@ pub(super) enum VoteResult {
 impl Core {
     /// The newest configuration among this node's own and those in the replies. Only replies from disks that an active
     /// configuration names count (R2, R3).
-    fn newest_configuration<'a>(&'a self, replies: &BTreeMap<DiskId, &'a Report>) -> Option<&'a Configuration> {
+    fn newest_configuration<'a>(&'a self, replies: &BTreeMap<DiskId, &'a NodeReport>) -> Option<&'a Configuration> {
         let mut newest = self.promise.configuration.as_ref()?;
         if omits!(self, NewestConfiguration) {
             return Some(newest);
@@ -139,7 +140,12 @@ impl Core {
     ///
     /// The votes must prove two things: that the epoch gets no second primary, and that this log has every committed record. In
     /// Raft, a majority proves both. Here a record can be committed by fewer nodes, so the second needs a proof of its own.
-    pub(super) fn tally_votes(&self, own: LogEnd, votes: &BTreeMap<DiskId, &Report>, force: &Force) -> VoteResult {
+    pub(super) fn tally_votes(
+        &self,
+        own: LogEnd,
+        votes: &BTreeMap<DiskId, &NodeReport>,
+        force: &ForcedPromotion,
+    ) -> VoteResult {
         // This node's own configuration may be outdated, and with it the answer to who votes (R3).
         let Some(configuration) = self.newest_configuration(votes) else { return VoteResult::NoCandidate };
 
@@ -157,7 +163,7 @@ impl Core {
         }
 
         // Voters do not compare logs, so the candidate does. A node with a newer log must lead instead, if it can.
-        let is_newer = |report: &Report| report.last > own && !omits!(self, NewestLog);
+        let is_newer = |report: &NodeReport| report.last > own && !omits!(self, NewestLog);
         if let Some((disk, _)) = votes.iter().find(|(disk, r)| is_newer(r) && can_lead(**disk)) {
             return VoteResult::Behind(*disk);
         }
@@ -205,14 +211,14 @@ impl Core {
 
     /// Looks for a primary, and stands for election if there is none.
     pub(super) fn tick_election(&mut self) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let now = self.facts.now;
         let timeout = self.election_timeout();
         if let Role::Candidate(candidate) = &mut self.role {
             if now.saturating_sub(candidate.since) > timeout {
                 self.abandon_candidacy("too few voters answered");
             } else if now >= candidate.ask_at {
-                candidate.ask_at = now + 2 * times.heartbeat;
+                candidate.ask_at = now + 2 * timeouts.heartbeat;
                 self.ask_for_votes();
             }
             return;
@@ -225,17 +231,21 @@ impl Core {
             return self.maybe_campaign();
         }
         // After a while without any primary, the nodes that are needed are down and there is no hurry.
-        self.pre_vote.probe_at =
-            now + if now.saturating_sub(since) < 5 * times.timeout { times.heartbeat } else { Times::SITE.read_lease };
+        self.pre_vote.probe_at = now
+            + if now.saturating_sub(since) < 5 * timeouts.timeout {
+                timeouts.heartbeat
+            } else {
+                Timeouts::SITE.read_lease
+            };
         let Some(configuration) = &self.promise.configuration else { return self.create_or_join_cluster() };
-        if configuration.number == Number::default()
+        if configuration.id == ConfigurationId::default()
             && configuration.rule.primary == self.me.disk
             && !self.facts.has_data
         {
             // The node was stopped while it created the cluster.
             return self.effects.push(Effect::CreateLog);
         }
-        let replies = self.pre_vote.recent_replies(now, times);
+        let replies = self.pre_vote.recent_replies(now, timeouts);
         let is_removed =
             self.newest_configuration(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
         let others = self.other_members(&replies, |_| true);
@@ -248,7 +258,7 @@ impl Core {
             return self.rejoin_or_advise(others);
         }
         if let Some(why) = self.claim.refusal() {
-            return self.effects.push(Effect::Refused(Refused(why.clone())));
+            return self.effects.push(Effect::Refused(ChangeRefusal(why.clone())));
         }
         self.maybe_campaign();
     }
@@ -256,7 +266,7 @@ impl Core {
     /// Address and disk of the other members of the active configurations that have these parts.
     fn other_members(
         &self,
-        replies: &BTreeMap<DiskId, &Report>,
+        replies: &BTreeMap<DiskId, &NodeReport>,
         is_asked: impl Fn(Part) -> bool,
     ) -> Vec<(String, DiskId)> {
         let Some(configuration) = self.newest_configuration(replies) else { return Vec::new() };
@@ -267,7 +277,7 @@ impl Core {
         others.map(|m| (m.addr.clone(), m.disk)).collect()
     }
 
-    pub(super) fn on_report(&mut self, from: Peer, report: Report, reads: u32) {
+    pub(super) fn on_report(&mut self, from: PeerId, report: NodeReport, reads: u32) {
         self.note_answer(from.disk);
         if self.pre_vote.replies.len() >= REPLIES_MAX {
             self.pre_vote.replies.clear();
@@ -290,7 +300,7 @@ impl Core {
 
     /// Becomes a candidate if this node would win, and no better candidate still has its turn (R18, R19, R33).
     fn maybe_campaign(&mut self) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let now = self.facts.now;
 
         // It is a candidate or the primary already, or it follows a primary that is alive.
@@ -315,8 +325,8 @@ impl Core {
 
         // The answers to the probes are counted as if they were votes. A node that would lose raises no epoch (R18).
         let own = self.facts.last;
-        let replies = self.pre_vote.recent_replies(now, times);
-        match self.tally_votes(own, &replies, &Force::default()) {
+        let replies = self.pre_vote.recent_replies(now, timeouts);
+        match self.tally_votes(own, &replies, &ForcedPromotion::default()) {
             VoteResult::Leads { .. } => {}
             // No node that answers will do better, so an operator has to know.
             lacks @ VoteResult::LacksCommit(_) => return self.refuse(self.refusal_reason(&lacks).unwrap_or_default()),
@@ -337,7 +347,7 @@ impl Core {
         let rank = |m: &Member, is_unfit| (self.precedence(&configuration.rule, m, is_unfit, true), m.node);
         let is_better = |m: &&Member| {
             let ranks_before =
-                |r: &Report| r.last == own && r.can_vouch && rank(m, r.is_unfit) < rank(me, self.is_unfit());
+                |r: &NodeReport| r.last == own && r.can_vouch && rank(m, r.is_unfit) < rank(me, self.is_unfit());
             m.part == Part::Voter
                 && rivals.get(&m.disk).is_some_and(|r| r.has_data && (r.last > own || ranks_before(r)))
         };
@@ -347,29 +357,29 @@ impl Core {
         let mut first_turn = self.pre_vote.since.unwrap_or(now).max(lease_end);
         // If the old primary only restarts, its acknowledged writes need not be lost. It gets the time for that (R27).
         if self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime) {
-            first_turn = first_turn.max(lease_end + times.timeout);
+            first_turn = first_turn.max(lease_end + timeouts.timeout);
             if now < first_turn {
                 return;
             }
         }
         if now.saturating_sub(first_turn) >= self.election_turn() * u32::try_from(better).unwrap_or(u32::MAX) {
-            self.become_candidate(None, Force::default());
+            self.become_candidate(None, ForcedPromotion::default());
         }
     }
 
-    pub(super) fn on_take_over(&mut self, from: Peer, epoch: Epoch) {
+    pub(super) fn on_take_over(&mut self, from: PeerId, epoch: Epoch) {
         let of_primary = (self.promise.epoch, self.promise.primary) == (epoch, Some(from));
         let may_lead = matches!(self.role, Role::Following) && self.claim.may_lead();
         if of_primary && may_lead && self.facts.has_data {
-            self.become_candidate(Some(epoch), Force::default());
+            self.become_candidate(Some(epoch), ForcedPromotion::default());
         }
     }
 
     /// An operator wants this node to lead although the votes do not prove that nothing is lost. If that is not enough
     /// either, nothing changes.
-    pub(super) fn on_force(&mut self, mut force: Force) {
+    pub(super) fn on_force(&mut self, mut force: ForcedPromotion) {
         force.decides = force.accept_loss && (force.decides || self.is_disputed());
-        let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(Refused(why)));
+        let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(ChangeRefusal(why)));
         if matches!(self.role, Role::Primary(_)) && (force.decides || self.is_blocked_without(&force.destroyed)) {
             // This node gives up its read leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
@@ -386,7 +396,7 @@ impl Core {
         if self.primary_is_alive() {
             return refuse(self, "there is a primary; `mainstay cluster switchover` hands over without a loss".into());
         }
-        let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+        let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
         let members = self.configuration().into_iter().flat_map(Configuration::everybody);
         let answering = members.filter(|m| m.disk == self.me.disk || replies.contains_key(&m.disk));
         if let Some(node) = answering.map(|m| m.node).filter(|node| force.destroyed.contains(node)).min() {
@@ -396,7 +406,7 @@ impl Core {
             return refuse(self, "the old primary may answer reads for another moment; try again".into());
         }
         let result =
-            self.tally_votes(self.facts.last, &self.pre_vote.recent_replies(self.facts.now, self.times()), &force);
+            self.tally_votes(self.facts.last, &self.pre_vote.recent_replies(self.facts.now, self.timeouts()), &force);
         match self.refusal_reason(&result) {
             None => self.become_candidate(None, force),
             Some(why) => refuse(self, why),
@@ -407,8 +417,8 @@ impl Core {
     fn is_blocked_without(&self, nodes: &[NodeId]) -> bool {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return false };
         let is_silent = |m: &Member| {
-            let heard = state.peers.get(&m.disk).and_then(|peer| peer.heard).unwrap_or(state.since());
-            m.disk != self.me.disk && self.facts.now.saturating_sub(heard) >= self.times().timeout
+            let heard = state.peers.get(&m.disk).and_then(|peer| peer.last_heard_at).unwrap_or(state.since());
+            m.disk != self.me.disk && self.facts.now.saturating_sub(heard) >= self.timeouts().timeout
         };
         !state.is_established
             && !nodes.is_empty()
@@ -417,10 +427,10 @@ impl Core {
 
     /// Tells the operator why this node cannot lead; `None` if it can.
     fn refusal_reason(&self, result: &VoteResult) -> Option<String> {
-        let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+        let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
         let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::everybody);
         let voters = || members().filter(|m| m.disk != self.me.disk && matches!(m.part, Part::Voter | Part::Witness));
-        let names = |proves: &dyn Fn(&Report) -> bool| {
+        let names = |proves: &dyn Fn(&NodeReport) -> bool| {
             let missing = voters().filter(|m| !replies.get(&m.disk).is_some_and(|r| proves(r)));
             missing.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",")
         };
@@ -457,8 +467,8 @@ impl Core {
     }
 
     /// Votes for itself in a new epoch, and asks the others.
-    fn become_candidate(&mut self, take_over: Option<Epoch>, force: Force) {
-        let times = self.times();
+    fn become_candidate(&mut self, take_over: Option<Epoch>, force: ForcedPromotion) {
+        let timeouts = self.timeouts();
         let now = self.facts.now;
         let known = self.pre_vote.replies.values().map(|(_, r)| r.epoch);
         let highest = known.chain([self.promise.epoch, self.facts.last.epoch]).max().unwrap_or_default();
@@ -468,13 +478,13 @@ impl Core {
         if !omits!(self, StoredVote) {
             self.save();
         }
-        if take_over.is_some() || force != Force::default() {
+        if take_over.is_some() || force != ForcedPromotion::default() {
             self.planned_epoch = epoch;
         }
-        let ask_at = now + 2 * times.heartbeat;
+        let ask_at = now + 2 * timeouts.heartbeat;
         let votes = BTreeMap::new();
         let refusals = BTreeSet::new();
-        let candidate = Candidate { epoch, since: now, ask_at, own: None, votes, refusals, take_over, force };
+        let candidate = CandidateState { epoch, since: now, ask_at, own: None, votes, refusals, take_over, force };
         self.role = Role::Candidate(candidate);
         self.effects.push(Effect::SyncLog { epoch });
         self.ask_for_votes();
@@ -491,7 +501,7 @@ impl Core {
         }
     }
 
-    pub(super) fn on_vote(&mut self, from: Peer, epoch: Epoch, granted: bool, report: Report) {
+    pub(super) fn on_vote(&mut self, from: PeerId, epoch: Epoch, granted: bool, report: NodeReport) {
         // Even a late or denied vote says what the voter knows, like the answer to a probe.
         self.pre_vote.replies.insert(from, (self.facts.now, report.clone()));
         let Role::Candidate(candidate) = &mut self.role else { return };
@@ -501,7 +511,7 @@ impl Core {
         if !granted {
             // The voter has voted for another candidate. If that has a higher epoch, or no majority is left, waiting is useless.
             candidate.refusals.insert(from.disk);
-            let may_win = |rule: &Rule| rule.is_majority(rule.set(|d| !candidate.refusals.contains(&d)));
+            let may_win = |rule: &CommitRule| rule.is_majority(rule.set(|d| !candidate.refusals.contains(&d)));
             let is_split = !self.promise.configuration.iter().flat_map(Configuration::active).all(may_win);
             if report.epoch > epoch || is_split {
                 self.abandon_candidacy("the other voters have voted for another candidate");
@@ -561,8 +571,8 @@ impl Core {
 
     fn abandon_candidacy(&mut self, why: &str) {
         let Role::Candidate(candidate) = &self.role else { return };
-        if candidate.force != Force::default() {
-            self.effects.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
+        if candidate.force != ForcedPromotion::default() {
+            self.effects.push(Effect::Refused(ChangeRefusal(format!("{why}; the node goes on trying without a loss"))));
         }
         self.resign();
         self.pre_vote.wait_until = self.facts.now + self.random_below(self.election_turn());
@@ -575,11 +585,11 @@ impl Core {
         let Some(newest) = self.newest_configuration(&votes) else { return };
         let epoch = candidate.epoch;
         let me = self.me.disk;
-        let mut rule = Rule { primary: me, ..newest.rule.clone() };
+        let mut rule = CommitRule { primary: me, ..newest.rule.clone() };
         let failover = self.possible_loss(newest, &votes).filter(|_| candidate.take_over.is_none() && !lossy);
         if rule.commit_mode() == Mode::Sync {
             // The nodes that answered a moment ago will vote, too. A primary that hands over is there as well.
-            let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+            let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
             let answers = |d: DiskId| votes.get(&d).or(replies.get(&d)).is_some_and(|r| r.can_vouch);
             let is_here = |d: DiskId| candidate.take_over.is_some() || answers(d);
             rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || m.in_sync && is_here(m.disk));
@@ -608,9 +618,9 @@ impl Core {
             // Every further election would add another one: the nodes that are missing have to come back first.
             return self.abandon_candidacy("too many unconfirmed configurations");
         }
-        let number = Number { epoch, version: 0 };
+        let number = ConfigurationId { epoch, version: 0 };
         let format = newest.format;
-        let configuration = Configuration { number, format, rule, predecessors, confirmed: false };
+        let configuration = Configuration { id: number, format, rule, predecessors, confirmed: false };
         let in_force = configuration.predecessors.clone();
         self.promise.configuration = Some(configuration);
         self.save();
@@ -639,10 +649,10 @@ impl Core {
 
     /// A node without a configuration creates a cluster, or asks to join one (R0).
     fn create_or_join_cluster(&mut self) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let now = self.facts.now;
         self.probe_known_nodes();
-        let recent = |at: &Duration| now.saturating_sub(*at) < times.timeout;
+        let recent = |at: &Duration| now.saturating_sub(*at) < timeouts.timeout;
         let replies = || self.pre_vote.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
         if let Some(configuration) = known {
@@ -679,7 +689,7 @@ impl Core {
         if with_data().count() > 1 && with_data().any(|r| r.epoch == Epoch(0)) {
             let why =
                 "several nodes have data, but no cluster: start one of them, and the others with empty directories";
-            return self.effects.push(Effect::Refused(Refused(why.into())));
+            return self.effects.push(Effect::Refused(ChangeRefusal(why.into())));
         }
         if creator != Some(self.me.node) {
             return;
@@ -699,7 +709,7 @@ impl Core {
         let Some(mut members) = founders.iter().map(member).collect::<Option<Vec<_>>>() else { return };
         // Only now, because a node that has not answered yet may know the cluster.
         if let Claim::Denied(why) = &self.claim {
-            return self.effects.push(Effect::Refused(Refused(why.clone())));
+            return self.effects.push(Effect::Refused(ChangeRefusal(why.clone())));
         }
         members.sort_by_key(|m| m.node);
         self.create_cluster(members);
@@ -709,17 +719,19 @@ impl Core {
     fn create_cluster(&mut self, members: Vec<Member>) {
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;
-        let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members, policy: self.start.policy.clone() };
+        let mut rule =
+            CommitRule { mode, min_in_sync, primary: self.me.disk, members, policy: self.start.policy.clone() };
         if self.start.mode.is_none() && (rule.data().len(), rule.voters().len()) == (2, 3) {
             // With two copies and a witness, writes go on with one copy while the other node is away.
             rule.mode = Mode::Sync;
         }
         if let Err(why) = rule.check() {
-            return self.effects.push(Effect::Refused(Refused(why.to_string())));
+            return self.effects.push(Effect::Refused(ChangeRefusal(why.to_string())));
         }
         // With the format that all founders read, nothing has to wait for it to be raised.
         let others = rule.members.iter().filter(|m| m.disk != self.me.disk);
-        let reads = others.map(|m| self.pre_vote.reads.get(&Peer { node: m.node, disk: m.disk }).copied().unwrap_or(0));
+        let reads =
+            others.map(|m| self.pre_vote.reads.get(&PeerId { node: m.node, disk: m.disk }).copied().unwrap_or(0));
         let format = reads.fold(self.reads, u32::min).max(rule.needed_format());
         let first = Configuration { format, ..Configuration::first(rule) };
         self.promise = Promise { configuration: Some(first), ..self.promise.clone() };
@@ -729,7 +741,7 @@ impl Core {
 }
 
 /// Weakens a rule that the remaining members could not satisfy.
-fn reduce_to_members(rule: &mut Rule) {
+fn reduce_to_members(rule: &mut CommitRule) {
     let data = u8::try_from(rule.data().len()).unwrap_or(u8::MAX);
     rule.min_in_sync = rule.min_in_sync.min(data);
     if let Mode::SemiSync { k } = rule.mode {

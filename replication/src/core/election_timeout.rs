@@ -37,13 +37,13 @@ impl Core {
     /// Each election has its own epoch. So all nodes count the same number, also after a restart.
     fn elections_without_commit(&self) -> u64 {
         // An epoch commits its first record together with its first confirmation.
-        let confirmed = self.configuration().filter(|c| c.confirmed).map(|c| c.number.epoch).unwrap_or_default();
+        let confirmed = self.configuration().filter(|c| c.confirmed).map(|c| c.id.epoch).unwrap_or_default();
         self.promise.epoch.0.saturating_sub(self.committed.epoch.max(confirmed).0)
     }
 
     fn timeout_after(&self, failures: u64, sync_time_min: Duration) -> Duration {
         let for_own_disk = SYNCS * self.facts.sync_time.max(sync_time_min);
-        (2 * self.times().read_lease * (1 << failures.min(4))).max(for_own_disk).min(ELECTION_TIMEOUT_MAX)
+        (2 * self.timeouts().read_lease * (1 << failures.min(4))).max(for_own_disk).min(ELECTION_TIMEOUT_MAX)
     }
 
     /// The silence after which a replica gives up its primary (R16), and a primary its voters (R17). It is longer while nodes may
@@ -53,7 +53,7 @@ impl Core {
             Role::Primary(_) => self.is_change_complete(),
             _ => self.configuration().is_none_or(|c| c.confirmed),
         };
-        if is_stored { self.times().timeout } else { self.times().timeout.max(self.election_timeout()) }
+        if is_stored { self.timeouts().timeout } else { self.timeouts().timeout.max(self.election_timeout()) }
     }
 
     /// Notes that the driver has carried out a [`Save`](super::Effect::Save). A primary could neither ask nor listen
@@ -70,6 +70,6 @@ impl Core {
     pub(super) fn on_primary_gone(&mut self) {
         self.primary_heard_at = None;
         // The news can be about an earlier primary, so a candidate keeps the shortest timeout.
-        self.pre_vote.wait_at_most_until(self.facts.now + 2 * self.times().read_lease);
+        self.pre_vote.wait_at_most_until(self.facts.now + 2 * self.timeouts().read_lease);
     }
 }

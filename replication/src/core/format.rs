@@ -39,16 +39,17 @@ impl Core {
     /// The newest format that every member is known to read. A primary knows it.
     #[must_use]
     pub fn members_read(&self) -> u32 {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return FIRST };
         let now = self.facts.now;
         let reads = |disk| {
             let peer = state.peers.get(&disk).copied().unwrap_or_default();
             let (format, since) = peer.reads;
             // A message of the release that ran there before may arrive late, so the node has to say it for a while.
-            let is_sure =
-                |at: Duration| now.saturating_sub(at) < times.timeout && at.saturating_sub(since) >= times.timeout;
-            if peer.heard.is_some_and(is_sure) { format.max(FIRST) } else { FIRST }
+            let is_sure = |at: Duration| {
+                now.saturating_sub(at) < timeouts.timeout && at.saturating_sub(since) >= timeouts.timeout
+            };
+            if peer.last_heard_at.is_some_and(is_sure) { format.max(FIRST) } else { FIRST }
         };
         let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
         let all =

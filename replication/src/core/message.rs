@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use crate::configuration::{Configuration, Number};
+use crate::configuration::{Configuration, ConfigurationId};
 use crate::rule::{DiskId, NodeId, Part};
 
 /// A node together with the disk that holds its votes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Peer {
+pub struct PeerId {
     /// The node.
     pub node: NodeId,
     /// Its disk.
@@ -27,7 +27,7 @@ pub struct LogEnd {
 
 /// How far the log of a primary has come. Zero means that it does not say.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct PrimaryProgress {
     /// The last committed record. It belongs to the primary's epoch.
     pub commit: Lsn,
     /// The last record on the primary's own disk.
@@ -36,11 +36,11 @@ pub struct Progress {
 
 /// What a node knows, for other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct NodeReport {
     /// The newest epoch that it voted in.
     pub epoch: Epoch,
     /// Primary or candidate of that epoch.
-    pub primary: Option<Peer>,
+    pub primary: Option<PeerId>,
     /// End of its log.
     pub last: LogEnd,
     /// Whether it can vouch for its log. It cannot after losing data, until it has caught up.
@@ -67,7 +67,7 @@ pub enum Message {
     /// Asks what a node knows. Changes nothing.
     Probe,
     /// The answer to a probe.
-    Report(Report),
+    Report(NodeReport),
     /// A candidate asks for a vote.
     RequestVote {
         /// The epoch that it wants to lead.
@@ -82,7 +82,7 @@ pub enum Message {
         /// Whether the vote was given.
         granted: bool,
         /// What the voter knows. If the vote was given, its log is on disk up to `last`.
-        report: Report,
+        report: NodeReport,
     },
     /// The primary is alive.
     Heartbeat {
@@ -95,7 +95,7 @@ pub enum Message {
         /// Age of the oldest unfinished sync on the primary.
         sync_age: Duration,
         /// How far its log has come.
-        progress: Progress,
+        progress: PrimaryProgress,
     },
     /// The answer to a heartbeat.
     HeartbeatReply {
@@ -104,7 +104,7 @@ pub enum Message {
         /// The time that the heartbeat carried.
         sent: Duration,
         /// The configuration that the node has on disk.
-        held: Option<(Number, bool)>,
+        held: Option<(ConfigurationId, bool)>,
         /// Whether the voter granted a read lease.
         read_lease: bool,
         /// Age of the oldest unfinished sync on this node.
@@ -151,7 +151,7 @@ pub enum Message {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The sender.
-    pub from: Peer,
+    pub from: PeerId,
     /// Address at which other nodes reach the sender.
     pub from_addr: String,
     /// Address at which the sender answers clients.

@@ -31,19 +31,19 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-pub use change::{Change, Refused};
+pub use change::{ChangeRefusal, ConfigurationChange};
 pub use claim::Claim;
-pub use early_ack::{Acknowledged, Failover, UNCOMMITTED_MAX};
-pub use election::{Candidate, Force};
+pub use early_ack::{EarlyAckPosition, UNCOMMITTED_MAX, UnplannedFailover};
+pub use election::{CandidateState, ForcedPromotion};
 pub use election_timeout::{ELECTION_TIMEOUT_MAX, SYNC_TIME_MAX};
-pub use message::{Envelope, LogEnd, Message, Peer, Progress, Report};
-pub use primary::{Leadership, PeerState, PrimaryState};
+pub use message::{Envelope, LogEnd, Message, NodeReport, PeerId, PrimaryProgress};
+pub use primary::{LeadershipProof, PeerState, PrimaryState};
 pub use spare::{SPARE_AFTER, SPARE_AFTER_RANGE};
-pub use times::Times;
+pub use times::Timeouts;
 
 use crate::configuration::{Configuration, NEWEST_FORMAT};
 use crate::policy::Policy;
-use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
+use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
 /// Time without progress after which a disk counts as stuck.
 pub const STALL: Duration = Duration::from_secs(3);
@@ -58,7 +58,7 @@ pub struct Promise {
     /// The newest epoch that this node voted in. It rejects every message of an older one \[I5\].
     pub epoch: Epoch,
     /// The primary, or candidate, of that epoch.
-    pub primary: Option<Peer>,
+    pub primary: Option<PeerId>,
     /// The newest configuration received.
     pub configuration: Option<Configuration>,
     /// After data was lost or replaced: the LSN that the log must reach before this node can vouch for it.
@@ -76,7 +76,7 @@ impl Promise {
 
 /// What the core needs to know of its surroundings, as of one event.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Facts {
+pub struct LocalFacts {
     /// A clock that never goes back and advances while the machine is suspended (R24).
     pub now: Duration,
     /// End of the local log.
@@ -157,7 +157,7 @@ pub enum Event {
     /// The primary's process is gone: its connection was closed, and a new one is refused.
     PrimaryGone,
     /// An operator asks for another configuration.
-    Change(Change),
+    Change(ConfigurationChange),
     /// An operator, or the shutdown of this node, asks the primary to hand over.
     HandOver {
         /// The next primary; `None`: the best replica.
@@ -166,7 +166,7 @@ pub enum Event {
         patience: Duration,
     },
     /// An operator accepts that records are lost.
-    Force(Force),
+    Force(ForcedPromotion),
     /// The server has compared this node's data with other clusters.
     Claim(Claim),
     /// This node's disk or the archive shows that a record was committed.
@@ -211,7 +211,7 @@ pub enum Effect {
     /// Everything up to here is committed.
     Commit(Lsn),
     /// The operator's request, or this node's request to join, was refused.
-    Refused(Refused),
+    Refused(ChangeRefusal),
 }
 
 /// What a node currently does.
@@ -220,14 +220,14 @@ pub enum Role {
     /// Follows a primary, or looks for one.
     Following,
     /// Collects votes.
-    Candidate(Candidate),
+    Candidate(CandidateState),
     /// Orders writes.
     Primary(Box<PrimaryState>),
 }
 
 /// What a node is started with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct CoreOptions {
     /// This node.
     pub node: NodeId,
     /// Address at which other nodes reach it.
@@ -259,11 +259,11 @@ pub struct Start {
 /// The state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Core {
-    start: Start,
-    me: Peer,
+    start: CoreOptions,
+    me: PeerId,
     promise: Promise,
     role: Role,
-    facts: Facts,
+    facts: LocalFacts,
     effects: Vec<Effect>,
     /// Until then this node votes for no candidate, unless the primary has given up its read leases (R22).
     read_lease_until: Duration,
@@ -279,8 +279,8 @@ pub struct Core {
     deferred_vote: Option<voter::VoteRequest>,
     /// A vote that is stored, and waits for the log to be synced.
     voting_for: Option<voter::VoteRequest>,
-    pre_vote: election::PreVote,
-    probes: connections::Probes,
+    pre_vote: election::PreVoteState,
+    probes: connections::MemberProbes,
     /// The last epoch whose election was a switchover or a promotion, as far as this node knows.
     planned_epoch: Epoch,
     claim: Claim,
@@ -289,18 +289,18 @@ pub struct Core {
     /// The last record that this node knows to be committed (R37).
     committed: LogEnd,
     /// The last primary that this node followed, and how far its log was on its disk.
-    primary_durable: Option<(Peer, Lsn)>,
+    primary_durable: Option<(PeerId, Lsn)>,
     random: u64,
     /// The newest format that this node reads.
     reads: u32,
     #[cfg(any(test, feature = "sim"))]
-    omitted: Option<Omitted>,
+    omitted: Option<OmittedRule>,
 }
 
 /// A safety rule that a simulation leaves out, to show that it notices.
 #[cfg(any(test, feature = "sim"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Omitted {
+pub enum OmittedRule {
     /// R1: a vote is stored before it is given.
     StoredVote,
     /// R2: a message reaches only the disk that it is meant for, and only named disks count.
@@ -382,7 +382,7 @@ macro_rules! omits {
 #[cfg(any(test, feature = "sim"))]
 macro_rules! omits {
     ($core:expr, $rule:ident) => {
-        $core.omitted == Some(crate::core::Omitted::$rule)
+        $core.omitted == Some(crate::core::OmittedRule::$rule)
     };
 }
 use omits;
@@ -390,23 +390,23 @@ use omits;
 impl Core {
     /// A node that has just started. `promise` is what it has on disk, `now` its clock.
     #[must_use]
-    pub fn new(start: Start, promise: Promise, now: Duration) -> Self {
-        let me = Peer { node: start.node, disk: promise.disk };
+    pub fn new(start: CoreOptions, promise: Promise, now: Duration) -> Self {
+        let me = PeerId { node: start.node, disk: promise.disk };
         let random = start.seed ^ promise.disk.0 | 1;
         Self {
             me,
             role: Role::Following,
-            facts: Facts { now, ..Facts::default() },
+            facts: LocalFacts { now, ..LocalFacts::default() },
             effects: Vec::new(),
             read_lease_until: Duration::ZERO,
-            may_vote_from: now + Times::of(promise.configuration.as_ref()).read_lease,
+            may_vote_from: now + Timeouts::of(promise.configuration.as_ref()).read_lease,
             primary_heard_at: None,
             moved: BTreeMap::new(),
             returns: Vec::new(),
             deferred_vote: None,
             voting_for: None,
-            pre_vote: election::PreVote::default(),
-            probes: connections::Probes::default(),
+            pre_vote: election::PreVoteState::default(),
+            probes: connections::MemberProbes::default(),
             planned_epoch: Epoch(0),
             claim: Claim::default(),
             has_seen_primary: false,
@@ -423,12 +423,12 @@ impl Core {
 
     /// Leaves a safety rule out.
     #[cfg(any(test, feature = "sim"))]
-    pub fn omit(&mut self, rule: Option<Omitted>) {
+    pub fn omit(&mut self, rule: Option<OmittedRule>) {
         self.omitted = rule;
-        if rule == Some(Omitted::RestartWait) {
+        if rule == Some(OmittedRule::RestartWait) {
             self.may_vote_from = Duration::ZERO;
-        } else if rule == Some(Omitted::RestartTimes) {
-            self.may_vote_from = self.facts.now + Times::SITE.read_lease;
+        } else if rule == Some(OmittedRule::RestartTimes) {
+            self.may_vote_from = self.facts.now + Timeouts::SITE.read_lease;
         }
     }
 
@@ -440,7 +440,7 @@ impl Core {
 
     /// This node and its disk.
     #[must_use]
-    pub const fn me(&self) -> Peer {
+    pub const fn me(&self) -> PeerId {
         self.me
     }
 
@@ -464,7 +464,7 @@ impl Core {
 
     /// The rule of the newest configuration.
     #[must_use]
-    pub fn rule(&self) -> Option<&Rule> {
+    pub fn rule(&self) -> Option<&CommitRule> {
         self.configuration().map(|c| &c.rule)
     }
 
@@ -493,7 +493,7 @@ impl Core {
 
     /// The primary that this node follows, and its entry in the configuration; `None` while it knows of none.
     #[must_use]
-    pub fn follows(&self) -> Option<(Peer, &Member)> {
+    pub fn follows(&self) -> Option<(PeerId, &Member)> {
         let primary = self.promise.primary.filter(|p| *p != self.me && matches!(self.role, Role::Following))?;
         let everybody = self.configuration()?.everybody();
         everybody.into_iter().find(|m| m.disk == primary.disk).map(|m| (primary, m))
@@ -514,16 +514,16 @@ impl Core {
         core.claim = self.claim.clone();
         (core.has_seen_primary, core.committed) = (self.has_seen_primary, self.committed);
         // The next attempt may fail as well.
-        core.pre_vote.postpone(now + 2 * core.times().read_lease);
+        core.pre_vote.postpone(now + 2 * core.timeouts().read_lease);
         #[cfg(any(test, feature = "sim"))]
         core.omit(self.omitted);
         *self = core;
     }
 
     /// Takes one event. The effects are to be carried out in order.
-    pub fn step(&mut self, facts: Facts, event: Event) -> Vec<Effect> {
+    pub fn step(&mut self, facts: LocalFacts, event: Event) -> Vec<Effect> {
         // The clock must not go back, whatever the caller does.
-        self.facts = Facts { now: facts.now.max(self.facts.now), ..facts };
+        self.facts = LocalFacts { now: facts.now.max(self.facts.now), ..facts };
         match event {
             Event::Tick => self.on_tick(),
             Event::Received { envelope, reads } => self.on_envelope(*envelope, reads),
@@ -617,7 +617,7 @@ impl Core {
             Message::Join { part } => self.on_join(from, from_addr, client_addr, part),
             Message::JoinRefused { why } => {
                 if self.myself().is_none() {
-                    self.effects.push(Effect::Refused(Refused(why)));
+                    self.effects.push(Effect::Refused(ChangeRefusal(why)));
                 }
             }
         }
@@ -636,8 +636,8 @@ impl Core {
         self.effects.push(Effect::Save(self.promise.clone()));
     }
 
-    fn report(&self, last: LogEnd) -> Report {
-        Report {
+    fn report(&self, last: LogEnd) -> NodeReport {
+        NodeReport {
             epoch: self.promise.epoch,
             primary: self.promise.primary,
             last,
@@ -656,7 +656,7 @@ impl Core {
     fn step_down(&mut self) {
         self.role = Role::Following;
         self.primary_heard_at = None;
-        self.pre_vote.postpone(self.facts.now + 2 * self.times().read_lease);
+        self.pre_vote.postpone(self.facts.now + 2 * self.timeouts().read_lease);
     }
 
     /// A random duration below `bound`.

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use super::connections::Connections;
+use super::connections::ConnectionHealth;
 use super::distance::RoundTrips;
-use super::early_ack::EarlyAcks;
+use super::early_ack::EarlyAckTracker;
 use super::successor::HandOver;
-use super::{Core, Effect, LogEnd, Message, Progress, Role, STALL, Times, omits};
-use crate::configuration::{Configuration, Number};
-use crate::rule::{DiskId, Member, Part, Rule};
-use crate::survival::Survival;
+use super::{Core, Effect, LogEnd, Message, PrimaryProgress, Role, STALL, Timeouts, omits};
+use crate::configuration::{Configuration, ConfigurationId};
+use crate::rule::{CommitRule, DiskId, Member, Part};
+use crate::survival::SurvivalFacts;
 
 /// What a primary knows about another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,15 +30,15 @@ pub struct PeerState {
     /// Whether it says that some of its tables are still in a repository.
     pub(super) has_remote_tables: bool,
     /// When the node was last heard from; `None`: not in this epoch.
-    pub heard: Option<Duration>,
+    pub last_heard_at: Option<Duration>,
     /// Since when this primary expects answers from the node as a voter.
     pub(super) expected_since: Option<Duration>,
     /// When `durable` last advanced.
-    pub(super) advanced: Duration,
+    pub(super) last_progress_at: Duration,
     /// The configuration that the node has on disk.
-    held: Option<(Number, bool)>,
+    stored_configuration: Option<(ConfigurationId, bool)>,
     /// Send time of the newest heartbeat that the node answered.
-    answered: Option<Duration>,
+    acked_heartbeat_sent_at: Option<Duration>,
     /// Send time of the newest heartbeat that was answered with a read lease. Every lease lasts at least as long as the shortest.
     read_lease_from: Option<Duration>,
     /// The same, for a read lease by the times of the present configuration.
@@ -54,7 +54,7 @@ impl PeerState {
     /// For how long records have waited for the node's disk. The primary's own log is on disk up to `own`, and it has led
     /// since `since`.
     pub(super) fn stuck_for(&self, own: Lsn, since: Duration, now: Duration) -> Duration {
-        if self.durable < own { now.saturating_sub(self.advanced.max(since)) } else { Duration::ZERO }
+        if self.durable < own { now.saturating_sub(self.last_progress_at.max(since)) } else { Duration::ZERO }
     }
 
     /// Whether that is too long.
@@ -72,54 +72,54 @@ pub struct PrimaryState {
     /// Everything up to here is committed; zero until the first configuration is confirmed.
     pub(super) commit: Lsn,
     pub(super) durable: Lsn,
-    pub(super) early_acks: EarlyAcks,
+    pub(super) early_acks: EarlyAckTracker,
     pub(super) peers: BTreeMap<DiskId, PeerState>,
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionHealth,
     /// The zones that the members report.
     pub(super) zones: BTreeMap<DiskId, String>,
     /// When an operator last set the preferred zones.
     pub(super) preferred_at: Duration,
     /// Rules that a record must satisfy, besides that of a pending configuration.
-    pub(super) in_force: Vec<Rule>,
-    /// See [`Survival::superseded`].
-    pub(super) superseded: Option<Vec<Rule>>,
+    pub(super) in_force: Vec<CommitRule>,
+    /// See [`SurvivalFacts::superseded`].
+    pub(super) superseded: Option<Vec<CommitRule>>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(super) is_established: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
     destroyed: BTreeSet<DiskId>,
     since: Duration,
     /// The first configuration since which the times are the same.
-    times_since: Number,
+    timeouts_since: ConfigurationId,
     pub(super) heartbeat_at: Duration,
     pub(super) hand_over: Option<HandOver>,
     /// When members last left the in-sync set (R13).
     pub(super) departures: Vec<(DiskId, Duration)>,
     /// The commit LSN of a moment ago, and when it was noted. A replica that keeps up is only a little behind.
-    pub(super) earlier_commit: (Lsn, Lsn, Duration),
+    pub(super) commit_samples: (Lsn, Lsn, Duration),
 }
 
 impl PrimaryState {
-    pub(super) fn new(epoch: Epoch, in_force: Vec<Rule>, destroyed: BTreeSet<DiskId>, now: Duration) -> Self {
+    pub(super) fn new(epoch: Epoch, in_force: Vec<CommitRule>, destroyed: BTreeSet<DiskId>, now: Duration) -> Self {
         Self {
             epoch,
             in_force,
             superseded: None,
             destroyed,
             since: now,
-            times_since: Number { epoch, version: 0 },
+            timeouts_since: ConfigurationId { epoch, version: 0 },
             heartbeat_at: now,
             epoch_start: Lsn::ZERO,
             commit: Lsn::ZERO,
             durable: Lsn::ZERO,
-            early_acks: EarlyAcks::default(),
+            early_acks: EarlyAckTracker::default(),
             peers: BTreeMap::new(),
-            connections: Connections::default(),
+            connections: ConnectionHealth::default(),
             zones: BTreeMap::new(),
             preferred_at: Duration::ZERO,
             is_established: false,
             hand_over: None,
             departures: Vec::new(),
-            earlier_commit: (Lsn::ZERO, Lsn::ZERO, now),
+            commit_samples: (Lsn::ZERO, Lsn::ZERO, now),
         }
     }
 
@@ -150,8 +150,8 @@ impl PrimaryState {
     pub(super) fn postpone_timeouts(&mut self, time: Duration) {
         self.since += time;
         for peer in self.peers.values_mut() {
-            peer.heard = peer.heard.map(|at| at + time);
-            peer.advanced += time;
+            peer.last_heard_at = peer.last_heard_at.map(|at| at + time);
+            peer.last_progress_at += time;
         }
     }
 
@@ -169,8 +169,8 @@ impl PrimaryState {
 
     /// Notes that the configuration with this number has other times. A voter that stores it and restarts waits only for
     /// the new read lease, so the leases that it has granted before count as the shortest (R34).
-    pub(super) fn change_times(&mut self, number: Number, keeps_read_leases: bool) {
-        self.times_since = number;
+    pub(super) fn change_timeouts(&mut self, number: ConfigurationId, keeps_read_leases: bool) {
+        self.timeouts_since = number;
         if !keeps_read_leases {
             self.peers.values_mut().for_each(|peer| peer.full_read_lease_from = None);
         }
@@ -189,7 +189,7 @@ impl PrimaryState {
     fn latest_quorum_time(
         &self,
         me: DiskId,
-        configured: &Rule,
+        configured: &CommitRule,
         time: impl Fn(&PeerState) -> Option<Duration>,
     ) -> Option<Duration> {
         let rules = || self.in_force.iter().chain([configured]);
@@ -208,7 +208,7 @@ impl PrimaryState {
 
 /// How long a primary can be sure that nobody else leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
+pub struct LeadershipProof {
     /// Reads that are answered before this time are fresh (R21).
     pub read_lease_until: Duration,
     /// Reads that arrived before this time are fresh.
@@ -218,26 +218,27 @@ pub struct Leadership {
 impl Core {
     /// How long this node can answer fresh reads. Zero if it cannot.
     #[must_use]
-    pub fn leadership(&self) -> Leadership {
-        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Leadership::default() };
+    pub fn leadership(&self) -> LeadershipProof {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return LeadershipProof::default() };
         let gave_up_read_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
         if !state.is_established || gave_up_read_leases {
-            return Leadership::default();
+            return LeadershipProof::default();
         }
         let read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.read_lease_from);
         let full_read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.full_read_lease_from);
-        let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.answered);
+        let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.acked_heartbeat_sent_at);
         // Clocks may run at slightly different speeds (R22).
-        let end =
-            |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.read_lease * 9 / 10));
+        let end = |sent: Option<Duration>, timeouts: Timeouts| {
+            sent.map(|sent| sent.saturating_add(timeouts.read_lease * 9 / 10))
+        };
         let read_lease_until =
-            end(read_lease_from, Times::SITE).max(end(full_read_lease_from, self.times())).unwrap_or_default();
-        Leadership { read_lease_until, proved: proved.unwrap_or_default() }
+            end(read_lease_from, Timeouts::SITE).max(end(full_read_lease_from, self.timeouts())).unwrap_or_default();
+        LeadershipProof { read_lease_until, proved: proved.unwrap_or_default() }
     }
 
     /// What a primary does from time to time.
     pub(super) fn tick_primary(&mut self) {
-        let (times, timeout) = (self.times(), self.silence_timeout());
+        let (timeouts, timeout) = (self.timeouts(), self.silence_timeout());
         let now = self.facts.now;
         let me = self.me.disk;
         let (Role::Primary(state), Some(rule)) = (&mut self.role, self.promise.configuration.as_ref().map(|c| &c.rule))
@@ -246,7 +247,7 @@ impl Core {
         };
         // Without enough nodes, or with a stuck disk, it would only keep others from leading (R17).
         let is_here = |d| {
-            let heard = state.peers.get(&d).and_then(|p| p.heard).unwrap_or(state.since);
+            let heard = state.peers.get(&d).and_then(|p| p.last_heard_at).unwrap_or(state.since);
             d == me || now.saturating_sub(heard) < timeout
         };
         let is_followed = state.in_force.iter().chain([rule]).all(|rule| rule.proves_leadership(rule.set(is_here)));
@@ -264,7 +265,7 @@ impl Core {
         let gave_up_read_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
         if !gave_up_read_leases {
             if now >= state.heartbeat_at {
-                state.heartbeat_at = now + times.heartbeat;
+                state.heartbeat_at = now + timeouts.heartbeat;
                 self.send_heartbeats();
                 self.watch_connections();
             }
@@ -272,7 +273,7 @@ impl Core {
             self.maybe_promote_spare();
             self.maybe_raise_format();
             self.adjust_zones();
-            self.adjust_times();
+            self.adjust_timeouts();
             self.maybe_return_to_preferred_zone();
         }
         self.continue_hand_over();
@@ -299,27 +300,27 @@ impl Core {
             return false;
         };
         let held = Some(configuration.held());
-        let knows = |d| d == self.me.disk || state.peers.get(&d).is_some_and(|p| p.held == held);
+        let knows = |d| d == self.me.disk || state.peers.get(&d).is_some_and(|p| p.stored_configuration == held);
         configuration.confirmed && configuration.rule.is_majority(configuration.rule.set(knows))
     }
 
     /// On a primary: all that decides what the loss of members would cost.
     #[must_use]
-    pub fn survival(&self) -> Option<Survival> {
+    pub fn survival(&self) -> Option<SurvivalFacts> {
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return None };
         let those = |which: &dyn Fn(&Member, &PeerState) -> bool| {
             let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
             configuration.everybody().filter(is_one).map(|m| m.disk).collect()
         };
         let slow = state.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(disk, _)| *disk);
-        Some(Survival {
+        Some(SurvivalFacts {
             configuration: configuration.clone(),
             superseded: state.superseded.clone(),
             is_established: state.is_established,
-            is_new: self.facts.now.saturating_sub(state.since) < self.times().timeout,
+            is_new: self.facts.now.saturating_sub(state.since) < self.timeouts().timeout,
             caught_up: those(&|member, _| self.has_caught_up(member)),
             complete: those(&|_, peer| state.is_complete(peer)),
-            informed: those(&|_, peer| peer.held == Some(configuration.held())),
+            informed: those(&|_, peer| peer.stored_configuration == Some(configuration.held())),
             slow: slow.chain(self.is_slow().then_some(self.me.disk)).collect(),
             unproven_connections: self.unproven_connections().iter().map(|pair| pair.map(|m| m.disk)).collect(),
             broken_connections: self.broken_connections(),
@@ -334,9 +335,9 @@ impl Core {
         let epoch = state.epoch;
         let sent = self.facts.now;
         let sync_age = self.facts.sync_age;
-        let progress = Progress { commit: state.commit, durable: state.durable };
+        let progress = PrimaryProgress { commit: state.commit, durable: state.durable };
         let heartbeat = |disk: DiskId| {
-            let held = state.peers.get(&disk).and_then(|p| p.held);
+            let held = state.peers.get(&disk).and_then(|p| p.stored_configuration);
             let configuration = (held != Some(configuration.held())).then(|| configuration.clone());
             Message::Heartbeat { epoch, sent, configuration, sync_age, progress }
         };
@@ -352,7 +353,7 @@ impl Core {
         disk: DiskId,
         epoch: Epoch,
         sent: Duration,
-        held: Option<(Number, bool)>,
+        held: Option<(ConfigurationId, bool)>,
         grants_read_lease: bool,
         sync_age: Duration,
     ) {
@@ -365,17 +366,17 @@ impl Core {
         }
         let peer = state.peers.entry(disk).or_default();
         if sync_age < STALL {
-            peer.heard = Some(now);
+            peer.last_heard_at = Some(now);
         }
-        peer.answered = peer.answered.max(Some(sent));
+        peer.acked_heartbeat_sent_at = peer.acked_heartbeat_sent_at.max(Some(sent));
         if grants_read_lease {
             peer.read_lease_from = peer.read_lease_from.max(Some(sent));
-            if held.is_some_and(|(number, _)| number >= state.times_since) || omits_held_times {
+            if held.is_some_and(|(number, _)| number >= state.timeouts_since) || omits_held_times {
                 peer.full_read_lease_from = peer.full_read_lease_from.max(Some(sent));
             }
         }
-        let is_news = held > peer.held;
-        peer.held = peer.held.max(held);
+        let is_news = held > peer.stored_configuration;
+        peer.stored_configuration = peer.stored_configuration.max(held);
         self.note_round_trip(disk, sent);
         if is_news {
             self.confirm_and_commit();
@@ -420,9 +421,9 @@ impl Core {
             state.durable = state.durable.max(lsn);
         } else {
             let peer = state.peers.entry(disk).or_default();
-            peer.heard = Some(now);
+            peer.last_heard_at = Some(now);
             if lsn > peer.durable {
-                (peer.durable, peer.advanced) = (lsn, now);
+                (peer.durable, peer.last_progress_at) = (lsn, now);
             }
         }
         self.confirm_and_commit();
@@ -442,8 +443,8 @@ impl Core {
         let mut is_confirmed = false;
         if !configuration.confirmed && state.epoch_start > Lsn::ZERO {
             let stores = |d: DiskId| {
-                let held = state.peers.get(&d).and_then(|p| p.held).map(|(number, _)| number);
-                d == me || held == Some(configuration.number) || state.destroyed.contains(&d)
+                let held = state.peers.get(&d).and_then(|p| p.stored_configuration).map(|(number, _)| number);
+                d == me || held == Some(configuration.id) || state.destroyed.contains(&d)
             };
             let predecessors = if omits_predecessors { 1 } else { usize::MAX };
             let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));
@@ -465,7 +466,7 @@ impl Core {
         if state.is_established || omits_epoch_start {
             let pending = (!configuration.confirmed).then_some(&configuration.rule);
             let old_rules = if omits_old_rule && pending.is_some() { &[][..] } else { &state.in_force };
-            let rules: Vec<&Rule> = old_rules.iter().chain(pending).collect();
+            let rules: Vec<&CommitRule> = old_rules.iter().chain(pending).collect();
             let start = if omits_epoch_start { Lsn::ZERO } else { state.epoch_start };
             let mut marks: Vec<Lsn> = state.peers.values().map(|p| p.durable).chain([state.durable]).collect();
             marks.sort_unstable_by(|a, b| b.cmp(a));

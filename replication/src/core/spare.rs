@@ -6,9 +6,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{Core, Refused, Role, omits};
+use super::{ChangeRefusal, Core, Role, omits};
 use crate::configuration::Configuration;
-use crate::rule::{DiskId, Member, NodeId, Part, Rule};
+use crate::rule::{CommitRule, DiskId, Member, NodeId, Part};
 
 /// How long a voter must be gone before a spare takes its vote, unless the cluster has another time.
 pub const SPARE_AFTER: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ impl Core {
     pub(super) fn has_caught_up(&self, member: &Member) -> bool {
         let Role::Primary(state) = &self.role else { return false };
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
-        let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
+        let is_here = peer.last_heard_at.is_some_and(|at| self.facts.now.saturating_sub(at) < self.timeouts().timeout);
         // If the first commit of this epoch needs the voter that is gone, there is no commit LSN to keep up with.
         let has_all = state.is_complete(&peer) && !peer.is_stuck(state.durable, state.since(), self.facts.now);
         let has_log = has_all || peer.kept_up_since.is_some();
@@ -42,7 +42,7 @@ impl Core {
     pub(super) fn maybe_promote_spare(&mut self) {
         let now = self.facts.now;
         let me = self.me.disk;
-        let timeout = self.times().timeout;
+        let timeout = self.timeouts().timeout;
         let waits = !omits!(self, SpareWaits);
         let (Role::Primary(state), Some(configuration)) = (&mut self.role, &self.promise.configuration) else { return };
         let rule = &configuration.rule;
@@ -52,13 +52,13 @@ impl Core {
             let peer = state.peers.entry(voter.disk).or_default();
             // A new disk of a voter has never answered, but it has not been gone since this epoch began.
             let expected = *peer.expected_since.get_or_insert(now);
-            let silence = now.saturating_sub(peer.heard.unwrap_or(expected));
+            let silence = now.saturating_sub(peer.last_heard_at.unwrap_or(expected));
             if silence >= if waits { after } else { timeout } {
                 gone.push(voter.clone());
             }
         }
         // In some modes a primary leads without a majority. It would report an exchange that cannot be confirmed.
-        let heard = |disk: DiskId| state.peers.get(&disk).and_then(|p| p.heard);
+        let heard = |disk: DiskId| state.peers.get(&disk).and_then(|p| p.last_heard_at);
         let is_here = |disk: DiskId| disk == me || heard(disk).is_some_and(|at| now.saturating_sub(at) < timeout);
         let has_majority = !gone.is_empty() && state.in_force.iter().all(|rule| rule.is_majority(rule.set(is_here)));
         if has_majority
@@ -89,14 +89,14 @@ impl Core {
         }
     }
 
-    pub(super) fn set_spare_after(&mut self, time: Duration) -> Result<(), Refused> {
+    pub(super) fn set_spare_after(&mut self, time: Duration) -> Result<(), ChangeRefusal> {
         if !SPARE_AFTER_RANGE.contains(&time) {
-            return Err(Refused("the time after which a spare takes a vote must be 2 seconds to 7 days".into()));
+            return Err(ChangeRefusal("the time after which a spare takes a vote must be 2 seconds to 7 days".into()));
         }
         self.propose(|rule| rule.policy.spare_after = Some(time))
     }
 
-    pub(super) fn add_voter(&mut self, node: NodeId) -> Result<(), Refused> {
+    pub(super) fn add_voter(&mut self, node: NodeId) -> Result<(), ChangeRefusal> {
         if self.member(node)?.part == Part::Voter {
             return Ok(());
         }
@@ -105,19 +105,21 @@ impl Core {
     }
 
     /// Makes `new` a voter, unless it is one, and removes the voter `old`.
-    pub(super) fn replace(&mut self, old: NodeId, new: NodeId) -> Result<(), Refused> {
+    pub(super) fn replace(&mut self, old: NodeId, new: NodeId) -> Result<(), ChangeRefusal> {
         let part = self.member(old)?.part;
         if old == new {
-            return Err(Refused(format!("node {old} cannot replace itself; give the new node another ID")));
+            return Err(ChangeRefusal(format!("node {old} cannot replace itself; give the new node another ID")));
         }
         if part != Part::Voter {
-            return Err(Refused(format!(
+            return Err(ChangeRefusal(format!(
                 "node {old} is no voter with data (its part is {}); remove it with `mainstay cluster remove {old}`",
                 part.as_str()
             )));
         }
         if old == self.me.node {
-            return Err(Refused(format!("node {old} is the primary; hand over first (`mainstay cluster switchover`)")));
+            return Err(ChangeRefusal(format!(
+                "node {old} is the primary; hand over first (`mainstay cluster switchover`)"
+            )));
         }
         let disk = self.next_voter(new)?;
         self.propose_if_workable(|rule| {
@@ -126,19 +128,19 @@ impl Core {
         })
     }
 
-    fn member(&self, node: NodeId) -> Result<&Member, Refused> {
+    fn member(&self, node: NodeId) -> Result<&Member, ChangeRefusal> {
         let member = self.rule().and_then(|rule| rule.by_node(node));
-        member.ok_or_else(|| Refused(format!("there is no node {node} in this cluster")))
+        member.ok_or_else(|| ChangeRefusal(format!("there is no node {node} in this cluster")))
     }
 
     /// The disk of a node that can be a voter with data now.
-    fn next_voter(&self, node: NodeId) -> Result<DiskId, Refused> {
+    fn next_voter(&self, node: NodeId) -> Result<DiskId, ChangeRefusal> {
         let member = self.member(node)?;
         if !member.part.has_data() {
-            return Err(Refused(format!("node {node} is a witness, and holds no data")));
+            return Err(ChangeRefusal(format!("node {node} is a witness, and holds no data")));
         }
         if !self.may_get_vote(member) {
-            return Err(Refused(format!("node {node} has not caught up; `mainstay status` shows why")));
+            return Err(ChangeRefusal(format!("node {node} has not caught up; `mainstay status` shows why")));
         }
         Ok(member.disk)
     }
@@ -168,12 +170,12 @@ impl Core {
     }
 }
 
-fn move_vote(rule: &mut Rule, voter: DiskId, spare: DiskId) {
+fn move_vote(rule: &mut CommitRule, voter: DiskId, spare: DiskId) {
     set_part(rule, spare, Part::Voter);
     set_part(rule, voter, Part::Spare);
 }
 
-fn set_part(rule: &mut Rule, disk: DiskId, part: Part) {
+fn set_part(rule: &mut CommitRule, disk: DiskId, part: Part) {
     for member in rule.members.iter_mut().filter(|m| m.disk == disk) {
         (member.part, member.in_sync) = (part, part == Part::Voter);
     }

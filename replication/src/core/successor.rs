@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{Claim, Core, Effect, Message, PeerState, Refused, Role};
-use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
+use super::{ChangeRefusal, Claim, Core, Effect, Message, PeerState, Role};
+use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
 /// A primary that gives its role to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,8 +61,8 @@ impl Core {
     #[must_use]
     pub fn needed_full_replica(&self) -> Option<NodeId> {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
-        let is_recent = |at| self.facts.now.saturating_sub(at) < self.times().timeout;
-        let peer = |disk| state.peers.get(&disk).filter(|peer| peer.heard.is_some_and(is_recent));
+        let is_recent = |at| self.facts.now.saturating_sub(at) < self.timeouts().timeout;
+        let peer = |disk| state.peers.get(&disk).filter(|peer| peer.last_heard_at.is_some_and(is_recent));
         let is_full = |m: &&Member| m.part == Part::Voter && peer(m.disk).is_some_and(|peer| peer.is_full);
         // The others have been left behind already.
         let full = rule.members.iter().filter(is_full).max_by_key(|m| peer(m.disk).map(|peer| peer.durable))?;
@@ -71,7 +71,7 @@ impl Core {
     }
 
     /// Orders the nodes that could lead, for elections and for every kind of hand-over. The lowest value goes first.
-    pub(super) fn precedence(&self, rule: &Rule, member: &Member, is_unfit: bool, keeps_up: bool) -> [bool; 3] {
+    pub(super) fn precedence(&self, rule: &CommitRule, member: &Member, is_unfit: bool, keeps_up: bool) -> [bool; 3] {
         [is_unfit, !member.in_sync, !(keeps_up && self.is_preferred(rule, member))]
     }
 
@@ -83,8 +83,9 @@ impl Core {
     fn best_replica(&self, is_wanted: impl Fn(&Member, PeerState) -> bool) -> Option<&Member> {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let peer = |m: &Member| state.peers.get(&m.disk).copied().unwrap_or_default();
-        let is_here =
-            |m: &Member| peer(m).heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().read_lease);
+        let is_here = |m: &Member| {
+            peer(m).last_heard_at.is_some_and(|at| self.facts.now.saturating_sub(at) < self.timeouts().read_lease)
+        };
         let is_able = |m: &&Member| m.part == Part::Voter && m.disk != self.me.disk && is_here(m);
         let order = |m: &&Member| {
             let peer = peer(m);
@@ -107,14 +108,14 @@ impl Core {
     }
 
     pub(super) fn on_hand_over(&mut self, to: Option<NodeId>, patience: Duration) {
-        if let Err(Refused(why)) = self.may_change() {
+        if let Err(ChangeRefusal(why)) = self.may_change() {
             return self.refuse(why);
         }
         let best = self.successor(to);
         let now = self.facts.now;
         // In the other modes, a replica that keeps up has nearly everything.
         let may_lag = self.configuration().is_some_and(|c| c.active().any(|rule| rule.mode == Mode::Async));
-        let until = now + self.times().timeout.max(if may_lag { patience } else { Duration::ZERO });
+        let until = now + self.timeouts().timeout.max(if may_lag { patience } else { Duration::ZERO });
         let wanted = to.and_then(|node| self.rule()?.by_node(node)).map(|m| m.disk);
         let Role::Primary(state) = &mut self.role else { return };
         let is_unfit = wanted.and_then(|disk| state.peers.get(&disk)).is_some_and(|peer| peer.is_unfit);
@@ -143,19 +144,19 @@ impl Core {
     /// Closes the epoch once the next primary has everything. A write that was admitted earlier may still be on its way to the
     /// log, and would make that node lose the election.
     pub(super) fn continue_hand_over(&mut self) {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let now = self.facts.now;
         let last = self.facts.last.lsn;
         let Role::Primary(state) = &mut self.role else { return };
         let Some(hand_over) = &mut state.hand_over else { return };
         if let Some(sent) = hand_over.sent {
-            if now.saturating_sub(sent) > 2 * times.read_lease {
+            if now.saturating_sub(sent) > 2 * timeouts.read_lease {
                 self.step_down();
             }
             return;
         }
         let next = state.peers.get(&hand_over.to).copied().unwrap_or_default();
-        if now > hand_over.until || next.heard.is_none_or(|at| now.saturating_sub(at) > times.timeout) {
+        if now > hand_over.until || next.last_heard_at.is_none_or(|at| now.saturating_sub(at) > timeouts.timeout) {
             state.hand_over = None;
             self.refuse("the next primary did not catch up in time");
         } else if next.durable >= last && state.commit >= last {

@@ -12,7 +12,7 @@ use crate::policy::Distance;
 
 /// The times that depend on the distance between the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Times {
+pub struct Timeouts {
     /// Interval between the messages of an idle primary.
     pub heartbeat: Duration,
     /// How long a voter promises not to vote for another candidate; also the unit of waiting in elections.
@@ -21,7 +21,7 @@ pub struct Times {
     pub timeout: Duration,
 }
 
-impl Times {
+impl Timeouts {
     /// The shortest times. Every cluster starts with them.
     pub const SITE: Self = Self::millis(50, 250, 1000);
     /// The times for one continent.
@@ -51,8 +51,8 @@ impl Times {
 impl Core {
     /// The times of the configuration that this node holds.
     #[must_use]
-    pub fn times(&self) -> Times {
-        Times::of(self.configuration())
+    pub fn timeouts(&self) -> Timeouts {
+        Timeouts::of(self.configuration())
     }
 
     /// The time before which this node needs no [tick](super::Event::Tick). Any event can change it.
@@ -61,7 +61,7 @@ impl Core {
     /// a timeout ends.
     #[must_use]
     pub fn quiet_until(&self) -> Duration {
-        let read_lease = self.times().read_lease;
+        let read_lease = self.timeouts().read_lease;
         let late_at = |heard: Option<Duration>| heard.map_or(Duration::ZERO, |at| at + read_lease);
         match (&self.role, self.configuration()) {
             (Role::Following, _) if self.deferred_vote.is_none() => late_at(self.primary_heard_at),
@@ -73,7 +73,7 @@ impl Core {
                     && self.facts.sync_age < read_lease =>
             {
                 let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
-                let heard = others.map(|m| state.peers.get(&m.disk).and_then(|peer| peer.heard));
+                let heard = others.map(|m| state.peers.get(&m.disk).and_then(|peer| peer.last_heard_at));
                 heard.map(late_at).fold(state.heartbeat_at, Duration::min)
             }
             _ => Duration::ZERO,

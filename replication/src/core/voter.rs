@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use super::{Core, Effect, Facts, LogEnd, Message, Peer, Role, STALL, omits};
+use super::{Core, Effect, LocalFacts, LogEnd, Message, PeerId, Role, STALL, omits};
 use crate::configuration::Configuration;
 
 /// A candidate that waits for this node's vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct VoteRequest {
-    candidate: Peer,
+    candidate: PeerId,
     addr: String,
     epoch: Epoch,
     /// The primary of the current epoch has given up its read leases.
@@ -31,7 +31,7 @@ impl Core {
 
     pub(super) fn on_heartbeat(
         &mut self,
-        from: Peer,
+        from: PeerId,
         addr: String,
         epoch: Epoch,
         sent: Duration,
@@ -73,11 +73,11 @@ impl Core {
         let read_lease = self.deferred_vote.is_none();
         if read_lease {
             // By the configuration that the reply names.
-            self.read_lease_until = now + self.times().read_lease;
+            self.read_lease_until = now + self.timeouts().read_lease;
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        let (is_unfit, Facts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
+        let (is_unfit, LocalFacts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
         self.probe_voters();
         let (is_slow, reaches) = (self.is_slow(), Some(self.reached_members()));
         self.send(
@@ -108,7 +108,7 @@ impl Core {
         self.on_durable(self.me.disk, lsn);
     }
 
-    pub(super) fn on_request_vote(&mut self, from: Peer, addr: String, epoch: Epoch, take_over: Option<Epoch>) {
+    pub(super) fn on_request_vote(&mut self, from: PeerId, addr: String, epoch: Epoch, take_over: Option<Epoch>) {
         let known = &self.promise;
         if epoch < known.epoch || (epoch == known.epoch && known.primary != Some(from)) {
             let report = self.report(self.facts.last);

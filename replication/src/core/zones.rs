@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use super::{Core, Refused, Role, omits};
-use crate::rule::{DiskId, Member, NodeId, Part, Rule};
+use super::{ChangeRefusal, Core, Role, omits};
+use crate::rule::{CommitRule, DiskId, Member, NodeId, Part};
 
 /// How long a node in a preferred zone must keep up before the primary hands over to it.
 const RETURN_AFTER: Duration = Duration::from_secs(5);
@@ -17,7 +17,7 @@ const ATTEMPTS_COUNT_FOR: Duration = Duration::from_secs(3600);
 impl Core {
     /// The rule of a primary that may propose a zone or other times now: no other change is in progress, and all members read
     /// the format.
-    pub(super) fn changeable_rule(&self) -> Option<&Rule> {
+    pub(super) fn changeable_rule(&self) -> Option<&CommitRule> {
         let configuration = self.configuration().filter(|c| c.confirmed && c.format >= 2);
         configuration.filter(|_| self.may_change().is_ok()).map(|c| &c.rule)
     }
@@ -42,14 +42,14 @@ impl Core {
     }
 
     /// Sets the zones in which the primary should run.
-    pub(super) fn prefer_zones(&mut self, mut zones: Vec<String>) -> Result<(), Refused> {
+    pub(super) fn prefer_zones(&mut self, mut zones: Vec<String>) -> Result<(), ChangeRefusal> {
         let Some(configuration) = self.configuration() else { return Ok(()) };
         let can_lead = |zone: &String| {
             !zone.is_empty() && configuration.rule.members.iter().any(|m| m.part == Part::Voter && m.zone == *zone)
         };
         // Before format 2 no zones are stored, and the proposal says what to do.
         if let Some(zone) = zones.iter().find(|zone| !can_lead(zone) && configuration.format >= 2) {
-            return Err(Refused(format!(
+            return Err(ChangeRefusal(format!(
                 "no voter with data is in zone {zone:.64}; `mainstay cluster members` shows the zones of the nodes"
             )));
         }
@@ -63,7 +63,7 @@ impl Core {
     }
 
     /// Whether a member goes first among equally safe candidates.
-    pub(super) fn is_preferred(&self, rule: &Rule, member: &Member) -> bool {
+    pub(super) fn is_preferred(&self, rule: &CommitRule, member: &Member) -> bool {
         rule.policy.preferred_zones.contains(&member.zone) && !omits!(self, PreferredCandidate)
     }
 

@@ -17,7 +17,7 @@ use mainstay_engine::{Env, Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::blocking;
 
 use super::incoming_tables::TableDigest;
-use super::receiver::{Parts, Receiver, next_part};
+use super::receiver::{CheckpointParts, TransferReceiver, next_part};
 use super::staged_log::StagedLog;
 use super::staged_transfer::{INCOMING, StagedTransfer};
 use super::table_source::TableSource;
@@ -111,17 +111,17 @@ impl Driver {
     }
 
     /// Receives a transfer of all of the primary's data beside this node's own.
-    pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<Transfer> {
+    pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<ReceivedTransfer> {
         self.fetch_without(addr, None).await
     }
 
     /// Receives a transfer for an empty node. It leaves out the tables of a base backup, if the primary offers one that this node can use.
-    pub(super) async fn fetch_first_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<Transfer> {
+    pub(super) async fn fetch_first_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<ReceivedTransfer> {
         let source = self.settings.table_source.as_deref().filter(|source| source.accepts_offer());
-        let mut offered = source.map(|source| Offered { source, disk: self.promise().disk, offer: None });
-        let fetched = self.fetch_without(addr, offered.as_mut()).await;
-        match (fetched, offered) {
-            (Err(FetchError::Base(why)), Some(Offered { source, disk, offer: Some(offer) })) => {
+        let mut exchange = source.map(|source| OfferExchange { source, disk: self.promise().disk, offer: None });
+        let fetched = self.fetch_without(addr, exchange.as_mut()).await;
+        match (fetched, exchange) {
+            (Err(FetchError::Base(why)), Some(OfferExchange { source, disk, offer: Some(offer) })) => {
                 source.decline(offer, disk, &why);
                 self.fetch_transfer(addr).await
             }
@@ -132,14 +132,14 @@ impl Driver {
     async fn fetch_without(
         self: &Arc<Self>,
         addr: &str,
-        mut offered: Option<&mut Offered<'_>>,
-    ) -> FetchResult<Transfer> {
+        mut exchange: Option<&mut OfferExchange<'_>>,
+    ) -> FetchResult<ReceivedTransfer> {
         // An earlier attempt that was given up may still be writing.
         let tables = Arc::clone(&self.receiving).lock_owned().await;
-        let receiver = Arc::new(Receiver { driver: Arc::clone(self), tables });
+        let receiver = Arc::new(TransferReceiver { driver: Arc::clone(self), tables });
         let tables = receiver.verified_tables().await?;
         let slot = self.store().map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
-        let (first, parts, in_base) = self.request_checkpoint(addr, tables, offered.as_deref_mut()).await?;
+        let (first, parts, in_base) = self.request_checkpoint(addr, tables, exchange.as_deref_mut()).await?;
         let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, .. }) = first else {
             return peer_error("the peer sent no checkpoint");
         };
@@ -153,7 +153,7 @@ impl Driver {
             .await?;
         let dir = self.settings.dir.join(INCOMING);
         let link = async {
-            let Some(Offered { source, disk, offer: Some(offer) }) = offered.as_deref() else { return Ok(None) };
+            let Some(OfferExchange { source, disk, offer: Some(offer) }) = exchange.as_deref() else { return Ok(None) };
             if remote.is_empty() {
                 return Err(FetchError::Base("this node needs none of its tables".to_owned()));
             }
@@ -178,7 +178,7 @@ impl Driver {
                 // Most records are copied now, while the node still acknowledges writes.
                 log.extend_from(store, &epochs)?;
             }
-            Ok(Transfer { log, receiver, timeline, epochs, has_remote_tables })
+            Ok(ReceivedTransfer { log, receiver, timeline, epochs, has_remote_tables })
         })
         .await
     }
@@ -188,17 +188,17 @@ impl Driver {
         &self,
         addr: &str,
         tables: Vec<[u8; 32]>,
-        offered: Option<&mut Offered<'_>>,
-    ) -> FetchResult<(Option<CheckpointPart>, Parts, BTreeSet<[u8; 32]>)> {
+        exchange: Option<&mut OfferExchange<'_>>,
+    ) -> FetchResult<(Option<CheckpointPart>, CheckpointParts, BTreeSet<[u8; 32]>)> {
         let mut request =
-            CheckpointRequest { cluster: self.identity().cluster, tables, accepts_offer: offered.is_some() };
+            CheckpointRequest { cluster: self.identity().cluster, tables, accepts_offer: exchange.is_some() };
         let mut parts = self.transport.fetch_checkpoint(addr, request.clone()).await?;
         let first = next_part(&mut parts).await?;
-        let (Some(&CheckpointPart::Offer(offer)), Some(offered)) = (first.as_ref(), offered) else {
+        let (Some(&CheckpointPart::Offer(offer)), Some(exchange)) = (first.as_ref(), exchange) else {
             return Ok((first, parts, BTreeSet::new()));
         };
-        offered.offer = Some(offer);
-        let mut in_base = offered.source.tables(offer, offered.disk).await.map_err(FetchError::Base)?;
+        exchange.offer = Some(offer);
+        let mut in_base = exchange.source.tables(offer, exchange.disk).await.map_err(FetchError::Base)?;
         in_base.truncate(REQUEST_TABLES_MAX.saturating_sub(request.tables.len()));
         request.tables.extend(&in_base);
         let mut parts =
@@ -208,7 +208,7 @@ impl Driver {
 }
 
 /// What an empty node needs to take an offer, and the offer once it has arrived.
-struct Offered<'a> {
+struct OfferExchange<'a> {
     source: &'a dyn TableSource,
     disk: DiskId,
     offer: Option<BaseOffer>,
@@ -220,10 +220,10 @@ fn is_final(e: &Error) -> bool {
 }
 
 /// A transfer whose tables have all arrived, or can be read in a repository.
-pub(super) struct Transfer {
+pub(super) struct ReceivedTransfer {
     /// `None` if the node has no data.
     log: Option<StagedLog>,
-    receiver: Arc<Receiver>,
+    receiver: Arc<TransferReceiver>,
     /// The primary's history.
     timeline: TimelineId,
     epochs: Vec<(Epoch, Lsn)>,
@@ -231,7 +231,7 @@ pub(super) struct Transfer {
     pub(super) has_remote_tables: bool,
 }
 
-impl Transfer {
+impl ReceivedTransfer {
     /// Decides that the transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
     /// may be open any more, so that nothing is acknowledged that the transfer lacks (R40).
     pub(super) async fn complete(self) -> FetchResult<StagedTransfer> {

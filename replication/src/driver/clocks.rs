@@ -11,7 +11,7 @@ use mainstay_engine::CommitTs;
 use mainstay_engine::store::Store;
 
 use super::{Driver, RoleName};
-use crate::core::Peer;
+use crate::core::PeerId;
 use crate::rule::NodeId;
 
 /// Time in which the fastest message counts. Until the end of the next period, its result stays in use.
@@ -21,7 +21,7 @@ const AGREE_US: i64 = 1_000_000;
 
 /// What a node says about itself with each message about elections, heartbeats and the configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sender {
+pub struct SenderInfo {
     /// The newest format that it reads; 0 if its release does not say.
     pub reads: u32,
     /// Its wall clock; 0 if its release does not say.
@@ -45,7 +45,7 @@ pub struct ClockDifference {
 
 /// Microseconds by which the clock of another node is ahead of the own one.
 #[derive(Clone, Copy, Debug)]
-struct Measured {
+struct ClockOffset {
     ahead: i64,
     since: Duration,
     previous: Option<i64>,
@@ -54,23 +54,23 @@ struct Measured {
 
 /// What a node knows about time.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(super) struct PeerClocks {
     /// The clocks of the other nodes.
-    others: BTreeMap<NodeId, Measured>,
+    others: BTreeMap<NodeId, ClockOffset>,
     /// The time of the cluster as the node last learned it, and its monotonic clock then. A store continues that time by itself.
     learned: Option<(CommitTs, Duration)>,
 }
 
-impl Clocks {
+impl PeerClocks {
     /// Notes a message with the clock of its sender. `own` is the wall clock of this node, and `now` its monotonic clock.
     fn note(&mut self, node: NodeId, wall: CommitTs, own: CommitTs, now: Duration) {
         let ahead = minus(wall, own);
-        let new = Measured { ahead, since: now, previous: None, at: now };
+        let new = ClockOffset { ahead, since: now, previous: None, at: now };
         let known = self.others.entry(node).or_insert(new);
         if now.saturating_sub(known.at) > PERIOD {
             *known = new;
         } else if now.saturating_sub(known.since) > PERIOD {
-            *known = Measured { previous: Some(known.ahead), ..new };
+            *known = ClockOffset { previous: Some(known.ahead), ..new };
         }
         known.ahead = known.ahead.max(ahead);
         known.at = now;
@@ -117,18 +117,18 @@ fn minus(a: CommitTs, b: CommitTs) -> i64 {
 
 impl Driver {
     /// What this node says about itself now.
-    pub(super) fn sender(&self) -> Sender {
+    pub(super) fn sender(&self) -> SenderInfo {
         let learned = self.clocks.lock().learned;
         let time = learned.map_or(CommitTs(0), |(time, at)| match self.store() {
             Some(store) => store.time(),
             None => later(time, self.now().saturating_sub(at)),
         });
         let is_slowed = self.store().is_some_and(|store| store.is_time_slowed());
-        Sender { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
+        SenderInfo { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
     }
 
     /// Compares the clock of another node with the own one, and lets the clock of the cluster follow.
-    pub(super) fn compare_clocks(self: &Arc<Self>, from: Peer, sender: Sender) {
+    pub(super) fn compare_clocks(self: &Arc<Self>, from: PeerId, sender: SenderInfo) {
         let cluster = self.cluster();
         let is_member = cluster.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk == from.disk);
         if sender.wall == CommitTs(0) || !is_member {
@@ -163,7 +163,7 @@ impl Driver {
     }
 
     /// The time of the machines.
-    fn median_time(&self, clocks: &Clocks, store: &Store) -> CommitTs {
+    fn median_time(&self, clocks: &PeerClocks, store: &Store) -> CommitTs {
         let own = self.env.clock.wall();
         // Without the time of the cluster, the earlier of two clocks hides no key too early.
         let cluster = if clocks.learned.is_some() { minus(store.time(), own) } else { i64::MIN };
@@ -217,7 +217,7 @@ impl Driver {
 
     /// Learns the time of the cluster from a primary whose release does not name it. Such a primary gives records the time of
     /// its wall clock, which also comes with the records.
-    pub(super) fn follow_silent_clock(&self, store: &Store, primary: Peer, sent_at_us: u64) {
+    pub(super) fn follow_silent_clock(&self, store: &Store, primary: PeerId, sent_at_us: u64) {
         let mut clocks = self.clocks.lock();
         if !clocks.others.contains_key(&primary.node) && sent_at_us > 0 {
             let time = CommitTs(sent_at_us).max(store.log().last().ts);
@@ -251,13 +251,13 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_does_not_move_the_median_of_three() {
-        let mut clocks = Clocks::default();
+        let mut clocks = PeerClocks::default();
         clocks.note(NodeId(2), CommitTs(10 * HOUR), CommitTs(HOUR), at(0));
         assert_eq!(clocks.median(ME, 20, at(0)), 20, "with two clocks, the time of the cluster decides");
         clocks.note(NodeId(3), CommitTs(HOUR + 50), CommitTs(HOUR), at(0));
         assert_eq!(clocks.median(ME, 0, at(0)), 50);
         // The wrong clock belongs to this node.
-        let mut clocks = Clocks::default();
+        let mut clocks = PeerClocks::default();
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(10 * HOUR), at(0));
         clocks.note(NodeId(3), CommitTs(HOUR), CommitTs(10 * HOUR), at(0));
         assert_eq!(clocks.median(ME, 0, at(0)), -i64::try_from(9 * HOUR).unwrap());
@@ -268,7 +268,7 @@ mod tests {
         const S: i64 = 1_000_000;
         // The other clocks and the last record, in seconds after the own clock.
         let first = |others: &[i64], last: i64| {
-            let mut clocks = Clocks::default();
+            let mut clocks = PeerClocks::default();
             for (node, ahead) in (2..).zip(others) {
                 clocks.note(
                     NodeId(node),
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn slow_messages_and_silent_nodes_do_not_count() {
-        let mut clocks = Clocks::default();
+        let mut clocks = PeerClocks::default();
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(HOUR + 300), at(0));
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(HOUR + 2_000_000), at(1000));
         assert_eq!(clocks.differences(ME, at(1000)), [(-300, NodeId(2)), (0, ME)]);

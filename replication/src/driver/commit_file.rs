@@ -14,13 +14,13 @@ use mainstay_tasks::{periodic, spawn_blocking};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Driver;
-use crate::core::{Event, LogEnd, Times};
+use crate::core::{Event, LogEnd, Timeouts};
 use crate::rule::DiskId;
 
 const NAME: &str = "COMMITTED";
 const BYTES: u64 = 24;
 /// Minimum time between two writes.
-const PAUSE: Duration = Times::SITE.heartbeat;
+const PAUSE: Duration = Timeouts::SITE.heartbeat;
 
 /// Layout: `epoch u64 | LSN u64 | checksum u64`. The checksum is seeded with the disk id, so the file counts only for that disk.
 fn encode(end: LogEnd, disk: DiskId) -> Vec<u8> {

@@ -11,16 +11,16 @@ use mainstay_engine::fs::write_atomic;
 use mainstay_tasks::{spawn_blocking, timed};
 
 use super::Driver;
-use crate::core::{STALL, Times};
+use crate::core::{STALL, Timeouts};
 
 /// The file that the test writes.
 const NAME: &str = "DISKTEST";
 /// The test syncs the file and its directory.
 const SYNCS_OF_TEST: u32 = 2;
-const INTERVAL: Duration = Times::SITE.timeout;
+const INTERVAL: Duration = Timeouts::SITE.timeout;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskTests {
+pub(super) struct DiskProbes {
     /// Since when a test has been running.
     running_since: Option<Duration>,
     /// Since when it has been running on an idle node.
@@ -29,7 +29,7 @@ pub(super) struct DiskTests {
     times: [Duration; 2],
 }
 
-impl DiskTests {
+impl DiskProbes {
     /// One slow test does not make a slow disk, unless it has stalled.
     pub(super) fn sync_time(&self, now: Duration) -> Duration {
         let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
@@ -88,7 +88,7 @@ mod tests {
     fn a_disk_is_slow_after_two_slow_tests_or_a_stall_and_until_a_fast_one() {
         let sync_ms = |times: [u64; 2], running| {
             let (times, running_since) = (times.map(Duration::from_millis), Some(Duration::ZERO));
-            DiskTests { running_since, idle_since: None, times }.sync_time(Duration::from_millis(running)).as_millis()
+            DiskProbes { running_since, idle_since: None, times }.sync_time(Duration::from_millis(running)).as_millis()
         };
         assert_eq!([sync_ms([2, 2000], 0), sync_ms([2, 2], 2000), sync_ms([4000, 2], 0)], [1, 1, 1]);
         assert_eq!([sync_ms([1000, 2000], 0), sync_ms([2, 2000], 1000)], [500, 500]);

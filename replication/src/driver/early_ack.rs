@@ -16,21 +16,21 @@ use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::freshness::Freshness;
+use super::freshness::FreshnessTracker;
 use super::{Driver, EPOCHS_MAX, Hello};
-use crate::core::{Core, Failover};
+use crate::core::{Core, UnplannedFailover};
 use crate::rule::{DiskId, MEMBERS_MAX};
 
 /// What other tasks may know without the core's lock.
 #[derive(Debug, Default)]
-pub(super) struct Published {
+pub(super) struct SharedAckState {
     acknowledged: Watermark,
     holds_writes: watch::Sender<bool>,
     /// How old the data of a primary is while it has not applied all acknowledged writes.
-    freshness: Mutex<Freshness>,
+    freshness: Mutex<FreshnessTracker>,
     replicated: Watermark,
     /// The epoch that this node leads or has led last, and the failover that began it.
-    failover: Mutex<Option<(Epoch, Failover)>>,
+    failover: Mutex<Option<(Epoch, UnplannedFailover)>>,
     /// The first hello of each member to this node as the primary of an epoch.
     first_hellos: Mutex<(Epoch, BTreeMap<DiskId, Hello>)>,
     cut: watch::Sender<Option<CutTail>>,
@@ -66,7 +66,7 @@ impl Driver {
 
     /// The last failover to this node that may have lost acknowledged writes, and the epoch that began with it.
     #[must_use]
-    pub fn failover(&self) -> Option<(Epoch, Failover)> {
+    pub fn failover(&self) -> Option<(Epoch, UnplannedFailover)> {
         *self.early_acks.failover.lock()
     }
 

@@ -10,10 +10,10 @@ use mainstay_engine::store::Store;
 use mainstay_tasks::blocking;
 
 use super::{Driver, HAND_OVER_PATIENCE, TableState};
-use crate::core::{Event, Refused, Times};
+use crate::core::{ChangeRefusal, Event, Timeouts};
 
 /// Time between two checks.
-const INTERVAL: Duration = Times::SITE.timeout;
+const INTERVAL: Duration = Timeouts::SITE.timeout;
 /// Time in which a copy of a damaged table from the repository may repair it.
 const DAMAGE_GRACE: Duration = Duration::from_secs(3);
 /// After a hand-over has failed, clients can write for as long as it took, and at least for this long, before the next one.
@@ -51,7 +51,9 @@ impl Driver {
             if to.is_some() {
                 match self.step(Event::HandOver { to, patience: HAND_OVER_PATIENCE }) {
                     Ok(()) => (handed_over_at, may_hand_over_at) = (now, now + HAND_OVER_PAUSE),
-                    Err(Refused(why)) => tracing::debug!(why, "cannot hand over although this node is unfit to lead"),
+                    Err(ChangeRefusal(why)) => {
+                        tracing::debug!(why, "cannot hand over although this node is unfit to lead")
+                    }
                 }
             }
             // The tables of an interrupted transfer go if this node continues with its own data, or that needs their space.

@@ -11,11 +11,11 @@ use parking_lot::MutexGuard;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::checkpoint::Transfer;
+use super::checkpoint::ReceivedTransfer;
 use super::planted::{Bug, planted};
-use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
+use super::transport::{Ack, CatchUpMethod, Hello, PROTOCOL, PrimaryMessage, Welcome};
 use super::{Driver, RETRY, spawn_owned};
-use crate::core::{Event, Peer, Times};
+use crate::core::{Event, PeerId, Timeouts};
 
 /// Maximum size of a few records, in bytes.
 const SMALL_BYTES: usize = 64 << 10;
@@ -35,7 +35,7 @@ enum StreamEnd {
 
 /// What the acknowledging task needs to know from the receiving one.
 #[derive(Clone, Copy, Default)]
-struct Received {
+struct ReceiveProgress {
     /// Last record that is known to be the primary's. Nothing above it is acknowledged.
     last: Lsn,
     sent_at_us: u64,
@@ -48,9 +48,9 @@ impl Driver {
     pub(super) async fn follow(
         self: &Arc<Self>,
         store: &Arc<Store>,
-        primary: Peer,
+        primary: PeerId,
         addr: &str,
-    ) -> Result<Option<Transfer>> {
+    ) -> Result<Option<ReceivedTransfer>> {
         let epoch = self.inner().core.promise().epoch;
         let end = tokio::select! {
             end = self.stream_from(store, primary, addr, epoch) => match end {
@@ -66,7 +66,7 @@ impl Driver {
         };
         if matches!(end, StreamEnd::TryAgain) {
             // If the process is gone, the election need not wait for the timeout (R16).
-            if self.transport.is_refused(addr, self.times().read_lease).await {
+            if self.transport.is_refused(addr, self.timeouts().read_lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }
             tokio::time::sleep(RETRY).await;
@@ -80,18 +80,18 @@ impl Driver {
         }
     }
 
-    fn accepts(&self, epoch: Epoch, primary: Peer) -> bool {
+    fn accepts(&self, epoch: Epoch, primary: PeerId) -> bool {
         self.inner().core.accepts(epoch, primary.disk) || planted(Bug::FollowAfterVote)
     }
 
     /// Returns the lock under which a primary may change the local log, unless this node has left it.
-    fn lock_log_for(&self, epoch: Epoch, primary: Peer) -> Option<MutexGuard<'_, Epoch>> {
+    fn lock_log_for(&self, epoch: Epoch, primary: PeerId) -> Option<MutexGuard<'_, Epoch>> {
         let voted = Some(self.append_lock()).filter(|_| self.accepts(epoch, primary))?;
         assert!(epoch >= *voted, "the primary of epoch {epoch} changes the log after a vote in epoch {voted} [I5]");
         Some(voted)
     }
 
-    async fn until_not_accepted(&self, epoch: Epoch, primary: Peer) {
+    async fn until_not_accepted(&self, epoch: Epoch, primary: PeerId) {
         let mut role = self.role();
         while self.accepts(epoch, primary) {
             if role.changed().await.is_err() {
@@ -103,11 +103,11 @@ impl Driver {
     async fn stream_from(
         self: &Arc<Self>,
         store: &Arc<Store>,
-        primary: Peer,
+        primary: PeerId,
         addr: &str,
         epoch: Epoch,
     ) -> Result<StreamEnd> {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let identity = store.identity();
         let last = store.log().last();
         let last_epoch_start = uncommitted_start(store, last.epoch).await.unwrap_or_default();
@@ -125,27 +125,29 @@ impl Driver {
             fillers,
             commit: store.committed().get(),
         };
-        let opened = tokio::time::timeout(times.timeout, self.transport.replicate(addr, hello)).await;
+        let opened = tokio::time::timeout(timeouts.timeout, self.transport.replicate(addr, hello)).await;
         let Ok(Ok((acks, mut messages))) = opened else { return Ok(StreamEnd::TryAgain) };
-        let received = watch::Sender::new(Received::default());
+        let received = watch::Sender::new(ReceiveProgress::default());
         let acking = Arc::clone(self).send_acks(Arc::clone(store), epoch, primary, received.subscribe(), acks);
         let _acking = spawn_owned(acking);
         let mut matched = Lsn::ZERO;
-        let mut patience = times.timeout;
+        let mut patience = timeouts.timeout;
         loop {
             let message = tokio::time::timeout(patience, messages.recv()).await;
             let Ok(Some(Ok(message))) = message else { return Ok(StreamEnd::TryAgain) };
             // A large record can take any time on a slow line. The transport ends a connection on which no byte arrives.
             patience = Duration::MAX;
             match message {
-                FromPrimary::Welcome(welcome) => match self.on_welcome(store, primary, epoch, last, welcome).await? {
-                    Ok(from) => {
-                        matched = from;
-                        received.send_replace(Received { last: matched, sent_at_us: 0, messages: 1 });
+                PrimaryMessage::Welcome(welcome) => {
+                    match self.on_welcome(store, primary, epoch, last, welcome).await? {
+                        Ok(from) => {
+                            matched = from;
+                            received.send_replace(ReceiveProgress { last: matched, sent_at_us: 0, messages: 1 });
+                        }
+                        Err(end) => return Ok(end),
                     }
-                    Err(end) => return Ok(end),
-                },
-                FromPrimary::Append { records, commit, sent_at_us, current_at } => {
+                }
+                PrimaryMessage::Append { records, commit, sent_at_us, current_at } => {
                     match self.append_records(store, primary, epoch, &records, commit, matched)? {
                         Some(last) => matched = last,
                         None => return Ok(StreamEnd::TryAgain),
@@ -155,10 +157,10 @@ impl Driver {
                         self.freshness(|f| f.learn(time, commit, store.applied().get()));
                     }
                     received.send_modify(|r| {
-                        *r = Received { last: matched, sent_at_us, messages: r.messages + 1 };
+                        *r = ReceiveProgress { last: matched, sent_at_us, messages: r.messages + 1 };
                     });
                 }
-                FromPrimary::Refusal(why) => {
+                PrimaryMessage::Refusal(why) => {
                     self.set_trouble(Some(why));
                     return Ok(StreamEnd::TryAgain);
                 }
@@ -170,13 +172,13 @@ impl Driver {
     async fn on_welcome(
         self: &Arc<Self>,
         store: &Arc<Store>,
-        primary: Peer,
+        primary: PeerId,
         epoch: Epoch,
         hello_last: Position,
         welcome: Welcome,
     ) -> Result<std::result::Result<Lsn, StreamEnd>> {
-        Ok(match welcome.next {
-            Next::Stream(from) => {
+        Ok(match welcome.method {
+            CatchUpMethod::Stream(from) => {
                 self.set_trouble(None);
                 self.release_history();
                 self.release_log_for_others();
@@ -191,8 +193,8 @@ impl Driver {
                 }
                 Ok(from.prev())
             }
-            Next::Truncate(to) => self.truncate_tail(store, primary, epoch, hello_last, to).await.map(Err)?,
-            Next::Checkpoint => Err(StreamEnd::NeedsCheckpoint),
+            CatchUpMethod::Truncate(to) => self.truncate_tail(store, primary, epoch, hello_last, to).await.map(Err)?,
+            CatchUpMethod::Checkpoint => Err(StreamEnd::NeedsCheckpoint),
         })
     }
 
@@ -200,7 +202,7 @@ impl Driver {
     async fn truncate_tail(
         self: &Arc<Self>,
         store: &Arc<Store>,
-        primary: Peer,
+        primary: PeerId,
         epoch: Epoch,
         hello_last: Position,
         to: Lsn,
@@ -235,7 +237,7 @@ impl Driver {
     fn append_records(
         self: &Arc<Self>,
         store: &Store,
-        primary: Peer,
+        primary: PeerId,
         epoch: Epoch,
         records: &[u8],
         commit: Lsn,
@@ -289,8 +291,8 @@ impl Driver {
         self: Arc<Self>,
         store: Arc<Store>,
         epoch: Epoch,
-        primary: Peer,
-        mut received: watch::Receiver<Received>,
+        primary: PeerId,
+        mut received: watch::Receiver<ReceiveProgress>,
         acks: mpsc::Sender<Ack>,
     ) {
         let mut acked = Lsn::ZERO;
@@ -315,7 +317,7 @@ impl Driver {
                 if acks.send(ack).await.is_err() {
                     return;
                 }
-                (acked, answered, late_at) = (durable, newest.messages, Instant::now() + 2 * Times::SITE.heartbeat);
+                (acked, answered, late_at) = (durable, newest.messages, Instant::now() + 2 * Timeouts::SITE.heartbeat);
                 continue;
             }
             let goes_on = tokio::select! {

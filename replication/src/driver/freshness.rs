@@ -10,14 +10,14 @@ use mainstay_engine::Lsn;
 
 /// What a replica can prove about the age of its data. All times are those of its own clock.
 #[derive(Debug, Default)]
-pub(super) struct Freshness {
+pub(super) struct FreshnessTracker {
     /// All writes that were acknowledged before this time are applied.
     current_at: Option<Duration>,
     /// The next value of `current_at`, and the LSN that must be applied first.
     next: Option<(Duration, Lsn)>,
 }
 
-impl Freshness {
+impl FreshnessTracker {
     /// Notes that `commit` covers all writes that were acknowledged before `time`.
     pub(super) fn learn(&mut self, time: Duration, commit: Lsn, applied: Lsn) {
         let _ = self.current_at(applied);
@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn data_is_as_fresh_as_the_last_commit_that_was_applied() {
         let at = Duration::from_millis;
-        let mut f = Freshness::default();
+        let mut f = FreshnessTracker::default();
         assert_eq!(f.current_at(Lsn(100)), None, "nothing is proved before the primary answers");
         f.learn(at(10), Lsn(5), Lsn(4));
         assert_eq!(f.current_at(Lsn(4)), None);

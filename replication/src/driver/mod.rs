@@ -47,31 +47,31 @@ use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Options, Position, Resu
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use clocks::{ClockDifference, Sender};
+pub use clocks::{ClockDifference, SenderInfo};
 pub use damaged::{give_up_disk, readable_promise};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
-pub use signs::Sign;
+pub use signs::FailoverCause;
 pub use staged_transfer::kept_data;
-pub use status::{ClusterView, LongStep, PeerProgress, RoleName, RoleView};
+pub use status::{ClusterView, PeerProgress, RoleName, RoleView, SlowPhase};
 pub use table_source::{TableSource, TableState};
 pub use transport::{
-    Ack, BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL,
+    Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PROTOCOL, PrimaryMessage,
     REQUEST_TABLES_MAX, Transport, TransportError, Welcome,
 };
 
-use crate::core::{Core, Leadership, Promise, Start};
+use crate::core::{Core, CoreOptions, LeadershipProof, Promise};
 use crate::rule::{DiskId, NodeId};
-use crate::survival::Survival;
-use clocks::Clocks;
-use freshness::Freshness;
+use crate::survival::SurvivalFacts;
+use clocks::PeerClocks;
+use freshness::FreshnessTracker;
 use incoming_tables::IncomingTables;
 use promise_file::PromiseFile;
-use retention::Retention;
+use retention::RetentionSlots;
 use ship::ReplicaStreams;
-use signs::Signs;
+use signs::FailoverCauseTracker;
 use staged_transfer::StagedTransfer;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
@@ -81,9 +81,9 @@ const RETRY: Duration = Duration::from_millis(50);
 
 /// What a driver is started with.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DriverSettings {
     /// Who this node is, and how it finds its cluster.
-    pub start: Start,
+    pub start: CoreOptions,
     /// Data directory.
     pub dir: PathBuf,
     /// Inode number of the data directory; 0: not known.
@@ -106,7 +106,7 @@ pub struct Settings {
 #[derive(Debug)]
 struct Inner {
     core: Core,
-    signs: Signs,
+    failover_causes: FailoverCauseTracker,
     file: PromiseFile,
     durable: Lsn,
     /// Since when something waits to be synced, without progress.
@@ -124,7 +124,7 @@ struct Inner {
 #[derive(Debug)]
 pub struct Driver {
     env: Env,
-    settings: Settings,
+    settings: DriverSettings,
     transport: Arc<dyn Transport>,
     /// Lock 3. Held while the effects of an event are carried out, which can include a sync.
     inner: Mutex<Inner>,
@@ -132,37 +132,37 @@ pub struct Driver {
     needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
-    disk: Mutex<disk::DiskTests>,
+    disk: Mutex<disk::DiskProbes>,
     /// What the directory said at the start.
     first_identity: Option<Identity>,
     store: OnceLock<Arc<Store>>,
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
-    leadership: watch::Sender<Leadership>,
+    leadership: watch::Sender<LeadershipProof>,
     /// [`Driver::led_until`] at the last change of `leadership`, in microseconds.
     led_until_us: AtomicU64,
-    early_acks: early_ack::Published,
+    early_acks: early_ack::SharedAckState,
     peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
     /// Lock 4, never held together with `retention`.
-    clocks: Mutex<Clocks>,
+    clocks: Mutex<PeerClocks>,
     /// Lock 2. Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
     /// covers every record that was accepted before it. Contains the epoch of the newest such vote.
     append_lock: Mutex<Epoch>,
     /// Lock 4. Dropping a slot takes a lock of the store.
-    retention: Mutex<Retention>,
+    retention: Mutex<RetentionSlots>,
     /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
     cluster: watch::Sender<Arc<ClusterView>>,
     /// It changes with each acknowledgement, so it is not a part of `cluster`.
-    survival: Mutex<Option<Survival>>,
+    survival: Mutex<Option<SurvivalFacts>>,
     /// How old the data is while this node is a replica.
-    freshness: Mutex<Freshness>,
+    freshness: Mutex<FreshnessTracker>,
     /// Transfers of the primary's data that failed since the last success.
     failed_transfers: AtomicU32,
     /// Whether the last answer of a primary was that it can continue this node's log.
     log_connects: AtomicBool,
     /// Lock 1. Held while a transfer of the primary's data is being received.
     receiving: Arc<tokio::sync::Mutex<IncomingTables>>,
-    long_step: Mutex<Option<LongStep>>,
+    long_step: Mutex<Option<SlowPhase>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
     /// Whether the data is damaged or cannot be fetched, or the disk is too full for writes.
@@ -185,7 +185,7 @@ impl Driver {
     ///
     /// # Errors
     /// A damaged promise, a missing file, a copied data directory, or the operating system's.
-    pub fn new(env: Env, mut settings: Settings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
+    pub fn new(env: Env, mut settings: DriverSettings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
         let file = prepare_directory(&env, &settings)?;
         // The part that a node asks for counts only when it joins.
         settings.start.part = file.promise.part().unwrap_or(settings.start.part);
@@ -193,7 +193,7 @@ impl Driver {
         let starts = file.starts;
         let inner = Inner {
             core,
-            signs: Signs::new(env.clock.monotonic()),
+            failover_causes: FailoverCauseTracker::new(env.clock.monotonic()),
             file,
             durable: Lsn::ZERO,
             waits_since: None,
@@ -212,9 +212,9 @@ impl Driver {
             store: OnceLock::new(),
             ready: watch::Sender::new(false),
             role: watch::Sender::new(RoleView::default()),
-            leadership: watch::Sender::new(Leadership::default()),
+            leadership: watch::Sender::new(LeadershipProof::default()),
             led_until_us: AtomicU64::new(0),
-            early_acks: early_ack::Published::default(),
+            early_acks: early_ack::SharedAckState::default(),
             peers: Mutex::default(),
             clocks: Mutex::default(),
             append_lock: Mutex::default(),
@@ -258,7 +258,7 @@ impl Driver {
 
     /// What the node is doing to get its data, if anything.
     #[must_use]
-    pub fn long_step(&self) -> Option<LongStep> {
+    pub fn long_step(&self) -> Option<SlowPhase> {
         *self.long_step.lock()
     }
 
@@ -310,7 +310,7 @@ pub fn install_transfer(env: &Env, dir: &Path) -> Result<bool> {
 }
 
 /// Completes an interrupted transfer, makes sure that the directory belongs to this node, and counts the start.
-fn prepare_directory(env: &Env, settings: &Settings) -> Result<PromiseFile> {
+fn prepare_directory(env: &Env, settings: &DriverSettings) -> Result<PromiseFile> {
     mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
     install_transfer(env, &settings.dir)?;
     let mut file = PromiseFile::read(env, &settings.dir)?.unwrap_or_default();

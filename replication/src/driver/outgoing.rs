@@ -29,7 +29,7 @@ const PART_BYTES: usize = 120 << 10;
 const CHUNK_PARTS: usize = 8;
 
 /// What the receiver gets: parts, and at the end perhaps the reason why no more come.
-type Parts<T> = mpsc::Receiver<Result<T, String>>;
+type PartReceiver<T> = mpsc::Receiver<Result<T, String>>;
 
 impl Driver {
     /// Sends a checkpoint of this node, without the tables that the receiver has: parts, and at the end perhaps why no more come.
@@ -39,7 +39,7 @@ impl Driver {
     pub async fn serve_checkpoint(
         self: &Arc<Self>,
         request: CheckpointRequest,
-    ) -> Result<Parts<CheckpointPart>, String> {
+    ) -> Result<PartReceiver<CheckpointPart>, String> {
         let CheckpointRequest { cluster, tables: known, accepts_offer } = request;
         let leads = self.inner().core.leads();
         let (Some(store), Some(_)) = (self.store().cloned(), leads) else {
@@ -84,7 +84,7 @@ impl Driver {
         dir: PathBuf,
         end: Lsn,
         known: Vec<[u8; 32]>,
-        out: &Outgoing<CheckpointPart>,
+        out: &PartSender<CheckpointPart>,
     ) -> Result<Position, String> {
         let (own, files) = (Arc::clone(&store), store.tree().checkpoint_files(&dir));
         let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
@@ -143,8 +143,8 @@ impl Reader {
     }
 }
 
-/// The sender's end. Dropped before [`Outgoing::end`], it tells the receiver that the transfer broke off.
-struct Outgoing<T> {
+/// The sender's end. Dropped before [`PartSender::end`], it tells the receiver that the transfer broke off.
+struct PartSender<T> {
     parts: mpsc::Sender<Result<T, String>>,
     /// Room for the news of a failure, which must not wait for the receiver.
     last: Option<mpsc::OwnedPermit<Result<T, String>>>,
@@ -152,13 +152,13 @@ struct Outgoing<T> {
 }
 
 /// Creates both ends of a transfer.
-fn outgoing<T>() -> (Outgoing<T>, Parts<T>) {
+fn outgoing<T>() -> (PartSender<T>, PartReceiver<T>) {
     let (parts, receiver) = mpsc::channel(WINDOW + 1);
     let last = parts.clone().try_reserve_owned().ok();
-    (Outgoing { parts, last, ended: Err("the transfer broke off at the sender".into()) }, receiver)
+    (PartSender { parts, last, ended: Err("the transfer broke off at the sender".into()) }, receiver)
 }
 
-impl<T> Outgoing<T> {
+impl<T> PartSender<T> {
     async fn send(&self, parts: Vec<T>) -> Result<(), String> {
         for part in parts {
             self.parts.send_timeout(Ok(part), SEND_TIMEOUT).await.map_err(|e| match e {
@@ -175,7 +175,7 @@ impl<T> Outgoing<T> {
     }
 }
 
-impl<T> Drop for Outgoing<T> {
+impl<T> Drop for PartSender<T> {
     fn drop(&mut self) {
         if let (Err(why), Some(room)) = (&self.ended, self.last.take()) {
             room.send(Err(why.clone()));

@@ -12,7 +12,7 @@ use mainstay_engine::{Env, Epoch, Error, Lsn, Result};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::configuration::{CONFIGURATION_BYTES_MAX, Configuration, NEWEST_FORMAT};
-use crate::core::{Peer, Promise};
+use crate::core::{PeerId, Promise};
 use crate::rule::{DiskId, NodeId};
 
 const NAME: &str = mainstay_engine::directory::PROMISE;
@@ -151,13 +151,13 @@ fn decode(bytes: &[u8]) -> std::result::Result<PromiseFile, Malformed> {
     };
     let disk = DiskId(c.u64()?);
     let epoch = Epoch(c.varint()?);
-    let primary = Peer { node: NodeId(c.varint()?), disk: DiskId(c.u64()?) };
+    let primary = PeerId { node: NodeId(c.varint()?), disk: DiskId(c.u64()?) };
     let catch_up_to = Lsn(c.varint()?);
     let mut rest = Cursor::new(c.slice(CONFIGURATION_BYTES_MAX)?);
     let configuration = if rest.is_empty() { None } else { Some(Configuration::decode(&mut rest)?) };
     rest.finish()?;
     c.finish()?;
-    let primary = (primary != Peer::default()).then_some(primary);
+    let primary = (primary != PeerId::default()).then_some(primary);
     let promise = Promise { disk, epoch, primary, configuration, catch_up_to };
     Ok(PromiseFile { promise, directory, starts, had_data })
 }
@@ -212,7 +212,7 @@ pub(super) fn first_release() -> Vec<u8> {
 /// For fuzzing: the files of a new node, of a voter, and of the first release.
 #[cfg(any(test, feature = "sim"))]
 pub(crate) fn promise_seeds() -> Vec<Vec<u8>> {
-    use crate::rule::{Member, Mode, Part, Rule};
+    use crate::rule::{CommitRule, Member, Mode, Part};
 
     let disk = DiskId(77);
     let node = NodeId(3);
@@ -225,7 +225,7 @@ pub(crate) fn promise_seeds() -> Vec<Vec<u8>> {
         client_addr: "a:7400".into(),
         zone: String::new(),
     };
-    let rule = Rule {
+    let rule = CommitRule {
         mode: Mode::Quorum,
         min_in_sync: 1,
         primary: disk,
@@ -235,7 +235,7 @@ pub(crate) fn promise_seeds() -> Vec<Vec<u8>> {
     let promise = Promise {
         disk,
         epoch: Epoch(7),
-        primary: Some(Peer { node, disk }),
+        primary: Some(PeerId { node, disk }),
         configuration: Some(Configuration::first(rule)),
         catch_up_to: Lsn(900),
     };

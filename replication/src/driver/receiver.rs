@@ -17,7 +17,7 @@ use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
 use super::staged_transfer::{INCOMING, REPLACED};
 use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
-use super::{Driver, LongStep};
+use super::{Driver, SlowPhase};
 
 /// Number of parts that are written at a time, while the next ones arrive.
 const CHUNK_PARTS: usize = 8;
@@ -27,9 +27,9 @@ const SYNC_BACKLOG: usize = 8;
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the primary sends.
-pub(super) type Parts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
+pub(super) type CheckpointParts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
 
-pub(super) async fn next_part(parts: &mut Parts) -> FetchResult<Option<CheckpointPart>> {
+pub(super) async fn next_part(parts: &mut CheckpointParts) -> FetchResult<Option<CheckpointPart>> {
     match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
         Ok(part) => Ok(part.transpose()?),
         Err(_) => peer_error("the peer stopped sending"),
@@ -37,7 +37,7 @@ pub(super) async fn next_part(parts: &mut Parts) -> FetchResult<Option<Checkpoin
 }
 
 /// Receives the next parts. If they are the last ones, also returns how the transfer has ended.
-async fn next_chunk(parts: &mut Parts) -> (Vec<CheckpointPart>, Option<FetchResult<()>>) {
+async fn next_chunk(parts: &mut CheckpointParts) -> (Vec<CheckpointPart>, Option<FetchResult<()>>) {
     let mut chunk = Vec::new();
     while chunk.len() < CHUNK_PARTS {
         match next_part(parts).await {
@@ -49,12 +49,12 @@ async fn next_chunk(parts: &mut Parts) -> (Vec<CheckpointPart>, Option<FetchResu
 }
 
 /// One attempt to receive a transfer. The next one begins when no thread has this any more.
-pub(super) struct Receiver {
+pub(super) struct TransferReceiver {
     pub(super) driver: Arc<Driver>,
     pub(super) tables: OwnedMutexGuard<IncomingTables>,
 }
 
-impl Drop for Receiver {
+impl Drop for TransferReceiver {
     fn drop(&mut self) {
         *self.driver.long_step.lock() = None;
     }
@@ -68,13 +68,13 @@ enum CurrentTable {
     Known,
 }
 
-impl Receiver {
+impl TransferReceiver {
     /// Returns the hashes of the tables that earlier attempts have left.
     pub(super) async fn verified_tables(self: &Arc<Self>) -> FetchResult<Vec<[u8; 32]>> {
         let this = Arc::clone(self);
         let unverified = blocking(move || this.tables.prepare()).await?;
         for (done, &id) in unverified.iter().enumerate() {
-            *self.driver.long_step.lock() = Some(LongStep::Verifying { done, total: unverified.len() });
+            *self.driver.long_step.lock() = Some(SlowPhase::Verifying { done, total: unverified.len() });
             let this = Arc::clone(self);
             blocking(move || this.tables.verify(id)).await?;
         }
@@ -117,12 +117,12 @@ impl Receiver {
             let again = format!("fetching the data of the primary again; the last attempt failed: {why}");
             self.driver.replace_trouble(trouble.as_deref(), Some(&again));
         }
-        *self.driver.long_step.lock() = Some(LongStep::Transfer { done, total });
+        *self.driver.long_step.lock() = Some(SlowPhase::Transfer { done, total });
         Ok(())
     }
 
     /// Receives, writes and syncs the tables, all three at the same time. After an error, the whole ones stay.
-    pub(super) async fn receive(self: &Arc<Self>, mut parts: Parts) -> FetchResult<()> {
+    pub(super) async fn receive(self: &Arc<Self>, mut parts: CheckpointParts) -> FetchResult<()> {
         // A large sync would delay those of the log, for which commits may wait.
         let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };
         let (to_sync, mut unsynced) = mpsc::channel(backlog);
@@ -183,7 +183,7 @@ impl Receiver {
                 (CheckpointPart::Data(_), CurrentTable::Known) => CurrentTable::Known,
                 (CheckpointPart::Data(data), CurrentTable::New(mut writer)) => {
                     requests.extend(writer.write(&data)?);
-                    if let Some(LongStep::Transfer { done, .. }) = &mut *self.driver.long_step.lock() {
+                    if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.long_step.lock() {
                         *done += data.len() as u64;
                     }
                     if writer.left() > 0 {

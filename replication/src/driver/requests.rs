@@ -9,7 +9,9 @@ use mainstay_tasks::blocking;
 
 use super::Driver;
 use super::status::{ClusterView, RoleName};
-use crate::core::{Change, Claim, ELECTION_TIMEOUT_MAX, Event, Force, LogEnd, Refused, Times};
+use crate::core::{
+    ChangeRefusal, Claim, ConfigurationChange, ELECTION_TIMEOUT_MAX, Event, ForcedPromotion, LogEnd, Timeouts,
+};
 use crate::rule::NodeId;
 
 /// How long writes wait for a switchover in mode `async`. Clients wait longer by default.
@@ -20,7 +22,7 @@ pub const HAND_OVER_PATIENCE: Duration = Duration::from_secs(20);
 pub enum RequestError {
     /// It was refused. Nothing has changed.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] ChangeRefusal),
     /// It may still be done.
     #[error("{0}")]
     Unknown(&'static str),
@@ -47,11 +49,11 @@ impl Driver {
     /// # Errors
     /// They do not continue the log, or cannot be written.
     pub async fn append_archived(self: &Arc<Self>, records: Vec<u8>) -> mainstay_engine::Result<bool> {
-        let times = self.times();
-        let end = tokio::time::Instant::now() + 2 * times.timeout;
+        let timeouts = self.timeouts();
+        let end = tokio::time::Instant::now() + 2 * timeouts.timeout;
         // The node may not have noticed yet that the primary is gone.
         while !self.inner().core.is_without_primary() && tokio::time::Instant::now() < end {
-            tokio::time::sleep(times.heartbeat).await;
+            tokio::time::sleep(timeouts.heartbeat).await;
         }
         let this = Arc::clone(self);
         blocking(move || {
@@ -69,7 +71,7 @@ impl Driver {
         self.inner().core.has_seen_primary()
     }
 
-    /// Whether a promotion would [decide](Force::decides) for the data of this node.
+    /// Whether a promotion would [decide](ForcedPromotion::decides) for the data of this node.
     #[must_use]
     pub fn is_disputed(&self) -> bool {
         self.inner().core.is_disputed()
@@ -79,15 +81,15 @@ impl Driver {
     ///
     /// # Errors
     /// Why it was refused, or that the outcome is not known.
-    pub async fn change(self: &Arc<Self>, change: Change) -> Result<(), RequestError> {
-        let times = self.times();
+    pub async fn change(self: &Arc<Self>, change: ConfigurationChange) -> Result<(), RequestError> {
+        let timeouts = self.timeouts();
         self.step(Event::Change(change))?;
         let confirmed = async {
             while !self.inner().core.is_change_complete() {
-                tokio::time::sleep(Times::SITE.heartbeat).await;
+                tokio::time::sleep(Timeouts::SITE.heartbeat).await;
             }
         };
-        let waited = tokio::time::timeout(10 * times.timeout, confirmed).await;
+        let waited = tokio::time::timeout(10 * timeouts.timeout, confirmed).await;
         waited.map_err(|_| RequestError::Unknown("too few nodes have stored the change; it may still come into force"))
     }
 
@@ -100,7 +102,7 @@ impl Driver {
         self.hand_over(to, HAND_OVER_PATIENCE).await?;
         // A primary commits together with its first confirmation (R9).
         let successor = |view: &ClusterView| {
-            let rule = &view.configuration.as_ref().filter(|c| c.confirmed && c.number.epoch > epoch)?.rule;
+            let rule = &view.configuration.as_ref().filter(|c| c.confirmed && c.id.epoch > epoch)?.rule;
             Some(rule.member(rule.primary)?.node)
         };
         let waited =
@@ -108,7 +110,8 @@ impl Driver {
         match waited.ok().and_then(Result::ok).and_then(|view| successor(&view)) {
             Some(node) if to.map_or(node != self.me(), |to| node == to) => Ok(node),
             Some(node) => {
-                Err(Refused(format!("the chosen node did not win its election; node {node} is the primary")).into())
+                Err(ChangeRefusal(format!("the chosen node did not win its election; node {node} is the primary"))
+                    .into())
             }
             None => Err(RequestError::Unknown("no new primary has committed yet; `mainstay status` shows why")),
         }
@@ -120,23 +123,23 @@ impl Driver {
     /// # Errors
     /// Why that did not happen.
     pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>, patience: Duration) -> Result<NodeId, RequestError> {
-        let times = self.times();
+        let timeouts = self.timeouts();
         let mut role = self.role();
         self.step(Event::HandOver { to, patience })?;
         let (me, acknowledged) = (self.me(), self.store().map(|store| store.durable().get()));
         let acknowledges_early = self.cluster().configuration.as_ref().is_some_and(|c| c.rule.max_lag().is_some());
-        let _ = tokio::time::timeout(patience + 2 * times.timeout, role.wait_for(|r| !r.is_handing_over)).await;
+        let _ = tokio::time::timeout(patience + 2 * timeouts.timeout, role.wait_for(|r| !r.is_handing_over)).await;
         // The next primary is asked only when everything is committed. One that was elected meanwhile may lack writes.
         let may_lose = acknowledges_early && self.store().map(|store| store.committed().get()) < acknowledged;
         let done = role.wait_for(|r| r.role == RoleName::Primary || r.primary.is_some_and(|p| p != me));
-        match tokio::time::timeout(5 * times.timeout, done).await {
+        match tokio::time::timeout(5 * timeouts.timeout, done).await {
             Ok(Ok(view)) if view.role != RoleName::Primary && may_lose => Err(RequestError::Unknown(
                 "another node was elected before it had caught up, so acknowledged writes may be lost",
             )),
             Ok(Ok(view)) if view.role != RoleName::Primary => Ok(view.primary.unwrap_or_default()),
             Ok(_) => {
                 let why = "the other node did not catch up in time; this node goes on as primary";
-                Err(Refused(why.into()).into())
+                Err(ChangeRefusal(why.into()).into())
             }
             Err(_) => Err(RequestError::Unknown("no other node took over yet; the cluster is electing a primary")),
         }
@@ -147,19 +150,19 @@ impl Driver {
     ///
     /// # Errors
     /// Why it cannot lead, or that the outcome is not known.
-    pub async fn force(self: &Arc<Self>, force: Force, used: Lsn) -> Result<(), RequestError> {
+    pub async fn force(self: &Arc<Self>, force: ForcedPromotion, used: Lsn) -> Result<(), RequestError> {
         self.used_lsn.fetch_max(used.0, Ordering::Relaxed);
-        let times = self.times();
+        let timeouts = self.timeouts();
         let mut role = self.role();
-        let end = tokio::time::Instant::now() + 2 * times.timeout;
+        let end = tokio::time::Instant::now() + 2 * timeouts.timeout;
         // The node may not have noticed yet that the others are gone, or which of them are back.
         while let Err(refused) = self.step(Event::Force(force.clone())) {
             if tokio::time::Instant::now() >= end {
                 return Err(refused.into());
             }
-            tokio::time::sleep(2 * times.heartbeat).await;
+            tokio::time::sleep(2 * timeouts.heartbeat).await;
         }
-        let leads = tokio::time::timeout(5 * times.timeout, role.wait_for(|r| r.role == RoleName::Primary));
+        let leads = tokio::time::timeout(5 * timeouts.timeout, role.wait_for(|r| r.role == RoleName::Primary));
         match leads.await {
             Ok(Ok(_)) => Ok(()),
             _ => {

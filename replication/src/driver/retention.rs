@@ -23,7 +23,7 @@ const GRACE_BYTES_PER_SECOND: u64 = 1 << 30;
 
 /// The slots of the driver.
 #[derive(Debug, Default)]
-pub(super) struct Retention {
+pub(super) struct RetentionSlots {
     /// The log that each replica still needs, connected or not.
     replicas: BTreeMap<DiskId, Arc<Slot>>,
     /// The transfers that were sent completely, with the time at which they expire. The receiver is known only when it says

@@ -9,10 +9,10 @@ use mainstay_engine::{Error, Result};
 use mainstay_tasks::{blocking, periodic};
 use tokio_util::sync::CancellationToken;
 
-use super::checkpoint::Transfer;
+use super::checkpoint::ReceivedTransfer;
 use super::fitness::until_damaged;
 use super::{Driver, Inner, SCRATCH_DIR, spawn_owned};
-use crate::core::{Event, Refused, Times};
+use crate::core::{ChangeRefusal, Event, Timeouts};
 use crate::rule::Part;
 
 /// Interval of the core's clock ticks, while it needs them.
@@ -105,7 +105,7 @@ impl Driver {
                     tokio::select! {
                         _ = role.changed() => {}
                         _ = wants_log.changed() => {}
-                        () = tokio::time::sleep(10 * Times::SITE.timeout) => {}
+                        () = tokio::time::sleep(10 * Timeouts::SITE.timeout) => {}
                     }
                 }
             }
@@ -116,7 +116,7 @@ impl Driver {
     async fn tick(self: Arc<Self>) {
         let mut reported = None;
         loop {
-            if let Err(Refused(why)) = self.step(Event::Tick) {
+            if let Err(ChangeRefusal(why)) = self.step(Event::Tick) {
                 self.set_trouble(Some(why.clone()));
                 reported = Some(why);
             } else if let Some(why) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
@@ -146,7 +146,7 @@ impl Driver {
 
     /// Gives the node its data: opened, created, or received.
     async fn open_store(self: &Arc<Self>, open: impl FnOnce(&Self) -> Result<Store> + Send + 'static) -> Result<()> {
-        *self.long_step.lock() = Some(super::LongStep::Opening);
+        *self.long_step.lock() = Some(super::SlowPhase::Opening);
         let this = Arc::clone(self);
         let store = blocking(move || {
             let store = open(&this)?;
@@ -221,7 +221,7 @@ impl Driver {
 
     /// Fetches the primary's data if the local data is damaged, or while it cannot be fetched from the repository. Meanwhile this node
     /// goes on following.
-    async fn replace_if_needed(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<Transfer> {
+    async fn replace_if_needed(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<ReceivedTransfer> {
         let attempt = || async {
             match self.fetch_transfer(addr).await {
                 Ok(transfer) => Ok(Some(transfer)),
@@ -268,7 +268,7 @@ impl Driver {
         loop {
             // For what the log writer does not see: a cut, and syncs before it has started.
             tell();
-            periodic::wait(2 * Times::SITE.heartbeat).await;
+            periodic::wait(2 * Timeouts::SITE.heartbeat).await;
         }
     }
 }

@@ -21,9 +21,9 @@ use tokio::time::{Instant, Sleep};
 use super::Driver;
 use super::planted::{Bug, planted};
 use super::status::PeerProgress;
-use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
-use crate::core::{Event, Times};
-use crate::lineage::{Comparison, LogFacts, compare};
+use super::transport::{Ack, CatchUpMethod, Hello, PROTOCOL, PrimaryMessage, Welcome};
+use crate::core::{Event, Timeouts};
+use crate::lineage::{LogComparison, LogFacts, compare};
 use crate::rule::NodeId;
 
 /// Maximum size of the records in one message, in bytes.
@@ -68,17 +68,17 @@ impl LogFacts for StoreLog<'_> {
 
 /// Decides how a replica can follow the log of `store`. If the records that it needs are damaged, it gets a transfer of the
 /// data, because no other node may be able to take over.
-fn compare_with(store: &Store, hello: &Hello) -> Result<Comparison> {
+fn compare_with(store: &Store, hello: &Hello) -> Result<LogComparison> {
     let compared =
         compare(&StoreLog { store, epochs: store.epochs()? }, hello.last, hello.last_epoch_start, hello.commit);
     if store.damaged_log().is_empty() || hello.last.lsn >= store.applied().get() {
         return compared;
     }
     let readable = compared.and_then(|comparison| match comparison {
-        Comparison::Stream { from } => store.log().reader(from)?.next(Lsn::MAX, MESSAGE_BYTES).map(|_| comparison),
+        LogComparison::Stream { from } => store.log().reader(from)?.next(Lsn::MAX, MESSAGE_BYTES).map(|_| comparison),
         other => Ok(other),
     });
-    readable.or_else(|e| if e.damaged_file().is_some() { Ok(Comparison::Checkpoint) } else { Err(e) })
+    readable.or_else(|e| if e.damaged_file().is_some() { Ok(LogComparison::Checkpoint) } else { Err(e) })
 }
 
 impl Driver {
@@ -87,21 +87,21 @@ impl Driver {
         self: &Arc<Self>,
         hello: Hello,
         acks: mpsc::Receiver<Ack>,
-    ) -> mpsc::Receiver<FromPrimary> {
+    ) -> mpsc::Receiver<PrimaryMessage> {
         let (tx, rx) = mpsc::channel(WINDOW);
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             match this.answer_hello(&hello).await {
                 Ok((store, welcome)) => {
-                    let slot = this.note_welcome(&store, &hello, welcome.next);
-                    if tx.send(FromPrimary::Welcome(welcome)).await.is_ok()
+                    let slot = this.note_welcome(&store, &hello, welcome.method);
+                    if tx.send(PrimaryMessage::Welcome(welcome)).await.is_ok()
                         && let Some((from, slot)) = slot
                     {
                         this.serve_stream(&store, &hello, (from, slot), acks, &tx).await;
                     }
                 }
                 Err(Some(why)) => {
-                    let _ = tx.send(FromPrimary::Refusal(why)).await;
+                    let _ = tx.send(PrimaryMessage::Refusal(why)).await;
                 }
                 // This node does not lead yet, or no longer, or the replica was replaced. It tries again.
                 Err(None) => {}
@@ -149,16 +149,18 @@ impl Driver {
             compare_with(&own_store, &said)
         });
         let has_other_history = hello.timeline != own.timeline;
-        let next = match decided.await.map_err(|e| Some(e.to_string()))? {
-            Comparison::Stream { from } => Next::Stream(from),
-            Comparison::Truncate { to } if !has_other_history => Next::Truncate(to),
-            Comparison::Diverged | Comparison::Checkpoint | Comparison::Truncate { .. } => Next::Checkpoint,
+        let method = match decided.await.map_err(|e| Some(e.to_string()))? {
+            LogComparison::Stream { from } => CatchUpMethod::Stream(from),
+            LogComparison::Truncate { to } if !has_other_history => CatchUpMethod::Truncate(to),
+            LogComparison::Diverged | LogComparison::Checkpoint | LogComparison::Truncate { .. } => {
+                CatchUpMethod::Checkpoint
+            }
         };
-        Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, next }))
+        Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, method }))
     }
 
     /// Notes what a replica must do next. If it gets a stream, returns the first LSN of that, and the slot that retains it.
-    fn note_welcome(&self, store: &Store, hello: &Hello, next: Next) -> Option<(Lsn, Arc<Slot>)> {
+    fn note_welcome(&self, store: &Store, hello: &Hello, method: CatchUpMethod) -> Option<(Lsn, Arc<Slot>)> {
         // This retains the log until the replica has a slot of its own.
         let transfer = self.claim_transfer(hello.last);
         let (oldest, end) = (store.log().oldest(), store.appended().get());
@@ -168,7 +170,7 @@ impl Driver {
             if transfer.is_some() {
                 streams.catches_up_to = Some(end);
             }
-            let is_log_gone = matches!(next, Next::Checkpoint) && hello.last.lsn.next() < oldest;
+            let is_log_gone = matches!(method, CatchUpMethod::Checkpoint) && hello.last.lsn.next() < oldest;
             if is_log_gone && streams.catches_up_to.take().is_some() {
                 streams.progress.needs_another_transfer = true;
                 tracing::warn!(
@@ -178,7 +180,7 @@ impl Driver {
                 );
             }
         }
-        let Next::Stream(from) = next else { return None };
+        let CatchUpMethod::Stream(from) = method else { return None };
         Some((from, self.retain_log_for(store, hello.from.disk, from, transfer.as_ref())))
     }
 
@@ -208,7 +210,7 @@ impl Driver {
         hello: &Hello,
         (from, slot): (Lsn, Arc<Slot>),
         acks: mpsc::Receiver<Ack>,
-        tx: &mpsc::Sender<FromPrimary>,
+        tx: &mpsc::Sender<PrimaryMessage>,
     ) {
         let replica = hello.from;
         let epoch = hello.epoch;
@@ -270,7 +272,7 @@ impl Driver {
         store: &Arc<Store>,
         epoch: Epoch,
         from: Lsn,
-        tx: &mpsc::Sender<FromPrimary>,
+        tx: &mpsc::Sender<PrimaryMessage>,
         newest_ack: &NewestAck,
     ) -> Result<()> {
         let mut reader = store.log().reader(from)?;
@@ -309,7 +311,7 @@ impl Driver {
             if self.role.borrow().epoch != epoch {
                 return Ok(());
             }
-            if tx.send(FromPrimary::Append { records, commit, sent_at_us, current_at }).await.is_err() {
+            if tx.send(PrimaryMessage::Append { records, commit, sent_at_us, current_at }).await.is_err() {
                 return Ok(());
             }
             let news = until_news((store.appended(), sent), (store.committed(), sent_commit), quiet.as_mut());
@@ -342,7 +344,7 @@ async fn until_news(
     (committed, sent_commit): (&Watermark, Lsn),
     mut quiet: Pin<&mut Sleep>,
 ) -> std::result::Result<(), Closed> {
-    let (idle, expects_commit) = (2 * Times::SITE.heartbeat, sent_commit < sent);
+    let (idle, expects_commit) = (2 * Timeouts::SITE.heartbeat, sent_commit < sent);
     quiet.as_mut().reset(Instant::now() + if expects_commit { COMMIT_DELAY } else { idle });
     let without_records = async {
         quiet.await;

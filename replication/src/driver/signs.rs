@@ -8,7 +8,7 @@ use mainstay_engine::Epoch;
 use tokio::sync::broadcast;
 
 use super::Driver;
-use crate::core::{Core, Event, Facts, Message, Role, STALL};
+use crate::core::{Core, Event, LocalFacts, Message, Role, STALL};
 use crate::rule::NodeId;
 
 /// Maximum number of signs that wait for the server. Further ones replace the oldest.
@@ -16,7 +16,7 @@ const WAITING_MAX: usize = 16;
 
 /// Something that explains the end of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sign {
+pub enum FailoverCause {
     /// This node has stepped down, after its disk had made no progress for this time.
     DiskStuck(Duration),
     /// This node has stepped down, after it had not run for this time.
@@ -33,57 +33,59 @@ pub enum Sign {
 
 /// Watches the steps of the core.
 #[derive(Debug)]
-pub(super) struct Signs {
-    found: broadcast::Sender<(Epoch, Sign)>,
+pub(super) struct FailoverCauseTracker {
+    found: broadcast::Sender<(Epoch, FailoverCause)>,
     /// Time of the last step.
     stepped: Duration,
     /// The end of the last long time without a step, and its reason.
-    pause: Option<(Duration, Sign)>,
+    pause: Option<(Duration, FailoverCause)>,
     /// The last sign. Some occur again and again until there is a new primary.
-    last: Option<(Epoch, Sign)>,
+    last: Option<(Epoch, FailoverCause)>,
 }
 
-impl Signs {
+impl FailoverCauseTracker {
     pub(super) fn new(now: Duration) -> Self {
         Self { found: broadcast::Sender::new(WAITING_MAX), stepped: now, pause: None, last: None }
     }
 
     /// Notes the `reason` if the core has had no step for so long that the other nodes miss it.
-    pub(super) fn note_gap(&mut self, core: &Core, now: Duration, reason: fn(Duration) -> Sign) {
+    pub(super) fn note_gap(&mut self, core: &Core, now: Duration, reason: fn(Duration) -> FailoverCause) {
         let gap = now.saturating_sub(std::mem::replace(&mut self.stepped, now));
-        if gap >= core.times().timeout {
+        if gap >= core.timeouts().timeout {
             self.pause = Some((now, reason(gap)));
         }
     }
 
     /// Returns the sign to report if the core is not the primary after this step.
-    pub(super) fn before(&mut self, core: &Core, facts: &Facts, event: &Event) -> Option<(Epoch, Sign)> {
+    pub(super) fn before(&mut self, core: &Core, facts: &LocalFacts, event: &Event) -> Option<(Epoch, FailoverCause)> {
         let now = facts.now;
-        self.note_gap(core, now, Sign::Paused);
+        self.note_gap(core, now, FailoverCause::Paused);
         let primary = || core.follows().map(|(primary, _)| primary.node);
-        let sign = match (core.role(), event) {
+        let cause = match (core.role(), event) {
             (_, Event::Ack { .. } | Event::Durable(_)) => return None,
-            (Role::Primary(state), _) if state.is_handing_over() => Sign::Returned(core.returns_to()?),
+            (Role::Primary(state), _) if state.is_handing_over() => FailoverCause::Returned(core.returns_to()?),
             // After a pause, the disk and the other nodes look silent, too.
             (Role::Primary(_), _) => match self.pause {
                 Some((end, reason)) if now.saturating_sub(end) < STALL => reason,
-                _ if facts.sync_age >= STALL => Sign::DiskStuck(facts.sync_age),
-                _ if core.is_cut_off(now) => Sign::CutOff,
+                _ if facts.sync_age >= STALL => FailoverCause::DiskStuck(facts.sync_age),
+                _ if core.is_cut_off(now) => FailoverCause::CutOff,
                 _ => return None,
             },
-            (_, Event::PrimaryGone) => Sign::PrimaryGone(primary()?),
+            (_, Event::PrimaryGone) => FailoverCause::PrimaryGone(primary()?),
             (_, Event::Received { envelope, .. }) => match envelope.message {
-                Message::TakeOver { epoch } if epoch == core.promise().epoch => Sign::AskedToTakeOver(primary()?),
+                Message::TakeOver { epoch } if epoch == core.promise().epoch => {
+                    FailoverCause::AskedToTakeOver(primary()?)
+                }
                 _ => return None,
             },
             _ => return None,
         };
-        Some((core.promise().epoch, sign))
+        Some((core.promise().epoch, cause))
     }
 
-    pub(super) fn after(&mut self, core: &Core, sign: Option<(Epoch, Sign)>) {
-        if let Some(found) = sign.filter(|_| !matches!(core.role(), Role::Primary(_)) && sign != self.last) {
-            self.last = sign;
+    pub(super) fn after(&mut self, core: &Core, cause: Option<(Epoch, FailoverCause)>) {
+        if let Some(found) = cause.filter(|_| !matches!(core.role(), Role::Primary(_)) && cause != self.last) {
+            self.last = cause;
             // Nobody listens in tests.
             let _ = self.found.send(found);
         }
@@ -93,7 +95,7 @@ impl Signs {
 impl Driver {
     /// Returns the signs from now on, each with the epoch whose end it explains.
     #[must_use]
-    pub fn signs(&self) -> broadcast::Receiver<(Epoch, Sign)> {
-        self.inner().signs.found.subscribe()
+    pub fn failover_causes(&self) -> broadcast::Receiver<(Epoch, FailoverCause)> {
+        self.inner().failover_causes.found.subscribe()
     }
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 use tokio::sync::watch;
 
-use super::freshness::Freshness;
+use super::freshness::FreshnessTracker;
 use super::planted::{Bug, planted};
 use super::{Driver, Inner};
 use crate::configuration::Configuration;
-use crate::core::{Role, Times};
-use crate::rule::{NodeId, Part, Rule};
-use crate::survival::Survival;
+use crate::core::{Role, Timeouts};
+use crate::rule::{CommitRule, NodeId, Part};
+use crate::survival::SurvivalFacts;
 
 /// Work that takes longer the more data a node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LongStep {
+pub enum SlowPhase {
     /// The node opens its data and replays its log.
     Opening,
     /// The node reads the tables that it has from an interrupted transfer.
@@ -135,7 +135,7 @@ impl Driver {
 
     /// On a primary: what the loss of members would cost now.
     #[must_use]
-    pub fn survival(&self) -> Option<Survival> {
+    pub fn survival(&self) -> Option<SurvivalFacts> {
         self.survival.lock().clone()
     }
 
@@ -146,8 +146,8 @@ impl Driver {
     }
 
     /// The times of the configuration that this node holds.
-    pub(super) fn times(&self) -> Times {
-        Times::of(self.cluster.borrow().configuration.as_ref())
+    pub(super) fn timeouts(&self) -> Timeouts {
+        Timeouts::of(self.cluster.borrow().configuration.as_ref())
     }
 
     /// Address of a node that expects another disk at the address of this one. This node belongs to no cluster yet, so its
@@ -162,7 +162,7 @@ impl Driver {
     pub async fn until_missed_by_is_known(&self) {
         if self.is_missed.load(Ordering::Relaxed) {
             let mut missed_by = self.missed_by.subscribe();
-            let _ = tokio::time::timeout(2 * Times::WORLD.timeout, missed_by.wait_for(Option::is_some)).await;
+            let _ = tokio::time::timeout(2 * Timeouts::WORLD.timeout, missed_by.wait_for(Option::is_some)).await;
         }
     }
 
@@ -204,7 +204,7 @@ impl Driver {
             if is_same && view.members_read == members_read {
                 return false;
             }
-            let is_degraded = core.configuration().is_some_and(|c| c.active().any(Rule::is_degraded));
+            let is_degraded = core.configuration().is_some_and(|c| c.active().any(CommitRule::is_degraded));
             let configuration = core.configuration().cloned();
             *view = Arc::new(ClusterView {
                 configuration,
@@ -348,7 +348,7 @@ impl Driver {
         self.freshness(|f| f.current_at(applied))
     }
 
-    pub(super) fn freshness<T>(&self, f: impl FnOnce(&mut Freshness) -> T) -> T {
+    pub(super) fn freshness<T>(&self, f: impl FnOnce(&mut FreshnessTracker) -> T) -> T {
         f(&mut self.freshness.lock())
     }
 }

@@ -14,13 +14,13 @@ use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::{block_in_place, spawn_blocking};
 
 use super::planted::{Bug, planted};
-use super::{Driver, Inner, Sender, Sign};
-use crate::core::{Core, Effect, Envelope, Event, Facts, LogEnd, Promise, Refused};
+use super::{Driver, FailoverCause, Inner, SenderInfo};
+use crate::core::{ChangeRefusal, Core, Effect, Envelope, Event, LocalFacts, LogEnd, Promise};
 use crate::rule::DiskId;
 
 impl Driver {
     /// Takes a message, with what its sender says about itself.
-    pub fn receive(self: &Arc<Self>, envelope: Envelope, sender: Sender) {
+    pub fn receive(self: &Arc<Self>, envelope: Envelope, sender: SenderInfo) {
         if self.cluster().configuration.is_none() && envelope.to.is_some_and(|to| to != self.inner().core.me().disk) {
             self.missed_by.send_replace(Some(envelope.from_addr.clone()));
         }
@@ -29,14 +29,14 @@ impl Driver {
         }
         self.compare_clocks(envelope.from, sender);
         let event = Event::Received { envelope: Box::new(envelope), reads: sender.reads };
-        if let Err(Refused(why)) = self.step(event) {
+        if let Err(ChangeRefusal(why)) = self.step(event) {
             self.set_trouble(Some(why));
         }
     }
 
     /// Gives the core an event and carries out its effects. Blocks on the disk when a promise changes. Returns why a request
     /// was refused.
-    pub(super) fn step(self: &Arc<Self>, event: Event) -> std::result::Result<(), Refused> {
+    pub(super) fn step(self: &Arc<Self>, event: Event) -> std::result::Result<(), ChangeRefusal> {
         let is_frequent = matches!(event, Event::Ack { .. } | Event::Durable(_));
         let mut refused = Ok(());
         let mut is_quiet = true;
@@ -48,10 +48,10 @@ impl Driver {
                 *at = self.store().map_or(Lsn::ZERO, |s| s.durable().get());
             }
             let facts = self.facts(&mut inner);
-            let Inner { core, signs, .. } = &mut *inner;
-            let sign = signs.before(core, &facts, &event);
+            let Inner { core, failover_causes, .. } = &mut *inner;
+            let cause = failover_causes.before(core, &facts, &event);
             let effects = core.step(facts, event);
-            signs.after(core, sign);
+            failover_causes.after(core, cause);
             if !is_frequent {
                 // Before another node is asked to take over.
                 self.publish_leadership(&inner);
@@ -62,7 +62,7 @@ impl Driver {
                     Effect::Save(promise) => {
                         if let Err(e) = self.save(&mut inner, promise) {
                             // Nothing may rely on it, so the effects after this one are not carried out.
-                            refused = Err(Refused(format!("cannot store a vote: {e}")));
+                            refused = Err(ChangeRefusal(format!("cannot store a vote: {e}")));
                             events.clear();
                             break;
                         }
@@ -122,7 +122,7 @@ impl Driver {
         let stored = std::mem::replace(&mut inner.file.promise, promise);
         let write = || inner.file.write(&self.env, &self.settings.dir);
         let written = if planted(Bug::SkipPromiseFile) { Ok(()) } else { block_in_place(write) };
-        inner.signs.note_gap(&inner.core, self.now(), Sign::DiskStuck);
+        inner.failover_causes.note_gap(&inner.core, self.now(), FailoverCause::DiskStuck);
         written.inspect_err(|e| {
             if !e.is_shortage() {
                 // The file may have either content after this [I3].
@@ -133,12 +133,12 @@ impl Driver {
         })
     }
 
-    pub(super) fn facts(&self, inner: &mut Inner) -> Facts {
+    pub(super) fn facts(&self, inner: &mut Inner) -> LocalFacts {
         let now = self.env.clock.monotonic();
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let disk = *self.disk.lock();
         let (sync_age, sync_time) = (age(disk.idle_since), disk.sync_time(now));
-        let Some(store) = self.store() else { return Facts { now, sync_age, sync_time, ..Facts::default() } };
+        let Some(store) = self.store() else { return LocalFacts { now, sync_age, sync_time, ..LocalFacts::default() } };
         let (last, log_bytes) = store.log().last_with_bytes();
         let durable = store.durable().get();
         if durable >= last.lsn {
@@ -151,7 +151,7 @@ impl Driver {
         let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
         let is_unfit = self.is_unfit.load(Ordering::Relaxed);
         let (is_full, has_remote_tables) = (store.is_disk_full(), self.has_remote_tables.load(Ordering::Relaxed));
-        Facts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full, has_remote_tables }
+        LocalFacts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full, has_remote_tables }
     }
 
     /// Makes everything durable that the log contains, for a vote.

@@ -15,11 +15,11 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
-use crate::core::{Claim, Envelope, Message, Peer};
+use crate::core::{Claim, Envelope, Message, PeerId};
 use crate::rule::Part;
 
 const DIR: &str = "/data";
-const OTHER: Peer = Peer { node: NodeId(2), disk: DiskId(5) };
+const OTHER: PeerId = PeerId { node: NodeId(2), disk: DiskId(5) };
 
 /// Passes what the node sends to the test. Nobody answers otherwise.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ struct Sent(mpsc::Sender<Envelope>);
 
 #[async_trait]
 impl Transport for Sent {
-    fn send(&self, _: &str, envelope: Envelope, _: Sender) {
+    fn send(&self, _: &str, envelope: Envelope, _: SenderInfo) {
         let _ = self.0.try_send(envelope);
     }
 
@@ -36,7 +36,7 @@ impl Transport for Sent {
         addr: &str,
         _: Hello,
     ) -> std::result::Result<
-        (mpsc::Sender<Ack>, mpsc::Receiver<std::result::Result<FromPrimary, TransportError>>),
+        (mpsc::Sender<Ack>, mpsc::Receiver<std::result::Result<PrimaryMessage, TransportError>>),
         TransportError,
     > {
         Err(TransportError { addr: addr.to_owned(), what: "nobody is there".into() })
@@ -69,12 +69,12 @@ fn node(peers: &[u64]) -> Running {
     node_with(peers, |_| ())
 }
 
-fn node_with(peers: &[u64], set: impl Fn(&mut Settings)) -> Running {
+fn node_with(peers: &[u64], set: impl Fn(&mut DriverSettings)) -> Running {
     let fs = SimFs::new(1);
     fs.prepare_dir(Path::new("/")).unwrap();
     let (env, fatal) = Env::sim(Arc::clone(&fs), mainstay_engine::clock::SimClock::new(CommitTs(1)), 1);
     let env = Env { clock: Arc::new(OsClock), ..env };
-    let start = Start {
+    let start = CoreOptions {
         node: NodeId(1),
         addr: "host-1".into(),
         client_addr: String::new(),
@@ -91,7 +91,7 @@ fn node_with(peers: &[u64], set: impl Fn(&mut Settings)) -> Running {
     };
     // More than the log keeps in memory.
     let options = Options { retained_log_bytes: 128 << 10, ..Options::tiny() };
-    let mut settings = Settings {
+    let mut settings = DriverSettings {
         start,
         dir: DIR.into(),
         directory: 7,
@@ -115,7 +115,10 @@ async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
 }
 
 /// Says hello as a replica whose log ends at `last`. Returns the answer, and the stream.
-async fn hello(primary: &Arc<Driver>, last: Position) -> (Next, mpsc::Sender<Ack>, mpsc::Receiver<FromPrimary>) {
+async fn hello(
+    primary: &Arc<Driver>,
+    last: Position,
+) -> (CatchUpMethod, mpsc::Sender<Ack>, mpsc::Receiver<PrimaryMessage>) {
     let identity = primary.store().unwrap().identity();
     let hello = Hello {
         protocol: PROTOCOL,
@@ -133,19 +136,19 @@ async fn hello(primary: &Arc<Driver>, last: Position) -> (Next, mpsc::Sender<Ack
     let (acks, receiver) = mpsc::channel(8);
     let mut messages = primary.serve_replica(hello, receiver).await;
     match soon("an answer", messages.recv()).await {
-        Some(FromPrimary::Welcome(welcome)) => (welcome.next, acks, messages),
+        Some(PrimaryMessage::Welcome(welcome)) => (welcome.method, acks, messages),
         other => panic!("{other:?}"),
     }
 }
 
 /// Opens a stream, as a replica without data does, and waits until records arrive.
-async fn follow(primary: &Arc<Driver>) -> (mpsc::Sender<Ack>, mpsc::Receiver<FromPrimary>) {
+async fn follow(primary: &Arc<Driver>) -> (mpsc::Sender<Ack>, mpsc::Receiver<PrimaryMessage>) {
     let (_, acks, mut messages) = hello(primary, Position::default()).await;
-    while !matches!(soon("records", messages.recv()).await, Some(FromPrimary::Append { .. })) {}
+    while !matches!(soon("records", messages.recv()).await, Some(PrimaryMessage::Append { .. })) {}
     (acks, messages)
 }
 
-async fn ended(mut messages: mpsc::Receiver<FromPrimary>) {
+async fn ended(mut messages: mpsc::Receiver<PrimaryMessage>) {
     soon("the end of a stream", async { while messages.recv().await.is_some() {} }).await;
 }
 
@@ -227,8 +230,8 @@ async fn log_is_retained_after_a_transfer_but_not_for_a_node_that_is_no_member()
     let (node, store) = only_primary().await;
     let position = transfer(&node.driver).await;
     write(&store, 40).await;
-    let (next, acks, messages) = hello(&node.driver, position).await;
-    assert_eq!(next, Next::Stream(position.lsn.next()));
+    let (method, acks, messages) = hello(&node.driver, position).await;
+    assert_eq!(method, CatchUpMethod::Stream(position.lsn.next()));
     drop(acks);
     ended(messages).await;
     until("the release of all slots", || store.log().slots().is_empty()).await;
@@ -242,16 +245,16 @@ async fn a_replica_that_needs_more_log_during_its_transfer_than_is_retained_is_r
     write(&store, 160).await;
     assert_eq!(
         (hello(&node.driver, old).await.0, needs_another_transfer()),
-        (Next::Checkpoint, false),
+        (CatchUpMethod::Checkpoint, false),
         "the first transfer"
     );
     let first = transfer(&node.driver).await;
     write(&store, 160).await;
-    assert_eq!((hello(&node.driver, first).await.0, needs_another_transfer()), (Next::Checkpoint, true));
+    assert_eq!((hello(&node.driver, first).await.0, needs_another_transfer()), (CatchUpMethod::Checkpoint, true));
     let second = transfer(&node.driver).await;
     write(&store, 3).await;
-    let (next, acks, _messages) = hello(&node.driver, second).await;
-    assert_eq!((next, needs_another_transfer()), (Next::Stream(second.lsn.next()), true));
+    let (method, acks, _messages) = hello(&node.driver, second).await;
+    assert_eq!((method, needs_another_transfer()), (CatchUpMethod::Stream(second.lsn.next()), true));
     let Position { epoch, lsn, .. } = store.log().last();
     acks.send(Ack { epoch, durable: lsn, ..Ack::default() }).await.unwrap();
     until("the end of the report", || !needs_another_transfer()).await;
@@ -276,8 +279,12 @@ async fn a_new_replica_gets_as_much_log_as_there_is_data_unless_the_operator_has
         let (node, store) = large_primary(has_log_limit).await;
         let position = transfer(&node.driver).await;
         write(&store, records).await;
-        let next = hello(&node.driver, position).await.0;
-        assert_eq!(matches!(next, Next::Stream(_)), is_retained, "{records} KB, with a limit: {has_log_limit}");
+        let method = hello(&node.driver, position).await.0;
+        assert_eq!(
+            matches!(method, CatchUpMethod::Stream(_)),
+            is_retained,
+            "{records} KB, with a limit: {has_log_limit}"
+        );
     }
 }
 
@@ -314,8 +321,8 @@ async fn a_replica_that_needs_damaged_log_gets_a_transfer() {
     let current = store.log().last();
     write(&store, 1).await;
     assert_eq!(store.damage().len(), 1);
-    assert_eq!(hello(&node.driver, behind).await.0, Next::Checkpoint);
-    assert_eq!(hello(&node.driver, current).await.0, Next::Stream(current.lsn.next()));
+    assert_eq!(hello(&node.driver, behind).await.0, CatchUpMethod::Checkpoint);
+    assert_eq!(hello(&node.driver, current).await.0, CatchUpMethod::Stream(current.lsn.next()));
 }
 
 /// Asks for a vote until it is given.
@@ -334,7 +341,7 @@ async fn vote(node: &mut Running, epoch: Epoch) {
         loop {
             tokio::select! {
                 sent = node.sent.recv() => if is_vote(&sent.unwrap().message) { return },
-                _ = again.tick() => node.driver.receive(request.clone(), Sender::default()),
+                _ = again.tick() => node.driver.receive(request.clone(), SenderInfo::default()),
             }
         }
     })
@@ -393,7 +400,7 @@ async fn the_reason_why_a_node_does_not_lead_is_no_trouble_once_it_hears_a_prima
     let (from_addr, client_addr, zone) = ("host-2".into(), String::new(), String::new());
     let heartbeat = Envelope { from: OTHER, from_addr, client_addr, zone, to: None, message };
     until("the end of the trouble", || {
-        node.driver.receive(heartbeat.clone(), Sender::default());
+        node.driver.receive(heartbeat.clone(), SenderInfo::default());
         role.borrow().trouble.is_none()
     })
     .await;
@@ -423,7 +430,7 @@ async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
     assert!(!is_known().await);
     let (from_addr, client_addr, zone) = ("host-2".to_owned(), String::new(), String::new());
     let probe = Envelope { from: OTHER, from_addr, client_addr, zone, to: Some(old_disk), message: Message::Probe };
-    node.driver.receive(probe, Sender::default());
+    node.driver.receive(probe, SenderInfo::default());
     assert!(is_known().await);
     assert_eq!(node.driver.missed_by().as_deref(), Some("host-2"));
 }

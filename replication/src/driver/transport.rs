@@ -11,8 +11,8 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 use tokio::sync::mpsc;
 use tokio_util::bytes::Bytes;
 
-use super::Sender;
-use crate::core::{Envelope, Peer};
+use super::SenderInfo;
+use crate::core::{Envelope, PeerId};
 use crate::rule::DiskId;
 
 /// Version of the peer protocol.
@@ -24,7 +24,7 @@ pub struct Hello {
     /// Protocol version of the replica.
     pub protocol: u32,
     /// The replica.
-    pub from: Peer,
+    pub from: PeerId,
     /// How often the replica has been started. Primaries of releases up to 0.3.0 need that.
     pub starts: u64,
     /// The primary's disk. Any other node refuses the stream.
@@ -68,12 +68,12 @@ pub struct Welcome {
     /// The primary's timeline.
     pub timeline: TimelineId,
     /// What the replica does next.
-    pub next: Next,
+    pub method: CatchUpMethod,
 }
 
 /// How a replica continues after its hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum CatchUpMethod {
     /// Records from this LSN on follow.
     Stream(Lsn),
     /// Cut the log above this LSN and say hello again.
@@ -84,7 +84,7 @@ pub enum Next {
 
 /// A message from the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FromPrimary {
+pub enum PrimaryMessage {
     /// The answer to the hello.
     Welcome(Welcome),
     /// Records and the commit LSN.
@@ -179,14 +179,14 @@ pub struct TransportError {
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Sends a message of the core, with what this node says about itself. Returns at once; the message is lost if the node
     /// cannot be reached soon.
-    fn send(&self, addr: &str, envelope: Envelope, sender: Sender);
+    fn send(&self, addr: &str, envelope: Envelope, sender: SenderInfo);
 
     /// Opens a replication stream: acknowledgements go in, messages come out.
     async fn replicate(
         &self,
         addr: &str,
         hello: Hello,
-    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError>;
+    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<PrimaryMessage, TransportError>>), TransportError>;
 
     /// Fetches a checkpoint.
     async fn fetch_checkpoint(

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::{ClusterId, Env, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::core::Times;
+use mainstay_replication::core::Timeouts;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::{DiskId, NodeId};
 
@@ -114,7 +114,7 @@ impl Identified {
             is_self: false,
             timeline: identity.timeline,
             disks: driver.cluster().configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk).collect(),
-            leads: is_primary && driver.was_followed_within(2 * Times::SITE.read_lease),
+            leads: is_primary && driver.was_followed_within(2 * Timeouts::SITE.read_lease),
         }
     }
 }

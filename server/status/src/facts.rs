@@ -8,8 +8,8 @@ use std::time::Duration;
 use mainstay_engine::limits::records_between;
 use mainstay_proto::v1::{self, StatusResponse};
 use mainstay_replication::policy::{MaxLag, Policy};
-use mainstay_replication::rule::{self, DiskId, Mode, NodeId, Part, Rule};
-use mainstay_replication::survival::{Cost, Data, Outage, Writes};
+use mainstay_replication::rule::{self, CommitRule, DiskId, Mode, NodeId, Part};
+use mainstay_replication::survival::{AvailabilityImpact, CommitBlocker, DurabilityImpact, FailureImpact};
 
 use super::Answer;
 
@@ -160,13 +160,13 @@ pub struct Primary {
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
     /// What each loss would cost. Empty if its release does not say so.
-    pub if_lost: Vec<(Lost, Cost)>,
+    pub if_lost: Vec<(Lost, FailureImpact)>,
     /// `None` if its release lacks that setting.
     pub(crate) degrade_after_ms: Option<u64>,
     /// The voters that follow it, but do not reach each other.
     pub(crate) broken_connections: Vec<[u64; 2]>,
     /// Why it cannot commit.
-    pub(crate) outage: Option<Outage>,
+    pub(crate) outage: Option<CommitBlocker>,
     pub(crate) preferred_zones: Vec<String>,
     /// The distance that leases and timeouts are chosen for.
     pub(crate) times: Option<String>,
@@ -349,16 +349,18 @@ fn number(n: u64) -> Option<u64> {
 }
 
 /// A word of a newer release counts as the worst one.
-fn loss_cost(c: &v1::LossCost) -> (Lost, Cost) {
-    let data = [Data::Safe, Data::Bounded].into_iter().find(|data| data.as_str() == c.data);
-    let writes = [Writes::Continue, Writes::Resume].into_iter().find(|writes| writes.as_str() == c.writes);
-    let cost = Cost {
-        data: data.unwrap_or(Data::AtRisk),
+fn loss_cost(c: &v1::LossCost) -> (Lost, FailureImpact) {
+    let data = [DurabilityImpact::Safe, DurabilityImpact::Bounded].into_iter().find(|data| data.as_str() == c.data);
+    let writes = [AvailabilityImpact::Continue, AvailabilityImpact::Resume]
+        .into_iter()
+        .find(|writes| writes.as_str() == c.writes);
+    let impact = FailureImpact {
+        data: data.unwrap_or(DurabilityImpact::AtRisk),
         relies_on: number(c.relies_on).map(NodeId),
-        writes: writes.unwrap_or(Writes::Stop),
+        writes: writes.unwrap_or(AvailabilityImpact::Stop),
         wait: Duration::from_millis(c.wait_ms),
     };
-    (text(&c.zone).map_or(Lost::Node(c.node_id), Lost::Zone), cost)
+    (text(&c.zone).map_or(Lost::Node(c.node_id), Lost::Zone), impact)
 }
 
 impl Facts {
@@ -538,8 +540,8 @@ impl Primary {
             degrade_after_ms: s.degrade_after_ms,
             broken_connections: s.broken_connections.iter().map(|pair| [pair.first_id, pair.second_id]).collect(),
             outage: s.outage.map(|outage| match outage.awaited_node_id {
-                0 => Outage::TooFewCopies(outage.copies as usize),
-                node => Outage::WaitsFor(NodeId(node), Duration::from_millis(outage.left_ms)),
+                0 => CommitBlocker::TooFewCopies(outage.copies as usize),
+                node => CommitBlocker::WaitsFor(NodeId(node), Duration::from_millis(outage.left_ms)),
             }),
             preferred_zones: s.preferred_zones.clone(),
             times: text(&s.times),
@@ -570,7 +572,7 @@ impl Primary {
     }
 
     /// The commit rule, unless the release of the primary does not report enough of it.
-    pub(crate) fn rule(&self) -> Option<Rule> {
+    pub(crate) fn rule(&self) -> Option<CommitRule> {
         let mode = self.mode?;
         let member = |m: &Member| {
             Some(rule::Member {
@@ -585,7 +587,7 @@ impl Primary {
         };
         // The size of the bound makes no difference.
         let max_lag = self.bound.map(|_| MaxLag::Bytes(1));
-        Some(Rule {
+        Some(CommitRule {
             mode,
             min_in_sync: self.min_in_sync.or((mode != Mode::Sync).then_some(1))?,
             primary: DiskId(self.id),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mainstay_replication::survival::{Cost, Data, Writes};
+use mainstay_replication::survival::{AvailabilityImpact, DurabilityImpact, FailureImpact};
 use serde::Serialize;
 
 use super::facts::{Lost, Primary};
@@ -32,12 +32,12 @@ impl fmt::Display for Lost {
 }
 
 pub(super) fn entries(p: &Primary) -> Vec<Entry> {
-    let entry = |(lost, cost): &(Lost, Cost)| Entry {
+    let entry = |(lost, impact): &(Lost, FailureImpact)| Entry {
         lost: lost.clone(),
-        data: cost.data.as_str(),
-        writes: cost.writes.as_str(),
-        relies_on: cost.relies_on.map(|node| node.0),
-        wait_ms: u64::try_from(cost.wait.as_millis()).unwrap_or(u64::MAX),
+        data: impact.data.as_str(),
+        writes: impact.writes.as_str(),
+        relies_on: impact.relies_on.map(|node| node.0),
+        wait_ms: u64::try_from(impact.wait.as_millis()).unwrap_or(u64::MAX),
     };
     p.if_lost.iter().map(entry).collect()
 }
@@ -45,26 +45,26 @@ pub(super) fn entries(p: &Primary) -> Vec<Entry> {
 /// Returns the cells for each zone and for all nodes, or nothing for a cluster without zones.
 pub(super) fn table(p: &Primary) -> Vec<[String; 3]> {
     let zones = p.if_lost.iter().filter(|(lost, _)| matches!(lost, Lost::Zone(_)));
-    let mut rows: Vec<_> = zones.map(|(lost, cost)| [lost.to_string(), data(p, *cost), writes(*cost)]).collect();
+    let mut rows: Vec<_> = zones.map(|(lost, impact)| [lost.to_string(), data(p, *impact), writes(*impact)]).collect();
     rows.extend((!rows.is_empty()).then(|| all_nodes(p)));
     rows
 }
 
-fn data(p: &Primary, cost: Cost) -> String {
-    let verdict = match (cost.data, p.bound) {
-        (Data::Safe, _) => "safe".to_owned(),
-        (Data::Bounded, Some(bound)) => format!("at most {} at risk", amount(bound.max_lag)),
+fn data(p: &Primary, impact: FailureImpact) -> String {
+    let verdict = match (impact.data, p.bound) {
+        (DurabilityImpact::Safe, _) => "safe".to_owned(),
+        (DurabilityImpact::Bounded, Some(bound)) => format!("at most {} at risk", amount(bound.max_lag)),
         _ => "at risk".to_owned(),
     };
-    cost.relies_on.map_or_else(|| verdict.clone(), |node| format!("{verdict} if node {node} returns"))
+    impact.relies_on.map_or_else(|| verdict.clone(), |node| format!("{verdict} if node {node} returns"))
 }
 
-fn writes(cost: Cost) -> String {
-    match cost.writes {
-        Writes::Continue => "continue".to_owned(),
-        Writes::Resume if cost.wait.is_zero() => "resume by themselves".to_owned(),
-        Writes::Resume => format!("resume by themselves after {}", time::duration(cost.wait)),
-        Writes::Stop => "stop until an operator acts".to_owned(),
+fn writes(impact: FailureImpact) -> String {
+    match impact.writes {
+        AvailabilityImpact::Continue => "continue".to_owned(),
+        AvailabilityImpact::Resume if impact.wait.is_zero() => "resume by themselves".to_owned(),
+        AvailabilityImpact::Resume => format!("resume by themselves after {}", time::duration(impact.wait)),
+        AvailabilityImpact::Stop => "stop until an operator acts".to_owned(),
     }
 }
 
@@ -99,7 +99,7 @@ pub fn worse(before: &Primary, now: &Primary) -> Vec<String> {
         let of_data =
             (new.data > old.data).then(|| format!("data: {} (before: {})", data(now, *new), data(before, *old)));
         // Only zones have a row in the table, and the short pause for a single node is what mode `sync` is chosen for.
-        let counts = matches!(lost, Lost::Zone(_)) || new.writes == Writes::Stop;
+        let counts = matches!(lost, Lost::Zone(_)) || new.writes == AvailabilityImpact::Stop;
         let is_slower = counts && (new.writes, new.wait) > (old.writes, old.wait);
         let of_writes = is_slower.then(|| format!("writes: {} (before: {})", writes(*new), writes(*old)));
         let change = of_data.into_iter().chain(of_writes).collect::<Vec<_>>().join("; ");

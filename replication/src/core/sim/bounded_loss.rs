@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mainstay_engine::Epoch;
 
-use super::scenario::{ANYTHING, Fault, Mix, create, run};
+use super::scenario::{ANYTHING, Fault, FaultMix, create, run};
 use super::timing::primary;
 use super::world::{Record, World, ms};
-use crate::core::{Change, Event, Omitted, Role};
+use crate::core::{ConfigurationChange, Event, OmittedRule, Role};
 use crate::policy::{MaxLag, Policy};
 use crate::rule::Mode;
 
@@ -27,7 +27,7 @@ struct Acknowledgement {
 
 /// The part of the ledger for writes that were acknowledged before their commit.
 #[derive(Default)]
-pub(super) struct Early {
+pub(super) struct EarlyAckLedger {
     /// When each write was appended.
     written: BTreeMap<u64, Duration>,
     /// The writes that are not committed, by their index in the log.
@@ -39,7 +39,7 @@ pub(super) struct Early {
     lost: usize,
 }
 
-impl Early {
+impl EarlyAckLedger {
     pub(super) fn written(&mut self, id: u64, now: Duration) {
         self.written.insert(id, now);
     }
@@ -110,7 +110,7 @@ pub(super) fn acknowledge(w: &mut World, i: usize) {
 }
 
 /// Scenarios that change the bound also begin with one.
-pub(super) fn first_policy(mix: &Mix, mode: Mode) -> Policy {
+pub(super) fn first_policy(mix: &FaultMix, mode: Mode) -> Policy {
     let has_bound = mix.nodes.is_some() && mode == Mode::Async && mix.faults.iter().any(|(_, f)| *f == Fault::Bound);
     Policy { max_lag: has_bound.then_some(MaxLag::Time(ms(300))), accepts_loss: has_bound, ..Policy::default() }
 }
@@ -118,12 +118,12 @@ pub(super) fn first_policy(mix: &Mix, mode: Mode) -> Policy {
 pub(super) fn change_bound(w: &mut World, primaries: &[usize]) {
     let time = MaxLag::Time(ms(50) + w.time_below(ms(2000)));
     let max_lag = if w.chance(50) { time } else { MaxLag::Bytes(w.below(30 * RECORD_BYTES)) };
-    let change = Change::Bounded { max_lag, accepts_loss: w.chance(80) };
+    let change = ConfigurationChange::Bounded { max_lag, accepts_loss: w.chance(80) };
     primaries.iter().for_each(|i| w.event(*i, Event::Change(change.clone())));
 }
 
-const fn bounded(nodes: (u64, u64), faults: &'static [(u64, Fault)]) -> Mix {
-    Mix { nodes: Some(nodes), mode: Some(Mode::Async), faults, gap: ms(700), ..ANYTHING }
+const fn bounded(nodes: (u64, u64), faults: &'static [(u64, Fault)]) -> FaultMix {
+    FaultMix { nodes: Some(nodes), mode: Some(Mode::Async), faults, gap: ms(700), ..ANYTHING }
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn no_failover_loses_more_than_the_bound() {
 }
 
 /// A cluster with this bound that takes a write every 5 ms. Returns it and its primary.
-fn cluster(omitted: Option<Omitted>, nodes: (u64, u64), max_lag: MaxLag, accepts_loss: bool) -> (World, usize) {
+fn cluster(omitted: Option<OmittedRule>, nodes: (u64, u64), max_lag: MaxLag, accepts_loss: bool) -> (World, usize) {
     fn writes(w: &mut World) {
         (0..w.nodes.len()).for_each(|i| w.write(i));
         w.after(ms(5), writes);
@@ -161,7 +161,7 @@ fn cluster(omitted: Option<Omitted>, nodes: (u64, u64), max_lag: MaxLag, accepts
     writes(&mut w);
     assert_eq!(w.run(ms(2500), |_| false), Ok(false));
     let first = primary(&w);
-    w.event(first, Event::Change(Change::Bounded { max_lag, accepts_loss }));
+    w.event(first, Event::Change(ConfigurationChange::Bounded { max_lag, accepts_loss }));
     assert_eq!(w.run(ms(1500), |_| false), Ok(false));
     assert!(w.core(first).unwrap().is_change_complete());
     (w, first)
@@ -188,10 +188,10 @@ const LONG: MaxLag = MaxLag::Time(ms(5000));
 #[test]
 fn a_failover_takes_less_than_two_seconds_and_keeps_each_kind_of_bound() {
     let bounds = [
-        (MaxLag::Time(ms(100)), Omitted::MaxLag),
-        (MaxLag::Bytes(10 * RECORD_BYTES), Omitted::MaxLag),
-        (LONG, Omitted::UncommittedMax),
-        (LONG, Omitted::Skip),
+        (MaxLag::Time(ms(100)), OmittedRule::MaxLag),
+        (MaxLag::Bytes(10 * RECORD_BYTES), OmittedRule::MaxLag),
+        (LONG, OmittedRule::UncommittedMax),
+        (LONG, OmittedRule::Skip),
     ];
     for (max_lag, rule) in bounds {
         let run = |omitted| {
@@ -226,7 +226,10 @@ fn a_primary_stops_acknowledging_before_it_is_replaced() {
         w.run(ms(100), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::EarlyReadLease)).is_err(), "the old primary acknowledges a write that is lost already");
+    assert!(
+        run(Some(OmittedRule::EarlyReadLease)).is_err(),
+        "the old primary acknowledges a write that is lost already"
+    );
 }
 
 #[test]
@@ -241,7 +244,7 @@ fn without_the_policy_only_the_old_primary_leads_again() {
         Ok::<_, String>(w.ledger.early.lost)
     };
     assert_eq!(run(None), Ok(0));
-    assert!(run(Some(Omitted::LossPolicy)).is_err(), "a replica takes over");
+    assert!(run(Some(OmittedRule::LossPolicy)).is_err(), "a replica takes over");
 }
 
 #[test]
@@ -254,7 +257,7 @@ fn a_primary_that_restarts_at_once_loses_nothing() {
         w.ledger.early.lost
     };
     assert_eq!(lost(None), 0);
-    assert!(lost(Some(Omitted::RestartTime)) > 0);
+    assert!(lost(Some(OmittedRule::RestartTime)) > 0);
 }
 
 /// When the command returns, an operator relies on the new mode for all earlier writes as well.
@@ -263,12 +266,12 @@ fn another_mode_is_confirmed_only_when_the_acknowledged_writes_are_committed() {
     let is_confirmed = |omitted| {
         let (mut w, first) = cluster(omitted, (3, 0), LONG, true);
         lag(&mut w, ms(100)).unwrap();
-        w.event(first, Event::Change(Change::Mode { mode: Mode::Quorum, min_in_sync: 1 }));
+        w.event(first, Event::Change(ConfigurationChange::Mode { mode: Mode::Quorum, min_in_sync: 1 }));
         w.run(ms(200), |_| false).unwrap();
         (w.core(first).unwrap().is_change_complete(), fail_over(&mut w, first).is_ok())
     };
     assert_eq!(is_confirmed(None), (false, true));
-    assert_eq!(is_confirmed(Some(Omitted::EarlyRecords)), (true, false));
+    assert_eq!(is_confirmed(Some(OmittedRule::EarlyRecords)), (true, false));
 }
 
 #[test]

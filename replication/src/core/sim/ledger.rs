@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use mainstay_engine::Epoch;
 
 use super::world::Record;
-use crate::configuration::{Configuration, Number, add_predecessor};
+use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
 use crate::core::Promise;
-use crate::rule::{DiskId, Rule};
+use crate::rule::{CommitRule, DiskId};
 
 struct Configured {
     configuration: Configuration,
     was_confirmed: bool,
     /// The configuration that this one was derived from.
-    base: Option<Number>,
+    base: Option<ConfigurationId>,
 }
 
 #[derive(Default)]
@@ -24,12 +24,12 @@ pub(super) struct Ledger {
     acknowledged: Vec<(Record, Epoch)>,
     /// The log with which each epoch started.
     started: BTreeMap<Epoch, (DiskId, Vec<Record>)>,
-    configured: BTreeMap<Number, Configured>,
-    last: Option<(Number, bool)>,
+    configured: BTreeMap<ConfigurationId, Configured>,
+    last: Option<(ConfigurationId, bool)>,
     pub(super) reads: usize,
     /// The node that has answered the last read, and how many records that saw.
     pub(super) last_read: Option<(usize, usize)>,
-    pub(super) early: super::bounded_loss::Early,
+    pub(super) early: super::bounded_loss::EarlyAckLedger,
 }
 
 impl Ledger {
@@ -106,11 +106,11 @@ impl Ledger {
         }
     }
 
-    fn ancestors(&self, number: Number) -> impl Iterator<Item = Number> {
+    fn ancestors(&self, number: ConfigurationId) -> impl Iterator<Item = ConfigurationId> {
         std::iter::successors(Some(number), |n| self.configured.get(n)?.base)
     }
 
-    fn derives(&self, number: Number, from: Number) -> bool {
+    fn derives(&self, number: ConfigurationId, from: ConfigurationId) -> bool {
         self.ancestors(number).take_while(|n| *n >= from).any(|n| n == from)
     }
 
@@ -118,7 +118,7 @@ impl Ledger {
     pub(super) fn stored(&mut self, promise: &Promise) {
         let Promise { disk, epoch, primary, configuration, .. } = promise;
         let is_own = primary.is_some_and(|p| p.disk == *disk);
-        if let Some(own) = configuration.as_ref().filter(|c| c.number.epoch == *epoch && is_own) {
+        if let Some(own) = configuration.as_ref().filter(|c| c.id.epoch == *epoch && is_own) {
             self.configured(own);
         }
     }
@@ -129,7 +129,7 @@ impl Ledger {
             return;
         }
         self.last = Some(configuration.held());
-        let number = configuration.number;
+        let number = configuration.id;
         if !self.configured.contains_key(&number) {
             let base = self.base(configuration);
             let configuration = configuration.clone();
@@ -150,14 +150,14 @@ impl Ledger {
         }
     }
 
-    fn base(&self, new: &Configuration) -> Option<Number> {
-        let normalized = |rules: &mut dyn Iterator<Item = &Rule>| {
+    fn base(&self, new: &Configuration) -> Option<ConfigurationId> {
+        let normalized = |rules: &mut dyn Iterator<Item = &CommitRule>| {
             let mut all = Vec::new();
             rules.for_each(|rule| assert!(add_predecessor(&mut all, rule)));
             all
         };
-        let mut earlier = self.configured.range(..new.number).rev();
-        if new.number.version > 0 {
+        let mut earlier = self.configured.range(..new.id).rev();
+        if new.id.version > 0 {
             let (number, previous) = earlier.next()?;
             return if previous.was_confirmed { Some(*number) } else { previous.base };
         }

@@ -1,18 +1,18 @@
-//! Holds the primary to its promises: a random node or zone is destroyed, and must cost no more than [`Survival::if_lost`] said.
+//! Holds the primary to its promises: a random node or zone is destroyed, and must cost no more than [`SurvivalFacts::if_lost`] said.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::scenario::{ANYTHING, Fault, Mix, describe, faults};
+use super::scenario::{ANYTHING, Fault, FaultMix, describe, faults};
 use super::sites::{commits_within, destroy, in_zones};
 use super::world::{World, ms};
 use crate::rule::{Member, Mode, NodeId};
-use crate::survival::{Cost, Data, Survival, Writes};
+use crate::survival::{AvailabilityImpact, DurabilityImpact, FailureImpact, SurvivalFacts};
 
 const LAYOUTS: [&str; 9] = ["aabbC", "aabbC", "aabbC", "abC", "aab", "abb", "abc", "aabbc", "aaabb"];
 
 /// What happens before the loss.
-const BEFORE: Mix = Mix {
+const BEFORE: FaultMix = FaultMix {
     faults: &[
         (4, Fault::Crash),
         (4, Fault::CutOff),
@@ -32,14 +32,14 @@ fn pick<T: Clone>(w: &World, all: &[T]) -> T {
 }
 
 /// Returns what the primary knows, unless that is outdated by a fault that it cannot have noticed yet.
-fn promises(w: &World) -> Option<Survival> {
+fn promises(w: &World) -> Option<SurvivalFacts> {
     let (i, core) = (0..w.nodes.len()).find_map(|i| Some((i, w.core(i).filter(|c| c.leads().is_some())?)))?;
     let crate::core::Role::Primary(state) = core.role() else { return None };
     let survival = core.survival().filter(|_| !state.is_handing_over())?;
     let is_as_known = |other: usize| {
         let disk = w.nodes[other].disk.promise.disk;
         let is_recent = |at| w.clock(i).saturating_sub(at) < ms(200);
-        let answers = other == i || state.peers.get(&disk).and_then(|peer| peer.heard).is_some_and(is_recent);
+        let answers = other == i || state.peers.get(&disk).and_then(|peer| peer.last_heard_at).is_some_and(is_recent);
         let follows = w.core(other).is_some_and(|c| c.promise().epoch == state.epoch && c.primary_is_alive());
         w.nodes[other].disk.promise.epoch <= state.epoch && (answers && follows || !survival.caught_up.contains(&disk))
     };
@@ -47,7 +47,7 @@ fn promises(w: &World) -> Option<Survival> {
 }
 
 /// Returns the promise that was checked, if the cluster had a primary.
-fn lose_one(seed: u64) -> Result<Option<Cost>, String> {
+fn lose_one(seed: u64) -> Result<Option<FailureImpact>, String> {
     let mut w = World::new(seed, None);
     let layout = pick(&w, &LAYOUTS);
     let mode = pick(&w, &[Mode::Sync, Mode::Sync, Mode::Sync, Mode::Quorum, Mode::SemiSync { k: 1 }]);
@@ -66,21 +66,21 @@ fn lose_one(seed: u64) -> Result<Option<Cost>, String> {
     w.run(ms(5000), |w| promises(w).is_some())?;
     let Some(survival) = promises(&w) else { return Ok(None) };
     let in_zone = |zone: &str| w.nodes.iter().filter(|n| n.start.zone == zone).map(|n| n.start.node).collect();
-    let zones = survival.zones().map(|(zone, cost)| (in_zone(zone), cost));
-    let rows: Vec<_> = zones.chain(survival.nodes().map(|(node, cost)| (vec![node], cost))).collect();
-    let (lost, cost) = pick(&w, &rows);
-    compare(&mut w, &survival, &lost, cost)
-        .map_err(|why| format!("{layout} without {lost:?}, {cost:?}: {why}{}", describe(&w)))?;
-    Ok(Some(cost))
+    let zones = survival.zones().map(|(zone, impact)| (in_zone(zone), impact));
+    let rows: Vec<_> = zones.chain(survival.nodes().map(|(node, impact)| (vec![node], impact))).collect();
+    let (lost, impact) = pick(&w, &rows);
+    compare(&mut w, &survival, &lost, impact)
+        .map_err(|why| format!("{layout} without {lost:?}, {impact:?}: {why}{}", describe(&w)))?;
+    Ok(Some(impact))
 }
 
-fn compare(w: &mut World, survival: &Survival, lost: &[NodeId], cost: Cost) -> Result<(), String> {
+fn compare(w: &mut World, survival: &SurvivalFacts, lost: &[NodeId], impact: FailureImpact) -> Result<(), String> {
     let mut rest = w.nodes.iter().filter(|n| !lost.contains(&n.start.node)).map(|n| &n.disk);
     // A primary that survives completes its sync.
     let kept = |disk: &super::world::Disk| {
         if disk.promise.disk == survival.rule().primary { disk.records().len() } else { disk.synced }
     };
-    if cost.data != Data::AtRisk && !rest.any(|disk| w.ledger.is_in(&disk.records()[..kept(disk)])) {
+    if impact.data != DurabilityImpact::AtRisk && !rest.any(|disk| w.ledger.is_in(&disk.records()[..kept(disk)])) {
         return Err("a committed record is lost".into());
     }
     w.is_healing = true;
@@ -97,11 +97,11 @@ fn compare(w: &mut World, survival: &Survival, lost: &[NodeId], cost: Cost) -> R
     let is_settled = survival.configuration.confirmed
         && !survival.rule().members.iter().any(may_return)
         && survival.caught_up.iter().all(|d| survival.informed.contains(d));
-    match cost.writes {
-        Writes::Continue if !commits_within(w, ms(700))? => Err("writes pause".into()),
-        Writes::Resume if !commits_within(w, cost.wait + ms(4000))? => Err("writes do not resume".into()),
+    match impact.writes {
+        AvailabilityImpact::Continue if !commits_within(w, ms(700))? => Err("writes pause".into()),
+        AvailabilityImpact::Resume if !commits_within(w, impact.wait + ms(4000))? => Err("writes do not resume".into()),
         // During a change, the outcome depends on the messages that are on their way.
-        Writes::Stop if is_settled && commits_within(w, ms(4000))? => Err("writes do not stop".into()),
+        AvailabilityImpact::Stop if is_settled && commits_within(w, ms(4000))? => Err("writes do not stop".into()),
         _ => Ok(()),
     }
 }
@@ -114,9 +114,9 @@ fn a_loss_costs_what_the_primary_has_said() {
     };
     let mut seen = BTreeMap::new();
     for seed in seeds.clone() {
-        let cost =
+        let impact =
             lose_one(seed).unwrap_or_else(|why| panic!("{why}\nMAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps"));
-        *seen.entry(cost.map(|cost| (cost.data, cost.writes))).or_insert(0) += 1;
+        *seen.entry(impact.map(|impact| (impact.data, impact.writes))).or_insert(0) += 1;
     }
     println!("{seen:?}");
     assert!(seeds.count() < 200 || seen.len() >= 6, "too few kinds of promises were checked");

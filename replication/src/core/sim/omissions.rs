@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use mainstay_engine::Lsn;
 
-use super::scenario::{Fault, Mix, lose_log, run};
+use super::scenario::{Fault, FaultMix, lose_log, run};
 use super::timing::{cluster_without, primary};
 use super::world::{World, ms};
-use crate::core::{Change, Core, Event, Omitted};
+use crate::core::{ConfigurationChange, Core, Event, OmittedRule};
 use crate::rule::Mode;
 
-const fn mix(nodes: (u64, u64), mode: Mode, gap: Duration, faults: &'static [(u64, Fault)]) -> Mix {
-    Mix { nodes: Some(nodes), mode: Some(mode), faults, gap, crashes_at_start: 0 }
+const fn mix(nodes: (u64, u64), mode: Mode, gap: Duration, faults: &'static [(u64, Fault)]) -> FaultMix {
+    FaultMix { nodes: Some(nodes), mode: Some(mode), faults, gap, crashes_at_start: 0 }
 }
 
 const ELECTIONS: &[(u64, Fault)] =
     &[(3, Fault::Crash), (2, Fault::CutOff), (2, Fault::Partition), (2, Fault::SlowStream)];
 
-const OMISSIONS: &[(Omitted, Mix)] = &[
+const OMISSIONS: &[(OmittedRule, FaultMix)] = &[
     (
-        Omitted::DiskId,
+        OmittedRule::DiskId,
         mix(
             (3, 0),
             Mode::Quorum,
@@ -27,28 +27,28 @@ const OMISSIONS: &[(Omitted, Mix)] = &[
             &[(2, Fault::LoseDisk), (1, Fault::CrashAll), (1, Fault::Crash), (1, Fault::SlowStream)],
         ),
     ),
-    (Omitted::NewestConfiguration, mix((2, 1), Mode::Sync, ms(1500), &[(1, Fault::CutOff), (1, Fault::Crash)])),
+    (OmittedRule::NewestConfiguration, mix((2, 1), Mode::Sync, ms(1500), &[(1, Fault::CutOff), (1, Fault::Crash)])),
     (
-        Omitted::Majority,
+        OmittedRule::Majority,
         mix((3, 0), Mode::Sync, ms(500), &[(1, Fault::Crash), (2, Fault::Partition), (2, Fault::Reject)]),
     ),
-    (Omitted::Blocking, mix((3, 0), Mode::Async, ms(1000), ELECTIONS)),
-    (Omitted::NewestLog, mix((3, 0), Mode::Quorum, ms(500), ELECTIONS)),
+    (OmittedRule::Blocking, mix((3, 0), Mode::Async, ms(1000), ELECTIONS)),
+    (OmittedRule::NewestLog, mix((3, 0), Mode::Quorum, ms(500), ELECTIONS)),
     (
-        Omitted::StoredConfiguration,
+        OmittedRule::StoredConfiguration,
         mix((2, 1), Mode::Sync, ms(1000), &[(1, Fault::CutOff), (2, Fault::CrashAll), (2, Fault::Crash)]),
     ),
     (
-        Omitted::Predecessors,
+        OmittedRule::Predecessors,
         mix((3, 0), Mode::Quorum, ms(200), &[(5, Fault::Remove), (2, Fault::CutOff), (1, Fault::Partition)]),
     ),
     (
-        Omitted::OldRule,
+        OmittedRule::OldRule,
         mix((3, 0), Mode::Quorum, ms(300), &[(3, Fault::ChangeMode), (2, Fault::CutOff), (1, Fault::Crash)]),
     ),
-    (Omitted::ReadLease, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Reject)])),
-    (Omitted::Format, Mix { nodes: None, ..mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Crash)]) }),
-    (Omitted::RestartWait, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::RestartOthers)])),
+    (OmittedRule::ReadLease, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Reject)])),
+    (OmittedRule::Format, FaultMix { nodes: None, ..mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Crash)]) }),
+    (OmittedRule::RestartWait, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::RestartOthers)])),
 ];
 
 #[test]
@@ -76,7 +76,7 @@ fn a_vote_survives_a_crash() {
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::StoredVote)).is_err(), "two nodes start one epoch");
+    assert!(run(Some(OmittedRule::StoredVote)).is_err(), "two nodes start one epoch");
 }
 
 /// Keeps new records from these nodes; other messages get through.
@@ -94,14 +94,14 @@ fn a_pending_configuration_does_not_hide_records() {
         let first = primary(&w);
         let others: Vec<_> = (0..3).filter(|i| *i != first).collect();
         stop_streams(&mut w, &others)?;
-        w.event(first, Event::Change(Change::Mode { mode: Mode::Quorum, min_in_sync: 1 }));
+        w.event(first, Event::Change(ConfigurationChange::Mode { mode: Mode::Quorum, min_in_sync: 1 }));
         w.run(ms(100), |_| false)?;
         w.crash(first);
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::Pending)).is_err(), "a candidate has to consider the old rule");
-    assert!(run(Some(Omitted::OldRecords)).is_err(), "the new rule has to hold for old records");
+    assert!(run(Some(OmittedRule::Pending)).is_err(), "a candidate has to consider the old rule");
+    assert!(run(Some(OmittedRule::OldRecords)).is_err(), "the new rule has to hold for old records");
 }
 
 /// Figure 8 of the Raft paper: a record of an older epoch is on a majority, and is replaced all the same.
@@ -133,7 +133,7 @@ fn records_of_older_epochs_commit_only_through_epoch_start() {
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::EpochStart)).is_err(), "the second primary replaces a committed record");
+    assert!(run(Some(OmittedRule::EpochStart)).is_err(), "the second primary replaces a committed record");
 }
 
 /// A replica loses its log while its last acknowledgement is still on its way.
@@ -165,5 +165,5 @@ fn an_acknowledgement_from_before_a_restart_does_not_count() {
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::Restart)).is_err(), "the primary commits records that only it has");
+    assert!(run(Some(OmittedRule::Restart)).is_err(), "the primary commits records that only it has");
 }

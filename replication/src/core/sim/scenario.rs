@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::world::{Disk, SimNode, World, ms};
 use super::zones::{self, ZoneFault};
-use crate::configuration::{Configuration, Number};
+use crate::configuration::{Configuration, ConfigurationId};
 use crate::core::election::VoteResult;
-use crate::core::{Change, Core, Event, Force, Omitted, Promise, Role, Start};
+use crate::core::{ConfigurationChange, Core, CoreOptions, Event, ForcedPromotion, OmittedRule, Promise, Role};
 use crate::rule::{DiskId, Member, Mode, NodeId, Part};
 
 /// What can go wrong, or be asked for.
@@ -56,7 +56,7 @@ pub(super) enum Fault {
 
 /// A kind of scenario.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mix {
+pub(super) struct FaultMix {
     /// Number of nodes with data and of witnesses; `None`: by the seed.
     pub(super) nodes: Option<(u64, u64)>,
     pub(super) mode: Option<Mode>,
@@ -68,7 +68,7 @@ pub(super) struct Mix {
     pub(super) crashes_at_start: u64,
 }
 
-pub(super) const ANYTHING: Mix = Mix {
+pub(super) const ANYTHING: FaultMix = FaultMix {
     nodes: None,
     mode: None,
     faults: &[
@@ -112,14 +112,14 @@ pub(super) struct RunStats {
 }
 
 /// Runs the scenario of this seed. Returns the first violation.
-pub(super) fn run(seed: u64, mix: &Mix, omitted: Option<Omitted>) -> Result<RunStats, String> {
+pub(super) fn run(seed: u64, mix: &FaultMix, omitted: Option<OmittedRule>) -> Result<RunStats, String> {
     let mut w = World::new(seed, omitted);
     create(&mut w, mix);
     go_through(w, *mix)
 }
 
 /// Lets a cluster go through faults, and checks that it recovers.
-pub(super) fn go_through(mut w: World, mix: Mix) -> Result<RunStats, String> {
+pub(super) fn go_through(mut w: World, mix: FaultMix) -> Result<RunStats, String> {
     let omitted = w.omitted;
     clients(&mut w);
     if !w.run(ms(5000), |w| w.ledger.acknowledged() > 5)? {
@@ -196,7 +196,7 @@ pub(super) fn describe(w: &World) -> String {
             promise.catch_up_to
         );
         if let Some(c) = &promise.configuration {
-            let Number { epoch, version } = c.number;
+            let ConfigurationId { epoch, version } = c.id;
             let rule = &c.rule;
             text += &format!(
                 "\n   ({epoch},{version}) {}, {} min {}:",
@@ -225,7 +225,7 @@ fn new_disk(w: &World) -> Disk {
 }
 
 /// Starts a new cluster.
-pub(super) fn create(w: &mut World, mix: &Mix) {
+pub(super) fn create(w: &mut World, mix: &FaultMix) {
     let (data, witnesses) = mix.nodes.unwrap_or_else(|| {
         let data = 2 + w.below(4);
         (data, if data == 2 || data == 4 || w.chance(10) { 1 } else { 0 })
@@ -238,7 +238,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
     let addr = |n: u64| format!("host-{n}");
     let founders: Vec<_> = (1..=data + witnesses).map(|n| (NodeId(n), addr(n))).collect();
     for n in 1..=data + witnesses + spare {
-        let start = Start {
+        let start = CoreOptions {
             client_addr: String::new(),
             node: NodeId(n),
             addr: addr(n),
@@ -276,7 +276,7 @@ pub(super) fn clients(w: &mut World) {
     w.after(pause, clients);
 }
 
-pub(super) fn faults(w: &mut World, mix: Mix) {
+pub(super) fn faults(w: &mut World, mix: FaultMix) {
     if w.is_healing {
         return;
     }
@@ -386,7 +386,7 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
         }
         Fault::MoveVote => super::spares::move_vote(w, i, &primaries),
         Fault::Vanish => super::spares::vanish(w, i),
-        Fault::Promote => w.event(i, Event::Force(Force::default())),
+        Fault::Promote => w.event(i, Event::Force(ForcedPromotion::default())),
         Fault::PrimaryGone => w.event(i, Event::PrimaryGone),
         Fault::ChangeMode | Fault::Remove | Fault::Join | Fault::HandOver => change(w, fault, i, &primaries),
         Fault::Bound => super::bounded_loss::change_bound(w, &primaries),
@@ -400,7 +400,7 @@ pub(super) fn lose_disk(w: &mut World, i: usize) {
     let fresh = new_disk(w);
     let disk = w.nodes[i].disk.promise.disk;
     w.nodes[i].disk = fresh;
-    if w.omitted == Some(Omitted::DiskId) {
+    if w.omitted == Some(OmittedRule::DiskId) {
         w.nodes[i].disk.promise.disk = disk;
     }
     w.nodes[i].start.join = true;
@@ -446,11 +446,11 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
             let modes = [Mode::Quorum, Mode::Sync, Mode::SemiSync { k: 1 }, Mode::Async];
             let mode = modes[usize::try_from(w.below(4)).unwrap()];
             let min_in_sync = 1 + u8::from(w.chance(20));
-            primaries.iter().for_each(|i| w.event(*i, Event::Change(Change::Mode { mode, min_in_sync })));
+            primaries.iter().for_each(|i| w.event(*i, Event::Change(ConfigurationChange::Mode { mode, min_in_sync })));
         }
         Fault::Remove => {
             let node = w.nodes[i].start.node;
-            primaries.iter().for_each(|i| w.event(*i, Event::Change(Change::Remove(node))));
+            primaries.iter().for_each(|i| w.event(*i, Event::Change(ConfigurationChange::Remove(node))));
         }
         Fault::Join => {
             if let Some(spare) = (0..w.nodes.len()).find(|i| w.nodes[*i].life == 0) {
@@ -470,7 +470,7 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
 fn introduce_moved_nodes(w: &mut World, i: usize) {
     let Some(core) = w.core(i) else { return };
     let members = || core.configuration().into_iter().flat_map(Configuration::everybody);
-    let has_moved = |start: &&Start| members().any(|m| m.node == start.node && m.addr != start.addr);
+    let has_moved = |start: &&CoreOptions| members().any(|m| m.node == start.node && m.addr != start.addr);
     let moved = w.nodes.iter().map(|n| &n.start).filter(has_moved).map(|s| (s.node, s.addr.clone()));
     let (itself, mut others): (Vec<_>, Vec<_>) = moved.partition(|(node, _)| *node == core.me().node);
     others.retain(|other| !core.start.contacts.contains(other));
@@ -507,7 +507,7 @@ fn heal(w: &mut World) -> Result<bool, String> {
     let reports: BTreeMap<_, _> = cores().map(|c| (c.me().disk, c.report(c.facts.last))).collect();
     let can_lead = cores().any(|core| {
         let others = reports.iter().filter(|(disk, _)| **disk != core.me().disk).map(|(d, r)| (*d, r)).collect();
-        matches!(core.tally_votes(core.facts.last, &others, &Force::default()), VoteResult::Leads { .. })
+        matches!(core.tally_votes(core.facts.last, &others, &ForcedPromotion::default()), VoteResult::Leads { .. })
     });
     let has_lost = w.has_lost_data;
     if !can_lead && !has_lost {

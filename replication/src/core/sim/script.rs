@@ -9,7 +9,7 @@ use std::time::Duration;
 use self::narrator::Narrator;
 use super::world::{Disk, Record, SimNode, World, ms};
 use crate::configuration::NEWEST_FORMAT;
-use crate::core::{Change, Claim, Event, Force, Promise, Start};
+use crate::core::{Claim, ConfigurationChange, CoreOptions, Event, ForcedPromotion, Promise};
 use crate::policy::{MaxLag, Policy};
 use crate::rule::{DiskId, Mode, NodeId, Part};
 
@@ -47,7 +47,7 @@ impl Script {
         let (part, zone) = what.split_once('@').unwrap_or((what, ""));
         let parts = [Part::Voter, Part::Witness, Part::Learner, Part::Spare];
         let n = self.w.nodes.len() as u64 + 1;
-        let start = Start {
+        let start = CoreOptions {
             node: NodeId(n),
             addr: format!("n{n}"),
             client_addr: String::new(),
@@ -134,16 +134,18 @@ impl Script {
 /// Returns what an operator, or the server around the core, tells a node.
 fn event(words: &[&str]) -> Event {
     match *words {
-        ["mode", mode] => Event::Change(Change::Mode { mode: mode.parse().unwrap(), min_in_sync: 1 }),
+        ["mode", mode] => Event::Change(ConfigurationChange::Mode { mode: mode.parse().unwrap(), min_in_sync: 1 }),
         ["max-lag", bound, "loss", "auto"] => {
-            Event::Change(Change::Bounded { max_lag: MaxLag::Time(time(bound)), accepts_loss: true })
+            Event::Change(ConfigurationChange::Bounded { max_lag: MaxLag::Time(time(bound)), accepts_loss: true })
         }
-        ["remove", node] => Event::Change(Change::Remove(id(node))),
-        ["prefer-zone", zone] => Event::Change(Change::PreferZones(vec![zone.to_owned()])),
+        ["remove", node] => Event::Change(ConfigurationChange::Remove(id(node))),
+        ["prefer-zone", zone] => Event::Change(ConfigurationChange::PreferZones(vec![zone.to_owned()])),
         ["switchover", to] => Event::HandOver { to: Some(id(to)), patience: Duration::ZERO },
-        ["promote"] => Event::Force(Force::default()),
-        ["promote", "accept-loss"] => Event::Force(Force { accept_loss: true, destroyed: Vec::new(), decides: false }),
-        ["promote", "accept-loss", "destroyed", ref nodes @ ..] => Event::Force(Force {
+        ["promote"] => Event::Force(ForcedPromotion::default()),
+        ["promote", "accept-loss"] => {
+            Event::Force(ForcedPromotion { accept_loss: true, destroyed: Vec::new(), decides: false })
+        }
+        ["promote", "accept-loss", "destroyed", ref nodes @ ..] => Event::Force(ForcedPromotion {
             accept_loss: true,
             destroyed: nodes.iter().map(|node| id(node)).collect(),
             decides: false,

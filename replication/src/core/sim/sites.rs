@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::scenario::{ANYTHING, Mix, clients, create, lose_disk};
+use super::scenario::{ANYTHING, FaultMix, clients, create, lose_disk};
 use super::world::{World, ms};
-use crate::core::{Change, Event};
+use crate::core::{ConfigurationChange, Event};
 use crate::rule::{Mode, NodeId, Part};
-use crate::survival::{Cost, Data, Outage};
+use crate::survival::{CommitBlocker, DurabilityImpact, FailureImpact};
 
 const WAIT: Duration = ms(20_000);
 
 /// Starts a cluster and its clients. Each letter is the zone of a node, and a capital is a witness.
 pub(super) fn in_zones(w: &mut World, layout: &str, mode: Mode, min_in_sync: u8, degrade_after: Duration) {
     let witnesses = layout.chars().filter(char::is_ascii_uppercase).count() as u64;
-    create(w, &Mix { nodes: Some((layout.len() as u64 - witnesses, witnesses)), mode: Some(mode), ..ANYTHING });
+    create(w, &FaultMix { nodes: Some((layout.len() as u64 - witnesses, witnesses)), mode: Some(mode), ..ANYTHING });
     for (i, zone) in layout.to_lowercase().chars().enumerate() {
         w.crash(i);
         let start = &mut w.nodes[i].start;
@@ -96,7 +96,7 @@ fn a_member_is_also_replaced_before_the_first_commit_of_an_epoch() {
     destroy(&mut w, &[0, 1]);
     assert_eq!(pause(&mut w), None);
     let primary = super::timing::primary(&w);
-    assert_eq!(w.core(primary).unwrap().survival().unwrap().outage(), Some(Outage::TooFewCopies(2)));
+    assert_eq!(w.core(primary).unwrap().survival().unwrap().outage(), Some(CommitBlocker::TooFewCopies(2)));
     destroy(&mut w, &[5 - primary]);
     (0..2).for_each(|i| w.start(i));
     assert!(matches!(pause(&mut w), Some(..=2)));
@@ -121,7 +121,7 @@ type Case = (&'static str, u8, fn(&mut World));
 fn add_spare(w: &mut World, zone: &str) {
     (w.nodes[3].start.part, w.nodes[3].start.zone, w.nodes[3].reads) = (Part::Spare, zone.into(), 2);
     w.start(3);
-    w.event(0, Event::Change(Change::SpareAfter(ms(2000))));
+    w.event(0, Event::Change(ConfigurationChange::SpareAfter(ms(2000))));
     wait(w, ms(2000));
 }
 
@@ -158,7 +158,7 @@ fn every_automatic_removal_of_the_last_member_in_another_zone_waits() {
     assert!(pauses.iter().all(|seconds| matches!(seconds, Some(19..=22))), "{pauses:?}");
 }
 
-fn cost_of_first_zone(w: &World) -> Cost {
+fn cost_of_first_zone(w: &World) -> FailureImpact {
     w.core(0).unwrap().survival().unwrap().zones().next().unwrap().1
 }
 
@@ -169,9 +169,9 @@ fn an_empty_disk_is_no_copy_but_ends_the_wait_when_it_has_caught_up() {
     w.nodes[1].disk.stream_gap = 3 * WAIT;
     w.start(1);
     wait(&mut w, ms(12_000));
-    assert_eq!(cost_of_first_zone(&w).data, Data::AtRisk);
+    assert_eq!(cost_of_first_zone(&w).data, DurabilityImpact::AtRisk);
     w.nodes[1].disk.stream_gap = Duration::ZERO;
-    assert_eq!((pause(&mut w), cost_of_first_zone(&w).data), (Some(0), Data::Safe));
+    assert_eq!((pause(&mut w), cost_of_first_zone(&w).data), (Some(0), DurabilityImpact::Safe));
 }
 
 #[test]
@@ -192,10 +192,10 @@ fn nothing_waits_if_another_zone_keeps_a_copy_or_an_operator_decides() {
             destroy(w, &[2, 3]);
             wait(w, ms(5000));
             let outage = w.core(0).unwrap().survival().unwrap().outage();
-            let Some(Outage::WaitsFor(node @ NodeId(3 | 4), left)) = outage else { panic!("{outage:?}") };
+            let Some(CommitBlocker::WaitsFor(node @ NodeId(3 | 4), left)) = outage else { panic!("{outage:?}") };
             assert!(left.abs_diff(ms(15_000)) < ms(500), "{left:?}");
             assert_eq!(cost_of_first_zone(w).relies_on, Some(node));
-            w.event(0, Event::Change(Change::Remove(node)));
+            w.event(0, Event::Change(ConfigurationChange::Remove(node)));
         }),
     ];
     let pauses = cases.map(|(layout, min_in_sync, fault)| {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::scenario::{Fault, Mix, create, go_through, lose_disk, restart_later};
+use super::scenario::{Fault, FaultMix, create, go_through, lose_disk, restart_later};
 use super::timing::{cluster_without, primary};
 use super::world::{World, ms};
-use crate::core::{Change, Core, Event, Omitted};
-use crate::rule::{Mode, NodeId, Part, Rule};
+use crate::core::{ConfigurationChange, Core, Event, OmittedRule};
+use crate::rule::{CommitRule, Mode, NodeId, Part};
 
-const SPARES: Mix = Mix {
+const SPARES: FaultMix = FaultMix {
     nodes: None,
     mode: None,
     faults: &[
@@ -51,7 +51,8 @@ fn upgrade(w: &mut World) {
 pub(super) fn move_vote(w: &mut World, i: usize, primaries: &[usize]) {
     let new = w.nodes[i].start.node;
     let old = NodeId(1 + w.below(w.nodes.len() as u64));
-    let change = if w.chance(50) { Change::AddVoter(new) } else { Change::Replace { old, new } };
+    let change =
+        if w.chance(50) { ConfigurationChange::AddVoter(new) } else { ConfigurationChange::Replace { old, new } };
     primaries.iter().for_each(|i| w.event(*i, Event::Change(change.clone())));
 }
 
@@ -65,7 +66,7 @@ pub(super) fn vanish(w: &mut World, i: usize) {
 fn with_impatient_spares(seed: u64) -> World {
     let mut w = World::new(seed, None);
     let nodes = [(3, 0), (3, 0), (2, 1), (4, 0)][usize::try_from(w.below(4)).unwrap()];
-    create(&mut w, &Mix { nodes: Some(nodes), ..SPARES });
+    create(&mut w, &FaultMix { nodes: Some(nodes), ..SPARES });
     upgrade(&mut w);
     for i in 0..w.nodes.len() {
         w.nodes[i].start.rejoin = w.chance(50);
@@ -81,7 +82,7 @@ fn with_impatient_spares(seed: u64) -> World {
 }
 
 /// Makes a change that no operator can ask for.
-fn edit_rule(w: &mut World, change: impl FnOnce(&mut Rule)) {
+fn edit_rule(w: &mut World, change: impl FnOnce(&mut CommitRule)) {
     let first = primary(w);
     w.nodes[first].process.as_mut().unwrap().core.propose(change).unwrap();
     wait(w, ms(100));
@@ -119,14 +120,14 @@ fn writes(w: &mut World) -> bool {
 }
 
 /// Three voters and a spare. Returns the primary, and another voter with data.
-fn with_spare(omitted: Option<Omitted>, nodes: (u64, u64), mode: Mode) -> (World, usize, usize) {
+fn with_spare(omitted: Option<OmittedRule>, nodes: (u64, u64), mode: Mode) -> (World, usize, usize) {
     let mut w = cluster_without(omitted, 1, nodes, mode);
     upgrade(&mut w);
     w.nodes[SPARE].start.part = Part::Spare;
     w.start(SPARE);
     wait(&mut w, ms(5000));
     let first = primary(&w);
-    w.event(first, Event::Change(Change::SpareAfter(AFTER)));
+    w.event(first, Event::Change(ConfigurationChange::SpareAfter(AFTER)));
     wait(&mut w, ms(100));
     assert_eq!(part(&w, SPARE), Some(Part::Spare));
     (w, first, usize::from(first == 0))
@@ -140,7 +141,7 @@ fn a_spare_takes_the_vote_in_every_mode_and_the_voter_returns_as_a_spare() {
         wait(&mut w, AFTER + ms(200));
         assert_eq!((part(&w, SPARE), part(&w, other)), (Some(Part::Voter), Some(Part::Spare)), "{mode}");
         assert!(writes(&mut w), "{mode}");
-        assert!(!lead(&w).and_then(Core::rule).is_some_and(Rule::is_degraded), "{mode}");
+        assert!(!lead(&w).and_then(Core::rule).is_some_and(CommitRule::is_degraded), "{mode}");
         w.start(other);
         wait(&mut w, ms(500));
         assert_eq!(lead(&w).unwrap().caught_up().len(), 4, "{mode}");
@@ -152,7 +153,7 @@ fn a_spare_takes_the_vote_in_every_mode_and_the_voter_returns_as_a_spare() {
 #[test]
 fn a_spare_ends_the_wait_for_a_primary_that_is_gone() {
     let (mut w, first, _) = with_spare(None, (2, 1), Mode::Sync);
-    w.event(first, Event::Change(Change::Mode { mode: Mode::Sync, min_in_sync: 2 }));
+    w.event(first, Event::Change(ConfigurationChange::Mode { mode: Mode::Sync, min_in_sync: 2 }));
     wait(&mut w, ms(3000));
     w.crash(first);
     wait(&mut w, AFTER);
@@ -205,7 +206,7 @@ fn a_spare_that_is_behind_gets_no_vote() {
         w.run(AFTER / 4, |w| w.ledger.acknowledged() > before + 10).unwrap()
     };
     assert!(run(None));
-    assert!(!run(Some(Omitted::CaughtUp)), "only one voter can store records");
+    assert!(!run(Some(OmittedRule::CaughtUp)), "only one voter can store records");
 }
 
 #[test]
@@ -216,14 +217,14 @@ fn a_replacement_never_leaves_fewer_copies() {
         wait(&mut w, ms(1000));
         let committed = w.ledger.acknowledged();
         let (old, new) = (w.nodes[other].start.node, w.nodes[SPARE].start.node);
-        w.event(first, Event::Change(Change::Replace { old, new }));
+        w.event(first, Event::Change(ConfigurationChange::Replace { old, new }));
         wait(&mut w, ms(100));
         let has_copy = |i: &usize| part(&w, *i) == Some(Part::Voter) && w.nodes[*i].disk.synced >= committed;
         ((0..4).filter(has_copy).count(), part(&w, other))
     };
     assert_eq!(copies_after(None, Duration::ZERO), (3, None));
     assert_eq!(copies_after(None, ms(100_000)), (3, Some(Part::Voter)));
-    assert_eq!(copies_after(Some(Omitted::CaughtUp), ms(100_000)), (2, None));
+    assert_eq!(copies_after(Some(OmittedRule::CaughtUp), ms(100_000)), (2, None));
 }
 
 #[test]
@@ -237,7 +238,7 @@ fn a_voter_that_returns_in_time_keeps_its_vote() {
         part(&w, other)
     };
     assert_eq!(run(None), Some(Part::Voter));
-    assert_eq!(run(Some(Omitted::SpareWaits)), Some(Part::Spare));
+    assert_eq!(run(Some(OmittedRule::SpareWaits)), Some(Part::Spare));
 }
 
 /// Both nodes still have the settings with which they joined.
@@ -248,7 +249,7 @@ fn new_disks_do_not_change_the_number_of_voters() {
         w.crash(other);
         wait(&mut w, AFTER + ms(200));
         w.start(other);
-        w.event(first, Event::Change(Change::SpareAfter(ms(60_000))));
+        w.event(first, Event::Change(ConfigurationChange::SpareAfter(ms(60_000))));
         let wiped = if wipes_spare { SPARE } else { other };
         lose_disk(&mut w, wiped);
         w.start(wiped);
@@ -257,7 +258,7 @@ fn new_disks_do_not_change_the_number_of_voters() {
         lead(&w).unwrap().rule().unwrap().voters().len()
     };
     assert_eq!([true, false].map(|wipes_spare| voters(None, wipes_spare)), [3, 3]);
-    assert_eq!([true, false].map(|wipes_spare| voters(Some(Omitted::KeptPart), wipes_spare)), [2, 4]);
+    assert_eq!([true, false].map(|wipes_spare| voters(Some(OmittedRule::KeptPart), wipes_spare)), [2, 4]);
 }
 
 /// The primary dies before the exchange is confirmed. The old rule then needs the vote of the node that was gone.
@@ -274,7 +275,7 @@ fn a_voter_that_is_becoming_a_spare_still_votes() {
         writes(&mut w)
     };
     assert!(run(None));
-    assert!(!run(Some(Omitted::FormerVoter)));
+    assert!(!run(Some(OmittedRule::FormerVoter)));
 }
 
 /// The spare has not stored the configuration of the exchange. Only the answers to its probes say that it has the vote.
@@ -302,7 +303,7 @@ fn a_removed_node_rejoins_only_at_its_next_start() {
     };
     w.nodes[other].start.rejoin = true;
     restart(&mut w);
-    w.event(first, Event::Change(Change::Remove(w.nodes[other].start.node)));
+    w.event(first, Event::Change(ConfigurationChange::Remove(w.nodes[other].start.node)));
     wait(&mut w, ms(5000));
     assert_eq!(part(&w, other), None);
     w.nodes[other].start.rejoin = false;

@@ -1,6 +1,6 @@
 //! When a node needs ticks. All other simulations also leave out the ticks that a node does not ask for.
 
-use super::scenario::{ANYTHING, Mix, create};
+use super::scenario::{ANYTHING, FaultMix, create};
 use super::world::{World, ms};
 use crate::rule::Mode;
 
@@ -16,7 +16,7 @@ fn wanted_ticks(w: &mut World, i: usize) -> usize {
 #[test]
 fn ticks_pause_only_while_all_nodes_answer() {
     let mut w = World::new(1, None);
-    create(&mut w, &Mix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..ANYTHING });
+    create(&mut w, &FaultMix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..ANYTHING });
     assert_eq!(w.run(ms(3000), |_| false), Ok(false));
     let primary = (0..3).find(|i| w.core(*i).unwrap().leads().is_some()).unwrap();
     let replica = (primary + 1) % 3;

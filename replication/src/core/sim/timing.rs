@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::scenario::{Fault, Mix, clients, create, move_to_new_address};
+use super::scenario::{Fault, FaultMix, clients, create, move_to_new_address};
 use super::world::{SimNode, World, ms};
-use crate::core::{Core, Event, Force, Omitted, SYNC_TIME_MAX};
+use crate::core::{Core, Event, ForcedPromotion, OmittedRule, SYNC_TIME_MAX};
 use crate::rule::{Mode, NodeId, Part};
 
 /// A cluster that works, with instant disks.
@@ -12,11 +12,14 @@ fn cluster(seed: u64, nodes: (u64, u64), mode: Mode) -> World {
     cluster_without(None, seed, nodes, mode)
 }
 
-pub(super) fn cluster_without(rule: Option<Omitted>, seed: u64, nodes: (u64, u64), mode: Mode) -> World {
+pub(super) fn cluster_without(rule: Option<OmittedRule>, seed: u64, nodes: (u64, u64), mode: Mode) -> World {
     const NO_FAULTS: &[(u64, Fault)] = &[];
     let mut w = World::new(seed, rule);
     (w.sync_time, w.network.delay) = (Duration::ZERO, Duration::from_micros(200));
-    create(&mut w, &Mix { nodes: Some(nodes), mode: Some(mode), faults: NO_FAULTS, gap: ms(1), crashes_at_start: 0 });
+    create(
+        &mut w,
+        &FaultMix { nodes: Some(nodes), mode: Some(mode), faults: NO_FAULTS, gap: ms(1), crashes_at_start: 0 },
+    );
     writes(&mut w);
     let is_whole = |w: &World| {
         let mut primaries = (0..3).filter_map(|i| w.core(i)).filter(|core| core.leads().is_some());
@@ -273,7 +276,7 @@ fn a_promoted_node_keeps_its_lease() {
     w.network.cuts.extend([(primary, next), (next, primary)]);
     [next, third].iter().for_each(|i| w.event(*i, Event::PrimaryGone));
     for _ in 0..200 {
-        w.event(next, Event::Force(Force::default()));
+        w.event(next, Event::Force(ForcedPromotion::default()));
         assert_eq!(w.run(ms(3), |_| false), Ok(false));
     }
     assert!(w.ledger.epochs() > 1);
@@ -291,7 +294,7 @@ fn a_learner_leads_when_all_voters_are_declared_destroyed() {
     let epochs = w.ledger.epochs();
     let mut promote = |accept_loss, destroyed: &[u64]| {
         let destroyed = destroyed.iter().map(|n| NodeId(*n)).collect();
-        w.event(3, Event::Force(Force { accept_loss, destroyed, decides: false }));
+        w.event(3, Event::Force(ForcedPromotion { accept_loss, destroyed, decides: false }));
         w.run(ms(1000), |w| w.ledger.epochs() > epochs)
     };
     assert_eq!(promote(false, &[1, 2, 3]), Ok(false));
@@ -313,7 +316,7 @@ fn the_last_node_leads_when_the_others_are_declared_destroyed() {
     let epoch = w.ledger.last_epoch();
     assert_eq!(w.run(ms(5000), |w| w.ledger.last_epoch() > epoch), Ok(false), "one of three voters is no majority");
     let destroyed = [primary, 2].iter().map(|i| w.nodes[*i].start.node).collect::<Vec<NodeId>>();
-    w.event(last, Event::Force(Force { accept_loss: false, destroyed, decides: false }));
+    w.event(last, Event::Force(ForcedPromotion { accept_loss: false, destroyed, decides: false }));
     time_to_commit(&mut w, ms(1000));
     assert_eq!(w.core(last).and_then(Core::rule).map(|r| r.members.len()), Some(1));
 }

@@ -12,7 +12,7 @@ use mainstay_engine::{Epoch, Lsn};
 
 use self::stream::{Batch, Pull};
 use super::ledger::Ledger;
-use crate::core::{Core, Effect, Envelope, Event, Facts, LogEnd, Message, Omitted, Promise, Start};
+use crate::core::{Core, CoreOptions, Effect, Envelope, Event, LocalFacts, LogEnd, Message, OmittedRule, Promise};
 use crate::rule::DiskId;
 
 pub(super) const fn ms(n: u64) -> Duration {
@@ -108,7 +108,7 @@ pub(super) struct Process {
 }
 
 pub(super) struct SimNode {
-    pub(super) start: Start,
+    pub(super) start: CoreOptions,
     pub(super) disk: Disk,
     /// What the clock showed at time 0, and its speed.
     pub(super) clock: (Duration, f64),
@@ -137,7 +137,7 @@ pub(super) struct World {
     pub(super) nodes: Vec<SimNode>,
     pub(super) network: Network,
     pub(super) ledger: Ledger,
-    pub(super) omitted: Option<Omitted>,
+    pub(super) omitted: Option<OmittedRule>,
     pub(super) prints: bool,
     /// The faults are over.
     pub(super) is_healing: bool,
@@ -158,7 +158,7 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, omitted: Option<Omitted>) -> Self {
+    pub(super) fn new(seed: u64, omitted: Option<OmittedRule>) -> Self {
         Self {
             now: Duration::ZERO,
             nodes: Vec::new(),
@@ -233,10 +233,10 @@ impl World {
         start + self.now.mul_f64(speed)
     }
 
-    fn facts(&self, i: usize) -> Facts {
+    fn facts(&self, i: usize) -> LocalFacts {
         let SimNode { disk, process, .. } = &self.nodes[i];
         let began = process.as_ref().and_then(|p| p.sync.as_ref()).map_or(self.now, |s| s.began);
-        Facts {
+        LocalFacts {
             now: self.clock(i),
             last: disk.end(disk.records().len()),
             log_bytes: disk.records().len() as u64 * super::bounded_loss::RECORD_BYTES,
@@ -634,7 +634,7 @@ impl World {
         }
         let ledger = &mut self.ledger;
         process.reads.retain_mut(|read| {
-            if leadership == crate::core::Leadership::default() {
+            if leadership == crate::core::LeadershipProof::default() {
                 return true;
             }
             let sees = *read.sees.get_or_insert(disk.commit);

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::scenario::{Fault, Mix, clients, create, run};
+use super::scenario::{Fault, FaultMix, clients, create, run};
 use super::timing::primary;
 use super::world::{World, ms};
-use crate::core::{Change, Core, Event, Omitted};
+use crate::core::{ConfigurationChange, Core, Event, OmittedRule};
 use crate::policy::Distance;
 use crate::rule::Mode;
 
-const FAR_APART: Mix = Mix {
+const FAR_APART: FaultMix = FaultMix {
     nodes: None,
     mode: None,
     faults: &[
@@ -76,14 +76,14 @@ fn choose(w: &mut World, i: usize, distance: Distance) {
 }
 
 fn prefer(w: &mut World, i: usize, zone: &str) {
-    w.event(i, Event::Change(Change::PreferZones(vec![zone.to_owned()])));
+    w.event(i, Event::Change(ConfigurationChange::PreferZones(vec![zone.to_owned()])));
 }
 
 /// Three nodes in three zones, with this round trip between them, when they have stored their zones.
-fn cluster(omitted: Option<Omitted>, round_trip: Duration) -> World {
+fn cluster(omitted: Option<OmittedRule>, round_trip: Duration) -> World {
     let mut w = World::new(1, omitted);
     w.network.between_zones = round_trip / 2;
-    create(&mut w, &Mix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
+    create(&mut w, &FaultMix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
     clients(&mut w);
     let has_zones = |w: &World| {
         (0..3)
@@ -123,7 +123,7 @@ fn clusters_in_zones_lose_nothing_and_recover() {
 fn a_new_cluster_starts_with_the_format_that_all_founders_read() {
     for last_reads in [1, 2] {
         let mut w = World::new(1, None);
-        create(&mut w, &Mix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
+        create(&mut w, &FaultMix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
         w.crash(2);
         w.nodes[2].reads = last_reads;
         w.start(2);
@@ -174,7 +174,7 @@ fn busy_machines_and_slow_disks_are_no_distance() {
         })
     };
     assert!(stays(None));
-    assert!(!stays(Some(Omitted::ShortestRoundTrip)));
+    assert!(!stays(Some(OmittedRule::ShortestRoundTrip)));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn the_times_stay_near_a_limit_and_while_the_far_node_is_down() {
         w.run(ms(15_000), |w| is_at(w, Distance::Site)) == Ok(false)
     };
     assert!(stays_near_a_limit(None));
-    assert!(!stays_near_a_limit(Some(Omitted::SteadyTimes)));
+    assert!(!stays_near_a_limit(Some(OmittedRule::SteadyTimes)));
 
     let stays_after_a_failover = |omitted| {
         let mut w = cluster(omitted, ms(80));
@@ -196,7 +196,7 @@ fn the_times_stay_near_a_limit_and_while_the_far_node_is_down() {
         w.run(ms(15_000), |w| is_at(w, Distance::Site)) == Ok(false)
     };
     assert!(stays_after_a_failover(None));
-    assert!(!stays_after_a_failover(Some(Omitted::AllRoundTrips)));
+    assert!(!stays_after_a_failover(Some(OmittedRule::AllRoundTrips)));
 }
 
 /// Cuts the primary off. Messages that are on their way still arrive. Returns the other nodes.
@@ -219,8 +219,8 @@ fn short_leases_do_not_grow_with_the_times() {
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::OldReadLeases)).is_err(), "the leases that the primary has are short");
-    assert!(run(Some(Omitted::HeldTimes)).is_err(), "the leases that are on their way are short");
+    assert!(run(Some(OmittedRule::OldReadLeases)).is_err(), "the leases that the primary has are short");
+    assert!(run(Some(OmittedRule::HeldTimes)).is_err(), "the leases that are on their way are short");
 }
 
 /// The voters grant long leases and restart, with the same times on their disks or with shorter ones.
@@ -242,7 +242,7 @@ fn a_restarted_voter_waits_for_the_lease_that_the_primary_counts_on() {
     };
     assert_eq!(run(None, Distance::World), Ok(false));
     assert_eq!(run(None, Distance::Site), Ok(false));
-    assert!(run(Some(Omitted::RestartTimes), Distance::World).is_err());
+    assert!(run(Some(OmittedRule::RestartTimes), Distance::World).is_err());
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn an_election_and_a_hand_over_choose_a_preferred_zone() {
     let last_leads = |omitted, crashes| {
         let mut w = cluster(omitted, Duration::ZERO);
         assert!(leads(&w, 0));
-        w.event(0, Event::Change(Change::PreferZones(vec!["a".into(), "c".into()])));
+        w.event(0, Event::Change(ConfigurationChange::PreferZones(vec!["a".into(), "c".into()])));
         assert_eq!(w.run(ms(20_000), |w| !leads(w, 0)), Ok(false), "the primary stays in its preferred zone");
         let are_equal = |w: &World| w.nodes[..3].iter().all(|n| n.disk.commit == w.nodes[0].disk.records().len());
         assert_eq!(w.run(ms(5000), are_equal), Ok(true));
@@ -264,7 +264,7 @@ fn an_election_and_a_hand_over_choose_a_preferred_zone() {
     };
     for crashes in [true, false] {
         assert!(last_leads(None, crashes));
-        assert!(!last_leads(Some(Omitted::PreferredCandidate), crashes));
+        assert!(!last_leads(Some(OmittedRule::PreferredCandidate), crashes));
     }
 }
 
@@ -297,6 +297,6 @@ fn the_primary_returns_to_its_zone_ever_more_slowly() {
         }
         returns
     };
-    let (slowly, at_once) = (returns(None), returns(Some(Omitted::ReturnSlowly)));
+    let (slowly, at_once) = (returns(None), returns(Some(OmittedRule::ReturnSlowly)));
     assert!((3..=7).contains(&slowly) && at_once > 15, "{slowly} and {at_once}");
 }

@@ -14,7 +14,7 @@ const KEYS: u64 = 40;
 const WRITE_TIMEOUT: Duration = ms(5000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Acknowledged {
+pub(super) enum AckKind {
     Committed,
     /// Before the commit, within `max_lag`.
     Early,
@@ -22,7 +22,7 @@ pub(super) enum Acknowledged {
 
 impl World {
     /// Sends a write of a random key to a node. It has no result if it is refused, or its outcome is unknown.
-    pub(super) fn write(self: &Arc<Self>, n: u64) -> impl Future<Output = Option<Acknowledged>> + use<> {
+    pub(super) fn write(self: &Arc<Self>, n: u64) -> impl Future<Output = Option<AckKind>> + use<> {
         let world = Arc::clone(self);
         let asked = self.ask(n, async move |driver| execute(&world, &driver).await);
         async { asked.await? }
@@ -55,7 +55,7 @@ impl World {
     }
 }
 
-async fn execute(world: &World, driver: &Driver) -> Option<Acknowledged> {
+async fn execute(world: &World, driver: &Driver) -> Option<AckKind> {
     let mut role = driver.role();
     let (store, epoch) = (driver.store()?, role.borrow().epoch);
     let leads = |role: &RoleView| (role.role, role.epoch) == (RoleName::Primary, epoch);
@@ -74,8 +74,8 @@ async fn execute(world: &World, driver: &Driver) -> Option<Acknowledged> {
     let level = tokio::select! {
         biased;
         _ = role.wait_for(|role| !leads(role)) => return None,
-        applied = store.applied().reached(at.lsn) => applied.ok().map(|_| Acknowledged::Committed)?,
-        _ = driver.acknowledged().reached(at.lsn) => Acknowledged::Early,
+        applied = store.applied().reached(at.lsn) => applied.ok().map(|_| AckKind::Committed)?,
+        _ = driver.acknowledged().reached(at.lsn) => AckKind::Early,
         () = tokio::time::sleep(WRITE_TIMEOUT) => return None,
     };
     world.ledger.lock().acknowledge(at, level);

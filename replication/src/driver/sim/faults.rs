@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::ms;
 use super::world::{DAMAGED_BYTE, World};
-use crate::core::Change;
+use crate::core::ConfigurationChange;
 use crate::driver::{Driver, RoleName};
 use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
@@ -249,12 +249,12 @@ fn operate(w: &Arc<World>, what: Fault) {
             return drop(w.ask(primary, async move |driver| driver.hand_over(to, ms(2000)).await));
         }
         ChangeMode if chance(40) => bounded(),
-        ChangeMode => Change::Mode { mode: one_of(&MODES), min_in_sync: 1 + u8::from(chance(20)) },
+        ChangeMode => ConfigurationChange::Mode { mode: one_of(&MODES), min_in_sync: 1 + u8::from(chance(20)) },
         _ => one_of(&[
-            Change::Remove(node),
-            Change::AddVoter(learner.unwrap_or(node)),
-            Change::Replace { old: node, new: learner.unwrap_or(node) },
-            Change::SpareAfter(*crate::core::SPARE_AFTER_RANGE.start()),
+            ConfigurationChange::Remove(node),
+            ConfigurationChange::AddVoter(learner.unwrap_or(node)),
+            ConfigurationChange::Replace { old: node, new: learner.unwrap_or(node) },
+            ConfigurationChange::SpareAfter(*crate::core::SPARE_AFTER_RANGE.start()),
         ]),
     };
     tracing::info!("{change:?}");
@@ -262,7 +262,7 @@ fn operate(w: &Arc<World>, what: Fault) {
 }
 
 /// Mode `async` with a random bound.
-pub(super) fn bounded() -> Change {
+pub(super) fn bounded() -> ConfigurationChange {
     let accepts_loss = chance(50);
-    Change::Bounded { max_lag: one_of(&[MaxLag::Time(ms(500)), MaxLag::Bytes(8 << 10)]), accepts_loss }
+    ConfigurationChange::Bounded { max_lag: one_of(&[MaxLag::Time(ms(500)), MaxLag::Bytes(8 << 10)]), accepts_loss }
 }

@@ -10,13 +10,13 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn, Position, Result};
 use mainstay_tasks::sim;
 
-use super::client::Acknowledged;
+use super::client::AckKind;
 use crate::driver::{Driver, RoleName};
-use crate::rule::{DiskId, NodeId, Rule};
+use crate::rule::{CommitRule, DiskId, NodeId};
 
 /// What a story has reached, so that a search cannot pass by missing the hard paths.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct CoverageCounts {
     pub(super) writes: u64,
     pub(super) epochs: u64,
     pub(super) transfers: u64,
@@ -33,7 +33,7 @@ pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    pub(super) seen: Seen,
+    pub(super) seen: CoverageCounts,
     /// An operator has accepted that a new timeline may lack committed records.
     pub(super) accepts_loss: bool,
     /// A primary has reported that it may lack writes which were acknowledged before their commit.
@@ -117,7 +117,7 @@ impl Ledger {
     fn check_copies(&self, primary: &Driver, epoch: Epoch, committed: Lsn) {
         if committed > self.end().lsn {
             let holds =
-                |rule: &Rule| rule.commits(rule.set(|disk| self.durable.get(&(disk, epoch)) >= Some(&committed)));
+                |rule: &CommitRule| rule.commits(rule.set(|disk| self.durable.get(&(disk, epoch)) >= Some(&committed)));
             let is_safe = primary.inner().core.configuration().unwrap().active().any(holds);
             assert!(is_safe, "LSN {committed} is committed before it is on enough disks");
         }
@@ -168,11 +168,11 @@ impl Ledger {
         assert!(self.writes.insert((at.epoch, at.lsn), write).is_none(), "two writes have LSN {} in one epoch", at.lsn);
     }
 
-    pub(super) fn acknowledge(&mut self, at: Position, level: Acknowledged) {
+    pub(super) fn acknowledge(&mut self, at: Position, level: AckKind) {
         self.seen.writes += 1;
         match level {
-            Acknowledged::Early => self.early.push(at),
-            Acknowledged::Committed => {
+            AckKind::Early => self.early.push(at),
+            AckKind::Committed => {
                 assert!(self.has(&at), "LSN {} is acknowledged, but not committed", at.lsn);
                 self.acknowledged.insert(at.lsn, sim::now());
             }

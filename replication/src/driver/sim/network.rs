@@ -12,7 +12,7 @@ use super::ms;
 use super::world::World;
 use crate::core::{Envelope, Message};
 use crate::driver::{
-    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Next, Sender, Transport, TransportError,
+    Ack, CatchUpMethod, CheckpointPart, CheckpointRequest, Hello, PrimaryMessage, SenderInfo, Transport, TransportError,
 };
 
 /// Maximum number of messages in each queue of a stream.
@@ -153,7 +153,7 @@ impl Line {
 
 #[async_trait]
 impl Transport for SimTransport {
-    fn send(&self, addr: &str, envelope: Envelope, sender: Sender) {
+    fn send(&self, addr: &str, envelope: Envelope, sender: SenderInfo) {
         let Self { world, from } = self;
         let Some(to) = self.resolve(addr).filter(|to| world.reaches(*from, *to)) else { return };
         let Some(own) = world.driver(*from) else { return };
@@ -177,7 +177,7 @@ impl Transport for SimTransport {
         &self,
         addr: &str,
         hello: Hello,
-    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
+    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<PrimaryMessage, TransportError>>), TransportError> {
         let to = self.connect(addr).await?;
         let (acks, sent) = mpsc::channel(WINDOW);
         let arrived = self.line(self.from, to, SERVER_TIMEOUT).carry(sent, |ack| ack, None);
@@ -186,9 +186,9 @@ impl Transport for SimTransport {
         let messages = served.await.ok_or_else(|| failed(addr, "refused"))?;
         let (world, from) = (Arc::clone(&self.world), self.from);
         let count = move |message| {
-            if let FromPrimary::Welcome(welcome) = &message {
-                tracing::debug!("node {to} tells node {from}: {:?}", welcome.next);
-                world.ledger.lock().seen.truncations += u64::from(matches!(welcome.next, Next::Truncate(_)));
+            if let PrimaryMessage::Welcome(welcome) = &message {
+                tracing::debug!("node {to} tells node {from}: {:?}", welcome.method);
+                world.ledger.lock().seen.truncations += u64::from(matches!(welcome.method, CatchUpMethod::Truncate(_)));
             }
             Ok(message)
         };

@@ -8,12 +8,12 @@ use mainstay_engine::Lsn;
 use mainstay_tasks::sim::{self, chance};
 
 use super::faults::{FAULTS, Fault, MODES, bounded, inject, one_of, some_node, some_sync_time};
-use super::ledger::Seen;
+use super::ledger::CoverageCounts;
 use super::ms;
 use super::world::World;
-use crate::core::Force;
-use crate::rule::{Member, Mode, NodeId, Part, Rule};
-use crate::survival::Writes;
+use crate::core::ForcedPromotion;
+use crate::rule::{CommitRule, Member, Mode, NodeId, Part};
+use crate::survival::AvailabilityImpact;
 
 /// How long a cluster may need after its faults. A new disk waits 10 s before it replaces a lost one.
 const RECOVERY_TIMEOUT: Duration = ms(30_000);
@@ -24,7 +24,7 @@ const NOTICE_TIME: Duration = ms(12_000);
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) time: Duration,
-    pub(super) seen: Seen,
+    pub(super) seen: CoverageCounts,
     /// A hash of the trace, and one of each disk.
     #[expect(dead_code, reason = "another process compares the printed text")]
     hashes: (u64, Vec<u64>),
@@ -121,7 +121,7 @@ fn add_lasting_faults(w: &World) {
 async fn demand_promised_failover(w: &Arc<World>) {
     let Some((primary, survival)) = w.primary().and_then(|n| Some((n, w.driver(n)?.survival()?))) else { return };
     let lost = [primary, if chance(25) { some_node(w) } else { primary }];
-    if survival.if_lost(|m| lost.contains(&m.node.0)).writes == Writes::Stop {
+    if survival.if_lost(|m| lost.contains(&m.node.0)).writes == AvailabilityImpact::Stop {
         return;
     }
     // Some replicas get this write, so that the logs differ.
@@ -139,7 +139,7 @@ fn needed_lost_disks(w: &World) -> Option<Vec<NodeId>> {
     let is_lost = |m: &&Member| w.machine(m.node.0).has_lost_disk && promises.iter().all(|p| p.disk != m.disk);
     let lost: Vec<_> = newest.everybody().filter(is_lost).collect();
     let is_left = |disk| lost.iter().all(|m| m.disk != disk);
-    let can_elect = |rule: &Rule| {
+    let can_elect = |rule: &CommitRule| {
         let needs_primary = rule.max_lag().is_some() && !rule.policy.accepts_loss;
         let left = rule.set(is_left);
         rule.is_majority(left) && rule.is_blocked_by(left) && (is_left(rule.primary) || !needs_primary)
@@ -159,7 +159,7 @@ async fn promote_without(w: &Arc<World>, destroyed: Vec<NodeId>) {
     w.ledger.lock().seen.forced += 1;
     destroyed.iter().for_each(|node| w.lose_disk(node.0));
     for n in w.nodes() {
-        let force = Force { accept_loss: true, destroyed: destroyed.clone(), decides: false };
+        let force = ForcedPromotion { accept_loss: true, destroyed: destroyed.clone(), decides: false };
         let promoted = w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await;
         tracing::info!("promoting node {n} without {destroyed:?}: {promoted:?}");
         if promoted == Some(Ok(())) {

@@ -10,10 +10,10 @@ use mainstay_engine::inspect::cut_tails;
 use mainstay_tasks::sim;
 use tokio::time::sleep;
 
-use super::client::Acknowledged::Committed;
+use super::client::AckKind::Committed;
 use super::world::{DIR, World};
 use super::{ms, passed};
-use crate::core::{Change, Force, UNCOMMITTED_MAX};
+use crate::core::{ConfigurationChange, ForcedPromotion, UNCOMMITTED_MAX};
 use crate::driver::{RequestError, kept_data};
 use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
@@ -49,7 +49,8 @@ async fn until_restart(w: &World, n: u64) {
 }
 
 async fn promote(w: &World, n: u64, accept_loss: bool, destroyed: &[u64]) -> Result<(), RequestError> {
-    let force = Force { accept_loss, destroyed: destroyed.iter().copied().map(NodeId).collect(), decides: false };
+    let force =
+        ForcedPromotion { accept_loss, destroyed: destroyed.iter().copied().map(NodeId).collect(), decides: false };
     w.ask(n, async move |driver| driver.force(force, Lsn::ZERO).await).await.unwrap()
 }
 
@@ -346,7 +347,7 @@ fn a_promotion_with_slow_disks_begins_its_timeline_at_the_first_attempt() {
             let (w, [primary, ..]) = three(Mode::Quorum, 1).await;
             slow.for_each(|n| w.set_sync_time(n, ms(380)));
             let timeline = w.driver(primary).unwrap().identity().timeline;
-            let force = Force { accept_loss: true, destroyed: Vec::new(), decides: true };
+            let force = ForcedPromotion { accept_loss: true, destroyed: Vec::new(), decides: true };
             w.ask(primary, async move |driver| driver.force(force, Lsn::ZERO).await).await.unwrap().unwrap();
             assert_eq!(w.settle().await, primary);
             assert_ne!(w.driver(primary).unwrap().identity().timeline, timeline);
@@ -430,7 +431,7 @@ fn a_slow_disk_does_not_seem_fast_while_its_tests_fail() {
 fn a_primary_that_has_committed_nothing_names_its_fillers_when_it_returns() {
     play(async {
         let (w, [first, second, _]) = three(Mode::Quorum, 1).await;
-        let change = Change::Bounded { max_lag: MaxLag::Time(ms(500)), accepts_loss: true };
+        let change = ConfigurationChange::Bounded { max_lag: MaxLag::Time(ms(500)), accepts_loss: true };
         w.ask(first, async move |driver| driver.change(change).await).await.unwrap().unwrap();
         let (disk, start) = (w.driver(second).unwrap().promise().disk, applied(&w, first).next());
         w.network.lock().stream_delay = ms(1_000_000);

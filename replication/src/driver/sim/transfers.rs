@@ -11,11 +11,11 @@ use tokio::time::sleep;
 use super::ms;
 use super::stories::{play, until_all_vote};
 use super::world::{DAMAGED_BYTE, DIR, World};
-use crate::driver::{LongStep, Settings};
+use crate::driver::{DriverSettings, SlowPhase};
 use crate::rule::{Mode, Part};
 
 /// Voters with dozens of tables, which no longer change. Returns the primary, too.
-async fn cluster(voters: usize, set: impl Fn(&mut Settings)) -> (Arc<World>, u64) {
+async fn cluster(voters: usize, set: impl Fn(&mut DriverSettings)) -> (Arc<World>, u64) {
     let w = World::new(&vec![Part::Voter; voters], Mode::Quorum, 1);
     for n in w.nodes() {
         w.machine(n).settings.options.table_bytes = 1;
@@ -134,9 +134,9 @@ fn a_resumed_transfer_needs_space_only_for_the_rest() {
             fs.set_capacity(fs.allocated() + all + w.machine(learner).settings.options.segment_bytes - 1);
             w.network.lock().sends_all_tables = sends_all_tables;
             w.start(learner);
-            let step = || w.driver(learner)?.long_step().filter(|step| matches!(step, LongStep::Transfer { .. }));
+            let step = || w.driver(learner)?.long_step().filter(|step| matches!(step, SlowPhase::Transfer { .. }));
             let step = w.until("the transfer", step).await;
-            assert!(matches!(step, LongStep::Transfer { done, total } if done > 0 && total == all), "{step:?}");
+            assert!(matches!(step, SlowPhase::Transfer { done, total } if done > 0 && total == all), "{step:?}");
             fs.set_capacity(u64::MAX);
             assert_eq!(sent_again(&w, &arrived).await > 0, sends_all_tables);
         });

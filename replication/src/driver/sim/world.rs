@@ -19,8 +19,8 @@ use super::ledger::Ledger;
 use super::ms;
 use super::network::{Network, SimTransport};
 use super::remote_tables::{Repository, Source};
-use crate::core::Start;
-use crate::driver::{Driver, ExitReason, RoleName, Settings, spawn_owned};
+use crate::core::CoreOptions;
+use crate::driver::{Driver, DriverSettings, ExitReason, RoleName, spawn_owned};
 use crate::policy::Policy;
 use crate::rule::{Mode, NodeId, Part};
 
@@ -42,7 +42,7 @@ pub(super) struct World {
 }
 
 pub(super) struct Machine {
-    pub(super) settings: Settings,
+    pub(super) settings: DriverSettings,
     pub(super) fs: Arc<SimFs>,
     /// The newest process, which may have ended.
     pub(super) process: Arc<Process>,
@@ -79,7 +79,7 @@ impl World {
     /// Prepares a machine that joins the cluster when it is started. Returns its number.
     pub(super) fn add(&self, part: Part) -> u64 {
         let n = self.nodes().end() + 1;
-        let start = Start {
+        let start = CoreOptions {
             node: NodeId(n),
             addr: format!("host-{n}"),
             client_addr: String::new(),
@@ -97,7 +97,7 @@ impl World {
         // Seconds of writes fill a segment, and exceed the log that is retained for a replica.
         let retained_log_bytes = 4 << (10 + 2 * sim::below(3));
         let options = Options { retained_log_bytes, memtable_bytes: 8 << 10, table_bytes: 8 << 10, ..Options::tiny() };
-        let settings = Settings {
+        let settings = DriverSettings {
             start,
             dir: DIR.into(),
             directory: n,

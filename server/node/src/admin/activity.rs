@@ -4,7 +4,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstay_replication::driver::{LongStep, RoleName};
+use mainstay_replication::driver::{RoleName, SlowPhase};
 use mainstay_status::format::size::bytes;
 
 use super::Node;
@@ -15,14 +15,14 @@ impl Node {
     #[must_use]
     pub fn activity(&self) -> Option<String> {
         match self.driver.long_step() {
-            Some(LongStep::Opening) => {
+            Some(SlowPhase::Opening) => {
                 let read = bytes_read().map(|n| format!(": {} read", bytes(n))).unwrap_or_default();
                 return Some(format!("opening the data and replaying the log{read}"));
             }
-            Some(LongStep::Transfer { done, total }) => {
+            Some(SlowPhase::Transfer { done, total }) => {
                 return Some(format!("fetching the data of the primary: {} of {}", bytes(done), bytes(total)));
             }
-            Some(LongStep::Verifying { done, total }) => {
+            Some(SlowPhase::Verifying { done, total }) => {
                 return Some(format!("checking the tables of an interrupted transfer: {done} of {total}"));
             }
             None => {}

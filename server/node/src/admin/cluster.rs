@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_proto::v1;
-use mainstay_replication::core::{Change, Force};
+use mainstay_replication::core::{ConfigurationChange, ForcedPromotion};
 use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
@@ -44,9 +44,9 @@ impl Cluster {
     ///
     /// # Errors
     /// The reason why this node cannot become the primary. If the class is `Indeterminate`, it may still become the primary.
-    pub async fn force(&self, force: Force, used: Lsn) -> Result<Forced, Failure> {
+    pub async fn force(&self, force: ForcedPromotion, used: Lsn) -> Result<Forced, Failure> {
         let before = self.driver.store().map(|s| s.identity().timeline);
-        let Force { accept_loss, decides, .. } = force;
+        let ForcedPromotion { accept_loss, decides, .. } = force;
         let done = self.driver.force(force, used).await;
         let lossy = self.driver.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
@@ -80,7 +80,7 @@ impl Cluster {
         let mode = mode.parse().map_err(|e: mainstay_replication::rule::UnknownMode| Failure::bad(e.to_string()))?;
         let min_in_sync =
             u8::try_from(min_in_sync).map_err(|_| Failure::bad("the minimum number of in-sync nodes is too high"))?;
-        self.driver.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
+        self.driver.change(ConfigurationChange::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
     }
 
     /// Sets the zones in which the primary should run. Returns when the cluster has stored them.
@@ -91,7 +91,7 @@ impl Cluster {
         if zones.len() > MEMBERS_MAX {
             return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
         }
-        self.driver.change(Change::PreferZones(zones)).await.map_err(failure)
+        self.driver.change(ConfigurationChange::PreferZones(zones)).await.map_err(failure)
     }
 
     /// Changes the commit mode to `async` with a bound. Returns when that is in effect.
@@ -102,7 +102,10 @@ impl Cluster {
         let max_lag = mode.max_lag.as_ref().and_then(max_lag_of);
         let max_lag = max_lag.ok_or_else(|| Failure::bad("max_lag must be either a time or a size"))?;
         let max_lag = check_max_lag(max_lag).map_err(Failure::bad)?;
-        self.driver.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(failure)
+        self.driver
+            .change(ConfigurationChange::Bounded { max_lag, accepts_loss: mode.automatic })
+            .await
+            .map_err(failure)
     }
 
     /// Makes a learner or a spare a voter.
@@ -110,7 +113,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn add_voter(&self, node: u64) -> Result<(), Failure> {
-        self.driver.change(Change::AddVoter(NodeId(node))).await.map_err(failure)
+        self.driver.change(ConfigurationChange::AddVoter(NodeId(node))).await.map_err(failure)
     }
 
     /// Gives the vote of node `old` to node `new`. Returns when the old node can be stopped.
@@ -118,7 +121,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn replace(&self, old: u64, new: u64) -> Result<(), Failure> {
-        self.driver.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(failure)
+        self.driver.change(ConfigurationChange::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(failure)
     }
 
     /// Sets how long a voter must be gone before a spare takes its vote.
@@ -126,7 +129,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn set_spare_after(&self, time: std::time::Duration) -> Result<(), Failure> {
-        self.driver.change(Change::SpareAfter(time)).await.map_err(failure)
+        self.driver.change(ConfigurationChange::SpareAfter(time)).await.map_err(failure)
     }
 
     /// Removes a member. Returns when the node can be stopped.
@@ -134,6 +137,6 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn remove(&self, node: u64) -> Result<(), Failure> {
-        self.driver.change(Change::Remove(NodeId(node))).await.map_err(failure)
+        self.driver.change(ConfigurationChange::Remove(NodeId(node))).await.map_err(failure)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_proto::v1;
-use mainstay_replication::core::{Failover, LogEnd};
+use mainstay_replication::core::{LogEnd, UnplannedFailover};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::DiskId;
 use mainstay_status::failover_loss_text;
@@ -49,7 +49,12 @@ struct Loss {
 }
 
 impl Loss {
-    fn new(host: &Host, driver: &Driver, epoch: Epoch, Failover { from, max_lag, durable }: Failover) -> Self {
+    fn new(
+        host: &Host,
+        driver: &Driver,
+        epoch: Epoch,
+        UnplannedFailover { from, max_lag, durable }: UnplannedFailover,
+    ) -> Self {
         let v1::MaxLag { ms: max_lag_ms, bytes: max_lag_bytes } = max_lag_message(max_lag);
         Self {
             epoch: epoch.0,

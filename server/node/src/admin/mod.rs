@@ -22,10 +22,10 @@ use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;
-use mainstay_replication::core::Force;
+use mainstay_replication::core::ForcedPromotion;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::NodeId;
-use mainstay_replication::survival::Writes;
+use mainstay_replication::survival::AvailabilityImpact;
 use mainstay_status::format::size::millis_up;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
@@ -169,7 +169,7 @@ impl Node {
             status
                 .if_lost
                 .iter_mut()
-                .for_each(|cost| (cost.writes, cost.wait_ms) = (Writes::Stop.as_str().to_owned(), 0));
+                .for_each(|cost| (cost.writes, cost.wait_ms) = (AvailabilityImpact::Stop.as_str().to_owned(), 0));
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
         bounded_loss::add_to_status(&self.driver, &mut status);
@@ -244,7 +244,7 @@ impl Node {
                 // If the data opens only later, the promotion would leave no record. So it must not accept a loss then.
                 let recorded = store.filter(|_| accept_loss);
                 // The operator has decided on what the node knows now. Catching up changes that.
-                let force = Force {
+                let force = ForcedPromotion {
                     accept_loss: recorded.is_some(),
                     destroyed: destroyed.into_iter().map(NodeId).collect(),
                     decides: recorded.is_some() && self.driver.is_disputed(),

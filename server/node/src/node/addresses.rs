@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use futures::future::join_all;
-use mainstay_replication::core::Times;
+use mainstay_replication::core::Timeouts;
 use mainstay_replication::driver::Driver;
 
 use crate::config::Config;
@@ -27,7 +27,7 @@ impl Addresses<'_> {
         let has_addresses = !self.config.peers.is_empty() || !self.config.join.is_empty();
         if has_addresses {
             let mut reported = None;
-            tokio::time::sleep(Times::SITE.timeout).await;
+            tokio::time::sleep(Timeouts::SITE.timeout).await;
             while driver.cluster().configuration.is_none() {
                 let found = match self.check_own().await {
                     None => self.check_others().await,
@@ -35,7 +35,7 @@ impl Addresses<'_> {
                 };
                 driver.replace_trouble(reported.as_deref(), found.as_deref());
                 reported = found;
-                tokio::time::sleep(Times::SITE.timeout).await;
+                tokio::time::sleep(Timeouts::SITE.timeout).await;
             }
             driver.replace_trouble(reported.as_deref(), None);
             if let Some(why) = self.check_own().await {
@@ -46,7 +46,7 @@ impl Addresses<'_> {
     }
 
     async fn ask(&self, addr: &str) -> Result<Identified, Unidentified> {
-        self.peers.identify(addr, 2 * Times::SITE.timeout).await
+        self.peers.identify(addr, 2 * Timeouts::SITE.timeout).await
     }
 
     async fn check_own(&self) -> Option<String> {

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
-use mainstay_replication::core::{Promise, Times};
+use mainstay_replication::core::{Promise, Timeouts};
 use mainstay_replication::driver::{give_up_disk, readable_promise};
 use mainstay_replication::rule::Part;
 
@@ -116,9 +116,9 @@ fn others<'a>(config: &'a Config, promise: Option<&'a Promise>) -> BTreeSet<&'a 
 async fn primary(peers: &dyn Peers, addrs: &BTreeSet<&str>, is_own: impl Fn(&Identified) -> bool) -> Identified {
     loop {
         // Also before the first question: the primary must no longer count what this node said before it stopped.
-        tokio::time::sleep(Times::SITE.timeout).await;
+        tokio::time::sleep(Timeouts::SITE.timeout).await;
         let answers =
-            futures::future::join_all(addrs.iter().map(|addr| peers.identify(addr, Times::SITE.timeout))).await;
+            futures::future::join_all(addrs.iter().map(|addr| peers.identify(addr, Timeouts::SITE.timeout))).await;
         if let Some(primary) = answers.into_iter().flatten().find(|s| s.leads && is_own(s)) {
             return primary;
         }

@@ -20,8 +20,8 @@ use anyhow::Context;
 use mainstay_backup::restore::remote::Fetching;
 use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Store, Workers};
-use mainstay_replication::core::Start;
-use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, Transport, give_up_disk};
+use mainstay_replication::core::CoreOptions;
+use mainstay_replication::driver::{Driver, DriverSettings, ExitReason, RoleName, Transport, give_up_disk};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{NodeId, Part};
 use mainstay_tasks::{spawn, spawn_blocking};
@@ -136,7 +136,7 @@ impl<'a> Running<'a> {
         let env = tables.env();
         // Its cluster has just sent the data. Nodes that restart together would wait for each other's answers.
         let needs_check = !(tables.is_replaced && launch.restart.is_some());
-        let settings = Settings {
+        let settings = DriverSettings {
             start: replication_start(config, &launch, &env, archive.standby().is_some()),
             dir: config.data.clone(),
             directory: launch.directory,
@@ -247,7 +247,7 @@ impl<'a> Running<'a> {
         let Self { node, driver, end, .. } = self;
         let (service, events) = (&node.service, &node.host.events);
         [
-            spawn(signs::report(driver.signs(), events.clone(), end.clone())),
+            spawn(signs::report(driver.failover_causes(), events.clone(), end.clone())),
             spawn(observer::observe(node.clone(), end.clone())),
             spawn(takeover::measure(Arc::clone(driver), events.clone(), end.clone())),
             spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
@@ -338,13 +338,13 @@ async fn until_promoted(standby: Option<&Standby>) -> Restart {
 }
 
 /// Returns this node's identity, and how it finds its cluster.
-fn replication_start(config: &Config, launch: &Launch, env: &Env, is_standby: bool) -> Start {
+fn replication_start(config: &Config, launch: &Launch, env: &Env, is_standby: bool) -> CoreOptions {
     let host = |addr: SocketAddr| match &config.advertise {
         Some(host) => format!("{host}:{}", addr.port()),
         None => addr.to_string(),
     };
     let join = config.join.iter().map(|addr| (NodeId(0), addr.clone()));
-    Start {
+    CoreOptions {
         node: NodeId(config.node_id),
         addr: config.peers.get(&config.node_id).cloned().unwrap_or_else(|| host(launch.peer_addr)),
         client_addr: host(launch.client_addr),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use mainstay_backup::{Error, Repository};
-use mainstay_replication::core::{Claim, Times};
+use mainstay_replication::core::{Claim, Timeouts};
 use mainstay_replication::driver::{Driver, ExitReason};
 use mainstay_status::format::text::shell_word;
 
@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::host::Host;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
-const LISTEN_TIME: Duration = Times::SITE.read_lease.saturating_mul(2);
+const LISTEN_TIME: Duration = Timeouts::SITE.read_lease.saturating_mul(2);
 /// Pause before the repository is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -70,7 +70,7 @@ impl<'a> NewCluster<'a> {
     /// Waits until the node belongs to a cluster.
     async fn has_joined(&self) {
         while self.driver.cluster().configuration.is_none() {
-            tokio::time::sleep(Times::SITE.read_lease).await;
+            tokio::time::sleep(Timeouts::SITE.read_lease).await;
         }
     }
 

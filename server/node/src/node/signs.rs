@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
-use mainstay_replication::driver::Sign;
+use mainstay_replication::driver::FailoverCause;
 use mainstay_status::format::size::millis;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,11 @@ pub(super) fn report_crash(events: &Events) {
 }
 
 /// Emits an event for each sign until `end` is canceled.
-pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, events: Events, end: CancellationToken) {
+pub(super) async fn report(
+    mut signs: broadcast::Receiver<(Epoch, FailoverCause)>,
+    events: Events,
+    end: CancellationToken,
+) {
     loop {
         let received = tokio::select! {
             received = signs.recv() => received,
@@ -29,7 +33,7 @@ pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, events
         match received {
             Ok((epoch, sign)) => {
                 let (kind, text) = describe(sign);
-                let cause = matches!(sign, Sign::Returned(_)).then_some(HandOverCause::PreferredZone);
+                let cause = matches!(sign, FailoverCause::Returned(_)).then_some(HandOverCause::PreferredZone);
                 let details = Details { epoch: Some(epoch.0), cause, ..Details::default() };
                 events.emit_with(kind, format!("{text} (epoch {epoch})"), details);
             }
@@ -39,18 +43,26 @@ pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, events
     }
 }
 
-fn describe(sign: Sign) -> (Kind, String) {
+fn describe(cause: FailoverCause) -> (Kind, String) {
     let time = |time: Duration| millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    match sign {
-        Sign::DiskStuck(t) => {
+    match cause {
+        FailoverCause::DiskStuck(t) => {
             (Kind::DiskStuck, format!("this node stepped down, because its disk made no progress for {}", time(t)))
         }
-        Sign::Paused(t) => (Kind::Paused, format!("this node stepped down, because it did not run for {}", time(t))),
-        Sign::CutOff => (Kind::CutOff, "this node stepped down, because it reached too few other nodes".to_owned()),
-        Sign::Returned(node) => (Kind::HandedOver, format!("handed over to node {node}, which is in a preferred zone")),
-        Sign::PrimaryGone(node) => {
+        FailoverCause::Paused(t) => {
+            (Kind::Paused, format!("this node stepped down, because it did not run for {}", time(t)))
+        }
+        FailoverCause::CutOff => {
+            (Kind::CutOff, "this node stepped down, because it reached too few other nodes".to_owned())
+        }
+        FailoverCause::Returned(node) => {
+            (Kind::HandedOver, format!("handed over to node {node}, which is in a preferred zone"))
+        }
+        FailoverCause::PrimaryGone(node) => {
             (Kind::PrimaryGone, format!("the port of the primary, node {node}, refuses connections"))
         }
-        Sign::AskedToTakeOver(node) => (Kind::AskedToTakeOver, format!("node {node} asked this node to take over")),
+        FailoverCause::AskedToTakeOver(node) => {
+            (Kind::AskedToTakeOver, format!("node {node} asked this node to take over"))
+        }
     }
 }

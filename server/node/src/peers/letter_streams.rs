@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mainstay_proto::v1::Letter;
 use mainstay_proto::v1::peer_client::PeerClient;
-use mainstay_replication::core::Times;
+use mainstay_replication::core::Timeouts;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 /// A message that could not be sent within this time is dropped. The next one has newer information.
-pub(super) const SEND_TIMEOUT: Duration = Times::SITE.read_lease.saturating_mul(2);
+pub(super) const SEND_TIMEOUT: Duration = Timeouts::SITE.read_lease.saturating_mul(2);
 /// Maximum number of messages that wait for one stream.
 const WAITING_MAX: usize = 16;
 /// Maximum number of streams. A cluster has fewer members.

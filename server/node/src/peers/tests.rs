@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::{Peer, PeerServer};
 use mainstay_replication::core::{self, Envelope, Message};
-use mainstay_replication::driver::{Sender, Transport};
+use mainstay_replication::driver::{SenderInfo, Transport};
 use mainstay_replication::rule::{DiskId, NodeId};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;
@@ -99,14 +99,14 @@ impl Pair {
     /// Sends messages as a primary sends heartbeats, until one arrives in this way, and not on the connection `not_from`. Returns its
     /// connection.
     async fn send_until(&mut self, expected: Arrival, not_from: Option<SocketAddr>) -> Option<SocketAddr> {
-        let from = core::Peer { node: NodeId(1), disk: DiskId(1) };
+        let from = core::PeerId { node: NodeId(1), disk: DiskId(1) };
         let (from_addr, client_addr, zone) = Default::default();
         let probe = Envelope { from, from_addr, client_addr, zone, to: None, message: Message::Probe };
-        let mut heartbeats = tokio::time::interval(core::Times::SITE.heartbeat);
+        let mut heartbeats = tokio::time::interval(core::Timeouts::SITE.heartbeat);
         let sending = async {
             loop {
                 tokio::select! {
-                    _ = heartbeats.tick() => self.transport.send(&self.addr, probe.clone(), Sender::default()),
+                    _ = heartbeats.tick() => self.transport.send(&self.addr, probe.clone(), SenderInfo::default()),
                     Some((arrival, from)) = self.arrivals.recv() => if arrival == expected && from != not_from {
                         return from;
                     },

@@ -11,7 +11,7 @@ use mainstay_proto::v1;
 use mainstay_proto::v1::peer_client::PeerClient;
 use mainstay_replication::core::Envelope;
 use mainstay_replication::driver::{
-    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Sender, Transport, TransportError,
+    Ack, CheckpointPart, CheckpointRequest, Hello, PrimaryMessage, SenderInfo, Transport, TransportError,
 };
 use mainstay_replication::rule::{DiskId, NodeId};
 use parking_lot::Mutex;
@@ -174,7 +174,7 @@ where
 
 #[async_trait::async_trait]
 impl Transport for GrpcTransport {
-    fn send(&self, addr: &str, letter: Envelope, sender: Sender) {
+    fn send(&self, addr: &str, letter: Envelope, sender: SenderInfo) {
         let Some(letter) = self.connections.streams.offer(addr, wire::from_letter(&letter, sender)) else { return };
         let renewed = self.connections.channels.renewed();
         let Ok(mut client) = self.connections.client(addr) else { return };
@@ -199,7 +199,7 @@ impl Transport for GrpcTransport {
         &self,
         addr: &str,
         hello: Hello,
-    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
+    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<PrimaryMessage, TransportError>>), TransportError> {
         use v1::replica_message::Message;
         let renewed = Box::pin(self.connections.channels.renewed());
         let mut client = self.connections.client(addr)?;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use mainstay_engine::codec::Cursor;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::configuration::{Configuration, Number};
-use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
+use mainstay_replication::configuration::{Configuration, ConfigurationId};
+use mainstay_replication::core::{Envelope, LogEnd, Message, NodeReport, PeerId, PrimaryProgress};
 use mainstay_replication::driver::{
-    Ack, BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX, FromPrimary, Hello, Next, REQUEST_TABLES_MAX,
-    Sender, Welcome,
+    Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PrimaryMessage,
+    REQUEST_TABLES_MAX, SenderInfo, Welcome,
 };
 use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
@@ -38,13 +38,13 @@ pub(super) fn cluster(bytes: &[u8]) -> Decoded<ClusterId> {
     fixed::<16>(bytes, "cluster id").map(|b| ClusterId(u128::from_be_bytes(b)))
 }
 
-fn from_peer(p: Peer) -> Option<v1::Node> {
+fn from_peer(p: PeerId) -> Option<v1::Node> {
     Some(v1::Node { id: p.node.0, disk: p.disk.0 })
 }
 
-fn peer(node: Option<v1::Node>) -> Decoded<Peer> {
+fn peer(node: Option<v1::Node>) -> Decoded<PeerId> {
     let node = node.filter(|n| n.id != 0 && n.disk != 0).ok_or(Malformed("node without an id"))?;
-    Ok(Peer { node: NodeId(node.id), disk: DiskId(node.disk) })
+    Ok(PeerId { node: NodeId(node.id), disk: DiskId(node.disk) })
 }
 
 fn from_configuration(c: Option<&Configuration>) -> bytes::Bytes {
@@ -95,7 +95,7 @@ fn log_end(end: Option<v1::LogEnd>) -> LogEnd {
     end.map(|end| LogEnd { epoch: Epoch(end.epoch), lsn: Lsn(end.lsn) }).unwrap_or_default()
 }
 
-fn from_report(r: &Report) -> v1::Report {
+fn from_report(r: &NodeReport) -> v1::Report {
     v1::Report {
         epoch: r.epoch.0,
         primary: r.primary.and_then(from_peer),
@@ -111,8 +111,8 @@ fn from_report(r: &Report) -> v1::Report {
     }
 }
 
-fn report(r: v1::Report) -> Decoded<Report> {
-    Ok(Report {
+fn report(r: v1::Report) -> Decoded<NodeReport> {
+    Ok(NodeReport {
         epoch: Epoch(r.epoch),
         primary: r.primary.map(|p| peer(Some(p))).transpose()?,
         last: log_end(r.last),
@@ -139,7 +139,7 @@ fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
+pub(super) fn from_letter(letter: &Envelope, sender: SenderInfo) -> v1::Letter {
     use v1::letter::Message as Wire;
     let message = match &letter.message {
         Message::Probe => Wire::Probe(v1::Probe {}),
@@ -203,7 +203,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
     }
 }
 
-pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
+pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, SenderInfo)> {
     use v1::letter::Message as Wire;
     let message = match letter.message.ok_or(Malformed("empty message"))? {
         Wire::Probe(_) => Message::Probe,
@@ -220,13 +220,15 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
             configuration: configuration(&h.configuration)?,
-            progress: Progress { commit: Lsn(h.commit_lsn), durable: Lsn(h.durable_lsn) },
+            progress: PrimaryProgress { commit: Lsn(h.commit_lsn), durable: Lsn(h.durable_lsn) },
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::HeartbeatReply(h) => Message::HeartbeatReply {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
-            held: h.held_epoch.map(|e| (Number { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
+            held: h
+                .held_epoch
+                .map(|e| (ConfigurationId { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
             read_lease: h.lease,
             is_unfit: h.unfit,
             is_full: h.disk_full,
@@ -242,7 +244,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
         Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
     };
     let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
-    let sender = Sender { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
+    let sender = SenderInfo { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
     let envelope = Envelope {
         from: peer(letter.from)?,
         from_addr: address(letter.from_addr)?,
@@ -316,50 +318,50 @@ pub(super) fn ack(a: v1::ReplicaAck) -> Ack {
     }
 }
 
-pub(super) fn from_primary(m: FromPrimary) -> v1::PrimaryMessage {
+pub(super) fn from_primary(m: PrimaryMessage) -> v1::PrimaryMessage {
     use v1::primary_message::Message;
     use v1::welcome::Next as WireNext;
     let message = match m {
-        FromPrimary::Welcome(w) => Message::Welcome(v1::Welcome {
+        PrimaryMessage::Welcome(w) => Message::Welcome(v1::Welcome {
             cluster_id: cluster_bytes(w.cluster).into(),
             timeline: w.timeline.0,
-            next: Some(match w.next {
-                Next::Stream(from) => WireNext::StreamFrom(from.0),
-                Next::Truncate(to) => WireNext::TruncateTo(to.0),
-                Next::Checkpoint => WireNext::NeedCheckpoint(true),
+            next: Some(match w.method {
+                CatchUpMethod::Stream(from) => WireNext::StreamFrom(from.0),
+                CatchUpMethod::Truncate(to) => WireNext::TruncateTo(to.0),
+                CatchUpMethod::Checkpoint => WireNext::NeedCheckpoint(true),
             }),
         }),
-        FromPrimary::Append { records, commit, sent_at_us, current_at } => Message::Append(v1::Append {
+        PrimaryMessage::Append { records, commit, sent_at_us, current_at } => Message::Append(v1::Append {
             records: records.into(),
             commit_lsn: commit.0,
             sent_at_us,
             current_at_ns: current_at.map(nanos),
         }),
-        FromPrimary::Refusal(why) => Message::Refusal(why),
+        PrimaryMessage::Refusal(why) => Message::Refusal(why),
     };
     v1::PrimaryMessage { message: Some(message) }
 }
 
-pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<FromPrimary> {
+pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<PrimaryMessage> {
     use v1::primary_message::Message;
     use v1::welcome::Next as WireNext;
     Ok(match m.message.ok_or(Malformed("empty message"))? {
-        Message::Welcome(w) => FromPrimary::Welcome(Welcome {
+        Message::Welcome(w) => PrimaryMessage::Welcome(Welcome {
             cluster: cluster(&w.cluster_id)?,
             timeline: TimelineId(w.timeline),
-            next: match w.next.ok_or(Malformed("welcome without a next step"))? {
-                WireNext::StreamFrom(from) => Next::Stream(Lsn(from)),
-                WireNext::TruncateTo(to) => Next::Truncate(Lsn(to)),
-                WireNext::NeedCheckpoint(_) => Next::Checkpoint,
+            method: match w.next.ok_or(Malformed("welcome without a next step"))? {
+                WireNext::StreamFrom(from) => CatchUpMethod::Stream(Lsn(from)),
+                WireNext::TruncateTo(to) => CatchUpMethod::Truncate(Lsn(to)),
+                WireNext::NeedCheckpoint(_) => CatchUpMethod::Checkpoint,
             },
         }),
-        Message::Append(a) => FromPrimary::Append {
+        Message::Append(a) => PrimaryMessage::Append {
             records: a.records.to_vec(),
             commit: Lsn(a.commit_lsn),
             sent_at_us: a.sent_at_us,
             current_at: a.current_at_ns.map(Duration::from_nanos),
         },
-        Message::Refusal(why) => FromPrimary::Refusal(why),
+        Message::Refusal(why) => PrimaryMessage::Refusal(why),
     })
 }
 

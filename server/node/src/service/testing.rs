@@ -8,10 +8,10 @@ use mainstay_engine::fs::sim::{SimFs, Stall};
 use mainstay_engine::store::Workers;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Env, Options};
-use mainstay_replication::core::{Envelope, Start};
+use mainstay_replication::core::{CoreOptions, Envelope};
 use mainstay_replication::driver::{
-    Ack, CheckpointPart, CheckpointRequest, Driver, FromPrimary, Hello, RoleName, Sender, Settings, Transport,
-    TransportError,
+    Ack, CheckpointPart, CheckpointRequest, Driver, DriverSettings, Hello, PrimaryMessage, RoleName, SenderInfo,
+    Transport, TransportError,
 };
 use mainstay_replication::rule::NodeId;
 use tokio::sync::mpsc;
@@ -54,9 +54,13 @@ type Messages<T> = mpsc::Receiver<Result<T, TransportError>>;
 
 #[async_trait::async_trait]
 impl Transport for NoPeers {
-    fn send(&self, _: &str, _: Envelope, _: Sender) {}
+    fn send(&self, _: &str, _: Envelope, _: SenderInfo) {}
 
-    async fn replicate(&self, _: &str, _: Hello) -> Result<(mpsc::Sender<Ack>, Messages<FromPrimary>), TransportError> {
+    async fn replicate(
+        &self,
+        _: &str,
+        _: Hello,
+    ) -> Result<(mpsc::Sender<Ack>, Messages<PrimaryMessage>), TransportError> {
         unreachable!("a single node follows no other")
     }
 
@@ -111,7 +115,7 @@ impl TestService {
         fs.set_direct(false);
         #[expect(clippy::disallowed_methods, reason = "only the disk is simulated")]
         let env = Env { fs: Arc::clone(&fs) as _, ..Env::real() };
-        let start = Start {
+        let start = CoreOptions {
             node: NodeId(1),
             addr: "node:1".into(),
             client_addr: "node:2".into(),
@@ -127,7 +131,7 @@ impl TestService {
             seed: 1,
         };
         let options = Options { segment_bytes: 1 << 20, block_bytes: 256, ..Options::with_memory_limit(16 << 20) };
-        let settings = Settings {
+        let settings = DriverSettings {
             start,
             dir: "/data".into(),
             directory: 0,

@@ -13,7 +13,7 @@ use mainstay_engine::Env;
 use mainstay_proto::v1;
 use mainstay_replication::core::Envelope;
 use mainstay_replication::driver::{
-    Ack, CheckpointPart, CheckpointRequest, FromPrimary, Hello, Sender, Transport, TransportError,
+    Ack, CheckpointPart, CheckpointRequest, Hello, PrimaryMessage, SenderInfo, Transport, TransportError,
 };
 use mainstay_tasks::sim;
 use tokio::sync::mpsc;
@@ -99,7 +99,7 @@ impl Network {
 
 #[async_trait]
 impl Transport for Network {
-    fn send(&self, addr: &str, envelope: Envelope, sender: Sender) {
+    fn send(&self, addr: &str, envelope: Envelope, sender: SenderInfo) {
         let to = machine_at(addr);
         if self.reaches(to) {
             drop(self.world.ask(to, async move |to| {
@@ -113,7 +113,7 @@ impl Transport for Network {
         &self,
         addr: &str,
         hello: Hello,
-    ) -> Result<(mpsc::Sender<Ack>, Stream<FromPrimary>), TransportError> {
+    ) -> Result<(mpsc::Sender<Ack>, Stream<PrimaryMessage>), TransportError> {
         let (acks, sent) = mpsc::channel(WINDOW);
         let arrived = self.carry(addr, sent, |ack| ack);
         let served = self.call(addr, async move |to| to.driver.serve_replica(hello, arrived).await).await;

@@ -1,7 +1,7 @@
 //! The rules for the members of a cluster: it must survive as many failures as they and its mode allow.
 
 use mainstay_replication::rule::Part;
-use mainstay_replication::survival::{Outage, Survival};
+use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
 use crate::facts::{Member, NodeFacts, Primary, Replica};
 use crate::failovers::amount;
@@ -52,15 +52,15 @@ fn broken_connection(p: &Primary, pair: [u64; 2]) -> Finding {
 }
 
 /// Says why writes wait, and names the command that ends that.
-fn outage(p: &Primary, why: Outage) -> String {
+fn outage(p: &Primary, why: CommitBlocker) -> String {
     match why {
-        Outage::TooFewCopies(copies) => format!(
+        CommitBlocker::TooFewCopies(copies) => format!(
             "outage: only {copies} of the {} voters with data can store writes, which is too few for mode {}. Bring the others \
              back, or continue with fewer copies: `mainstay cluster mode sync --min-in-sync {copies}`",
             p.members_that_are(Part::Voter).count(),
             p.mode_text()
         ),
-        Outage::WaitsFor(node, left) => format!(
+        CommitBlocker::WaitsFor(node, left) => format!(
             "outage: writes wait up to {} more for node {node}, the last in-sync node outside the primary's zone \
              (node.degrade_after). If it is gone for good, `mainstay cluster remove {node}` ends the wait, and leaves \
              new writes in one zone",
@@ -101,7 +101,7 @@ fn redundancy(node: &NodeFacts, p: &Primary) -> Option<Finding> {
     if voters().count() == 1 {
         return None;
     }
-    let possible = p.rule().map(|rule| Survival::at_best(rule).tolerated_failures());
+    let possible = p.rule().map(|rule| SurvivalFacts::at_best(rule).tolerated_failures());
     let Some(possible) = possible.filter(|_| voters().all(|m| m.caught_up.is_some())) else {
         return Some(super::older_release(node, "how many failures the cluster should survive"));
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_proto::v1::{self, StatusResponse};
 use mainstay_replication::rule::{Mode, NodeId, Part};
-use mainstay_replication::survival::{Outage, Survival};
+use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
 use super::*;
 use crate::facts::{Archive, Base, Damage, Links, Lost, Remote, Reported, Role, Standby, TestRestore};
@@ -106,7 +106,7 @@ pub(crate) fn in_zones<'a>(facts: &'a mut Facts, layout: &str, mode: Mode, min_i
         (m.zone, m.part) = (Some(zone.to_lowercase().to_string()), Some(part));
     }
     (p.mode, p.min_in_sync) = (Some(mode), Some(min_in_sync));
-    let survival = Survival::at_best(p.rule().unwrap());
+    let survival = SurvivalFacts::at_best(p.rule().unwrap());
     p.if_lost = survival.zones().map(|(zone, cost)| (Lost::Zone(zone.into()), cost)).collect();
     p
 }
@@ -184,8 +184,8 @@ const TABLE: &[Row] = &[
     (2, |f| behind(f, Some(30_001), 0), &[(Kind::ReplicaLagging, "node 2 is 30.0 s behind")]),
     (2, |f| primary(f).members[1].part = Some(Part::Joining), &[(Kind::ReplicaLagging, "gets its vote")]),
     (2, |f| (primary(f).replicas[0].needs_another_transfer, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "free disk space, and raise storage.retained_log_bytes")]),
-    (3, |f| (primary(f).outage, primary(f).is_degraded) = (Some(Outage::TooFewCopies(1)), true), &[(Kind::WritesBlocked, "`mainstay cluster mode sync --min-in-sync 1`")]),
-    (3, |f| primary(f).outage = Some(Outage::WaitsFor(NodeId(2), Duration::from_secs(7))), &[(Kind::WritesBlocked, "7.0 s more for node 2")]),
+    (3, |f| (primary(f).outage, primary(f).is_degraded) = (Some(CommitBlocker::TooFewCopies(1)), true), &[(Kind::WritesBlocked, "`mainstay cluster mode sync --min-in-sync 1`")]),
+    (3, |f| primary(f).outage = Some(CommitBlocker::WaitsFor(NodeId(2), Duration::from_secs(7))), &[(Kind::WritesBlocked, "7.0 s more for node 2")]),
     (3, |f| _ = in_zones(f, "abc", Mode::Quorum, 1), &[]),
     (3, |f| _ = in_zones(f, "abc", Mode::Sync, 1), &[]),
     (3, |f| _ = in_zones(f, "aaa", Mode::Async, 1), &[]),

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use mainstay_replication::policy::Policy;
-use mainstay_replication::rule::{Member, Mode, Part, Rule};
-use mainstay_replication::survival::{Data, Survival, Writes};
+use mainstay_replication::rule::{CommitRule, Member, Mode, Part};
+use mainstay_replication::survival::{AvailabilityImpact, DurabilityImpact, SurvivalFacts};
 
 use crate::facts::{Primary, mode_text};
 use crate::format::time;
@@ -22,35 +22,42 @@ pub(super) fn findings(p: &Primary) -> Option<Finding> {
 }
 
 /// For each zone: what happens to the data, and whether writes stop.
-fn costs(rule: &Rule) -> Vec<(Data, bool)> {
-    Survival::at_best(rule.clone()).zones().map(|(_, cost)| (cost.data, cost.writes == Writes::Stop)).collect()
+fn costs(rule: &CommitRule) -> Vec<(DurabilityImpact, bool)> {
+    SurvivalFacts::at_best(rule.clone())
+        .zones()
+        .map(|(_, cost)| (cost.data, cost.writes == AvailabilityImpact::Stop))
+        .collect()
 }
 
-fn worst(rule: &Rule) -> (Data, bool) {
-    costs(rule).into_iter().fold((Data::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
+fn worst(rule: &CommitRule) -> (DurabilityImpact, bool) {
+    costs(rule).into_iter().fold((DurabilityImpact::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
 }
 
 /// If so, a stall before the loss of that zone can cost data that the table calls safe now.
-fn commits_in_one_zone(rule: &Rule) -> bool {
-    Survival::at_best(rule.clone()).can_commit_in_one_zone()
+fn commits_in_one_zone(rule: &CommitRule) -> bool {
+    SurvivalFacts::at_best(rule.clone()).can_commit_in_one_zone()
 }
 
-fn is_better(new: &[(Data, bool)], old: &[(Data, bool)]) -> bool {
+fn is_better(new: &[(DurabilityImpact, bool)], old: &[(DurabilityImpact, bool)]) -> bool {
     new != old && new.iter().zip(old).all(|(new, old)| new.0 <= old.0 && new.1 <= old.1)
 }
 
 /// Says what a better rule achieves.
-fn gain(old: &Rule, new: &Rule) -> &'static str {
+fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
     match worst(new) {
-        (Data::Safe | Data::Bounded, false) if worst(old).1 => "the cluster would survive the loss of any one zone",
-        (Data::Safe, _) if worst(old).0 != Data::Safe => "the data would be safe if any one zone were lost",
+        (DurabilityImpact::Safe | DurabilityImpact::Bounded, false) if worst(old).1 => {
+            "the cluster would survive the loss of any one zone"
+        }
+        (DurabilityImpact::Safe, _) if worst(old).0 != DurabilityImpact::Safe => {
+            "the data would be safe if any one zone were lost"
+        }
         _ if commits_in_one_zone(old) && !commits_in_one_zone(new) => "each commit would need two zones",
         _ => "the loss of a zone would cost less",
     }
 }
 
 /// A spare keeps a vote even when the zone of the former voter has returned (R30).
-fn misplaced_votes(p: &Primary, present: &Rule) -> Option<Finding> {
+fn misplaced_votes(p: &Primary, present: &CommitRule) -> Option<Finding> {
     let ready = spares::ready(p);
     let (mut rule, mut best) = (present.clone(), present.clone());
     let (mut commands, mut needed) = (Vec::new(), 0);
@@ -72,7 +79,7 @@ fn misplaced_votes(p: &Primary, present: &Rule) -> Option<Finding> {
 }
 
 /// Returns a voter and a spare that would spread the votes more evenly if they exchanged their parts.
-fn next_move(rule: &Rule, ready: &[u64]) -> Option<(u64, u64)> {
+fn next_move(rule: &CommitRule, ready: &[u64]) -> Option<(u64, u64)> {
     let votes = |of: &&Member| rule.members.iter().filter(|m| m.part.votes() && m.zone == of.zone).count();
     let with_part = |part| rule.members.iter().filter(move |m| m.part == part && !m.zone.is_empty());
     let voter = with_part(Part::Voter).filter(|m| m.disk != rule.primary).max_by_key(votes)?;
@@ -81,11 +88,11 @@ fn next_move(rule: &Rule, ready: &[u64]) -> Option<(u64, u64)> {
 }
 
 /// A lower minimum in mode `sync` is not offered: the operator has chosen to stop writes instead of risking them in a stall.
-fn better_mode(p: &Primary, present: &Rule) -> Option<Finding> {
+fn better_mode(p: &Primary, present: &CommitRule) -> Option<Finding> {
     let modes =
         [(Mode::Quorum, 1), (Mode::Sync, 2), (Mode::Sync, 1)].into_iter().filter(|(mode, _)| *mode != present.mode);
     let rules =
-        modes.map(|(mode, min_in_sync)| Rule { mode, min_in_sync, policy: Policy::default(), ..present.clone() });
+        modes.map(|(mode, min_in_sync)| CommitRule { mode, min_in_sync, policy: Policy::default(), ..present.clone() });
     let best = rules.fold(present.clone(), |best, rule| {
         if rule.check().is_ok() && is_better(&costs(&rule), &costs(&best)) { rule } else { best }
     });

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::configuration::Configuration;
 use crate::core::sim::world::{Record, World};
-use crate::core::{Core, Effect, LogEnd, Message, Promise, Report, Role};
-use crate::rule::{Member, Part, Rule};
+use crate::core::{Core, Effect, LogEnd, Message, NodeReport, Promise, Role};
+use crate::rule::{CommitRule, Member, Part};
 
 /// What the narrator last saw of a node.
 #[derive(Clone, Default)]
@@ -122,9 +122,9 @@ impl Narrator {
         let name = name(c);
         match (new.primary.is_none_or(|primary| primary.disk == new.disk), c.confirmed) {
             (true, false) => self.say(w, i, &format!("proposes {name}: {}", rule(&c.rule))),
-            (true, true) if c.number.epoch.0 == 0 => self.say(w, i, &format!("stores {name}: {}", rule(&c.rule))),
+            (true, true) if c.id.epoch.0 == 0 => self.say(w, i, &format!("stores {name}: {}", rule(&c.rule))),
             (true, true) => self.say(w, i, &format!("confirms {name}")),
-            (false, _) if old.configuration.is_none_or(|old| old.number != c.number) => {
+            (false, _) if old.configuration.is_none_or(|old| old.id != c.id) => {
                 self.say(w, i, &format!("stores {name}"));
             }
             // The confirmation reaches a replica with the next heartbeat.
@@ -160,10 +160,10 @@ fn range(from: usize, to: usize) -> String {
 }
 
 fn name(configuration: &Configuration) -> String {
-    format!("configuration {}.{}", configuration.number.epoch, configuration.number.version)
+    format!("configuration {}.{}", configuration.id.epoch, configuration.id.version)
 }
 
-fn rule(rule: &Rule) -> String {
+fn rule(rule: &CommitRule) -> String {
     let member = |m: &Member| {
         let remarks = [
             (m.part != Part::Voter).then(|| m.part.as_str()),
@@ -177,7 +177,7 @@ fn rule(rule: &Rule) -> String {
     format!("{}{bound}, {}{zones}", rule.mode, rule.members.iter().map(member).collect::<Vec<_>>().join(" "))
 }
 
-fn log(report: &Report) -> String {
+fn log(report: &NodeReport) -> String {
     let LogEnd { epoch, lsn } = report.last;
     if report.has_data { format!("log ends at LSN {lsn} of epoch {epoch}") } else { "no log".to_owned() }
 }

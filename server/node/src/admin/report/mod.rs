@@ -19,8 +19,8 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, LongStep, PeerProgress, RoleName};
-use mainstay_replication::rule::{Member, Rule};
+use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName, SlowPhase};
+use mainstay_replication::rule::{CommitRule, Member};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
@@ -160,7 +160,7 @@ fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
 }
 
 /// Adds what a primary knows about the other nodes.
-fn add_peers(driver: &Driver, rule: &Rule, out: &mut v1::StatusResponse) {
+fn add_peers(driver: &Driver, rule: &CommitRule, out: &mut v1::StatusResponse) {
     let known = driver.peers();
     let is_replica = |m: &Member| m.node != driver.me() && m.part.has_data();
     let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn);
@@ -209,7 +209,7 @@ fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
 }
 
 fn transfer(driver: &Driver) -> Option<v1::TransferProgress> {
-    let LongStep::Transfer { done, total } = driver.long_step()? else { return None };
+    let SlowPhase::Transfer { done, total } = driver.long_step()? else { return None };
     Some(v1::TransferProgress { done_bytes: done, total_bytes: total })
 }
 
@@ -314,11 +314,11 @@ fn needed_log(store: &Store, archiver: &ArchiveStatus, archived: Lsn) -> (u64, u
     (needed, store.log().lag_bytes_max())
 }
 
-fn spare_after_ms(rule: &Rule) -> u64 {
+fn spare_after_ms(rule: &CommitRule) -> u64 {
     u64::try_from(rule.policy.spare_after.unwrap_or(SPARE_AFTER).as_millis()).unwrap_or(u64::MAX)
 }
 
-fn members(rule: &Rule, of_primary: Option<&ClusterView>) -> Vec<v1::Member> {
+fn members(rule: &CommitRule, of_primary: Option<&ClusterView>) -> Vec<v1::Member> {
     let member = |m: &Member| v1::Member {
         node_id: m.node.0,
         part: m.part.as_str().to_owned(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::NodeId;
-use mainstay_replication::survival::{Cost, Outage};
+use mainstay_replication::survival::{CommitBlocker, FailureImpact};
 
 /// Adds that part. `out` must have the peers already.
 pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
@@ -13,26 +13,28 @@ pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
     // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
     out.peers.iter().filter(|peer| !peer.connected).for_each(|peer| survival.set_down(NodeId(peer.node_id)));
     out.tolerated_failures = u32::try_from(survival.tolerated_failures()).unwrap_or(0);
-    for (zone, cost) in survival.zones() {
-        out.zones.push(v1::Zone { name: zone.to_owned(), can_fail: cost.is_survived() });
-        out.if_lost.push(v1::LossCost { zone: zone.to_owned(), ..message(cost) });
+    for (zone, impact) in survival.zones() {
+        out.zones.push(v1::Zone { name: zone.to_owned(), can_fail: impact.is_survived() });
+        out.if_lost.push(v1::LossCost { zone: zone.to_owned(), ..message(impact) });
     }
-    out.if_lost.extend(survival.nodes().map(|(node, cost)| v1::LossCost { node_id: node.0, ..message(cost) }));
+    out.if_lost.extend(survival.nodes().map(|(node, impact)| v1::LossCost { node_id: node.0, ..message(impact) }));
     let pair = |[first, second]: &[NodeId; 2]| v1::NodePair { first_id: first.0, second_id: second.0 };
     out.broken_connections = survival.broken_connections.iter().map(pair).collect();
     out.degrade_after_ms = Some(millis(survival.degrade_after));
     out.outage = survival.outage().map(|outage| match outage {
-        Outage::TooFewCopies(copies) => v1::Outage { copies: u32::try_from(copies).unwrap_or(1), ..Default::default() },
-        Outage::WaitsFor(node, left) => v1::Outage { copies: 0, awaited_node_id: node.0, left_ms: millis(left) },
+        CommitBlocker::TooFewCopies(copies) => {
+            v1::Outage { copies: u32::try_from(copies).unwrap_or(1), ..Default::default() }
+        }
+        CommitBlocker::WaitsFor(node, left) => v1::Outage { copies: 0, awaited_node_id: node.0, left_ms: millis(left) },
     });
 }
 
-fn message(cost: Cost) -> v1::LossCost {
+fn message(impact: FailureImpact) -> v1::LossCost {
     v1::LossCost {
-        data: cost.data.as_str().to_owned(),
-        writes: cost.writes.as_str().to_owned(),
-        relies_on: cost.relies_on.map_or(0, |node| node.0),
-        wait_ms: millis(cost.wait),
+        data: impact.data.as_str().to_owned(),
+        writes: impact.writes.as_str().to_owned(),
+        relies_on: impact.relies_on.map_or(0, |node| node.0),
+        wait_ms: millis(impact.wait),
         ..Default::default()
     }
 }

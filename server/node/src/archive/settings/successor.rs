@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mainstay_replication::rule::{Mode, Rule};
+use mainstay_replication::rule::{CommitRule, Mode};
 use mainstay_status::format::text::shell_word;
 
 use super::Stored;
@@ -20,7 +20,7 @@ enum Source {
 }
 
 /// Returns the arguments with which `cluster mode` sets the mode of a rule.
-pub(super) fn mode_arguments(rule: &Rule) -> String {
+pub(super) fn mode_arguments(rule: &CommitRule) -> String {
     let mode = rule.mode;
     match (mode, rule.policy.max_lag) {
         (Mode::Sync, _) if rule.min_in_sync > 1 => format!("{mode} --min-in-sync {}", rule.min_in_sync),
