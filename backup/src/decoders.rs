@@ -5,10 +5,10 @@ use mainstay_engine::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Tim
 use mainstay_engine::record::{Header, Kind, Record, encode};
 use ulid::Ulid;
 
-use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, LeftBehind, OwnerDoc};
+use crate::catalog::owners::{AbandonedWrites, BaseRef, EarlierTimeline, FenceDoc, OwnerDoc};
 use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::documents::{
-    BaseDoc, BlobRef, Cause, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineDoc,
+    BaseDoc, BlobRef, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineCause, TimelineDoc,
 };
 use crate::repository::wal_object::{HEADER_BYTES, WalHeader, WalObject, WalObjectBuilder, WriterId};
 
@@ -135,7 +135,7 @@ fn timeline() -> TimelineDoc {
         fork_chain: Some(Chain([5; 16])),
         start_lsn: Lsn(1 << 32),
         created_us: 1_000_000,
-        cause: Cause::LossyFailover,
+        cause: TimelineCause::LossyFailover,
     }
 }
 
@@ -164,8 +164,8 @@ fn owner() -> OwnerDoc {
         format: FORMAT,
         fence: FenceDoc { format: FORMAT, cluster: CLUSTER, start_chain: Some(chain), ..FenceDoc::default() },
         end,
-        earlier: vec![Earlier { timeline, epoch, end }],
-        left_behind: vec![LeftBehind { timeline, last_lsn: lsn, successor: TIMELINE, at_us: 1_000_000 }],
+        earlier: vec![EarlierTimeline { timeline, epoch, end }],
+        left_behind: vec![AbandonedWrites { timeline, last_lsn: lsn, successor: TIMELINE, at_us: 1_000_000 }],
         base: Some(BaseRef { id: Ulid(1 << 120), epoch, lsn }),
         ..OwnerDoc::default()
     }

@@ -6,7 +6,7 @@ use rangemap::RangeMap;
 
 /// A key, or the place after all keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Edge {
+pub enum KeyBound {
     /// This key.
     Key(Vec<u8>),
     /// After all keys.
@@ -14,9 +14,9 @@ pub enum Edge {
 }
 
 /// Gives ranges of keys a value.
-pub type KeyMap<V> = RangeMap<Edge, V>;
+pub type KeyMap<V> = RangeMap<KeyBound, V>;
 
-impl Edge {
+impl KeyBound {
     /// Returns the range of one key.
     #[must_use]
     pub fn only(key: &[u8]) -> Range<Self> {

@@ -284,7 +284,7 @@ impl ObjectName {
 
 /// A group of objects that can be listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listing {
+pub enum ListingScope {
     /// The data keys.
     Keys,
     /// The documents of all timelines.
@@ -321,28 +321,28 @@ pub enum Listing {
     Objectives,
 }
 
-impl Listing {
+impl ListingScope {
     /// Returns the directory of the group.
     #[must_use]
     pub fn path(&self) -> Path {
         Path::from(match self {
-            Listing::Keys => "keys".to_owned(),
-            Listing::Timelines => "timeline".to_owned(),
-            Listing::Epochs => "fence".to_owned(),
-            Listing::EpochsOf(t) => format!("fence/{t}"),
-            Listing::Owners(group) => format!("owner/{group:014x}"),
-            Listing::SplitsOf(t) => format!("split/{t}"),
-            Listing::Gaps => "gap".to_owned(),
-            Listing::Wal(t, e) => format!("wal/{t}/{:016x}", e.0),
-            Listing::Log(t) => format!("wal/{t}"),
-            Listing::Bases => "base".to_owned(),
-            Listing::Tables => "sst".to_owned(),
-            Listing::Manifests => "manifest".to_owned(),
-            Listing::Points => "point".to_owned(),
-            Listing::Pins => "pin".to_owned(),
-            Listing::Probes => "probe".to_owned(),
-            Listing::Recoveries => "recovery".to_owned(),
-            Listing::Objectives => "objectives".to_owned(),
+            ListingScope::Keys => "keys".to_owned(),
+            ListingScope::Timelines => "timeline".to_owned(),
+            ListingScope::Epochs => "fence".to_owned(),
+            ListingScope::EpochsOf(t) => format!("fence/{t}"),
+            ListingScope::Owners(group) => format!("owner/{group:014x}"),
+            ListingScope::SplitsOf(t) => format!("split/{t}"),
+            ListingScope::Gaps => "gap".to_owned(),
+            ListingScope::Wal(t, e) => format!("wal/{t}/{:016x}", e.0),
+            ListingScope::Log(t) => format!("wal/{t}"),
+            ListingScope::Bases => "base".to_owned(),
+            ListingScope::Tables => "sst".to_owned(),
+            ListingScope::Manifests => "manifest".to_owned(),
+            ListingScope::Points => "point".to_owned(),
+            ListingScope::Pins => "pin".to_owned(),
+            ListingScope::Probes => "probe".to_owned(),
+            ListingScope::Recoveries => "recovery".to_owned(),
+            ListingScope::Objectives => "objectives".to_owned(),
         })
     }
 }

@@ -2,7 +2,7 @@
 
 /// A rule that a model can leave out, to show that it would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub(crate) enum OmittedRule {
     ReadAfterFence,
     CheckAfterUpload,
     OrderByFences,
@@ -16,15 +16,15 @@ pub(crate) enum Rule {
 
 #[cfg(test)]
 thread_local! {
-    pub(crate) static OMITTED: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
+    pub(crate) static OMITTED: std::cell::Cell<Option<OmittedRule>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(test)]
-pub(crate) fn omits(rule: Rule) -> bool {
+pub(crate) fn omits(rule: OmittedRule) -> bool {
     OMITTED.get() == Some(rule)
 }
 
 #[cfg(not(test))]
-pub(crate) const fn omits(_: Rule) -> bool {
+pub(crate) const fn omits(_: OmittedRule) -> bool {
     false
 }

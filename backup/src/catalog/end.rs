@@ -5,13 +5,13 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 
 use crate::catalog::owners::{BaseRef, OwnerDoc};
 use crate::catalog::timeline::read_timeline;
-use crate::catalog::{Piece, TimelineArchive, apart};
+use crate::catalog::{LogSlice, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc};
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{HEADER_BYTES, WalHeader};
 use crate::repository::{Repository, read_document};
 use crate::window::Missing;
@@ -40,7 +40,7 @@ pub async fn archived_lsn(
     timeline: TimelineId,
     known: Lsn,
 ) -> Result<Option<Lsn>> {
-    archived_lsn_with(repository, cluster, timeline, known, &Remembered::default()).await
+    archived_lsn_with(repository, cluster, timeline, known, &DocumentCache::default()).await
 }
 
 /// As [`archived_lsn`], for a caller that asks regularly.
@@ -52,11 +52,11 @@ pub fn archived_lsn_with<'a>(
     cluster: ClusterId,
     timeline: TimelineId,
     known: Lsn,
-    documents: &'a Remembered,
+    documents: &'a DocumentCache,
 ) -> BoxFuture<'a, Result<Option<Lsn>>> {
     Box::pin(async move {
         let access = repository.access().await?;
-        let mut tail = Tail::open(&access, cluster, timeline, None, documents).await?;
+        let mut tail = EpochTailReader::open(&access, cluster, timeline, None, documents).await?;
         Ok(tail.end(known).await?.map(|end| end.lsn))
     })
 }
@@ -76,32 +76,36 @@ pub async fn time_offset(repository: &Repository, cluster: ClusterId, timeline: 
 ///
 /// # Errors
 /// An error of the store, or `Damaged`.
-pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<(Position, u64)>> {
-    Tail::open(access, cluster, timeline, None, &Remembered::default()).await?.last_upload().await
+pub async fn last_upload(
+    access: &ObjectAccess,
+    cluster: ClusterId,
+    timeline: TimelineId,
+) -> Result<Option<(Position, u64)>> {
+    EpochTailReader::open(access, cluster, timeline, None, &DocumentCache::default()).await?.last_upload().await
 }
 
 /// The newest epochs of a timeline. It reads backward, and only as far as a question needs.
-pub(crate) struct Tail<'a> {
-    pub(crate) access: &'a Access,
+pub(crate) struct EpochTailReader<'a> {
+    pub(crate) access: &'a ObjectAccess,
     cluster: ClusterId,
     pub(crate) timeline: TimelineId,
     /// The owner, if it has this timeline.
     pub(crate) owner: Option<&'a OwnerDoc>,
-    documents: &'a Remembered,
+    documents: &'a DocumentCache,
     /// The epochs before this one are not listed yet.
     listed_from: Epoch,
-    unread: Vec<Listed>,
+    unread: Vec<ListedObject>,
     pub(crate) archive: TimelineArchive,
 }
 
-impl<'a> Tail<'a> {
+impl<'a> EpochTailReader<'a> {
     /// Reads the newest epoch.
     pub(crate) async fn open(
-        access: &'a Access,
+        access: &'a ObjectAccess,
         cluster: ClusterId,
         timeline: TimelineId,
         owner: Option<&'a OwnerDoc>,
-        documents: &'a Remembered,
+        documents: &'a DocumentCache,
     ) -> Result<Self> {
         let listed_from = owner.and_then(|owner| owner.end).map_or(Epoch(0), |end| end.epoch);
         let unread = access.list_epochs_from(timeline, listed_from).await?;
@@ -127,7 +131,7 @@ impl<'a> Tail<'a> {
     async fn read_more(&mut self) -> Result<bool> {
         if self.unread.is_empty() && self.listed_from > Epoch(0) {
             let first_listed = ObjectName::Epoch(self.timeline, std::mem::take(&mut self.listed_from));
-            self.unread = self.access.list(Listing::EpochsOf(self.timeline)).await?.0;
+            self.unread = self.access.list(ListingScope::EpochsOf(self.timeline)).await?.0;
             self.unread.retain(|listed| listed.name < first_listed);
         }
         let next = self.unread.split_off(self.unread.len().saturating_sub(self.archive.epochs.len().max(1)));
@@ -160,14 +164,14 @@ impl<'a> Tail<'a> {
     /// As [`last_upload`].
     pub(crate) async fn last_upload(&mut self) -> Result<Option<(Position, u64)>> {
         let end = self.end(Lsn::ZERO).await?;
-        let epoch = self.archive.last().and_then(|piece| self.archive.epochs.get(&piece.name.epoch));
+        let epoch = self.archive.last().and_then(|slice| self.archive.epochs.get(&slice.name.epoch));
         let Some((end, epoch)) = end.zip(epoch) else { return Ok(None) };
         let (log, _) = self.access.list_log(epoch, end.lsn, |_| false).await?;
         Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| (end, written_us)))
     }
 
     /// Lists and returns the log in `from..=to`, and what is missing there.
-    pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<(Vec<Piece>, Vec<Missing>)> {
+    pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<(Vec<LogSlice>, Vec<Missing>)> {
         self.read_back_to(from).await?;
         self.archive.list(self.access, self.timeline, from, to).await?;
         Ok(self.archive.cover(self.timeline, from, to))
@@ -187,7 +191,7 @@ impl<'a> Tail<'a> {
 
 /// Returns the base backups of a timeline from `known` on. If there are none, returns the newest one that can be read.
 pub(crate) async fn newest_bases(
-    access: &Access,
+    access: &ObjectAccess,
     cluster: ClusterId,
     timeline: TimelineId,
     known: Option<BaseRef>,
@@ -200,7 +204,7 @@ pub(crate) async fn newest_bases(
         }
     }
     if found.is_empty() {
-        let mut listed = access.list(Listing::Bases).await?.0;
+        let mut listed = access.list(ListingScope::Bases).await?.0;
         let mut newest = next_base(access, &mut listed, |_| true).await?;
         // The base backups from before the timeline need not be read.
         if newest.as_ref().is_some_and(|base| !is_own(base)) {
@@ -222,18 +226,19 @@ pub(crate) async fn newest_bases(
 /// Returns a test for the base backup at which a backward search for the newest one of a timeline ends: one of that timeline, or one
 /// from before its start.
 pub(crate) async fn up_to_newest_of(
-    access: &Access,
+    access: &ObjectAccess,
     cluster: ClusterId,
     timeline: TimelineId,
 ) -> Result<impl Fn(&BaseSummary) -> bool + use<>> {
-    let start = apart(read_timeline(access, cluster, timeline).await)?.map_or(Lsn::ZERO, |doc| doc.start_lsn);
+    let start =
+        split_object_error(read_timeline(access, cluster, timeline).await)?.map_or(Lsn::ZERO, |doc| doc.start_lsn);
     Ok(move |base: &BaseSummary| base.timeline == timeline || base.at.lsn < start)
 }
 
 /// Removes base backups from the end of a listing until one is wanted, and returns that.
 pub(crate) async fn next_base(
-    access: &Access,
-    bases: &mut Vec<Listed>,
+    access: &ObjectAccess,
+    bases: &mut Vec<ListedObject>,
     is_wanted: impl Fn(&BaseSummary) -> bool,
 ) -> Result<Option<BaseSummary>> {
     // The names of base backups sort by time.
@@ -256,7 +261,7 @@ pub(crate) async fn next_base(
 ///
 /// Damaged objects at the end do not count, so that the archiver writes their records again.
 async fn archive_end(
-    access: &Access,
+    access: &ObjectAccess,
     archive: &mut TimelineArchive,
     timeline: TimelineId,
     known: Lsn,
@@ -274,7 +279,7 @@ async fn archive_end(
 }
 
 async fn end_of_usable(
-    access: &Access,
+    access: &ObjectAccess,
     archive: &mut TimelineArchive,
     timeline: TimelineId,
     known: Lsn,
@@ -286,7 +291,7 @@ async fn end_of_usable(
         archive.list(access, timeline, from, Lsn::MAX).await?;
     }
     let is_done = |archive: &TimelineArchive, from| archive.last().is_some() || from <= first;
-    let mut bases = if is_done(archive, from) { Vec::new() } else { access.list(Listing::Bases).await?.0 };
+    let mut bases = if is_done(archive, from) { Vec::new() } else { access.list(ListingScope::Bases).await?.0 };
     while !is_done(archive, from) {
         // A timeline that is younger than the last base backup of another one is listed whole. The search must not read them all.
         let base = next_base(access, &mut bases, |base| base.timeline == timeline || base.at.lsn < first).await?;

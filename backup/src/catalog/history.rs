@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::catalog::TimelineArchive;
-    use crate::repository::documents::{Cause, FORMAT, RepoDoc, TimelineDoc};
+    use crate::repository::documents::{FORMAT, RepoDoc, TimelineCause, TimelineDoc};
 
     fn docs(list: &[(u64, u64, u64, u64)]) -> Catalog {
         let doc = |&(id, parent, fork, start)| {
@@ -91,7 +91,7 @@ mod tests {
                 fork_chain: None,
                 start_lsn: Lsn(start),
                 created_us: id,
-                cause: Cause::Restore,
+                cause: TimelineCause::Restore,
             };
             (TimelineId(id), doc)
         };

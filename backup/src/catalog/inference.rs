@@ -13,10 +13,10 @@ use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
 use crate::catalog::{Catalog, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
-use crate::repository::listing::Listed;
+use crate::repository::access::ObjectAccess;
+use crate::repository::listing::ListedObject;
 use crate::repository::wal_object::is_possible_size;
 use crate::window::utc;
 
@@ -30,7 +30,7 @@ const SUSPECTS_MAX: usize = 8;
 
 /// What is known about the beginning of a timeline.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Beginning {
+pub(crate) struct TimelineBeginning {
     pub(crate) timeline: TimelineId,
     pub(crate) parent: Option<TimelineId>,
     pub(crate) epoch: Option<Epoch>,
@@ -40,16 +40,16 @@ pub(crate) struct Beginning {
 }
 
 /// The place of a timeline among the others. A higher one is newer.
-pub(crate) type Rank = (Epoch, usize);
+pub(crate) type TimelineRank = (Epoch, usize);
 
 /// Returns timelines with their ranks, oldest first.
 ///
 /// Their first epochs order them, because a restore chooses one above all in the repository. A promotion continues the epochs of its
 /// own cluster, and a timeline may not have archived any yet. These rank just above the timelines that they have seen: those that
 /// were there before, and whose LSNs they have skipped.
-pub(crate) fn rank(mut all: Vec<Beginning>) -> Vec<(Rank, TimelineId)> {
+pub(crate) fn rank(mut all: Vec<TimelineBeginning>) -> Vec<(TimelineRank, TimelineId)> {
     all.sort_by_key(|b| (b.lsn.unwrap_or(Lsn::MAX), b.written_us));
-    let mut ranked: Vec<(Rank, Beginning)> = Vec::new();
+    let mut ranked: Vec<(TimelineRank, TimelineBeginning)> = Vec::new();
     for this in all {
         let above = ranked.iter().filter_map(|&((epoch, steps), other)| {
             let has_skipped = this.lsn.zip(other.lsn).map(|(own, seen)| own.0 - seen.0 >= TIMELINE_LSN_JUMP / 2);
@@ -59,7 +59,7 @@ pub(crate) fn rank(mut all: Vec<Beginning>) -> Vec<(Rank, TimelineId)> {
             let is_newer = is_later || this.parent == Some(other.timeline);
             (is_newer || may_be_later).then_some((epoch, steps + usize::from(is_newer)))
         });
-        let rank = above.fold((this.epoch.unwrap_or_default(), 0), Rank::max);
+        let rank = above.fold((this.epoch.unwrap_or_default(), 0), TimelineRank::max);
         ranked.push((rank, this));
     }
     ranked.sort_by_key(|(rank, b)| (*rank, b.written_us));
@@ -76,16 +76,16 @@ fn first_epoch<'a>(mut names: impl Iterator<Item = &'a ObjectName>, timeline: Ti
 
 impl Catalog {
     /// Returns how each timeline began.
-    pub(crate) fn beginnings(&self) -> Vec<Beginning> {
+    pub(crate) fn beginnings(&self) -> Vec<TimelineBeginning> {
         self.known_timelines().into_iter().map(|timeline| self.beginning(timeline)).collect()
     }
 
-    fn beginning(&self, timeline: TimelineId) -> Beginning {
+    fn beginning(&self, timeline: TimelineId) -> TimelineBeginning {
         let doc = self.timelines.get(&timeline);
         let base = self.bases_on(timeline).map(|base| (base.at.lsn, base.at.epoch)).min();
         let logged = self.archive(timeline).epochs.values().next().map(|epoch| epoch.start_lsn);
         let listed = self.written.get(&ObjectName::Timeline(timeline)).copied();
-        Beginning {
+        TimelineBeginning {
             timeline,
             parent: doc.map(|doc| doc.parent),
             epoch: first_epoch(self.written.keys(), timeline).or(base.map(|(_, epoch)| epoch)),
@@ -110,15 +110,15 @@ impl Repository {
     pub async fn timelines_by_age(&self) -> Result<Vec<TimelineId>> {
         let stored = self.stored(false).await?;
         let mut all = BTreeMap::new();
-        for Listed { name, written_us, .. } in stored.list(Listing::Timelines).await?.0 {
+        for ListedObject { name, written_us, .. } in stored.list(ListingScope::Timelines).await?.0 {
             if let ObjectName::Timeline(timeline) = name {
-                all.insert(timeline, Beginning { timeline, parent: None, epoch: None, lsn: None, written_us });
+                all.insert(timeline, TimelineBeginning { timeline, parent: None, epoch: None, lsn: None, written_us });
             }
         }
         if all.len() < 2 {
             return Ok(all.into_keys().collect());
         }
-        let (epochs, _) = stored.list(Listing::Epochs).await?;
+        let (epochs, _) = stored.list(ListingScope::Epochs).await?;
         let opened = async { Ok((self.access().await?, self.verify_owner(None).await?.cluster)) };
         let opened = unless_transient(opened.await)?;
         for (&timeline, beginning) in &mut all {
@@ -150,7 +150,7 @@ pub(crate) fn choices(timelines: &[TimelineId]) -> String {
 /// # Errors
 /// `Ambiguous`, or an error of the store.
 pub(super) async fn check_ended(
-    access: &Access,
+    access: &ObjectAccess,
     catalog: &Catalog,
     older: TimelineId,
     newer: TimelineId,
@@ -197,7 +197,7 @@ fn created_us(catalog: &Catalog, timeline: TimelineId) -> u64 {
 }
 
 /// Lists the log objects of a timeline that may be newer than its documents.
-async fn newest_log(access: &Access, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<Listed>> {
+async fn newest_log(access: &ObjectAccess, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<ListedObject>> {
     let Some(epoch) = catalog.archive(timeline).epochs.values().next_back() else { return Ok(Vec::new()) };
     let from = catalog.last_base_on(access, timeline).await?.iter().map(|b| b.at.lsn).fold(epoch.start_lsn, Lsn::max);
     let (mut log, _) = access.list_log(epoch, from, |_| false).await?;
@@ -206,12 +206,12 @@ async fn newest_log(access: &Access, catalog: &Catalog, timeline: TimelineId) ->
 }
 
 /// Returns when the store last received something of a timeline, in microseconds since the Unix epoch.
-fn last_written(catalog: &Catalog, timeline: TimelineId, log: &[Listed]) -> u64 {
+fn last_written(catalog: &Catalog, timeline: TimelineId, log: &[ListedObject]) -> u64 {
     catalog.written_on(timeline).chain(log.iter().map(|l| l.written_us)).max().unwrap_or_default()
 }
 
 /// Whether a log object was written after this time. The time of a damaged one is that of its damage.
-async fn has_intact_after(access: &Access, log: &[Listed], time_us: u64) -> Result<bool> {
+async fn has_intact_after(access: &ObjectAccess, log: &[ListedObject], time_us: u64) -> Result<bool> {
     let mut later: Vec<_> = log.iter().filter(|l| l.written_us > time_us).filter_map(wal_object).collect();
     later.sort_unstable_by_key(|(_, bytes)| *bytes);
     for (name, _) in later.iter().take(SUSPECTS_MAX) {
@@ -226,7 +226,12 @@ async fn has_intact_after(access: &Access, log: &[Listed], time_us: u64) -> Resu
 
 /// Returns when a timeline was last written, by the times in its objects. Also returns whether a [`crate::upkeep::copy::Copier`] may have
 /// written them, which keeps their order.
-async fn last_created(access: &Access, catalog: &Catalog, timeline: TimelineId, log: &[Listed]) -> Result<(u64, bool)> {
+async fn last_created(
+    access: &ObjectAccess,
+    catalog: &Catalog,
+    timeline: TimelineId,
+    log: &[ListedObject],
+) -> Result<(u64, bool)> {
     let header = match log.iter().filter_map(wal_object).max_by_key(|(name, _)| name.last) {
         Some((name, _)) => unless_transient(fetch_header(access, catalog.repo.cluster, &name).await)?,
         None => None,

@@ -5,11 +5,11 @@ use mainstay_engine::{Epoch, TimelineId};
 
 use super::inference::{choices, rank};
 use super::{Catalog, inference};
-use crate::catalog::owners::{Earlier, OwnerDoc};
+use crate::catalog::owners::{EarlierTimeline, OwnerDoc};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::Access;
-use crate::repository::remembered::Remembered;
+use crate::repository::access::ObjectAccess;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 
 impl Catalog {
@@ -39,7 +39,7 @@ impl Catalog {
 
     /// Whether the last writer of an older timeline obeys fences. Then nothing that it has uploaded late was confirmed.
     fn is_fenced(&self, timeline: TimelineId) -> bool {
-        let obeys = |earlier: &Earlier| earlier.timeline != timeline || self.ends_with(timeline, earlier.epoch);
+        let obeys = |earlier: &EarlierTimeline| earlier.timeline != timeline || self.ends_with(timeline, earlier.epoch);
         self.owner.as_ref().is_some_and(|owner| owner.earlier.iter().all(obeys))
     }
 }
@@ -51,7 +51,7 @@ impl Catalog {
 /// there is none; or one of [`Catalog::load`].
 pub fn current_timeline<'a>(
     repository: &'a Repository,
-    documents: &'a Remembered,
+    documents: &'a DocumentCache,
 ) -> BoxFuture<'a, Result<TimelineId>> {
     Box::pin(async move {
         let catalog = Catalog::load_back_to(repository, documents, &|_| true).await?;
@@ -65,7 +65,7 @@ pub fn current_timeline<'a>(
 /// `UnknownTimeline`; `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it
 /// began; or an error of the store.
 pub(crate) async fn choose_timeline(
-    access: &Access,
+    access: &ObjectAccess,
     catalog: &Catalog,
     wanted: Option<TimelineId>,
 ) -> Result<TimelineId> {
@@ -109,7 +109,7 @@ pub(crate) fn check_splits(splits: &[TimelineId], newest: TimelineId) -> Result<
 
 /// Fails with `Ambiguous` if the timeline `older` was still written after the timeline `newer` began.
 pub(crate) async fn check_ended(
-    access: &Access,
+    access: &ObjectAccess,
     catalog: &Catalog,
     older: TimelineId,
     newer: TimelineId,

@@ -9,10 +9,10 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{Listing, UnknownNames, WalName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, UnknownNames, WalName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::{LIST_MAX, LIST_PAGE, Listed};
+use crate::repository::listing::{LIST_MAX, LIST_PAGE, ListedObject};
 use crate::repository::wal_object::RECORDS_MAX;
 
 /// Number of pages after which a listing is split.
@@ -22,7 +22,7 @@ pub(crate) const SECTIONS_MAX: u64 = 16;
 
 /// Lists the objects with records in `first..=last`.
 pub(super) struct LogListing<'a> {
-    pub(super) access: &'a Access,
+    pub(super) access: &'a ObjectAccess,
     pub(super) archive: &'a TimelineArchive,
     pub(super) timeline: TimelineId,
     pub(super) epoch: &'a EpochDoc,
@@ -32,20 +32,20 @@ pub(super) struct LogListing<'a> {
 
 /// What was listed. An object can occur twice.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct ListedLog {
     pub(super) objects: Vec<(WalName, u64)>,
     pub(super) unknown: UnknownNames,
 }
 
-impl Found {
-    fn add(&mut self, (listed, unknown): &(Vec<Listed>, UnknownNames)) {
+impl ListedLog {
+    fn add(&mut self, (listed, unknown): &(Vec<ListedObject>, UnknownNames)) {
         self.objects.extend(listed.iter().filter_map(wal_object));
         self.unknown.extend(unknown);
     }
 }
 
 /// Returns the names in the last pages.
-fn tail(listed: &[Listed], pages: usize) -> impl Iterator<Item = WalName> {
+fn tail(listed: &[ListedObject], pages: usize) -> impl Iterator<Item = WalName> {
     listed.iter().rev().take(pages * LIST_PAGE).filter_map(wal_object).map(|(name, _)| name)
 }
 
@@ -55,19 +55,19 @@ fn end_of(names: impl Iterator<Item = WalName>) -> Lsn {
 }
 
 /// Returns where a listing has ended, and the number of LSNs in a page if the listing began at `start`.
-fn extent(listed: &[Listed], start: Lsn) -> (Lsn, u64) {
+fn extent(listed: &[ListedObject], start: Lsn) -> (Lsn, u64) {
     let end = end_of(tail(listed, listed.len()));
     (end, end.0.saturating_sub(start.0) / listed.len().div_ceil(LIST_PAGE).max(1) as u64)
 }
 
 impl LogListing<'_> {
-    pub(super) async fn run(self) -> Result<Found> {
-        let mut found = Found::default();
-        let is_long = |listed: &[Listed]| {
+    pub(super) async fn run(self) -> Result<ListedLog> {
+        let mut found = ListedLog::default();
+        let is_long = |listed: &[ListedObject]| {
             let can_split = self.epoch.has_sorted_log() && !self.access.is_local();
             can_split && listed.len() >= PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
         };
-        let is_enough = |listed: &[Listed]| is_long(listed) || self.is_enough(&found, listed);
+        let is_enough = |listed: &[ListedObject]| is_long(listed) || self.is_enough(&found, listed);
         let start = self.access.list_log(self.epoch, self.first, is_enough).await?;
         found.add(&start);
         if !is_long(&start.0) {
@@ -82,14 +82,14 @@ impl LogListing<'_> {
         Ok(found)
     }
 
-    async fn list_from(&self, found: &mut Found, from: Lsn) -> Result<()> {
+    async fn list_from(&self, found: &mut ListedLog, from: Lsn) -> Result<()> {
         let listed = self.access.list_log(self.epoch, from, |listed| self.is_enough(found, listed)).await?;
         found.add(&listed);
         Ok(())
     }
 
     /// Lists rounds of sections from `from` on. Returns the LSN at which the archive or the wanted range has ended.
-    async fn list_sections(&self, found: &mut Found, (mut from, mut page): (Lsn, u64)) -> Result<Lsn> {
+    async fn list_sections(&self, found: &mut ListedLog, (mut from, mut page): (Lsn, u64)) -> Result<Lsn> {
         let mut sections = 4;
         while from < self.last {
             // A section that is a little shorter than a page usually needs one request.
@@ -110,7 +110,7 @@ impl LogListing<'_> {
                 }
             }
             if found.objects.len() > LIST_MAX {
-                let prefix = Listing::Wal(self.epoch.timeline, self.epoch.epoch).path();
+                let prefix = ListingScope::Wal(self.epoch.timeline, self.epoch.epoch).path();
                 return Err(Error::damaged(&prefix, "it contains too many objects"));
             }
             sections = (sections * 2).min(SECTIONS_MAX);
@@ -119,7 +119,7 @@ impl LogListing<'_> {
     }
 
     /// Whether a listing may end after these whole pages.
-    fn is_enough(&self, found: &Found, listed: &[Listed]) -> bool {
+    fn is_enough(&self, found: &ListedLog, listed: &[ListedObject]) -> bool {
         // List a whole page after `last`. If the last objects were merged, the page contains the merged one, and a restore
         // must use that: the others may be deleted soon. See [`crate::upkeep::merge`].
         let is_past = tail(listed, 1).all(|name| name.last >= self.last);
@@ -130,7 +130,7 @@ impl LogListing<'_> {
         is_past && (end_of(tail(listed, 1)).0.saturating_sub(self.last.0) > RECORDS_MAX || is_whole())
     }
 
-    fn first_gap(&self, found: &Found, listed: &[Listed]) -> Option<Lsn> {
+    fn first_gap(&self, found: &ListedLog, listed: &[ListedObject]) -> Option<Lsn> {
         let objects = found.objects.iter().copied().chain(listed.iter().filter_map(wal_object)).collect();
         let part = TimelineArchive { epochs: self.archive.epochs.clone(), objects, ..TimelineArchive::default() };
         part.cover(self.timeline, self.first, self.last).1.first().map(|missing| missing.first)

@@ -8,11 +8,11 @@ use futures::stream::BoxStream;
 use mainstay_engine::{ClusterId, Position};
 use mainstay_tasks::{blocking, spawn_blocking};
 
-use crate::catalog::Piece;
+use crate::catalog::LogSlice;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ObjectName, WalName};
-use crate::repository::access::{Access, Created};
-use crate::repository::in_flight::{InFlight, RANGE_BYTES, ranges};
+use crate::repository::access::{CreateResult, ObjectAccess};
+use crate::repository::in_flight::{RANGE_BYTES, TransferLimiter, ranges};
 use crate::repository::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, WalObject};
 
 /// Number of objects that are decompressed ahead of their reader. Each has at most 32 MiB, usually 4 MiB.
@@ -22,11 +22,11 @@ const DECODED_AHEAD: usize = 2;
 ///
 /// # Errors
 /// An error of the store; `Conflict` if an object of this name exists with other records; `CannotReplace`.
-pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Result<()> {
+pub(crate) async fn upload(access: &ObjectAccess, name: &WalName, bytes: Bytes) -> Result<()> {
     let name = ObjectName::Wal(*name);
     let theirs = match access.create_large(&name, bytes.clone()).await {
-        Ok(Created::Done) => return Ok(()),
-        Ok(Created::Exists(found)) => WalObject::decode(&found).ok(),
+        Ok(CreateResult::Done) => return Ok(()),
+        Ok(CreateResult::Exists(found)) => WalObject::decode(&found).ok(),
         Err(Error::Damaged { .. }) => None,
         Err(e) => return Err(e),
     };
@@ -44,7 +44,7 @@ pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Res
 }
 
 /// Downloads and verifies the header of a log object.
-pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
+pub(crate) async fn fetch_header(access: &ObjectAccess, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
     let object = ObjectName::Wal(*name);
     let head = access.get_range(&object, 0..HEADER_BYTES as u64).await?;
     let header = WalHeader::decode(&head).map_err(|e| Error::damaged(object, e))?;
@@ -55,70 +55,73 @@ pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &Wal
 }
 
 /// Downloads and verifies a whole log object.
-pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
+pub(crate) async fn fetch_object(access: &ObjectAccess, name: &WalName) -> Result<WalObject> {
     decode(*name, download(access, *name, None).await?).await
 }
 
 /// Returns the positions of the records in a piece.
-pub(crate) async fn fetch_positions(access: &Access, piece: &Piece) -> Result<Vec<Position>> {
+pub(crate) async fn fetch_positions(access: &ObjectAccess, slice: &LogSlice) -> Result<Vec<Position>> {
     let mut positions = Vec::new();
-    fetch_object(access, &piece.name).await?.each::<Error>(|record| {
-        positions.extend((piece.from..=piece.to).contains(&record.header.lsn).then(|| record.position()));
+    fetch_object(access, &slice.name).await?.each::<Error>(|record| {
+        positions.extend((slice.from..=slice.to).contains(&record.header.lsn).then(|| record.position()));
         Ok(())
     })?;
     Ok(positions)
 }
 
 /// Returns the position of the last record in a piece.
-pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, piece: &Piece) -> Result<Position> {
-    if piece.to == piece.name.last {
-        return Ok(fetch_header(access, cluster, &piece.name).await?.end());
+pub(crate) async fn fetch_end(access: &ObjectAccess, cluster: ClusterId, slice: &LogSlice) -> Result<Position> {
+    if slice.to == slice.name.last {
+        return Ok(fetch_header(access, cluster, &slice.name).await?.end());
     }
-    let end = fetch_positions(access, piece).await?.pop().filter(|end| end.lsn == piece.to);
-    end.ok_or_else(|| Error::damaged(piece.name, format!("record {} is missing", piece.to)))
+    let end = fetch_positions(access, slice).await?.pop().filter(|end| end.lsn == slice.to);
+    end.ok_or_else(|| Error::damaged(slice.name, format!("record {} is missing", slice.to)))
 }
 
 /// Downloads many log objects at once and verifies them. Returns one result for each piece, in order: an error does
 /// not end the stream. Dropping the stream cancels the downloads.
 ///
 /// Objects stay compressed until shortly before their turn, because their size says nothing about their records' size.
-pub(crate) fn fetch_ahead(access: Access, pieces: Vec<Piece>) -> BoxStream<'static, Result<(Piece, WalObject)>> {
-    let limits = InFlight::new(&access);
+pub(crate) fn fetch_ahead(
+    access: ObjectAccess,
+    pieces: Vec<LogSlice>,
+) -> BoxStream<'static, Result<(LogSlice, WalObject)>> {
+    let limits = TransferLimiter::new(&access);
     let is_local = access.is_local();
-    let requests = pieces.into_iter().flat_map(move |piece| requests_for(&piece, is_local).map(move |r| (piece, r)));
-    let downloads = requests.map(move |(piece, range)| {
+    let requests = pieces.into_iter().flat_map(move |slice| requests_for(&slice, is_local).map(move |r| (slice, r)));
+    let downloads = requests.map(move |(slice, range)| {
         let access = access.clone();
-        let Range { start, end } = range.clone().unwrap_or(0..piece.bytes);
-        (end - start, async move { Ok((piece, end == piece.bytes, download(&access, piece.name, range).await)) })
+        let Range { start, end } = range.clone().unwrap_or(0..slice.bytes);
+        (end - start, async move { Ok((slice, end == slice.bytes, download(&access, slice.name, range).await)) })
     });
     let mut received = Vec::new();
-    let join = move |part: Result<(Piece, bool, Result<Bytes>)>| {
+    let join = move |part: Result<(LogSlice, bool, Result<Bytes>)>| {
         std::future::ready(match part {
-            Ok((piece, is_last, bytes)) => {
+            Ok((slice, is_last, bytes)) => {
                 received.push(bytes);
-                is_last.then(|| received.drain(..).collect::<Result<Vec<_>>>().map(|parts| (piece, parts)))
+                is_last.then(|| received.drain(..).collect::<Result<Vec<_>>>().map(|parts| (slice, parts)))
             }
             Err(e) => Some(Err(e)),
         })
     };
-    let verify = |downloaded: Result<(Piece, Vec<Bytes>)>| async move {
-        let (piece, parts) = downloaded?;
+    let verify = |downloaded: Result<(LogSlice, Vec<Bytes>)>| async move {
+        let (slice, parts) = downloaded?;
         let bytes = match <[Bytes; 1]>::try_from(parts) {
             Ok([whole]) => whole,
             Err(parts) => spawn_blocking(move || parts.concat().into()).await?,
         };
-        Ok((piece, decode(piece.name, bytes).await?))
+        Ok((slice, decode(slice.name, bytes).await?))
     };
     limits.in_order(downloads).filter_map(join).map(verify).buffered(DECODED_AHEAD).boxed()
 }
 
 /// Returns the ranges in which to download an object, or `None` for all of it. A large one comes over several connections.
-fn requests_for(piece: &Piece, is_local: bool) -> impl Iterator<Item = Option<Range<u64>>> + use<> {
-    let is_split = !is_local && (2 * RANGE_BYTES..=OBJECT_BYTES_MAX as u64).contains(&piece.bytes);
-    ranges(if is_split { piece.bytes } else { 0 }).map(Some).chain((!is_split).then_some(None))
+fn requests_for(slice: &LogSlice, is_local: bool) -> impl Iterator<Item = Option<Range<u64>>> + use<> {
+    let is_split = !is_local && (2 * RANGE_BYTES..=OBJECT_BYTES_MAX as u64).contains(&slice.bytes);
+    ranges(if is_split { slice.bytes } else { 0 }).map(Some).chain((!is_split).then_some(None))
 }
 
-async fn download(access: &Access, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
+async fn download(access: &ObjectAccess, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
     match range {
         Some(range) => access.get_range(&ObjectName::Wal(name), range).await,
         None => access.get(&ObjectName::Wal(name), OBJECT_BYTES_MAX as u64).await,

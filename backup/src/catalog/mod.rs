@@ -32,21 +32,21 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use crate::catalog::base::{BaseInfo, read_summaries};
-use crate::catalog::owners::{OwnerDoc, Owners};
+use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::catalog::timeline::read_listed_timeline;
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName, UnknownNames, WalName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName, UnknownNames, WalName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
-use crate::repository::listing::{LIST_PAGE, Listed};
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::{LIST_PAGE, ListedObject};
+use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::number;
 use crate::repository::wal_object::is_possible_size;
 use crate::repository::{Repository, read_document};
-use crate::sim::{Rule, omits};
+use crate::sim::{OmittedRule, omits};
 use crate::window::Missing;
 use log_listing::LogListing;
-use recent::Unread;
+use recent::UnreadDocuments;
 
 pub(crate) const PARALLEL_READS: usize = 16;
 /// Number of log objects that a reader of the whole archive lists at a time. A busy day has 86,400.
@@ -57,7 +57,7 @@ const PARALLEL_EPOCHS: usize = 4;
 /// A log object and the range of it to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Piece {
+pub struct LogSlice {
     /// The object.
     #[serde(with = "wal_name")]
     pub name: WalName,
@@ -107,13 +107,13 @@ impl TimelineArchive {
     /// # Errors
     /// An error of the store; `Damaged` if the document of an epoch is invalid.
     pub async fn load(
-        access: &Access,
+        access: &ObjectAccess,
         cluster: ClusterId,
         timeline: TimelineId,
         from: Lsn,
-        documents: &Remembered,
+        documents: &DocumentCache,
     ) -> Result<Self> {
-        let mut tail = end::Tail::open(access, cluster, timeline, None, documents).await?;
+        let mut tail = end::EpochTailReader::open(access, cluster, timeline, None, documents).await?;
         tail.read_back_to(from).await?;
         Ok(tail.archive)
     }
@@ -122,16 +122,16 @@ impl TimelineArchive {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn list(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+    pub async fn list(&mut self, access: &ObjectAccess, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
         let wanted = self.epochs.values().filter_map(|epoch| {
             let first = from.max(epoch.start_lsn);
             let last = to.min(self.epoch_end(epoch.epoch).prev());
             (first <= last).then(|| LogListing { access, archive: self, timeline, epoch, first, last }.run())
         });
         let listings: Vec<_> = wanted.collect();
-        for found in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
-            self.unknown.extend(&found.unknown);
-            self.objects.extend(found.objects);
+        for state in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
+            self.unknown.extend(&state.unknown);
+            self.objects.extend(state.objects);
         }
         self.objects.sort_unstable();
         self.objects.dedup();
@@ -141,7 +141,7 @@ impl TimelineArchive {
     /// As [`TimelineArchive::list`], but ends after about `max` objects. Returns the last record up to which it has added all.
     pub(crate) async fn list_ahead(
         &mut self,
-        access: &Access,
+        access: &ObjectAccess,
         timeline: TimelineId,
         records: RangeInclusive<Lsn>,
         max: usize,
@@ -189,12 +189,12 @@ impl TimelineArchive {
 
     /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
     /// its epoch has a document, which the archiver always writes first.
-    pub(crate) fn named(&self) -> impl Iterator<Item = Piece> {
-        self.pieces_of(self.objects.iter().copied())
+    pub(crate) fn named(&self) -> impl Iterator<Item = LogSlice> {
+        self.slices_of(self.objects.iter().copied())
     }
 
     /// The same for other objects of this timeline.
-    pub(crate) fn pieces_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = Piece> {
+    pub(crate) fn slices_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = LogSlice> {
         let (mut ranges, mut end) = (BTreeMap::new(), Lsn::MAX);
         for (&epoch, doc) in self.epochs.iter().rev() {
             ranges.insert(epoch, (doc.start_lsn, end.prev()));
@@ -203,21 +203,21 @@ impl TimelineArchive {
         objects.filter_map(move |(name, bytes)| {
             let &(start, end) = ranges.get(&name.epoch)?;
             let (from, to) = (name.first.max(start), name.last.min(end));
-            (from <= to).then_some(Piece { name, bytes, from, to })
+            (from <= to).then_some(LogSlice { name, bytes, from, to })
         })
     }
 
     /// Whether nothing is known against an object.
-    pub(crate) fn is_usable(&self, piece: &Piece) -> bool {
-        is_possible_size(piece.bytes) && !self.unusable.contains(&piece.name)
+    pub(crate) fn is_usable(&self, slice: &LogSlice) -> bool {
+        is_possible_size(slice.bytes) && !self.unusable.contains(&slice.name)
     }
 
     /// Returns pieces that cover `from..=to` without overlap, and the ranges in between that no usable object contains. If
     /// `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
     #[must_use]
-    pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<Piece>, Vec<Missing>) {
+    pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<LogSlice>, Vec<Missing>) {
         let to = if to == Lsn::MAX { self.named().map(|p| p.to).max().unwrap_or_default() } else { to };
-        let mut usable: Vec<Piece> = self.named().filter(|p| self.is_usable(p)).collect();
+        let mut usable: Vec<LogSlice> = self.named().filter(|p| self.is_usable(p)).collect();
         usable.sort_unstable_by_key(|p| (p.from, p.to));
         let mut chosen = Vec::new();
         let mut missing = Vec::new();
@@ -225,16 +225,16 @@ impl TimelineArchive {
         let mut rest = usable.into_iter().peekable();
         while next <= to {
             // Of all objects that contain `next`, take the one with the highest end.
-            let mut best: Option<Piece> = None;
+            let mut best: Option<LogSlice> = None;
             while let Some(p) = rest.next_if(|p| p.from <= next) {
                 if p.to >= next && best.is_none_or(|b| p.to > b.to) {
                     best = Some(p);
                 }
             }
             if let Some(p) = best {
-                let piece = Piece { from: next, to: p.to.min(to), ..p };
-                chosen.push(piece);
-                next = piece.to.next();
+                let slice = LogSlice { from: next, to: p.to.min(to), ..p };
+                chosen.push(slice);
+                next = slice.to.next();
                 continue;
             }
             let last = rest.peek().map_or(to, |p| p.from.prev().min(to));
@@ -246,13 +246,13 @@ impl TimelineArchive {
 
     /// Returns the last usable piece, where the archive of this timeline ends.
     #[must_use]
-    pub fn last(&self) -> Option<Piece> {
+    pub fn last(&self) -> Option<LogSlice> {
         self.named().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
     }
 }
 
 /// Sets the error of a single object apart from those of the store.
-pub(crate) fn apart<T>(read: Result<T>) -> Result<Result<T>> {
+pub(crate) fn split_object_error<T>(read: Result<T>) -> Result<Result<T>> {
     match read {
         Err(e) if !e.is_unusable() => Err(e),
         read => Ok(read),
@@ -260,25 +260,25 @@ pub(crate) fn apart<T>(read: Result<T>) -> Result<Result<T>> {
 }
 
 async fn read_epochs(
-    access: &Access,
+    access: &ObjectAccess,
     cluster: ClusterId,
-    listed: Vec<Listed>,
-    documents: &Remembered,
+    listed: Vec<ListedObject>,
+    documents: &DocumentCache,
 ) -> Result<Vec<Result<EpochDoc>>> {
-    let read = |l: Listed| async move {
+    let read = |l: ListedObject| async move {
         let doc: EpochDoc = documents.read(access, l).await?;
         if doc.cluster != cluster || ObjectName::Epoch(doc.timeline, doc.epoch) != l.name {
             return Err(Error::damaged(l.name, "it belongs to another cluster, timeline or epoch"));
         }
         Ok(doc)
     };
-    stream::iter(listed).map(read).buffered(PARALLEL_READS).map(apart).try_collect().await
+    stream::iter(listed).map(read).buffered(PARALLEL_READS).map(split_object_error).try_collect().await
 }
 
 /// Whether nothing shows that a record or a base backup was ever uploaded. The first writer may have ended before that.
 pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
     let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
-    let owners = Owners::read(&access, cluster, &Remembered::default()).await?;
+    let owners = OwnershipState::read(&access, cluster, &DocumentCache::default()).await?;
     let knows_data = |doc: &OwnerDoc| {
         doc.is_closed
             || doc.base.is_some()
@@ -288,8 +288,8 @@ pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
     if owners.damage.is_some() || owners.owner.as_ref().is_some_and(knows_data) {
         return Ok(false);
     }
-    let logs: Vec<_> = access.list_logs().await?.0.into_iter().map(Listing::Log).collect();
-    for what in logs.into_iter().chain([Listing::Bases]) {
+    let logs: Vec<_> = access.list_logs().await?.0.into_iter().map(ListingScope::Log).collect();
+    for what in logs.into_iter().chain([ListingScope::Bases]) {
         if !access.find(what, LIST_PAGE, |_| Some(true)).await?.is_empty() {
             return Ok(false);
         }
@@ -298,7 +298,7 @@ pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
 }
 
 /// Returns the name and size of a log object, or `None` for other objects.
-pub(crate) fn wal_object(l: &Listed) -> Option<(WalName, u64)> {
+pub(crate) fn wal_object(l: &ListedObject) -> Option<(WalName, u64)> {
     if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
 }
 
@@ -308,23 +308,26 @@ pub(crate) fn timeline_ids(names: impl Iterator<Item = ObjectName>) -> Vec<Timel
 }
 
 /// Returns the owner, if its fence orders all of these timelines.
-fn owner_of_all(owners: Owners, timelines: &[TimelineId]) -> Option<OwnerDoc> {
-    owners.owner.filter(|owner| owner.covers(timelines) && !omits(Rule::OrderByFences))
+fn owner_of_all(owners: OwnershipState, timelines: &[TimelineId]) -> Option<OwnerDoc> {
+    owners.owner.filter(|owner| owner.covers(timelines) && !omits(OmittedRule::OrderByFences))
 }
 
 /// The documents from which a catalog is read.
 #[derive(Default)]
 struct Listings {
-    timelines: Vec<Listed>,
-    epochs: Vec<Listed>,
-    bases: Vec<Listed>,
+    timelines: Vec<ListedObject>,
+    epochs: Vec<ListedObject>,
+    bases: Vec<ListedObject>,
     unknown: UnknownNames,
 }
 
 impl Listings {
-    async fn all(access: &Access) -> Result<Self> {
-        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
-            try_join!(access.list(Listing::Timelines), access.list(Listing::Epochs), access.list(Listing::Bases))?;
+    async fn all(access: &ObjectAccess) -> Result<Self> {
+        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) = try_join!(
+            access.list(ListingScope::Timelines),
+            access.list(ListingScope::Epochs),
+            access.list(ListingScope::Bases)
+        )?;
         unknown.extend(&of_epochs);
         unknown.extend(&of_bases);
         Ok(Self { timelines, epochs, bases, unknown })
@@ -351,7 +354,7 @@ pub struct Catalog {
     /// What was ignored and why, such as damaged base backups. Written for users.
     pub problems: Vec<String>,
     /// What was left out, if only the recent part of the repository was read.
-    pub(crate) unread: Option<Unread>,
+    pub(crate) unread: Option<UnreadDocuments>,
 }
 
 impl Catalog {
@@ -361,28 +364,29 @@ impl Catalog {
     /// # Errors
     /// `NoRepository`, an error of the store, or `Damaged` if the document of an epoch or a timeline is invalid.
     pub fn load(repository: &Repository) -> BoxFuture<'_, Result<Self>> {
-        Box::pin(async move { Self::load_with(repository, &Remembered::default()).await })
+        Box::pin(async move { Self::load_with(repository, &DocumentCache::default()).await })
     }
 
     /// As [`Catalog::load`], but downloads only new documents.
-    pub(crate) async fn load_with(repository: &Repository, documents: &Remembered) -> Result<Self> {
+    pub(crate) async fn load_with(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
         let (catalog, unusable) = Self::read(repository, documents).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }
 
     /// Reads the documents. Also returns why those of some timelines and epochs are left out.
-    async fn read(repository: &Repository, documents: &Remembered) -> Result<(Self, Vec<Error>)> {
+    async fn read(repository: &Repository, documents: &DocumentCache) -> Result<(Self, Vec<Error>)> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
         let read = async { Self::from_listings(&access, repo.clone(), Listings::all(&access).await?, documents).await };
-        let ((mut catalog, unusable), owners) = try_join!(read, Owners::read(&access, repo.cluster, documents))?;
+        let ((mut catalog, unusable), owners) =
+            try_join!(read, OwnershipState::read(&access, repo.cluster, documents))?;
         catalog.set_owner(owners);
         Ok((catalog, unusable))
     }
 
     /// The newest settings for backups that the owner has recorded.
     #[must_use]
-    pub fn settings(&self) -> Option<settings::Settings> {
+    pub fn settings(&self) -> Option<settings::SettingsRecord> {
         serde_json::from_str(self.owner.as_ref()?.settings.as_ref()?).ok()
     }
 
@@ -395,16 +399,16 @@ impl Catalog {
         Ok(owner.splits(&repository.access().await?).await?.iter().any(|split| *split != owner.fence.timeline))
     }
 
-    fn set_owner(&mut self, owners: Owners) {
+    fn set_owner(&mut self, owners: OwnershipState) {
         self.owner = owner_of_all(owners, &timeline_ids(self.written.keys().copied()));
     }
 
     /// As [`Catalog::read`], for these documents and without the owner.
     async fn from_listings(
-        access: &Access,
+        access: &ObjectAccess,
         repo: RepoDoc,
         listings: Listings,
-        documents: &Remembered,
+        documents: &DocumentCache,
     ) -> Result<(Self, Vec<Error>)> {
         let Listings { timelines, epochs, bases, unknown } = listings;
         let mut problems = Vec::new();
@@ -415,7 +419,7 @@ impl Catalog {
         let reads: Vec<_> =
             timelines.into_iter().map(|l| read_listed_timeline(access, repo.cluster, l, documents)).collect();
         let (docs, epochs, bases) = try_join!(
-            stream::iter(reads).buffered(PARALLEL_READS).map(apart).try_collect::<Vec<_>>(),
+            stream::iter(reads).buffered(PARALLEL_READS).map(split_object_error).try_collect::<Vec<_>>(),
             read_epochs(access, repo.cluster, epochs, documents),
             read_summaries(access, repo.cluster, bases, documents, &mut problems),
         )?;
@@ -434,7 +438,7 @@ impl Catalog {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn list_log(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+    pub async fn list_log(&mut self, access: &ObjectAccess, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
         match self.archives.get_mut(&timeline) {
             Some(archive) => archive.list(access, timeline, from, to).await,
             None => Ok(()),
@@ -531,9 +535,9 @@ impl Repository {
     pub async fn bases(&self) -> Result<Vec<BaseInfo>> {
         let repo = self.verify_owner(None).await?;
         let access = self.access().await?;
-        let (listed, _) = access.list(Listing::Bases).await?;
+        let (listed, _) = access.list(ListingScope::Bases).await?;
         let mut problems = Vec::new();
-        let mut bases = read_summaries(&access, repo.cluster, listed, &Remembered::default(), &mut problems).await?;
+        let mut bases = read_summaries(&access, repo.cluster, listed, &DocumentCache::default(), &mut problems).await?;
         for problem in problems {
             tracing::warn!(%problem, "skipped a base backup");
         }
@@ -558,7 +562,7 @@ mod tests {
         }
     }
 
-    fn ranges(pieces: &[Piece]) -> Vec<(u64, u64, u64)> {
+    fn ranges(pieces: &[LogSlice]) -> Vec<(u64, u64, u64)> {
         pieces.iter().map(|p| (p.name.epoch.0, p.from.0, p.to.0)).collect()
     }
 

@@ -9,15 +9,15 @@ use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use crate::catalog::apart;
 use crate::catalog::base::BaseInfo;
+use crate::catalog::split_object_error;
 use crate::error::Result;
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{Document, PositionDoc};
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::{number, text, text_option};
 use crate::window::utc;
 
@@ -60,10 +60,10 @@ pub(crate) struct OwnerDoc {
     /// Whether its log had all that was archived then. Damage can leave that open.
     pub(crate) is_compared: bool,
     /// The last timelines before its own, oldest first.
-    pub(crate) earlier: Vec<Earlier>,
+    pub(crate) earlier: Vec<EarlierTimeline>,
     /// Number of timelines in the repository that are older still.
     pub(crate) older: usize,
-    pub(crate) left_behind: Vec<LeftBehind>,
+    pub(crate) left_behind: Vec<AbandonedWrites>,
     /// The newest base backup of its timeline. The next owner reads nothing that is older.
     pub(crate) base: Option<BaseRef>,
     /// When the last audit found no damage, and when the last prune succeeded, in microseconds since the Unix epoch, or 0.
@@ -83,7 +83,7 @@ impl Document for OwnerDoc {}
 /// A timeline that has had the owner before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Earlier {
+pub(crate) struct EarlierTimeline {
     #[serde(with = "text")]
     pub(crate) timeline: TimelineId,
     /// The epoch of its last owner, or 0 if its last writer was an older release, which no fence stops.
@@ -114,7 +114,7 @@ impl From<&BaseInfo> for BaseRef {
 /// Archived writes of clients that a new timeline lacks, although it was meant to have all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LeftBehind {
+pub struct AbandonedWrites {
     /// The timeline whose history has them.
     #[serde(with = "text")]
     pub timeline: TimelineId,
@@ -128,7 +128,7 @@ pub struct LeftBehind {
     pub at_us: u64,
 }
 
-impl LeftBehind {
+impl AbandonedWrites {
     /// Whether it is still reported as a problem.
     pub(crate) fn is_recent(&self, now: CommitTs) -> bool {
         Duration::from_micros(now.0.saturating_sub(self.at_us)) < LEFT_BEHIND_FOR
@@ -166,11 +166,11 @@ impl OwnerDoc {
     }
 
     /// Lists the fenced timelines that clients have written to since this one took over.
-    pub(crate) async fn splits(&self, access: &Access) -> Result<Vec<TimelineId>> {
+    pub(crate) async fn splits(&self, access: &ObjectAccess) -> Result<Vec<TimelineId>> {
         if self.earlier.is_empty() {
             return Ok(Vec::new());
         }
-        let (listed, _) = access.list(Listing::SplitsOf(self.fence.timeline)).await?;
+        let (listed, _) = access.list(ListingScope::SplitsOf(self.fence.timeline)).await?;
         Ok(listed
             .iter()
             .filter_map(|l| if let ObjectName::Split(_, fenced) = l.name { Some(fenced) } else { None })
@@ -180,11 +180,11 @@ impl OwnerDoc {
 
 /// The newest fence of a repository, and its owner.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Owners {
+pub(crate) struct OwnershipState {
     /// The number of the newest fence, or 0 if there is none.
     pub(crate) newest: u64,
     /// That fence, if it has no record.
-    pub(crate) unrecorded: Option<Listed>,
+    pub(crate) unrecorded: Option<ListedObject>,
     pub(crate) is_withdrawn: bool,
     /// The newest record. If that is unusable, the repository is read like one of an older release until the next fence.
     pub(crate) owner: Option<OwnerDoc>,
@@ -194,11 +194,11 @@ pub(crate) struct Owners {
     pub(crate) recorded_us: u64,
 }
 
-impl Owners {
-    pub(crate) async fn read(access: &Access, cluster: ClusterId, documents: &Remembered) -> Result<Self> {
+impl OwnershipState {
+    pub(crate) async fn read(access: &ObjectAccess, cluster: ClusterId, documents: &DocumentCache) -> Result<Self> {
         let mut this = Self::default();
         for group in access.list_owner_groups().await?.into_iter().rev() {
-            let (listed, _) = access.list(Listing::Owners(group)).await?;
+            let (listed, _) = access.list(ListingScope::Owners(group)).await?;
             let find = |name| listed.iter().find(|l| l.name == name).copied();
             let record = listed.iter().rfind(|l| matches!(l.name, ObjectName::Owner(..)));
             if this.newest == 0 {
@@ -209,7 +209,7 @@ impl Owners {
             }
             let Some(record) = record else { continue };
             this.recorded_us = find(ObjectName::Owner(number_of(record), 1)).unwrap_or(*record).written_us;
-            match apart(documents.read::<OwnerDoc>(access, *record).await)? {
+            match split_object_error(documents.read::<OwnerDoc>(access, *record).await)? {
                 Ok(doc) if (doc.fence.cluster, doc.fence.number) == (cluster, number_of(record)) => {
                     this.owner = Some(doc)
                 }
@@ -227,7 +227,7 @@ impl Owners {
     }
 }
 
-const fn number_of(listed: &Listed) -> u64 {
+const fn number_of(listed: &ListedObject) -> u64 {
     match listed.name {
         ObjectName::Fence(n) | ObjectName::Owner(n, _) | ObjectName::Withdrawal(n) => n,
         _ => 0,

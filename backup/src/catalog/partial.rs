@@ -8,20 +8,20 @@ use mainstay_engine::{Epoch, TimelineId};
 use super::base::read_summaries;
 use super::history::{bases, history};
 use super::{Catalog, Listings, read_epochs};
-use crate::catalog::owners::{BaseRef, Owners};
+use crate::catalog::owners::{BaseRef, OwnershipState};
 use crate::error::Result;
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::RepoDoc;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 
 impl Catalog {
     /// Reads what a restore of a timeline needs from a base backup on.
     pub(crate) async fn load_since(repository: &Repository, timeline: TimelineId, base: BaseRef) -> Result<Self> {
         let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
         let ((mut timelines, unknown), epochs, bases) = try_join!(
-            access.list(Listing::Timelines),
+            access.list(ListingScope::Timelines),
             access.list_epochs_from(timeline, base.epoch),
             access.list_bases_from(base.id)
         )?;
@@ -34,13 +34,13 @@ impl Catalog {
     /// Reads all timelines and epochs, but only the newest base backup.
     pub(crate) async fn load_timelines(repository: &Repository) -> Result<Self> {
         let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
-        let (cluster, documents) = (repo.cluster, Remembered::default());
+        let (cluster, documents) = (repo.cluster, DocumentCache::default());
         let read = async {
             let mut listings = Listings::all(&access).await?;
             listings.bases.drain(..listings.bases.len().saturating_sub(1));
             Self::load_listed(&access, repo, listings).await
         };
-        let (mut catalog, owners) = try_join!(read, Owners::read(&access, cluster, &documents))?;
+        let (mut catalog, owners) = try_join!(read, OwnershipState::read(&access, cluster, &documents))?;
         catalog.set_owner(owners);
         Ok(catalog)
     }
@@ -49,7 +49,7 @@ impl Catalog {
     /// timeline in `logs`, and those in and after which a base backup was taken. `written` has all epochs.
     pub(crate) async fn load_outline(repository: &Repository, logs: &BTreeSet<TimelineId>) -> Result<Self> {
         let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
-        let (cluster, documents) = (repo.cluster, Remembered::default());
+        let (cluster, documents) = (repo.cluster, DocumentCache::default());
         let mut listings = Listings::all(&access).await?;
         let epochs = std::mem::take(&mut listings.epochs);
         let mut catalog = Self::load_listed(&access, repo, listings).await?;
@@ -62,7 +62,7 @@ impl Catalog {
             let epoch = epoch?;
             catalog.archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
-        catalog.set_owner(Owners::read(&access, cluster, &documents).await?);
+        catalog.set_owner(OwnershipState::read(&access, cluster, &documents).await?);
         Ok(catalog)
     }
 
@@ -78,13 +78,13 @@ impl Catalog {
         let history = history(&catalog, timeline)?;
         while let Some(next) = unread.next().filter(|_| bases(&catalog, &history).is_empty()) {
             catalog.bases =
-                read_summaries(&access, cluster, vec![next], &Remembered::default(), &mut catalog.problems).await?;
+                read_summaries(&access, cluster, vec![next], &DocumentCache::default(), &mut catalog.problems).await?;
         }
         Ok(catalog)
     }
 
-    async fn load_listed(access: &Access, repo: RepoDoc, listings: Listings) -> Result<Self> {
-        let (catalog, unusable) = Self::from_listings(access, repo, listings, &Remembered::default()).await?;
+    async fn load_listed(access: &ObjectAccess, repo: RepoDoc, listings: Listings) -> Result<Self> {
+        let (catalog, unusable) = Self::from_listings(access, repo, listings, &DocumentCache::default()).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }
 }

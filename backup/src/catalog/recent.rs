@@ -10,39 +10,39 @@ use ulid::Ulid;
 
 use super::base::read_summaries;
 use super::end::next_base;
-use super::owners::{Earlier, OwnerDoc, Owners};
+use super::owners::{EarlierTimeline, OwnerDoc, OwnershipState};
 use super::salvage::{logged_epochs, logged_epochs_of};
 use super::{Catalog, Listings, PARALLEL_READS, owner_of_all, timeline_ids};
 use crate::error::Result;
-use crate::names::{Listing, ObjectName, UnknownNames};
+use crate::names::{ListingScope, ObjectName, UnknownNames};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseSummary, PositionDoc, RepoDoc};
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 
 /// Says whether a base backup is so early that its caller needs none before it.
-pub(crate) type IsEarly<'a> = &'a (dyn Fn(&BaseSummary) -> bool + Sync);
+pub(crate) type BaseCutoff<'a> = &'a (dyn Fn(&BaseSummary) -> bool + Sync);
 
 /// Number of old base backups that the store may have received late, as it does with restore points in a copy.
 const LATE_BASES_MAX: usize = 3;
 
 /// What a catalog of the recent past has left out.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unread {
+pub(crate) struct UnreadDocuments {
     /// The base backups before those in the catalog.
-    pub(crate) bases: Vec<Listed>,
+    pub(crate) bases: Vec<ListedObject>,
     /// Timelines that had been fenced and had ended before them.
     pub(crate) timelines: Vec<TimelineId>,
 }
 
 /// The base backups that were read so far.
 struct NewestBases<'a> {
-    access: &'a Access,
+    access: &'a ObjectAccess,
     repo: &'a RepoDoc,
-    documents: &'a Remembered,
-    unread: Vec<Listed>,
-    listed: Vec<Listed>,
+    documents: &'a DocumentCache,
+    unread: Vec<ListedObject>,
+    listed: Vec<ListedObject>,
     /// In order of their names.
     found: Vec<BaseSummary>,
     problems: Vec<String>,
@@ -58,7 +58,7 @@ impl NewestBases<'_> {
     }
 
     /// Reads back to one that is early enough. A clock that was ahead gives an old base backup a late name, so those do not count.
-    async fn read_back_to(&mut self, is_early: IsEarly<'_>, now: CommitTs) -> Result<()> {
+    async fn read_back_to(&mut self, is_early: BaseCutoff<'_>, now: CommitTs) -> Result<()> {
         let is_last = |base: &BaseSummary| is_early(base) && base.id.timestamp_ms() <= now.0 / 1000;
         while !self.unread.is_empty() && !self.found.first().is_some_and(is_last) {
             self.read((self.listed.len() / 2).clamp(1, PARALLEL_READS)).await?;
@@ -101,8 +101,8 @@ impl Catalog {
     /// Reads the part of a repository from the last base backup on that `is_early`, or else the whole catalog.
     pub(crate) async fn load_back_to(
         repository: &Repository,
-        documents: &Remembered,
-        is_early: IsEarly<'_>,
+        documents: &DocumentCache,
+        is_early: BaseCutoff<'_>,
     ) -> Result<Self> {
         match Self::load_recent(repository, documents, is_early, 0).await? {
             Some(catalog) => Ok(catalog),
@@ -115,27 +115,27 @@ impl Catalog {
     /// # Errors
     /// As [`Catalog::load`].
     pub fn load_latest(repository: &Repository) -> BoxFuture<'_, Result<Self>> {
-        Box::pin(async move { Self::load_back_to(repository, &Remembered::default(), &|_| true).await })
+        Box::pin(async move { Self::load_back_to(repository, &DocumentCache::default(), &|_| true).await })
     }
 
     /// Reads the part of a repository from the last base backup on that `is_early`, and `spare` base backups before that one. Returns
     /// `None` if there is no base backup, or if the document of a timeline or an epoch is lost.
     pub(crate) fn load_recent<'a>(
         repository: &'a Repository,
-        documents: &'a Remembered,
-        is_early: IsEarly<'a>,
+        documents: &'a DocumentCache,
+        is_early: BaseCutoff<'a>,
         spare: usize,
     ) -> BoxFuture<'a, Result<Option<Self>>> {
         Box::pin(async move {
             let (repo, access) = (&repository.verify_owner(None).await?, &repository.access().await?);
             let ((timelines, mut unknown), (unread, of_bases)) =
-                try_join!(access.list(Listing::Timelines), access.list(Listing::Bases))?;
+                try_join!(access.list(ListingScope::Timelines), access.list(ListingScope::Bases))?;
             unknown.extend(&of_bases);
             let (listed, found, problems) = Default::default();
             let mut bases = NewestBases { access, repo, documents, unread, listed, found, problems };
             let now = repository.env().clock.wall();
             let ((), owners) =
-                try_join!(bases.read_back_to(is_early, now), Owners::read(access, repo.cluster, documents))?;
+                try_join!(bases.read_back_to(is_early, now), OwnershipState::read(access, repo.cluster, documents))?;
             let all = timeline_ids(timelines.iter().map(|listed| listed.name));
             let owner = owner_of_all(owners, &all);
             bases.read_misnamed().await?;
@@ -161,7 +161,7 @@ impl Catalog {
             catalog.written.extend(listed.iter().map(|listed| (listed.name, listed.written_us)));
             catalog.owner = owner;
             let timelines = all.into_iter().filter(|timeline| !catalog.timelines.contains_key(timeline)).collect();
-            catalog.unread = Some(Unread { bases: unread, timelines });
+            catalog.unread = Some(UnreadDocuments { bases: unread, timelines });
             let is_known = |timeline| catalog.timelines.contains_key(timeline);
             let is_intact = unusable.is_empty() && catalog.known_timelines().iter().all(is_known);
             Ok(is_intact.then_some(catalog))
@@ -169,15 +169,15 @@ impl Catalog {
     }
 
     /// Returns the base backups that were left out, oldest first.
-    pub(crate) fn unread_bases(&self) -> &[Listed] {
+    pub(crate) fn unread_bases(&self) -> &[ListedObject] {
         self.unread.as_ref().map_or(&[], |unread| &unread.bases)
     }
 
     /// Adds base backups that were left out, if their timelines are in the catalog. The log after them may be unknown.
     pub(crate) async fn add_bases(
         &mut self,
-        access: &Access,
-        documents: &Remembered,
+        access: &ObjectAccess,
+        documents: &DocumentCache,
         is_wanted: impl Fn(Ulid) -> bool,
     ) -> Result<()> {
         let wanted = self.unread_bases().iter().filter(|l| matches!(l.name, ObjectName::Base(id) if is_wanted(id)));
@@ -194,12 +194,17 @@ impl Catalog {
     }
 
     /// Returns the last base backup of a timeline. If that was left out, this tries the last one before the next timeline began.
-    pub(crate) async fn last_base_on(&self, access: &Access, timeline: TimelineId) -> Result<Option<BaseSummary>> {
+    pub(crate) async fn last_base_on(
+        &self,
+        access: &ObjectAccess,
+        timeline: TimelineId,
+    ) -> Result<Option<BaseSummary>> {
         let last = self.bases_on(timeline).max_by_key(|base| base.at.lsn);
         let (None, Some(own)) = (last, self.timelines.get(&timeline)) else { return Ok(last.copied()) };
         let next_us = self.timelines.values().map(|doc| doc.created_us).filter(|us| *us > own.created_us).min();
         let during = own.created_us / 1000..=next_us.unwrap_or(u64::MAX) / 1000;
-        let is_during = |l: &&Listed| matches!(l.name, ObjectName::Base(id) if during.contains(&id.timestamp_ms()));
+        let is_during =
+            |l: &&ListedObject| matches!(l.name, ObjectName::Base(id) if during.contains(&id.timestamp_ms()));
         let mut candidate = Vec::from_iter(self.unread_bases().iter().rfind(is_during).copied());
         next_base(access, &mut candidate, |base| base.timeline == timeline).await
     }
@@ -215,8 +220,9 @@ async fn select_by_owner(owner: &OwnerDoc, bases: &NewestBases<'_>, listings: &m
     let logged = logged_epochs_of(bases.access, recent.clone()).await?;
     let Some((mut epochs, unknown)) = list_epochs(bases.access, logged).await? else { return Ok(false) };
     // A writer of an older release ignores fences, and begins an epoch when it returns.
-    let has_ended = |&Earlier { timeline, epoch, end }: &Earlier| {
-        let is_later = |l: &Listed| matches!(l.name, ObjectName::Epoch(t, later) if t == timeline && later > epoch);
+    let has_ended = |&EarlierTimeline { timeline, epoch, end }: &EarlierTimeline| {
+        let is_later =
+            |l: &ListedObject| matches!(l.name, ObjectName::Epoch(t, later) if t == timeline && later > epoch);
         let is_before = |end: PositionDoc| bases.found.iter().all(|base| end.ts <= base.at.ts);
         epoch > Epoch(0) && !epochs.iter().any(is_later) && end.is_none_or(is_before)
     };
@@ -235,8 +241,11 @@ async fn select_by_owner(owner: &OwnerDoc, bases: &NewestBases<'_>, listings: &m
 }
 
 /// Lists all epochs. Returns `None` if one that was found to be `logged` lacks its document, which comes before its log.
-async fn list_epochs(access: &Access, logged: Vec<(TimelineId, Epoch)>) -> Result<Option<(Vec<Listed>, UnknownNames)>> {
-    let (listed, unknown) = access.list(Listing::Epochs).await?;
+async fn list_epochs(
+    access: &ObjectAccess,
+    logged: Vec<(TimelineId, Epoch)>,
+) -> Result<Option<(Vec<ListedObject>, UnknownNames)>> {
+    let (listed, unknown) = access.list(ListingScope::Epochs).await?;
     let is_listed =
         |(timeline, epoch)| listed.binary_search_by_key(&ObjectName::Epoch(timeline, epoch), |l| l.name).is_ok();
     Ok(logged.into_iter().all(is_listed).then_some((listed, unknown)))
@@ -251,12 +260,13 @@ async fn select_from_all(bases: &NewestBases<'_>, listings: &mut Listings) -> Re
     let only_timelines = Listings { timelines: listings.timelines.clone(), ..Listings::default() };
     let timelines = Catalog::from_listings(access, repo.clone(), only_timelines, documents).await?.0.timelines;
     let oldest = bases.found.iter().map(|base| base.at.lsn).min();
-    let timeline_of = |l: &Listed| if let ObjectName::Epoch(timeline, _) = l.name { Some(timeline) } else { None };
+    let timeline_of =
+        |l: &ListedObject| if let ObjectName::Epoch(timeline, _) = l.name { Some(timeline) } else { None };
     for epochs in listed.chunk_by(|a, b| timeline_of(a) == timeline_of(b)) {
         let Some(timeline) = epochs.first().and_then(timeline_of) else { continue };
         let is_later = timelines.get(&timeline).is_none_or(|doc| Some(doc.start_lsn) > oldest);
         let from = if is_later { Some(Epoch(0)) } else { bases.first_epoch(timeline) };
-        let is_wanted = |(n, listed): &(usize, &Listed)| {
+        let is_wanted = |(n, listed): &(usize, &ListedObject)| {
             *n < 2 || n + 2 >= epochs.len() || from.is_some_and(|from| listed.name >= ObjectName::Epoch(timeline, from))
         };
         listings.epochs.extend(epochs.iter().enumerate().filter(is_wanted).map(|(_, listed)| *listed));

@@ -7,14 +7,14 @@ use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 
-use super::{Catalog, PARALLEL_READS, apart, wal_object};
+use super::{Catalog, PARALLEL_READS, split_object_error, wal_object};
 use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
-use crate::repository::documents::{Cause, EpochDoc, FORMAT, TimelineDoc};
-use crate::repository::remembered::Remembered;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
+use crate::repository::documents::{EpochDoc, FORMAT, TimelineCause, TimelineDoc};
+use crate::repository::remembered::DocumentCache;
 use crate::repository::{Repository, read_document};
 
 impl Catalog {
@@ -22,7 +22,7 @@ impl Catalog {
     ///
     /// # Errors
     /// `NoRepository`; `Damaged` for `repo.json` or the data keys, which nothing can replace; or an error of the store.
-    pub(crate) async fn salvage(repository: &Repository, documents: &Remembered) -> Result<Self> {
+    pub(crate) async fn salvage(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
         match Self::salvage_owned(repository, documents).await {
             Err(missing @ Error::NoRepository(_)) => Err(repository
                 .check_empty()
@@ -34,7 +34,7 @@ impl Catalog {
         }
     }
 
-    async fn salvage_owned(repository: &Repository, documents: &Remembered) -> Result<Self> {
+    async fn salvage_owned(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
         let access = repository.access().await?;
         // The errors of `read` say more.
         let logged = async { Ok(logged_epochs(&access).await) };
@@ -62,17 +62,17 @@ impl Catalog {
         }
     }
 
-    async fn rebuild_epoch(&mut self, access: &Access, timeline: TimelineId, epoch: Epoch) -> Result<()> {
-        let (listed, _) = access.list(Listing::Wal(timeline, epoch)).await?;
+    async fn rebuild_epoch(&mut self, access: &ObjectAccess, timeline: TimelineId, epoch: Epoch) -> Result<()> {
+        let (listed, _) = access.list(ListingScope::Wal(timeline, epoch)).await?;
         let Some((first, _)) = listed.iter().filter_map(wal_object).min_by_key(|(name, _)| name.first) else {
             return Ok(());
         };
         let (name, cluster) = (ObjectName::Epoch(timeline, epoch), self.repo.cluster);
         // The epoch may have begun after its documents were listed.
-        let found = apart(read_document::<EpochDoc>(access, &name).await)?.ok();
+        let found = split_object_error(read_document::<EpochDoc>(access, &name).await)?.ok();
         let found = found.filter(|doc| (doc.cluster, doc.timeline, doc.epoch) == (cluster, timeline, epoch));
         self.replace(name, timeline, listed.iter().map(|l| l.written_us).min(), found.is_some());
-        let header = apart(fetch_header(access, cluster, &first).await)?.ok();
+        let header = split_object_error(fetch_header(access, cluster, &first).await)?.ok();
         let (lsn, chain) = header.map_or((first.first.prev(), Default::default()), |h| (h.prev_lsn, h.prev_chain));
         let doc = found.unwrap_or(EpochDoc {
             // The names of the objects may be those of the first release.
@@ -90,7 +90,7 @@ impl Catalog {
         Ok(())
     }
 
-    async fn rebuild_timeline(&mut self, access: &Access, timeline: TimelineId) -> Result<()> {
+    async fn rebuild_timeline(&mut self, access: &ObjectAccess, timeline: TimelineId) -> Result<()> {
         let epoch = self.archive(timeline).epochs.values().next().cloned();
         let base = self.bases_on(timeline).map(|base| (base.at.lsn, base.created_us)).min();
         let Some((start_lsn, created_us)) =
@@ -98,7 +98,7 @@ impl Catalog {
         else {
             return Ok(());
         };
-        let found = apart(read_timeline(access, self.repo.cluster, timeline).await)?.ok();
+        let found = split_object_error(read_timeline(access, self.repo.cluster, timeline).await)?.ok();
         // The first base backup may be there before the archiver has written anything.
         self.replace(ObjectName::Timeline(timeline), timeline, None, found.is_some() || epoch.is_none());
         let mut doc = TimelineDoc {
@@ -110,7 +110,7 @@ impl Catalog {
             fork_chain: None,
             start_lsn,
             created_us,
-            cause: Cause::Attached,
+            cause: TimelineCause::Attached,
         };
         if found.is_none() {
             self.find_fork(access, &mut doc).await?;
@@ -120,14 +120,14 @@ impl Catalog {
     }
 
     /// Completes the document of a timeline, if its first record can be read.
-    async fn find_fork(&mut self, access: &Access, doc: &mut TimelineDoc) -> Result<()> {
+    async fn find_fork(&mut self, access: &ObjectAccess, doc: &mut TimelineDoc) -> Result<()> {
         self.list_log(access, doc.timeline, doc.start_lsn, doc.start_lsn).await?;
         let firsts: Vec<_> = self.archive(doc.timeline).named().filter(|p| p.name.first == doc.start_lsn).collect();
-        for piece in firsts {
-            let Ok(object) = apart(fetch_object(access, &piece.name).await)? else { continue };
+        for slice in firsts {
+            let Ok(object) = split_object_error(fetch_object(access, &slice.name).await)? else { continue };
             return object.each::<Error>(|record| {
                 if record.header.kind == Kind::TimelineStart {
-                    let start = TimelineStart::decode(record.body).map_err(|e| Error::damaged(piece.name, e))?;
+                    let start = TimelineStart::decode(record.body).map_err(|e| Error::damaged(slice.name, e))?;
                     (doc.parent, doc.fork_lsn) = (start.parent, start.fork);
                     doc.fork_chain = Some(object.header.prev_chain);
                 }
@@ -139,16 +139,19 @@ impl Catalog {
 }
 
 /// Returns the epochs that have log objects.
-pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
+pub(super) async fn logged_epochs(access: &ObjectAccess) -> Result<Vec<(TimelineId, Epoch)>> {
     logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.0)).await
 }
 
 /// The same for some timelines.
-pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<(TimelineId, Epoch)>> {
+pub(super) async fn logged_epochs_of(
+    access: &ObjectAccess,
+    timelines: Vec<TimelineId>,
+) -> Result<Vec<(TimelineId, Epoch)>> {
     let listings: Vec<_> = timelines.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
     stream::iter(listings).buffered(PARALLEL_READS).try_concat().await
 }
 
-async fn epochs_of(access: &Access, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
+async fn epochs_of(access: &ObjectAccess, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
     Ok(access.list_epochs_with_log(timeline).await?.into_iter().map(|epoch| (timeline, epoch)).collect())
 }

@@ -16,7 +16,7 @@ pub const KEEP: &str = "backup.keep";
 /// The record in the system keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Settings {
+pub struct SettingsRecord {
     /// The timeline that has stored them. They do not apply to data that was restored from it.
     pub timeline: u64,
     /// The disks of the members. They keep the settings when an operator accepts a loss, although that begins a timeline.

@@ -6,18 +6,18 @@ use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Timeline
 
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::repository::access::Access;
-pub use crate::repository::documents::Cause;
+use crate::repository::access::ObjectAccess;
+pub use crate::repository::documents::TimelineCause;
 use crate::repository::documents::{EpochDoc, FORMAT, GapDoc, TimelineDoc};
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document, read_document};
 use crate::window::Missing;
 
 /// How a timeline began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct TimelineOrigin {
     /// The timeline that it continues; zero if there is none.
     pub parent: TimelineId,
     /// Last LSN of the parent in this history.
@@ -27,14 +27,18 @@ pub struct Origin {
     /// First LSN of the timeline.
     pub start_lsn: Lsn,
     /// Why it began.
-    pub cause: Cause,
+    pub cause: TimelineCause,
 }
 
 /// Reads the document of a timeline.
 ///
 /// # Errors
 /// An error of the store; `Damaged` if the document is invalid or belongs to another cluster or timeline.
-pub(crate) async fn read_timeline(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<TimelineDoc> {
+pub(crate) async fn read_timeline(
+    access: &ObjectAccess,
+    cluster: ClusterId,
+    timeline: TimelineId,
+) -> Result<TimelineDoc> {
     let name = ObjectName::Timeline(timeline);
     let doc: TimelineDoc = read_document(access, &name).await?;
     check_names(doc, cluster, timeline)
@@ -42,10 +46,10 @@ pub(crate) async fn read_timeline(access: &Access, cluster: ClusterId, timeline:
 
 /// As [`read_timeline`], for an object in a listing. Returns `None` if that is not the document of a timeline.
 pub(crate) async fn read_listed_timeline(
-    access: &Access,
+    access: &ObjectAccess,
     cluster: ClusterId,
-    listed: Listed,
-    documents: &Remembered,
+    listed: ListedObject,
+    documents: &DocumentCache,
 ) -> Result<Option<TimelineDoc>> {
     let ObjectName::Timeline(timeline) = listed.name else { return Ok(None) };
     check_names(documents.read(access, listed).await?, cluster, timeline).map(Some)
@@ -64,9 +68,9 @@ fn check_names(doc: TimelineDoc, cluster: ClusterId, timeline: TimelineId) -> Re
 /// # Errors
 /// As [`read_timeline`].
 pub(crate) async fn ensure_timeline(
-    access: &Access,
+    access: &ObjectAccess,
     writer: &WriterId,
-    origin: &Origin,
+    origin: &TimelineOrigin,
     now: CommitTs,
 ) -> Result<TimelineDoc> {
     let doc = TimelineDoc {
@@ -92,7 +96,7 @@ pub(crate) async fn ensure_timeline(
 /// An error of the store; `Conflict` if one exists that starts after `start` or follows another history, or if another run of the writer's
 /// node has begun the writer's epoch.
 pub(crate) async fn ensure_epoch(
-    access: &Access,
+    access: &ObjectAccess,
     writer: &WriterId,
     epoch: Epoch,
     prev: Position,
@@ -124,7 +128,7 @@ pub(crate) async fn ensure_epoch(
 /// Records that a restore to a moment within these records is not possible.
 pub(crate) async fn record_gap(
     repository: &Repository,
-    access: &Access,
+    access: &ObjectAccess,
     writer: &WriterId,
     gap: Missing,
 ) -> Result<()> {

@@ -17,15 +17,15 @@ use std::time::{Duration, SystemTime};
 
 use mainstay_engine::{CommitTs, Db, Env, Lsn, Options};
 
-use crate::catalog::settings::{KEEP, REPOSITORY, SCHEDULE, Settings};
-use crate::owner::succession::Decision;
+use crate::catalog::settings::{KEEP, REPOSITORY, SCHEDULE, SettingsRecord};
+use crate::owner::succession::OperatorDecision;
 use crate::repository::NEWEST_DATA_FORMAT;
-use crate::upkeep::retention::Policy;
+use crate::upkeep::retention::RetentionPolicy;
 use crate::upkeep::schedule::Schedule;
 use crate::{Error, Key, Repository, Result, Target, plan, restore};
-use status::Shared;
+use status::SharedState;
 pub use status::Status;
-use thread::{CLOSE_TIMEOUT, Opened, OwnRuntime, Running, on_own_thread};
+use thread::{BackupThread, CLOSE_TIMEOUT, OpenResult, OwnRuntime, on_own_thread};
 
 /// Tells how well a [`Db`] is protected. Clones are cheap.
 ///
@@ -47,7 +47,7 @@ use thread::{CLOSE_TIMEOUT, Opened, OwnRuntime, Running, on_own_thread};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct Backups(Arc<Shared>);
+pub struct Backups(Arc<SharedState>);
 
 /// The options of [`Backups`].
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ pub struct Builder {
     schedule: Option<String>,
     keep: Option<String>,
     key_file: Option<PathBuf>,
-    decision: Decision,
+    decision: OperatorDecision,
     options: Options,
     #[cfg(test)]
     repository: Option<Repository>,
@@ -65,12 +65,12 @@ pub struct Builder {
 
 /// The options after they were checked.
 #[derive(Debug)]
-struct Checked {
+struct CheckedOptions {
     repository: Repository,
     schedule: Schedule,
-    keep: Option<Policy>,
-    decision: Decision,
-    stored: Settings,
+    keep: Option<RetentionPolicy>,
+    decision: OperatorDecision,
+    stored: SettingsRecord,
 }
 
 impl Backups {
@@ -93,7 +93,7 @@ impl Backups {
             schedule: None,
             keep: None,
             key_file: None,
-            decision: Decision::None,
+            decision: OperatorDecision::None,
             options: Options::default(),
             #[cfg(test)]
             repository: None,
@@ -149,7 +149,7 @@ impl Builder {
     /// With [`Builder::open`], that one may still be running. With [`Builder::start`], the backups wait for the minute all the same
     /// if it has written since the restore.
     pub fn take_over(self, is_gone: bool) -> Self {
-        Self { decision: if is_gone { Decision::TakeOver } else { Decision::None }, ..self }
+        Self { decision: if is_gone { OperatorDecision::TakeOver } else { OperatorDecision::None }, ..self }
     }
 
     /// The options of the database that this opens or restores, such as [`Options::with_memory_limit`].
@@ -235,15 +235,15 @@ impl Builder {
         Self { repository: Some(repository), ..self }
     }
 
-    fn check(&self, data: &Path) -> Result<Checked> {
+    fn check(&self, data: &Path) -> Result<CheckedOptions> {
         let invalid = |name| move |what| Error::Option { name, what };
         let schedule: Schedule =
             self.schedule.as_deref().unwrap_or("every 24h").parse().map_err(invalid("schedule"))?;
         schedule.warning().inspect(|warning| tracing::warn!("backups: the schedule {warning}"));
         let keep = self.keep.as_ref().filter(|text| *text != "all");
-        let keep: Option<Policy> = keep.map(|text| text.parse()).transpose().map_err(invalid("keep"))?;
+        let keep: Option<RetentionPolicy> = keep.map(|text| text.parse()).transpose().map_err(invalid("keep"))?;
         // Nobody may read a warning, and the mistake would delete backups.
-        if let Some(warning) = keep.as_ref().and_then(Policy::warning) {
+        if let Some(warning) = keep.as_ref().and_then(RetentionPolicy::warning) {
             return Err(invalid("keep")(warning.to_owned()));
         }
         let invalid_url = |what: &str| Err(Error::Url { url: self.url.clone(), what: what.to_owned() });
@@ -252,7 +252,8 @@ impl Builder {
             return invalid_url("the path must be absolute, as in file:///dir");
         }
         let key = self.key_file.as_deref().map(Key::read).transpose()?;
-        let mut stored = Settings { key_id: key.as_ref().map(Key::id).unwrap_or_default(), ..Settings::default() };
+        let mut stored =
+            SettingsRecord { key_id: key.as_ref().map(Key::id).unwrap_or_default(), ..SettingsRecord::default() };
         // A failed sync of a restore is an error, and must not end the program.
         let repository =
             Repository::open_with(&self.url, key)?.with_env(Env { fatal: Arc::new(|_| ()), ..Env::real() });
@@ -264,17 +265,20 @@ impl Builder {
         }
         repository.follow_data_format(Arc::new(AtomicU32::new(NEWEST_DATA_FORMAT)));
         let address = Some(repository.address().to_owned());
-        let values =
-            [(REPOSITORY, address), (SCHEDULE, self.schedule.clone()), (KEEP, keep.as_ref().map(Policy::to_string))];
+        let values = [
+            (REPOSITORY, address),
+            (SCHEDULE, self.schedule.clone()),
+            (KEEP, keep.as_ref().map(RetentionPolicy::to_string)),
+        ];
         stored.values = values.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?))).collect();
-        Ok(Checked { repository, schedule, keep, decision: self.decision, stored })
+        Ok(CheckedOptions { repository, schedule, keep, decision: self.decision, stored })
     }
 }
 
-impl Checked {
-    fn start(self, db: &Db, opened: Option<(OwnRuntime, Opened)>) -> Result<Backups> {
-        let shared = Arc::new(Shared::default());
-        db.start_archiver(|store| Running::start(store, self, Arc::clone(&shared), opened))?;
+impl CheckedOptions {
+    fn start(self, db: &Db, opened: Option<(OwnRuntime, OpenResult)>) -> Result<Backups> {
+        let shared = Arc::new(SharedState::default());
+        db.start_archiver(|store| BackupThread::start(store, self, Arc::clone(&shared), opened))?;
         Ok(Backups(shared))
     }
 }

@@ -12,19 +12,19 @@ use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Db, Env, Lsn, Options};
 
 use super::local::last_write;
-use super::succeed::{Succession, is_latest};
-use super::thread::{Opened, OwnRuntime};
+use super::succeed::{SuccessionAttempt, is_latest};
+use super::thread::{OpenResult, OwnRuntime};
 use super::writer::writer_of;
-use super::{Backups, Builder, Checked};
+use super::{Backups, Builder, CheckedOptions};
 use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::owner::succession::Decision;
-use crate::owner::{Claimant, Fork, Keeps, Role, Verdict, Writer};
+use crate::owner::succession::OperatorDecision;
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, Verdict, WriterRole, WriterState};
 use crate::repository::{Repository, new_ulid};
 use crate::restore::destination::{is_unfinished, offer_tables};
 use crate::restore::plan::{RestorePlan, is_in_latest};
-use crate::supervisor::known_repository::{Known, recall, remembers_any};
+use crate::supervisor::known_repository::{RepositoryRole, recall, remembers_any};
 
 /// Number of attempts, if other writers disturb them.
 const ATTEMPTS: usize = 5;
@@ -35,20 +35,20 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is known about a directory with a database.
 #[derive(Clone, Copy, Debug)]
-struct Local {
+struct LocalState {
     /// The program has never written to it, and it has never had a repository.
     is_blank: bool,
     /// Its timeline began with a restore to an earlier moment.
     is_rollback: bool,
 }
 
-impl Local {
-    fn new(is_blank: bool, fork: Option<Fork>) -> Self {
-        Self { is_blank, is_rollback: fork.is_some_and(|fork| fork.keeps == Keeps::Target) }
+impl LocalState {
+    fn new(is_blank: bool, fork: Option<ForkPoint>) -> Self {
+        Self { is_blank, is_rollback: fork.is_some_and(|fork| fork.keeps == ExpectedWrites::Target) }
     }
 }
 
-fn fork_of(writer: &Writer) -> Option<Fork> {
+fn fork_of(writer: &WriterState) -> Option<ForkPoint> {
     writer.lineage.as_ref()?.forks.first().copied()
 }
 
@@ -69,13 +69,13 @@ enum Step {
 }
 
 /// `verdict` is `None` if the repository has not answered.
-fn first_step(local: Local, decision: Decision, verdict: Option<&Verdict>) -> Step {
+fn first_step(local: LocalState, decision: OperatorDecision, verdict: Option<&Verdict>) -> Step {
     match verdict {
         Some(Verdict::Current | Verdict::Disputed(_) | Verdict::Contested) => Step::Continue,
         None | Some(Verdict::Gone) if !local.is_blank => Step::OpenAlone,
         None | Some(Verdict::Gone | Verdict::Unreadable(_)) => Step::Refuse,
         Some(Verdict::Waiting(_)) if !local.is_rollback => Step::TakeOverIfLatest,
-        Some(Verdict::Waiting(_)) if decision == Decision::TakeOver => Step::RollBack,
+        Some(Verdict::Waiting(_)) if decision == OperatorDecision::TakeOver => Step::RollBack,
         Some(Verdict::Waiting(_)) => Step::Refuse,
         Some(Verdict::Foreign(_)) if !local.is_blank => Step::Refuse,
         Some(Verdict::Foreign(_) | Verdict::Behind(..) | Verdict::Fenced(..) | Verdict::Replaced(_)) => Step::Replace,
@@ -83,7 +83,12 @@ fn first_step(local: Local, decision: Decision, verdict: Option<&Verdict>) -> St
 }
 
 /// Fences the owner if the step is to take over. Returns the step that is left, which is `Replace` if the data is behind.
-async fn take_over(succession: Succession<'_>, own: Identity, fork: Option<Fork>, step: Step) -> Result<Step> {
+async fn take_over(
+    succession: SuccessionAttempt<'_>,
+    own: Identity,
+    fork: Option<ForkPoint>,
+    step: Step,
+) -> Result<Step> {
     let repository = succession.repository;
     match step {
         Step::TakeOverIfLatest if !is_latest(repository, fork).await? => return Ok(Step::Replace),
@@ -104,15 +109,15 @@ async fn take_over(succession: Succession<'_>, own: Identity, fork: Option<Fork>
 pub(super) async fn decide_late(
     repository: &Repository,
     claimant: &mut Claimant,
-    writer: &Writer,
+    writer: &WriterState,
     verdict: &Verdict,
 ) -> Result<()> {
     let (fork, decision) = (fork_of(writer), writer.decision);
     let (own, step) = (
         Identity { cluster: writer.id.cluster, timeline: writer.id.timeline },
-        first_step(Local::new(false, fork), decision, Some(verdict)),
+        first_step(LocalState::new(false, fork), decision, Some(verdict)),
     );
-    match take_over(Succession { repository, claimant, decision }, own, fork, step).await {
+    match take_over(SuccessionAttempt { repository, claimant, decision }, own, fork, step).await {
         Ok(_) => claimant.continue_early(writer).await,
         Err(error) => {
             claimant.withdraw_early().await;
@@ -145,14 +150,14 @@ pub(super) fn open(builder: &Builder, dir: &Path) -> Result<(Db, Backups)> {
 
 struct Attempt<'a> {
     runtime: OwnRuntime,
-    checked: Checked,
+    checked: CheckedOptions,
     claimant: Claimant,
     dir: &'a Path,
     options: &'a Options,
 }
 
 /// A database that may start its backups.
-struct Ready {
+struct ReadyDb {
     db: Db,
     /// The base backup that it was restored from.
     base: Option<BaseInfo>,
@@ -163,7 +168,7 @@ struct Ready {
 
 impl Attempt<'_> {
     fn run(mut self) -> Result<(Db, Backups)> {
-        let Ready { db, base, warnings, step, is_blank } = match self.prepare() {
+        let ReadyDb { db, base, warnings, step, is_blank } = match self.prepare() {
             Ok(ready) => ready,
             Err(e) => {
                 self.runtime.block_on(self.claimant.withdraw_early());
@@ -173,8 +178,14 @@ impl Attempt<'_> {
         let (tell, first_verdict) = std::sync::mpsc::sync_channel(1);
         let url = self.checked.repository.url().to_owned();
         let is_alone = step == Step::OpenAlone;
-        let opened =
-            Opened { claimant: self.claimant, gate: db.write_gate(), base, warnings, is_alone, first_verdict: tell };
+        let opened = OpenResult {
+            claimant: self.claimant,
+            gate: db.write_gate(),
+            base,
+            warnings,
+            is_alone,
+            first_verdict: tell,
+        };
         let backups = self.checked.start(&db, Some((self.runtime, opened)))?;
         let timeout = if is_alone { Duration::ZERO } else { OWNER_TIMEOUT };
         match first_verdict.recv_timeout(timeout) {
@@ -190,7 +201,7 @@ impl Attempt<'_> {
     }
 
     /// Brings the directory up to date. If its timeline is new then, the claimant has fenced the owner.
-    fn prepare(&mut self) -> Result<Ready> {
+    fn prepare(&mut self) -> Result<ReadyDb> {
         let env = Env::real();
         if is_unfinished(&*env.fs, self.dir) || !Db::exists(self.dir)? {
             return self.restore(self.dir, None);
@@ -199,12 +210,12 @@ impl Attempt<'_> {
         let store = db.shared_store();
         let (repository, decision) = (self.checked.repository.clone(), self.checked.decision);
         let (writer, has_repository) = self.runtime.block_on(async {
-            recall(&store, Known::First(&repository)).await;
-            (writer_of(&store, Role::Starting, decision).await, remembers_any(&store).await != Some(false))
+            recall(&store, RepositoryRole::First(&repository)).await;
+            (writer_of(&store, WriterRole::Starting, decision).await, remembers_any(&store).await != Some(false))
         });
         let fork = fork_of(&writer);
         let is_blank = !has_repository && store.log().start().lsn == Lsn::ZERO && last_write(&store)?.lsn == Lsn::ZERO;
-        let local = Local::new(is_blank, fork);
+        let local = LocalState::new(is_blank, fork);
         let answer =
             self.runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, self.claimant.claim(&writer)).await });
         drop(writer);
@@ -213,7 +224,7 @@ impl Attempt<'_> {
             Ok(Err(e)) if is_blank || !matches!(e, Error::Store { .. }) => return Err(e),
             _ => None,
         };
-        let succession = Succession { repository: &repository, claimant: &mut self.claimant, decision };
+        let succession = SuccessionAttempt { repository: &repository, claimant: &mut self.claimant, decision };
         let step = first_step(local, decision, verdict.as_ref());
         let step = self.runtime.block_on(take_over(succession, store.identity(), fork, step))?;
         match step {
@@ -225,7 +236,7 @@ impl Attempt<'_> {
             }
             Step::Refuse => return Err(self.refusal(store.identity(), verdict.as_ref())),
         }
-        Ok(Ready { db, base: None, warnings: Vec::new(), step, is_blank })
+        Ok(ReadyDb { db, base: None, warnings: Vec::new(), step, is_blank })
     }
 
     fn check_replaceable(&self, store: &Arc<Store>, verdict: Option<&Verdict>) -> Result<()> {
@@ -266,7 +277,7 @@ impl Attempt<'_> {
     }
 
     /// The old data stays until the new data is complete.
-    fn replace(&mut self, old: Db) -> Result<Ready> {
+    fn replace(&mut self, old: Db) -> Result<ReadyDb> {
         let (env, new) = (Env::real(), self.dir.join(SCRATCH_DIR).join("latest"));
         let restored = offer_tables(&*env.fs, self.dir, &new).and_then(|()| self.restore(&new, Some(old)));
         // The next start would remove it, too.
@@ -275,9 +286,9 @@ impl Attempt<'_> {
     }
 
     /// Restores the latest state into `to`, or creates an empty database there if the repository has none.
-    fn restore(&mut self, to: &Path, old: Option<Db>) -> Result<Ready> {
-        let Checked { repository, decision, .. } = &self.checked;
-        let succession = Succession { repository, claimant: &mut self.claimant, decision: *decision };
+    fn restore(&mut self, to: &Path, old: Option<Db>) -> Result<ReadyDb> {
+        let CheckedOptions { repository, decision, .. } = &self.checked;
+        let succession = SuccessionAttempt { repository, claimant: &mut self.claimant, decision: *decision };
         let plan = self.runtime.block_on(succession.restore(to, self.options))?;
         if let Some(old) = old {
             Recovery::remove_from(&*repository.env().fs, self.dir);
@@ -287,7 +298,7 @@ impl Attempt<'_> {
         // Otherwise, `flush` waits for a new base backup. A program that is always killed early would make each restore longer.
         let is_recent = |plan: &&RestorePlan| !plan.base.is_empty() && plan.base.timeline == plan.landing_timeline;
         let base = plan.as_ref().filter(is_recent).map(|plan| BaseInfo::from(&plan.base));
-        Ok(Ready {
+        Ok(ReadyDb {
             db: Db::open_with(self.dir, self.options)?,
             base,
             warnings,

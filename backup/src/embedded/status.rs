@@ -37,7 +37,7 @@ pub struct Status {
 
 /// The parts that can have a problem. The first one is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Part {
+pub(super) enum ProblemSource {
     /// The local disk.
     Disk,
     /// Why nothing is archived.
@@ -62,17 +62,17 @@ pub(super) enum Part {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct BackupState {
     /// Set while the database owns the repository.
     pub(super) supervisor: Option<Arc<Supervisor>>,
     /// Whether the last answer of the repository was that another writer has it.
     pub(super) is_fenced: bool,
     /// Whether the database has closed while it was fenced, and all its writes were confirmed before that.
     is_all_confirmed: bool,
-    problems: BTreeMap<Part, String>,
+    problems: BTreeMap<ProblemSource, String>,
 }
 
-impl State {
+impl BackupState {
     /// The base backup from which a restore would start.
     fn base(&self) -> Option<BaseInfo> {
         self.supervisor.as_ref()?.bases().borrow().start().cloned()
@@ -83,7 +83,7 @@ impl State {
         let is_sound =
             |s: &Supervisor| s.status().state != ArchiverState::NoRepository && s.audits().checked().damage.is_none();
         self.supervisor.as_deref().is_some_and(is_sound)
-            && !self.problems.contains_key(&Part::Rival)
+            && !self.problems.contains_key(&ProblemSource::Rival)
             && self.base().is_some()
     }
 
@@ -91,15 +91,15 @@ impl State {
         let of_supervisor = self.supervisor.iter().flat_map(|supervisor| {
             let checked = supervisor.audits().checked();
             [
-                (Part::Damage, checked.damage.map(|damage| damage.what)),
-                (Part::Archiver, supervisor.status().last_error),
+                (ProblemSource::Damage, checked.damage.map(|damage| damage.what)),
+                (ProblemSource::Archiver, supervisor.status().last_error),
                 (
-                    Part::LeftBehind,
+                    ProblemSource::LeftBehind,
                     supervisor.left_behind().into_iter().map(|(_, text)| text).reduce(|a, b| format!("{a}; {b}")),
                 ),
-                (Part::Key, checked.old_key),
-                (Part::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),
-                (Part::Upkeep, supervisor.failing().into_iter().next()),
+                (ProblemSource::Key, checked.old_key),
+                (ProblemSource::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),
+                (ProblemSource::Upkeep, supervisor.failing().into_iter().next()),
             ]
         });
         let all = of_supervisor.filter_map(|(part, text)| Some((part, text?))).chain(self.problems.clone());
@@ -115,9 +115,9 @@ enum Source {
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     source: Mutex<Source>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<BackupState>,
     pub(super) archived: Watermark,
     /// The last write that a restore was known to return.
     restorable: Watermark,
@@ -125,7 +125,7 @@ pub(super) struct Shared {
     pub(super) hurry: Arc<Notify>,
 }
 
-impl Default for Shared {
+impl Default for SharedState {
     fn default() -> Self {
         let source = Mutex::new(Source::Closed(Status::default()));
         let (state, archived, restorable, hurry) = Default::default();
@@ -133,7 +133,7 @@ impl Default for Shared {
     }
 }
 
-impl Shared {
+impl SharedState {
     pub(super) fn open(&self, store: &Arc<Store>) {
         *self.source.lock() = Source::Open(Arc::clone(store));
     }
@@ -168,7 +168,7 @@ impl Shared {
     }
 
     /// Sets or ends the problem of a part, and logs a new one.
-    pub(super) fn report(&self, part: Part, problem: Option<String>) {
+    pub(super) fn report(&self, part: ProblemSource, problem: Option<String>) {
         let mut state = self.state.lock();
         match problem {
             Some(text) if state.problems.get(&part) != Some(&text) => {

@@ -9,12 +9,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalog::is_without_data;
 use crate::error::{Error, Result};
-use crate::owner::succession::{Decision, QUIET_TIME};
-use crate::owner::{Claimant, Fork, Turn};
+use crate::owner::succession::{OperatorDecision, QUIET_TIME};
+use crate::owner::{Claimant, FenceTiming, ForkPoint};
 use crate::repository::Repository;
 use crate::restore::RestoreOptions;
 use crate::restore::plan::{RestorePlan, plan_latest};
-use crate::restore::unfinished::Unfinished;
+use crate::restore::unfinished::UnfinishedRestore;
 use crate::timers::scaled;
 
 /// Pauses between two looks whether the owner has closed. They double.
@@ -32,7 +32,7 @@ pub(super) fn restore_options(options: &Options) -> RestoreOptions {
 }
 
 /// Whether a timeline that began at `fork` has all of the archive.
-pub(super) async fn is_latest(repository: &Repository, fork: Option<Fork>) -> Result<bool> {
+pub(super) async fn is_latest(repository: &Repository, fork: Option<ForkPoint>) -> Result<bool> {
     Ok(latest(repository).await?.is_none_or(|plan| {
         fork.is_some_and(|fork| {
             fork.lsn > Lsn::ZERO && (fork.parent, fork.lsn) == (plan.landing_timeline, plan.landing_lsn)
@@ -48,26 +48,26 @@ async fn latest(repository: &Repository) -> Result<Option<RestorePlan>> {
     }
 }
 
-pub(super) struct Succession<'a> {
+pub(super) struct SuccessionAttempt<'a> {
     pub(super) repository: &'a Repository,
     pub(super) claimant: &'a mut Claimant,
-    pub(super) decision: Decision,
+    pub(super) decision: OperatorDecision,
 }
 
-impl Succession<'_> {
+impl SuccessionAttempt<'_> {
     /// Waits until the owner has closed or has been silent for `enough`. Returns the number of the next fence, if it may be
     /// created already.
     async fn wait(&mut self, cluster: ClusterId, enough: Duration) -> Result<Option<u64>> {
         let (began, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
             let waited = began.elapsed();
-            match self.claimant.turn(cluster, self.decision).await? {
-                Turn::Now(number) => return Ok(Some(number)),
-                Turn::Later { quiet, .. } if quiet >= enough => return Ok(None),
-                Turn::Later { quiet, .. } if waited.saturating_sub(quiet) >= scaled(QUIET_TIME) => {
+            match self.claimant.fence_timing(cluster, self.decision).await? {
+                FenceTiming::Now(number) => return Ok(Some(number)),
+                FenceTiming::Later { quiet, .. } if quiet >= enough => return Ok(None),
+                FenceTiming::Later { quiet, .. } if waited.saturating_sub(quiet) >= scaled(QUIET_TIME) => {
                     return Err(Error::Owned(self.repository.url().to_owned()));
                 }
-                Turn::Later { left, .. } => sleep(scaled(pause).min(left.max(PAUSE_MIN))).await,
+                FenceTiming::Later { left, .. } => sleep(scaled(pause).min(left.max(PAUSE_MIN))).await,
             }
             pause = PAUSE_MAX.min(pause * 2);
         }
@@ -106,7 +106,7 @@ impl Succession<'_> {
             drop(Store::create(env.clone(), dir, &options.engine, own)?);
             return Ok(None);
         };
-        let mut restore = Unfinished::download(repository, &plan, dir, &options).await?;
+        let mut restore = UnfinishedRestore::download(repository, &plan, dir, &options).await?;
         for _ in 0..ROUNDS_MAX {
             if std::mem::replace(&mut round, Instant::now()).elapsed() < SHORT_ROUND {
                 break;
@@ -139,8 +139,11 @@ mod tests {
         let (url, laptop) = (format!("file://{}/bucket", dir.path().display()), dir.path().join("laptop"));
         let (db, backups) = Backups::builder(&url).open(dir.path().join("production")).unwrap();
         let repository = &Repository::open(&url).unwrap();
-        let succession =
-            Succession { repository, claimant: &mut Claimant::new(repository.clone(), 1), decision: Decision::None };
+        let succession = SuccessionAttempt {
+            repository,
+            claimant: &mut Claimant::new(repository.clone(), 1),
+            decision: OperatorDecision::None,
+        };
         let (began, refused) = (Instant::now(), succession.restore(&laptop, &Options::default()).await);
         assert!(
             matches!(refused, Err(Error::Owned(_))) && began.elapsed() >= QUIET_TIME && !laptop.exists(),

@@ -11,9 +11,9 @@ use mainstay_engine::store::Store;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::Checked;
-use super::status::{Part, Shared};
-use super::writer::Worker;
+use super::CheckedOptions;
+use super::status::{ProblemSource, SharedState};
+use super::writer::BackupWorker;
 use crate::catalog::base::BaseInfo;
 use crate::error::Result;
 use crate::owner::{Claimant, Verdict};
@@ -58,7 +58,7 @@ pub(super) fn on_own_thread<T: Send>(dir: &Path, work: impl FnOnce() -> Result<T
 
 /// What the backups get if they have opened the database.
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenResult {
     pub(super) claimant: Claimant,
     pub(super) gate: Arc<WriteGate>,
     /// The base backup that the database was just restored from.
@@ -72,27 +72,28 @@ pub(super) struct Opened {
 }
 
 /// The thread of the backups. The database drops this when it closes.
-pub(super) struct Running {
+pub(super) struct BackupThread {
     closing: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Running {
+impl BackupThread {
     /// The connections of a repository belong to the runtime that has made them, so that one continues.
     #[expect(clippy::disallowed_methods, reason = "see the module")]
     pub(super) fn start(
         store: &Arc<Store>,
-        options: Checked,
-        shared: Arc<Shared>,
-        opened: Option<(OwnRuntime, Opened)>,
+        options: CheckedOptions,
+        shared: Arc<SharedState>,
+        opened: Option<(OwnRuntime, OpenResult)>,
     ) -> mainstay_engine::Result<Self> {
         let (closing, dir, (runtime, opened)) = (CancellationToken::new(), store.dir().to_owned(), opened.unzip());
         let alone = format!("nothing is backed up: {} is out of reach", options.repository.url());
-        let (worker, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
-        if let Some(Opened { warnings, is_alone, .. }) = &opened {
-            shared.report(Part::Ownership, is_alone.then_some(alone));
+        let (worker, closed) =
+            (BackupWorker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
+        if let Some(OpenResult { warnings, is_alone, .. }) = &opened {
+            shared.report(ProblemSource::Ownership, is_alone.then_some(alone));
             shared.report(
-                Part::Restore,
+                ProblemSource::Restore,
                 (!warnings.is_empty()).then(|| format!("restored with a warning: {}", warnings.join("; "))),
             );
         }
@@ -123,7 +124,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for BackupThread {
     fn drop(&mut self) {
         self.closing.cancel();
         // A panic has been printed already.

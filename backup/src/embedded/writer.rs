@@ -12,23 +12,26 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Checked;
+use super::CheckedOptions;
 use super::local::is_client_write;
 use super::open::decide_late;
-use super::status::{Part, Shared};
-use super::thread::Opened;
+use super::status::{ProblemSource, SharedState};
+use super::thread::OpenResult;
 use crate::catalog::base::BaseInfo;
-use crate::catalog::settings::{KEY, Settings};
+use crate::catalog::settings::{KEY, SettingsRecord};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::owner::log_source::RecordSource;
-use crate::owner::succession::{Decision, Wait};
-use crate::owner::{Claimant, Fence, Role, Verdict, Writer};
+use crate::owner::succession::{OperatorDecision, WaitReason};
+use crate::owner::{Claimant, Fence, Verdict, WriterRole, WriterState};
 use crate::repository::new_ulid;
 use crate::repository::wal_object::WriterId;
-use crate::supervisor::known_repository::{Known, recall, remember};
-use crate::supervisor::{Host, Listener, News, Retained, Source, StoreLog, Supervisor, Upkeep, of_store};
-use crate::upkeep::prune::Pruned;
+use crate::supervisor::known_repository::{RepositoryRole, recall, remember};
+use crate::supervisor::{
+    ArchiveRetention, ArchiveSource, AuditEvent, AuditListener, StoreLog, Supervisor, SupervisorHost, UpkeepOptions,
+    of_store,
+};
+use crate::upkeep::prune::PruneResult;
 use crate::upload::archive::ArchiverOptions;
 
 /// Time between two syncs of writes that were not synced. Only durable records are archived: after a power loss, the archive
@@ -48,34 +51,39 @@ const NOT_TAKEN_OVER: &str = "it was restored, and has not taken over the reposi
 
 /// What the thread of the backups does.
 #[derive(Debug)]
-pub(super) struct Worker {
-    source: Source,
-    options: Checked,
-    shared: Arc<Shared>,
+pub(super) struct BackupWorker {
+    source: ArchiveSource,
+    options: CheckedOptions,
+    shared: Arc<SharedState>,
     closing: CancellationToken,
 }
 
-impl Host for Shared {
+impl SupervisorHost for SharedState {
     fn base_taken(&self, result: std::result::Result<&BaseInfo, &Error>) {
-        self.report(Part::Base, result.err().map(|e| format!("cannot create a base backup: {e}")));
+        self.report(ProblemSource::Base, result.err().map(|e| format!("cannot create a base backup: {e}")));
     }
 
-    fn pruned(&self, result: Result<Pruned>) {
+    fn pruned(&self, result: Result<PruneResult>) {
         let problem = result.err().filter(|e| !matches!(e, Error::InUse { .. }));
-        self.report(Part::Prune, problem.map(|e| format!("cannot delete old backups: {e}")));
+        self.report(ProblemSource::Prune, problem.map(|e| format!("cannot delete old backups: {e}")));
     }
 }
 
-impl Worker {
+impl BackupWorker {
     /// The store must have begun an epoch for it.
-    pub(super) fn new(store: &Arc<Store>, options: Checked, shared: Arc<Shared>, closing: CancellationToken) -> Self {
-        let (log, retained) = (StoreLog::new(store, || true), Retained::default());
-        retained.reset(store, Lsn::ZERO);
+    pub(super) fn new(
+        store: &Arc<Store>,
+        options: CheckedOptions,
+        shared: Arc<SharedState>,
+        closing: CancellationToken,
+    ) -> Self {
+        let (log, retention) = (StoreLog::new(store, || true), ArchiveRetention::default());
+        retention.reset(store, Lsn::ZERO);
         shared.open(store);
-        let source = Source {
+        let source = ArchiveSource {
             store: Arc::clone(store),
             committed: store.durable().clone(),
-            retained,
+            retention,
             repository: options.repository.clone(),
             writer: id_of(store, &log),
             log,
@@ -89,7 +97,7 @@ impl Worker {
     }
 
     /// Works until the database closes, and then makes a last attempt to upload everything.
-    pub(super) async fn run(self, opened: Option<Opened>) {
+    pub(super) async fn run(self, opened: Option<OpenResult>) {
         tokio::select! {
             () = self.work(opened) => {}
             _ = join(self.sync_regularly(), self.end_warnings()) => {}
@@ -97,16 +105,16 @@ impl Worker {
         self.shared.publish();
     }
 
-    async fn work(&self, opened: Option<Opened>) {
-        let Source { store, repository, .. } = &self.source;
+    async fn work(&self, opened: Option<OpenResult>) {
+        let ArchiveSource { store, repository, .. } = &self.source;
         let mounted = repository.clone();
         let warning = spawn_blocking(move || mounted.mount_warning()).await.ok().flatten();
-        self.shared.report(Part::Mount, warning.map(|warning| warning.to_string()));
-        recall(store, Known::First(repository)).await;
-        let writer = writer_of(store, Role::Primary, self.options.decision).await;
+        self.shared.report(ProblemSource::Mount, warning.map(|warning| warning.to_string()));
+        recall(store, RepositoryRole::First(repository)).await;
+        let writer = writer_of(store, WriterRole::Primary, self.options.decision).await;
         let mut is_alone = opened.as_ref().is_some_and(|opened| opened.is_alone);
         let (mut claimant, gate, base, first_verdict) = match opened {
-            Some(Opened { mut claimant, gate, base, first_verdict, .. }) => {
+            Some(OpenResult { mut claimant, gate, base, first_verdict, .. }) => {
                 claimant.continue_early(&writer).await;
                 (claimant, gate, base, Some(first_verdict))
             }
@@ -134,7 +142,7 @@ impl Worker {
                     let Some(fenced) = fenced else { return };
                     set_fenced(Some(fenced.to_string()));
                     self.shared.state.lock().supervisor = None;
-                    self.shared.report(Part::Ownership, Some(fenced.to_string()));
+                    self.shared.report(ProblemSource::Ownership, Some(fenced.to_string()));
                     // The other writer may withdraw, so this was not the last attempt.
                     sleep(SYNC_INTERVAL).await;
                     pause = PAUSE_MIN;
@@ -148,7 +156,7 @@ impl Worker {
             if !matches!(why, Verdict::Gone | Verdict::Unreadable(_)) {
                 set_fenced(text.clone());
             }
-            self.shared.report(Part::Ownership, text.map(|why| format!("nothing is backed up: {why}")));
+            self.shared.report(ProblemSource::Ownership, text.map(|why| format!("nothing is backed up: {why}")));
             if why == Verdict::Contested {
                 sleep(PAUSE_MIN).await;
                 continue;
@@ -163,12 +171,12 @@ impl Worker {
     }
 
     /// Claims the repository. If the database has opened alone, the first answer decides what opening could not.
-    async fn claim(&self, claimant: &mut Claimant, writer: &Writer, is_alone: &mut bool) -> Result<Verdict> {
+    async fn claim(&self, claimant: &mut Claimant, writer: &WriterState, is_alone: &mut bool) -> Result<Verdict> {
         let verdict = claimant.claim(writer).await?;
         if !*is_alone || !matches!(verdict, Verdict::Waiting(_)) {
             return Ok(verdict);
         }
-        self.shared.report(Part::Ownership, Some(format!("nothing is backed up: {TAKING_OVER}")));
+        self.shared.report(ProblemSource::Ownership, Some(format!("nothing is backed up: {TAKING_OVER}")));
         Box::pin(decide_late(&self.source.repository, claimant, writer, &verdict)).await?;
         *is_alone = false;
         claimant.claim(writer).await
@@ -179,7 +187,7 @@ impl Worker {
         let archived = &self.shared.archived;
         // The repository may have come back as an older copy.
         archived.reset_after_truncation(Lsn::ZERO);
-        let upkeep = Upkeep {
+        let upkeep = UpkeepOptions {
             schedule: self.options.schedule.clone(),
             keep: self.options.keep.clone(),
             rto: None,
@@ -190,16 +198,16 @@ impl Worker {
         inherited.into_iter().for_each(|base| supervisor.inherit(base));
         supervisor.left_behind().iter().for_each(|(_, text)| tracing::warn!("backups: {text}"));
         self.shared.state.lock().supervisor = Some(Arc::clone(&supervisor));
-        self.shared.report(Part::Ownership, None);
+        self.shared.report(ProblemSource::Ownership, None);
         supervisor
     }
 
     /// Does the work of the owner until the database has closed, or is fenced.
     async fn own(&self, supervisor: &Supervisor) -> Result<()> {
-        let (Source { store, repository, writer, .. }, archived) = (&self.source, &self.shared.archived);
+        let (ArchiveSource { store, repository, writer, .. }, archived) = (&self.source, &self.shared.archived);
         let stop = CancellationToken::new();
         let last_records = async {
-            remember(store, writer.epoch, Known::First(repository)).await;
+            remember(store, writer.epoch, RepositoryRole::First(repository)).await;
             self.store_settings().await;
             self.closing.cancelled().await;
             self.sync().await;
@@ -224,12 +232,12 @@ impl Worker {
     }
 
     /// Reports other timelines that are written, until `fence` no longer holds.
-    async fn watch(&self, claimant: &mut Claimant, writer: &Writer, mut verdict: Verdict, fence: &Fence) {
+    async fn watch(&self, claimant: &mut Claimant, writer: &WriterState, mut verdict: Verdict, fence: &Fence) {
         let began = Instant::now();
         while claimant.fence().as_deref() == Some(fence) {
             // Other answers say nothing about a timeline that was found before.
             if matches!(verdict, Verdict::Current | Verdict::Disputed(_)) {
-                self.shared.report(Part::Rival, self.explain(&verdict, false));
+                self.shared.report(ProblemSource::Rival, self.explain(&verdict, false));
             }
             sleep(claimant.pause_after(&verdict, began.elapsed())).await;
             verdict = claimant.claim(writer).await.unwrap_or(verdict);
@@ -247,7 +255,7 @@ impl Worker {
                 "the repository {} has disappeared. Bring it back, or use another URL if it is lost forever",
                 self.source.repository.url()
             ),
-            Verdict::Contested | Verdict::Waiting(Wait::Answer) => "another writer is trying to take over the repository".to_owned(),
+            Verdict::Contested | Verdict::Waiting(WaitReason::Answer) => "another writer is trying to take over the repository".to_owned(),
             Verdict::Behind(..) => "the repository has records that this directory lacks. So it is a clone, a clone of it has taken \
                  over, or its disk was set back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
                 .to_owned(),
@@ -256,11 +264,11 @@ impl Worker {
                  give it another URL"
             ),
             Verdict::Disputed(which) => format!("two writers continue the same data: {which}. Give the right one another URL"),
-            Verdict::Waiting(Wait::Stop(_)) => "another database has written since this one was restored. If this one is a \
+            Verdict::Waiting(WaitReason::Stop(_)) => "another database has written since this one was restored. If this one is a \
                  trial, give it no repository or another one. If not, restore again, or wait until the other one has been stopped \
                  for a minute, which leaves its last writes behind"
                 .to_owned(),
-            Verdict::Waiting(Wait::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet, \
+            Verdict::Waiting(WaitReason::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet, \
                  or this run has not seen the repository work for 15 s. If it is gone, `take_over` ends the wait"
                 .to_owned(),
         })
@@ -268,7 +276,7 @@ impl Worker {
 
     /// Stores the settings for a node that serves this directory, and for the command that a restore prints.
     async fn store_settings(&self) {
-        let settings = Settings { timeline: self.source.writer.timeline.0, ..self.options.stored.clone() };
+        let settings = SettingsRecord { timeline: self.source.writer.timeline.0, ..self.options.stored.clone() };
         let data = Arc::new(serde_json::to_vec(&settings).unwrap_or_default());
         loop {
             let (store, data, epoch) = (Arc::clone(&self.source.store), Arc::clone(&data), self.source.writer.epoch);
@@ -283,13 +291,13 @@ impl Worker {
         if self.source.store.durable().get() < self.source.store.appended().get() {
             let store = Arc::clone(&self.source.store);
             let synced = blocking(move || store.sync()).await;
-            self.shared.report(Part::Disk, synced.err().map(|e| e.to_string()));
+            self.shared.report(ProblemSource::Disk, synced.err().map(|e| e.to_string()));
         }
     }
 
     async fn end_warnings(&self) {
         sleep(WARNINGS_TIME).await;
-        self.shared.report(Part::Restore, None);
+        self.shared.report(ProblemSource::Restore, None);
     }
 
     async fn sync_regularly(&self) {
@@ -307,16 +315,16 @@ fn id_of(store: &Store, log: &StoreLog) -> WriterId {
 }
 
 /// Describes a database in its last epoch.
-pub(super) async fn writer_of(store: &Arc<Store>, role: Role, decision: Decision) -> Writer {
+pub(super) async fn writer_of(store: &Arc<Store>, role: WriterRole, decision: OperatorDecision) -> WriterState {
     let (log, lineage) = (StoreLog::new(store, || true), of_store::lineage(store).await);
-    Writer { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
+    WriterState { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
 }
 
 fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::Result<()> {
     // The recovery has ended here. A node that serves this directory some day must not count the time until then.
     Recovery::remove_from(&*store.env().fs, store.dir());
     let stored = store.get(Keyspace::SYSTEM, KEY)?;
-    if !stored.is_some_and(|found| Value::decode(&found.envelope).is_ok_and(|value| value.data == data)) {
+    if !stored.is_some_and(|state| Value::decode(&state.envelope).is_ok_and(|value| value.data == data)) {
         store.append(epoch, Batch::new().put_with(Keyspace::SYSTEM, KEY, &Value::plain(data))?, &[])?;
     }
     Ok(())
@@ -325,8 +333,8 @@ fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::
 #[derive(Debug)]
 struct LogListener;
 
-impl Listener for LogListener {
-    fn tell(&self, (News::Damaged(text) | News::Repaired(text)): News) {
+impl AuditListener for LogListener {
+    fn tell(&self, (AuditEvent::Damaged(text) | AuditEvent::Repaired(text)): AuditEvent) {
         tracing::warn!("backups: {text}");
     }
 }

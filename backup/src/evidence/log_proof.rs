@@ -7,20 +7,20 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{Lsn, TimelineId};
 
-use super::objectives::History;
+use super::objectives::ObjectiveHistory;
 use super::objectives::intervals::{Interval, State, flatten};
-use super::speed::Size;
+use super::speed::RestoreSize;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::fetch_header;
-use crate::catalog::{Catalog, NAMES_AHEAD, PARALLEL_READS, Piece, TimelineArchive, apart, wal_object};
+use crate::catalog::{Catalog, LogSlice, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, split_object_error, wal_object};
 use crate::error::Result;
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::BaseSummary;
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 
 const SECOND_US: u64 = 1_000_000;
 /// Stands in for a missing RPO when uploads are grouped.
@@ -36,7 +36,7 @@ const SMALL_BYTES: u64 = 4 << 20;
 
 /// Log objects that follow each other.
 #[derive(Clone, Copy, Debug)]
-pub struct Uploads {
+pub struct UploadRun {
     /// The commit timestamp of the record before them. `None` if the archive lacks that record.
     pub prev_us: Option<u64>,
     /// Those of their first and their last record.
@@ -46,22 +46,22 @@ pub struct Uploads {
     /// When the store had received all of them, by its clock.
     pub written_us: u64,
     /// What a restore had to fetch after that.
-    pub size: Size,
+    pub size: RestoreSize,
 }
 
 /// Returns what `uploads`, which are in order, prove about the parts of a period for which `known` has no record.
 #[must_use]
-pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> History {
+pub fn prove(known: &ObjectiveHistory, from_us: u64, to_us: u64, uploads: &[UploadRun]) -> ObjectiveHistory {
     prove_in(known, &known.gaps(from_us, to_us), (from_us, to_us), uploads)
 }
 
 /// The same with the gaps of a period that contains this one.
 fn prove_in(
-    known: &History,
+    known: &ObjectiveHistory,
     gaps: &[Vec<(u64, u64)>; 2],
     (from_us, to_us): (u64, u64),
-    uploads: &[Uploads],
-) -> History {
+    uploads: &[UploadRun],
+) -> ObjectiveHistory {
     let to_us = to_us.min(uploads.last().map_or(0, |last| last.last_us));
     let [exposure, restore] = gaps.each_ref().map(|gaps| between(gaps, from_us, to_us));
     let in_gaps = |gaps: Vec<(u64, u64)>, objective: usize| {
@@ -72,7 +72,7 @@ fn prove_in(
         });
         each.collect()
     };
-    History { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..History::default() }
+    ObjectiveHistory { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..ObjectiveHistory::default() }
 }
 
 /// Returns the parts of `gaps` between two times.
@@ -81,7 +81,7 @@ fn between(gaps: &[(u64, u64)], from_us: u64, to_us: u64) -> Vec<(u64, u64)> {
 }
 
 /// Returns what each of the uploads says about the RPO and the RTO in a gap.
-fn intervals(known: &History, (from_us, to_us): (u64, u64), uploads: &[Uploads]) -> Vec<[Interval; 2]> {
+fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[UploadRun]) -> Vec<[Interval; 2]> {
     let Some(summary) = known.known_at(from_us, |summary| Some(*summary)) else { return Vec::new() };
     let last_us = from_us.saturating_add(SUMMARY_DELAY_US);
     if summary.is_unrestorable || known.known_at(last_us, |summary| Some(summary.is_unrestorable)) == Some(true) {
@@ -94,7 +94,7 @@ fn intervals(known: &History, (from_us, to_us): (u64, u64), uploads: &[Uploads])
     speeds.extend(later.filter_map(|summary| summary.speed));
     speeds.dedup();
     let behind_us = store_behind_us(known, from_us);
-    let both = |upload: &Uploads| {
+    let both = |upload: &UploadRun| {
         let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
         let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
             let is_good = ms.is_some_and(|ms| objective_ms.is_none_or(|objective| ms <= objective));
@@ -110,7 +110,7 @@ fn intervals(known: &History, (from_us, to_us): (u64, u64), uploads: &[Uploads])
 }
 
 /// By how much the clock of the store was behind that of the cluster, as the object of the history next to a time shows it.
-fn store_behind_us(known: &History, time_us: u64) -> u64 {
+fn store_behind_us(known: &ObjectiveHistory, time_us: u64) -> u64 {
     known.known_at(time_us, |summary| Some(summary.time_us.saturating_sub(summary.written_us?))).unwrap_or(0)
 }
 
@@ -126,19 +126,19 @@ impl Repository {
     /// An error of the store, or the document of an epoch or a timeline is damaged.
     pub fn prove_from_log<'a>(
         &'a self,
-        known: &'a History,
+        known: &'a ObjectiveHistory,
         from_us: u64,
         to_us: u64,
-    ) -> BoxFuture<'a, Result<History>> {
+    ) -> BoxFuture<'a, Result<ObjectiveHistory>> {
         Box::pin(async move {
-            let (gaps, mut proved) = (known.gaps(from_us, to_us), History::default());
+            let (gaps, mut proved) = (known.gaps(from_us, to_us), ObjectiveHistory::default());
             let both = gaps.concat();
             let Some(first_us) = both.iter().map(|(from, _)| *from).min().filter(|_| !known.summaries.is_empty())
             else {
                 return Ok(proved);
             };
             let is_early = |base: &BaseSummary| base.created_us <= first_us;
-            let catalog = Catalog::load_back_to(self, &Remembered::default(), &is_early).await?;
+            let catalog = Catalog::load_back_to(self, &DocumentCache::default(), &is_early).await?;
             let mut search =
                 Search { access: &self.access().await?, catalog: &catalog, known, groups_left: GROUPS_MAX };
             for (base, until_us) in starts(&catalog) {
@@ -174,8 +174,8 @@ fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
 
 /// Log objects that follow each other. Only the first and the last one are read.
 struct Group {
-    first: Piece,
-    last: Piece,
+    first: LogSlice,
+    last: LogSlice,
     /// When the store received the first one.
     first_us: u64,
     /// When it had received all of them.
@@ -197,15 +197,15 @@ enum GroupKind {
 
 /// Reads as little of the log as the gaps need.
 struct Search<'a> {
-    access: &'a Access,
+    access: &'a ObjectAccess,
     catalog: &'a Catalog,
-    known: &'a History,
+    known: &'a ObjectiveHistory,
     groups_left: usize,
 }
 
 impl Search<'_> {
     /// Returns the uploads after a base backup that decide the exposure in `gaps`.
-    async fn uploads(&mut self, base: &BaseInfo, gaps: &[(u64, u64)]) -> Result<Vec<Uploads>> {
+    async fn uploads(&mut self, base: &BaseInfo, gaps: &[(u64, u64)]) -> Result<Vec<UploadRun>> {
         let from_us = gaps.iter().map(|(from, _)| *from).min().unwrap_or(0);
         let to_us = gaps.iter().map(|(_, to)| *to).max().unwrap_or(0);
         let rpo_ms = self.known.known_at(from_us, |summary| Some(summary.rpo_ms)).flatten();
@@ -220,8 +220,8 @@ impl Search<'_> {
         let (mut groups, mut in_gaps, mut after) = (Vec::<Group>::new(), 0, Some(base.lsn));
         while let Some(lsn) = after.filter(|_| groups.len() <= self.groups_left) {
             let (objects, has_more) = self.list(base.timeline, lsn, until_us).await?;
-            after = objects.last().filter(|_| has_more).map(|(piece, _)| piece.to);
-            for (piece, us) in objects {
+            after = objects.last().filter(|_| has_more).map(|(slice, _)| slice.to);
+            for (slice, us) in objects {
                 let kind = match groups.last().map(|group| group.kind) {
                     _ if is_in_gap(us) => GroupKind::InGap,
                     Some(GroupKind::InGap) => GroupKind::AfterGap,
@@ -231,18 +231,18 @@ impl Search<'_> {
                 let fits = |group: &&mut Group| {
                     let is_close = in_gaps > SINGLE_MAX && us.abs_diff(group.first_us) <= horizon_us / 4;
                     group.kind == kind
-                        && group.last.to.next() >= piece.from
+                        && group.last.to.next() >= slice.from
                         && (is_close || kind == GroupKind::Elsewhere)
                 };
-                let bytes = piece.bytes;
+                let bytes = slice.bytes;
                 match groups.last_mut().filter(fits) {
                     Some(group) => {
-                        (group.last, group.written_us) = (piece, group.written_us.max(us));
+                        (group.last, group.written_us) = (slice, group.written_us.max(us));
                         (group.bytes, group.objects) = (group.bytes + bytes, group.objects + 1);
                     }
                     None => groups.push(Group {
-                        first: piece,
-                        last: piece,
+                        first: slice,
+                        last: slice,
                         first_us: us,
                         written_us: us,
                         bytes,
@@ -258,9 +258,9 @@ impl Search<'_> {
     }
 
     /// Reads the times of each group, until an object is unusable.
-    async fn read(&self, base: &BaseInfo, groups: &[Group]) -> Result<Vec<Uploads>> {
-        let header = |piece: Piece| async move {
-            apart(fetch_header(self.access, self.catalog.repo.cluster, &piece.name).await)
+    async fn read(&self, base: &BaseInfo, groups: &[Group]) -> Result<Vec<UploadRun>> {
+        let header = |slice: LogSlice| async move {
+            split_object_error(fetch_header(self.access, self.catalog.repo.cluster, &slice.name).await)
         };
         let ends = groups.iter().map(|group| (group.first, group.last));
         let reads = ends.map(|(first, last)| async move {
@@ -269,22 +269,23 @@ impl Search<'_> {
             Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts.0, end.max_ts.0)))
         });
         let headers: Vec<_> = stream::iter(reads.collect::<Vec<_>>()).buffered(PARALLEL_READS).try_collect().await?;
-        let (mut end, mut size) = ((base.lsn, base.ts.0), Size { base_bytes: base.bytes, ..Size::default() });
+        let (mut end, mut size) =
+            ((base.lsn, base.ts.0), RestoreSize { base_bytes: base.bytes, ..RestoreSize::default() });
         let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
             let (from, to, first_us, last_us) = header?;
             let prev = std::mem::replace(&mut end, (to, last_us));
             size = size.with_log(group.bytes, group.objects);
             let written_us = group.written_us;
-            Some(Uploads { prev_us: (from <= prev.0.next()).then_some(prev.1), first_us, last_us, written_us, size })
+            Some(UploadRun { prev_us: (from <= prev.0.next()).then_some(prev.1), first_us, last_us, written_us, size })
         });
         Ok(uploads.collect())
     }
 
     /// Returns the log objects after a record, with the times of their uploads, up to the first one after `until_us`. If they are many,
     /// it returns only the first ones, and true.
-    async fn list(&self, timeline: TimelineId, after: Lsn, until_us: u64) -> Result<(Vec<(Piece, u64)>, bool)> {
+    async fn list(&self, timeline: TimelineId, after: Lsn, until_us: u64) -> Result<(Vec<(LogSlice, u64)>, bool)> {
         let archive = self.catalog.archive(timeline);
-        let is_enough = |listed: &[Listed]| {
+        let is_enough = |listed: &[ListedObject]| {
             listed.len() >= NAMES_AHEAD
                 || listed.len() > 1 && listed.iter().rev().take(2).all(|l| l.written_us > until_us)
         };
@@ -297,21 +298,21 @@ impl Search<'_> {
         listed.sort_unstable();
         let objects = listed.iter().filter_map(wal_object).collect();
         let found = TimelineArchive { epochs: archive.epochs.clone(), objects, ..TimelineArchive::default() };
-        let mut pieces: Vec<_> = found.named().filter(|piece| found.is_usable(piece)).collect();
+        let mut pieces: Vec<_> = found.named().filter(|slice| found.is_usable(slice)).collect();
         // A merged object ends with the same record as one that it replaces. Only that one has the time of the upload.
-        pieces.sort_unstable_by_key(|piece| (piece.to, std::cmp::Reverse(piece.from)));
-        pieces.dedup_by_key(|piece| piece.to);
-        let written_us = |piece: &Piece| {
-            let at = listed.binary_search_by_key(&ObjectName::Wal(piece.name), |l| l.name).ok()?;
+        pieces.sort_unstable_by_key(|slice| (slice.to, std::cmp::Reverse(slice.from)));
+        pieces.dedup_by_key(|slice| slice.to);
+        let written_us = |slice: &LogSlice| {
+            let at = listed.binary_search_by_key(&ObjectName::Wal(slice.name), |l| l.name).ok()?;
             listed.get(at).map(|l| l.written_us)
         };
         let (mut timed, has_more) = (Vec::new(), listed.len() >= NAMES_AHEAD);
         // The time of the last one may depend on an object that is not listed yet.
         let certain = pieces.len().saturating_sub(has_more.into());
-        for (at, piece) in pieces.iter().enumerate().take(certain).filter(|(_, piece)| piece.to > after) {
-            let dated = if piece.bytes > SMALL_BYTES { pieces.get(at + 1) } else { Some(piece) };
+        for (at, slice) in pieces.iter().enumerate().take(certain).filter(|(_, slice)| slice.to > after) {
+            let dated = if slice.bytes > SMALL_BYTES { pieces.get(at + 1) } else { Some(slice) };
             let Some(us) = dated.and_then(written_us) else { break };
-            timed.push((*piece, us));
+            timed.push((*slice, us));
             if us > until_us {
                 return Ok((timed, false));
             }
@@ -325,30 +326,35 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::evidence::objectives::Summary;
-    use crate::evidence::speed::Speed;
+    use crate::evidence::objectives::NodeSummary;
+    use crate::evidence::speed::RestoreSpeed;
 
     #[test]
     fn summaries_that_arrive_during_a_gap_count_for_it() {
         let summary = |seconds: u64, log_bytes| {
-            let speed = Speed { log_bytes, log: Duration::from_secs(1), objects: 1, ..Speed::default() };
-            Summary { time_us: seconds * SECOND_US, rto_ms: Some(60_000), speed: Some(speed), ..Summary::default() }
+            let speed = RestoreSpeed { log_bytes, log: Duration::from_secs(1), objects: 1, ..RestoreSpeed::default() };
+            NodeSummary {
+                time_us: seconds * SECOND_US,
+                rto_ms: Some(60_000),
+                speed: Some(speed),
+                ..NodeSummary::default()
+            }
         };
-        let uploads = [Uploads {
+        let uploads = [UploadRun {
             prev_us: Some(20 * SECOND_US),
             first_us: 30 * SECOND_US,
             last_us: 30 * SECOND_US,
             written_us: 30 * SECOND_US,
-            size: Size { log_bytes: 1 << 20, objects: 1, ..Size::default() },
+            size: RestoreSize { log_bytes: 1 << 20, objects: 1, ..RestoreSize::default() },
         }];
         // The gap lasts from 20 s to 30 s.
         for (summaries, predicted_ms) in [
             ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2000)]),
             ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2000)]),
             ([summary(10, 1000), summary(60, 1 << 19)], vec![]),
-            ([summary(10, 1 << 19), Summary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
+            ([summary(10, 1 << 19), NodeSummary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
         ] {
-            let known = History { summaries: summaries.to_vec(), ..History::default() };
+            let known = ObjectiveHistory { summaries: summaries.to_vec(), ..ObjectiveHistory::default() };
             let proved = prove(&known, 20 * SECOND_US, 30 * SECOND_US, &uploads).restore;
             assert_eq!(proved.iter().map(|interval| interval.worst_ms).collect::<Vec<_>>(), predicted_ms);
         }

@@ -11,16 +11,16 @@ use mainstay_engine::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::recovery::Recovery;
-use super::speed::Speed;
-use crate::catalog::{PARALLEL_READS, apart};
+use super::speed::RestoreSpeed;
+use crate::catalog::{PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{Document, FORMAT};
-use crate::repository::listing::Listed;
+use crate::repository::listing::ListedObject;
 use crate::repository::{Repository, create_document, read_document};
 use intervals::{Interval, flatten, gaps};
-use spans::Span;
+use spans::SpanTotals;
 
 const DAY_US: u64 = 24 * 3_600_000_000;
 /// A prune deletes older objects.
@@ -30,7 +30,7 @@ const EARLIER: usize = 8;
 
 /// An event that belongs in a report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Entry {
+pub struct ReportEvent {
     /// When it happened, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// The node that reported it.
@@ -53,7 +53,7 @@ pub struct Entry {
 /// What a node knew when it handed over its records. Times are those of the cluster, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Summary {
+pub struct NodeSummary {
     /// When that was.
     pub time_us: u64,
     /// The objective `recovery.rpo` in milliseconds.
@@ -61,7 +61,7 @@ pub struct Summary {
     /// The objective `recovery.rto` in milliseconds.
     pub rto_ms: Option<u64>,
     /// How fast it had restored a sample.
-    pub speed: Option<Speed>,
+    pub speed: Option<RestoreSpeed>,
     /// The commit timestamp of the last record whose upload it had recorded.
     pub archived_us: Option<u64>,
     /// The last audit that had found no damage.
@@ -76,11 +76,11 @@ pub struct Summary {
 /// A part of the history. A document must encode to the bytes that were read, so what release 0.5.0 lacked is left out if it is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
+pub struct ObjectiveHistory {
     /// The samples of release 0.5.0.
-    pub spans: Vec<Span>,
+    pub spans: Vec<SpanTotals>,
     /// The events.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ReportEvent>,
     /// What is proved about the exposure.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposure: Vec<Interval>,
@@ -89,10 +89,10 @@ pub struct History {
     pub restore: Vec<Interval>,
     /// One for each object and each node that this part comes from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub summaries: Vec<Summary>,
+    pub summaries: Vec<NodeSummary>,
 }
 
-impl History {
+impl ObjectiveHistory {
     /// Adds any other part.
     pub fn extend(&mut self, other: Self) {
         self.spans.extend(other.spans);
@@ -108,7 +108,9 @@ impl History {
     /// recovery accounts for the writes that it had not archived.
     #[must_use]
     pub fn while_owner(mut self, recoveries: &[Recovery]) -> Self {
-        let Some(&Summary { time_us, archived_us: Some(archived_us), .. }) = self.summaries.last() else { return self };
+        let Some(&NodeSummary { time_us, archived_us: Some(archived_us), .. }) = self.summaries.last() else {
+            return self;
+        };
         let ends = recoveries.iter().filter_map(|r| {
             let successor_us = r.successor_us.filter(|us| us.saturating_add(r.ahead_us) < time_us)?;
             // A successor has archived a later record before it hands over anything.
@@ -151,7 +153,7 @@ impl History {
     }
 
     /// Returns the first `value` in the summaries up to a time, from the newest one, or else in the later ones.
-    pub fn known_at<T>(&self, time_us: u64, value: impl Fn(&Summary) -> Option<T>) -> Option<T> {
+    pub fn known_at<T>(&self, time_us: u64, value: impl Fn(&NodeSummary) -> Option<T>) -> Option<T> {
         let known = self.summaries.iter().filter_map(|summary| Some((summary.time_us, value(summary)?)));
         known.min_by_key(|(us, _)| (*us > time_us, us.abs_diff(time_us))).map(|(_, value)| value)
     }
@@ -162,16 +164,16 @@ impl History {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ObjectivesDoc {
     pub(crate) format: u32,
-    pub(crate) history: History,
+    pub(crate) history: ObjectiveHistory,
 }
 
 impl Document for ObjectivesDoc {}
 
 /// The history that a repository has.
 #[derive(Debug, Default)]
-pub struct Stored {
+pub struct StoredHistory {
     /// All that could be read.
-    pub history: History,
+    pub history: ObjectiveHistory,
     /// No object that was left out says anything about this or a later time.
     pub complete_from_us: u64,
     /// Why some objects cannot be read.
@@ -179,12 +181,12 @@ pub struct Stored {
 }
 
 /// Lists the history since a time, and at least this many `earlier` objects if there are any.
-pub(crate) async fn list_history(access: &Access, since_us: u64, earlier: usize) -> Result<Vec<Listed>> {
+pub(crate) async fn list_history(access: &ObjectAccess, since_us: u64, earlier: usize) -> Result<Vec<ListedObject>> {
     // A running cluster adds an object every hour.
     let recent =
-        access.list_after(Listing::Objectives, ObjectName::Objectives(since_us.saturating_sub(DAY_US))).await?;
+        access.list_after(ListingScope::Objectives, ObjectName::Objectives(since_us.saturating_sub(DAY_US))).await?;
     let has_earlier = recent.partition_point(|listed| listed.name < ObjectName::Objectives(since_us)) >= earlier;
-    if has_earlier { Ok(recent) } else { Ok(access.list(Listing::Objectives).await?.0) }
+    if has_earlier { Ok(recent) } else { Ok(access.list(ListingScope::Objectives).await?.0) }
 }
 
 impl Repository {
@@ -192,7 +194,7 @@ impl Repository {
     ///
     /// # Errors
     /// Those of [`Repository::check_present`], or an error of the store.
-    pub async fn add_history(&self, cluster: ClusterId, history: &History) -> Result<()> {
+    pub async fn add_history(&self, cluster: ClusterId, history: &ObjectiveHistory) -> Result<()> {
         self.check_present(cluster).await?;
         let (access, doc) = (self.access().await?, ObjectivesDoc { format: FORMAT, history: history.clone() });
         let mut time_us =
@@ -204,22 +206,22 @@ impl Repository {
         Ok(())
     }
 
-    /// Returns at least the history since a time. Each object counts only for the time [of its owner](History::while_owner).
+    /// Returns at least the history since a time. Each object counts only for the time [of its owner](ObjectiveHistory::while_owner).
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn history(&self, since_us: u64, recoveries: &[Recovery]) -> Result<Stored> {
+    pub async fn history(&self, since_us: u64, recoveries: &[Recovery]) -> Result<StoredHistory> {
         let access = &self.access().await?;
         let mut listed = list_history(access, since_us, EARLIER + 1).await?;
         let before = listed.partition_point(|listed| listed.name < ObjectName::Objectives(since_us));
-        let mut stored = Stored::default();
+        let mut stored = StoredHistory::default();
         if let Some(ObjectName::Objectives(us)) =
             listed.drain(..before.saturating_sub(EARLIER)).next_back().map(|l| l.name)
         {
             stored.complete_from_us = us;
         }
         let read = |(name, written_us)| async move {
-            Ok::<_, Error>((apart(read_document::<ObjectivesDoc>(access, &name).await)?, written_us))
+            Ok::<_, Error>((split_object_error(read_document::<ObjectivesDoc>(access, &name).await)?, written_us))
         };
         let listed: Vec<_> = listed.iter().map(|listed| (listed.name, listed.written_us)).collect();
         let mut docs = stream::iter(listed).map(read).buffered(PARALLEL_READS);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use mainstay_engine::CommitTs;
 
 use super::objectives::intervals::{Interval, State};
-use super::objectives::{Entry, History, Summary};
-use super::speed::Speed;
+use super::objectives::{NodeSummary, ObjectiveHistory, ReportEvent};
+use super::speed::RestoreSpeed;
 use crate::timers::scaled;
 
 /// Time between two uploads while nothing happens.
@@ -27,7 +27,7 @@ const ENTRIES_MAX: usize = 100;
 
 /// Whether a repository can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backups {
+pub enum Restorability {
     /// Yes, from a base backup of this time.
     Since(u64),
     /// It has never had a base backup.
@@ -40,7 +40,7 @@ pub enum Backups {
 
 /// The times of a confirmed upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedUpload {
     /// The commit timestamp of the record before it. `None` if it begins the archive of its timeline.
     pub prev: Option<CommitTs>,
     /// That of its first record.
@@ -55,7 +55,7 @@ pub struct Confirmed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The state of the repository.
-    pub backups: Backups,
+    pub backups: Restorability,
     /// Whether the last request of the archiver has failed.
     pub is_failing: bool,
     /// The earliest time of the acknowledgement of a write that is known to be unarchived.
@@ -68,7 +68,7 @@ pub struct Observation {
 
 /// How far the uploads of this node have proved the exposure.
 #[derive(Clone, Copy, Debug)]
-struct Proved {
+struct ExposureProof {
     until_us: u64,
     /// The last record before its first upload, and when that upload was confirmed. Until then, earlier ones may have been on their way.
     doubt: Option<(u64, u64)>,
@@ -78,13 +78,13 @@ struct Proved {
 #[derive(Debug, Default)]
 pub struct Recorder {
     began_us: u64,
-    summary: Summary,
+    summary: NodeSummary,
     /// Since when the RPO of the summary is known to apply.
     rpo_set_us: u64,
-    waiting: History,
+    waiting: ObjectiveHistory,
     /// What is being uploaded, or has failed to be.
-    sending: History,
-    proved: Option<Proved>,
+    sending: ObjectiveHistory,
+    proof: Option<ExposureProof>,
     /// While this node archives: the time for which the next prediction stands.
     predicted_us: Option<u64>,
     /// A write counts as exposed only from this time on.
@@ -122,13 +122,13 @@ impl Recorder {
     }
 
     /// Notes a new measurement. With it, a report can predict the time of a restore after the last record.
-    pub const fn set_speed(&mut self, speed: Speed) {
+    pub const fn set_speed(&mut self, speed: RestoreSpeed) {
         (self.summary.speed, self.has_news) = (Some(speed), true);
     }
 
     /// Adds events, samples of an older release, or what the archived log has proved.
-    pub fn add(&mut self, history: History) {
-        self.has_news |= history != History::default();
+    pub fn add(&mut self, history: ObjectiveHistory) {
+        self.has_news |= history != ObjectiveHistory::default();
         self.waiting.extend(history);
         bound(&mut self.waiting);
     }
@@ -141,10 +141,10 @@ impl Recorder {
     /// Records the time from the last archived record of the old timeline until `to_us`, for which a promoted node has all writes.
     /// `oldest_us` is the first of them.
     pub fn inherit(&mut self, archived_us: u64, oldest_us: Option<u64>, to_us: u64) {
-        let proved = Proved { until_us: archived_us.max(self.exposed_from_us), doubt: None };
-        self.good(proved, to_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
+        let proof = ExposureProof { until_us: archived_us.max(self.exposed_from_us), doubt: None };
+        self.good(proof, to_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
         oldest_us.inspect(|us| _ = self.miss(*us, to_us));
-        (self.proved, self.predicted_us, self.has_news) = (None, Some(proved.until_us), true);
+        (self.proof, self.predicted_us, self.has_news) = (None, Some(proof.until_us), true);
     }
 
     /// Records that an acknowledged write was unarchived until `to_us`, if no upload will say so.
@@ -153,35 +153,36 @@ impl Recorder {
     }
 
     /// Records an upload that the repository had at `now_us`.
-    pub fn confirm(&mut self, upload: Confirmed, now_us: u64) {
-        let Confirmed { prev, first, last, first_write } = upload;
-        let mut proved = match (self.proved, prev) {
-            (Some(proved), Some(prev)) if self.summary.archived_us == Some(prev.0) => proved,
-            (_, Some(prev)) if prev.0 < self.exposed_from_us => Proved { until_us: self.exposed_from_us, doubt: None },
-            (_, Some(prev)) => Proved { until_us: prev.0, doubt: Some((prev.0, now_us)) },
+    pub fn confirm(&mut self, upload: ConfirmedUpload, now_us: u64) {
+        let ConfirmedUpload { prev, first, last, first_write } = upload;
+        let mut proof = match (self.proof, prev) {
+            (Some(proof), Some(prev)) if self.summary.archived_us == Some(prev.0) => proof,
+            (_, Some(prev)) if prev.0 < self.exposed_from_us => {
+                ExposureProof { until_us: self.exposed_from_us, doubt: None }
+            }
+            (_, Some(prev)) => ExposureProof { until_us: prev.0, doubt: Some((prev.0, now_us)) },
             // A cluster may be older than its repository. No objective applied to that time.
             (_, None) => {
                 self.set_used_since(self.began_us);
-                Proved { until_us: first.0.max(self.began_us), doubt: None }
+                ExposureProof { until_us: first.0.max(self.began_us), doubt: None }
             }
         };
         if self.predicted_us.is_none() {
-            (self.predicted_us, self.has_news) = (Some(proved.until_us), true);
+            (self.predicted_us, self.has_news) = (Some(proof.until_us), true);
         }
         // Without a write, the oldest exposed one is in a later object, which was written after this one.
-        let to_us = first_write.map_or(last.0, |_| now_us).max(proved.until_us);
-        self.good(proved, to_us, first_write.map(|ts| ts.0)).into_iter().for_each(|good| self.push(0, good));
+        let to_us = first_write.map_or(last.0, |_| now_us).max(proof.until_us);
+        self.good(proof, to_us, first_write.map(|ts| ts.0)).into_iter().for_each(|good| self.push(0, good));
         let is_missed = first_write.is_some_and(|ts| self.miss(ts.0, to_us));
         self.set_missed(0, is_missed);
-        proved.until_us = to_us;
-        (self.proved, self.summary.archived_us) = (Some(proved), Some(last.0));
+        proof.until_us = to_us;
+        (self.proof, self.summary.archived_us) = (Some(proof), Some(last.0));
     }
 
     /// Returns the good time from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
-    fn good(&self, proved: Proved, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
-        let good =
-            self.exposure(Interval::new(proved.until_us, to_us, State::Measured, self.summary.rpo_ms), oldest_us);
-        let (after_us, certain_us) = proved.doubt.unwrap_or_default();
+    fn good(&self, proof: ExposureProof, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
+        let good = self.exposure(Interval::new(proof.until_us, to_us, State::Measured, self.summary.rpo_ms), oldest_us);
+        let (after_us, certain_us) = proof.doubt.unwrap_or_default();
         let parts = |good: Interval| {
             [Interval { after_us: Some(after_us), ..good }.within(0, certain_us), good.within(certain_us, to_us)]
         };
@@ -205,8 +206,8 @@ impl Recorder {
 
     /// Records the time since the last upload, because the primary stops. `oldest_us` is as in [`Recorder::unsent`].
     pub fn close(&mut self, oldest_us: Option<u64>, now_us: u64) {
-        let Some(proved) = self.proved.filter(|_| self.predicted_us.is_some()) else { return };
-        self.good(proved, now_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
+        let Some(proof) = self.proof.filter(|_| self.predicted_us.is_some()) else { return };
+        self.good(proof, now_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
     }
 
     /// Records what a primary sees. Call it regularly.
@@ -222,15 +223,15 @@ impl Recorder {
         {
             self.push(1, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
         }
-        let is_awaited = matches!(seen.backups, Backups::AwaitsFirst | Backups::AwaitsOwn);
+        let is_awaited = matches!(seen.backups, Restorability::AwaitsFirst | Restorability::AwaitsOwn);
         self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
         match seen.backups {
-            Backups::AwaitsFirst => self.good_from_us = u64::MAX,
-            Backups::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
+            Restorability::AwaitsFirst => self.good_from_us = u64::MAX,
+            Restorability::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
             _ => {}
         }
         let overdue_us = self.awaited_us.filter(|us| led_us > us + FIRST_BASE_US);
-        let bad_from_us = overdue_us.or((seen.backups == Backups::Unrestorable).then_some(now_us));
+        let bad_from_us = overdue_us.or((seen.backups == Restorability::Unrestorable).then_some(now_us));
         if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
         {
             self.push_both(from_us, now_us.max(from_us + 1), State::Unrestorable);
@@ -296,9 +297,9 @@ impl Recorder {
     #[must_use]
     pub fn has_records(&self) -> bool {
         let is_begun = self.good_from_us < u64::MAX || self.is_missed.contains(&true) || self.summary.is_unrestorable;
-        self.proved.is_some()
+        self.proof.is_some()
             && is_begun
-            && [&self.waiting, &self.sending].iter().any(|part| **part != History::default())
+            && [&self.waiting, &self.sending].iter().any(|part| **part != ObjectiveHistory::default())
     }
 
     /// Whether it is time for an upload.
@@ -306,13 +307,13 @@ impl Recorder {
     pub fn is_due(&self, now_us: u64) -> bool {
         let (period_us, uploads, last_us) = self.uploads;
         let pause_us = uploads.checked_sub(PROMPT_UPLOADS).map_or(0, |more| 1_000_000u64 << more.min(20));
-        let is_prompt = self.has_news || self.sending != History::default();
+        let is_prompt = self.has_news || self.sending != ObjectiveHistory::default();
         self.has_records()
             && (now_us.abs_diff(period_us) >= micros(PERIOD) || is_prompt && now_us >= last_us + pause_us)
     }
 
     /// Returns the records for an upload. They are part of the next one, too, unless [`Recorder::uploaded`] is called.
-    pub fn take(&mut self, now_us: u64) -> History {
+    pub fn take(&mut self, now_us: u64) -> ObjectiveHistory {
         self.sending.extend(std::mem::take(&mut self.waiting));
         bound(&mut self.sending);
         self.has_news = false;
@@ -324,22 +325,22 @@ impl Recorder {
         let (period_us, uploads, _) = self.uploads;
         let is_new_period = now_us.abs_diff(period_us) >= micros(PERIOD);
         self.uploads = if is_new_period { (now_us, 1, now_us) } else { (period_us, uploads + 1, now_us) };
-        self.sending = History::default();
+        self.sending = ObjectiveHistory::default();
     }
 
     /// Returns all that the repository lacks. `exposed_us` is known if this node can say whether a write of a client is unarchived,
     /// and is then no later than the acknowledgement of the oldest one.
     #[must_use]
-    pub fn unsent(&self, exposed_us: Option<Option<u64>>, now_us: u64) -> History {
+    pub fn unsent(&self, exposed_us: Option<Option<u64>>, now_us: u64) -> ObjectiveHistory {
         let mut all = self.sending.clone();
         all.extend(self.waiting.clone());
-        if let Some((proved, oldest_us)) = self.proved.filter(|_| self.predicted_us.is_some()).zip(exposed_us) {
-            all.exposure.extend(self.good(proved, now_us, oldest_us));
+        if let Some((proof, oldest_us)) = self.proof.filter(|_| self.predicted_us.is_some()).zip(exposed_us) {
+            all.exposure.extend(self.good(proof, now_us, oldest_us));
         }
         self.finish(all, now_us)
     }
 
-    fn finish(&self, mut history: History, now_us: u64) -> History {
+    fn finish(&self, mut history: ObjectiveHistory, now_us: u64) -> ObjectiveHistory {
         let counted = |interval: &Interval| match interval.state {
             State::Measured if !interval.is_upper_bound => interval.within(self.good_from_us, u64::MAX),
             _ => Some(*interval),
@@ -347,13 +348,13 @@ impl Recorder {
         for all in [&mut history.exposure, &mut history.restore] {
             *all = all.iter().filter_map(counted).collect();
         }
-        history.summaries.extend(self.proved.map(|_| Summary { time_us: now_us, ..self.summary }));
+        history.summaries.extend(self.proof.map(|_| NodeSummary { time_us: now_us, ..self.summary }));
         history
     }
 }
 
 /// Drops the oldest of too many records \[I12\]. A good time only becomes unknown, but two others become one that is as bad as both.
-fn bound(history: &mut History) {
+fn bound(history: &mut ObjectiveHistory) {
     for all in [&mut history.exposure, &mut history.restore] {
         while all.len() > INTERVALS_MAX {
             if let Some(at) = all.iter().position(|interval| interval.state == State::Measured) {
@@ -372,7 +373,7 @@ fn bound(history: &mut History) {
             }
         }
     }
-    let entries: &mut Vec<Entry> = &mut history.entries;
+    let entries: &mut Vec<ReportEvent> = &mut history.entries;
     entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
 }
 
@@ -389,8 +390,8 @@ mod tests {
     }
 
     /// An upload of one write.
-    fn upload(prev_us: Option<u64>, us: u64) -> Confirmed {
-        Confirmed {
+    fn upload(prev_us: Option<u64>, us: u64) -> ConfirmedUpload {
+        ConfirmedUpload {
             prev: prev_us.map(CommitTs),
             first: CommitTs(us),
             last: CommitTs(us),
@@ -398,11 +399,11 @@ mod tests {
         }
     }
 
-    fn seen(backups: Backups) -> Observation {
+    fn seen(backups: Restorability) -> Observation {
         Observation { backups, is_failing: false, exposed_us: None, led_us: u64::MAX, predicted_ms: None }
     }
 
-    fn states(history: &History) -> Vec<(u64, u64, State)> {
+    fn states(history: &ObjectiveHistory) -> Vec<(u64, u64, State)> {
         history.proved()[0].iter().map(|i| (i.from_us / S, i.to_us / S, i.state)).collect()
     }
 
@@ -410,12 +411,12 @@ mod tests {
     fn a_new_repository_counts_from_its_first_base_backup_unless_that_is_late() {
         for (base, expected) in [(150, (150, 200, State::Measured)), (170, (100, 170, State::Unrestorable))] {
             let mut recorder = recorder(100 * S);
-            recorder.observe(seen(Backups::AwaitsFirst), 100 * S);
+            recorder.observe(seen(Restorability::AwaitsFirst), 100 * S);
             // The cluster is older than its repository.
             recorder.confirm(upload(None, S), 101 * S);
             assert!(!recorder.is_due(101 * S));
-            recorder.observe(seen(Backups::AwaitsFirst), (base - 1) * S);
-            recorder.observe(seen(Backups::Since(base * S)), base * S);
+            recorder.observe(seen(Restorability::AwaitsFirst), (base - 1) * S);
+            recorder.observe(seen(Restorability::Since(base * S)), base * S);
             recorder.confirm(upload(Some(S), 200 * S), 200 * S);
             assert!(recorder.is_due(200 * S));
             assert_eq!(states(&recorder.take(200 * S))[0], expected);
@@ -453,7 +454,7 @@ mod tests {
             recorder.set_objectives(None, Some(10_000), 0);
             recorder.confirm(upload(None, 0), 0);
             for s in 1..30 {
-                let good = Observation { predicted_ms: Some(1), ..seen(Backups::Since(0)) };
+                let good = Observation { predicted_ms: Some(1), ..seen(Restorability::Since(0)) };
                 recorder.observe(Observation { is_failing: s <= seconds, ..good }, s * S);
             }
             assert_eq!(recorder.take(30 * S).proved()[1].iter().all(|i| i.is_met() == Some(true)), is_met);
@@ -462,7 +463,7 @@ mod tests {
 
     #[test]
     fn an_objective_that_is_missed_again_and_again_causes_few_uploads_and_loses_no_miss() {
-        let (mut recorder, mut uploaded, mut uploads) = (recorder(0), History::default(), 0);
+        let (mut recorder, mut uploaded, mut uploads) = (recorder(0), ObjectiveHistory::default(), 0);
         for n in 1..=900u64 {
             let now_us = n * 4 * S + n % 2 * 2 * S;
             recorder.confirm(upload((n > 1).then(|| (n - 1) * 4 * S), n * 4 * S), now_us);

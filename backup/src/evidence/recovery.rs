@@ -15,10 +15,10 @@ use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
-use crate::catalog::{PARALLEL_READS, apart};
+use crate::catalog::{PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
-use crate::names::{ContentHash, Listing, ObjectName};
-use crate::owner::Keeps;
+use crate::names::{ContentHash, ListingScope, ObjectName};
+use crate::owner::ExpectedWrites;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::spelling::{number, text, text_option};
 use crate::repository::{Repository, create_document, read_document};
@@ -41,7 +41,7 @@ const TRY_US_MAX: u64 = 24 * 3_600_000_000;
 /// How a cluster was recovered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Method {
+pub enum RecoveryMethod {
     /// A restore from a repository.
     #[default]
     Restore,
@@ -53,7 +53,7 @@ pub enum Method {
 
 /// Writes of clients that are known to be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lost {
+pub struct LostWrites {
     /// Their number.
     pub writes: u64,
     /// Commit timestamp of the first one.
@@ -62,7 +62,7 @@ pub struct Lost {
     pub last_us: u64,
 }
 
-impl Lost {
+impl LostWrites {
     /// Counts one more write.
     pub fn add(lost: &mut Option<Self>, CommitTs(us): CommitTs) {
         let Self { writes, first_us, last_us } = lost.unwrap_or(Self { writes: 0, first_us: us, last_us: us });
@@ -72,7 +72,7 @@ impl Lost {
 
 /// Earlier recoveries that were replaced before any client wrote. They belong to the same outage, and the times are those of its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Tries {
+pub struct EarlierAttempts {
     /// Their timelines, as text.
     pub timelines: Vec<String>,
     /// When the first one began.
@@ -90,7 +90,7 @@ pub struct Tries {
 
 /// Where the archive of the old cluster ended when its lost writes were counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct OldEnd {
+pub struct OldArchiveEnd {
     /// Its last record.
     #[serde(with = "number")]
     pub lsn: Lsn,
@@ -112,7 +112,7 @@ pub struct Recovery {
     #[serde(with = "text")]
     pub parent: TimelineId,
     /// How it was done.
-    pub method: Method,
+    pub method: RecoveryMethod,
     /// Where the data came from: the URL of a repository without credentials, or a node.
     pub source: String,
     /// The state that was asked for, written for users.
@@ -153,7 +153,7 @@ pub struct Recovery {
     /// Whether the archive of the old cluster was searched for lost writes.
     pub is_archive_read: bool,
     /// The most lost writes that one archive or one node has shown. There may be more, also if this is `None`.
-    pub lost: Option<Lost>,
+    pub lost: Option<LostWrites>,
     /// The objective `recovery.rpo` in milliseconds.
     pub rpo_objective_ms: Option<u64>,
     /// The objective `recovery.rto` in milliseconds.
@@ -175,13 +175,13 @@ pub struct Recovery {
     pub overdue_us: Option<u64>,
     /// The earlier tries, if there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tries: Option<Tries>,
+    pub tries: Option<EarlierAttempts>,
     /// How much of the old archive `lost` covers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub old_end: Option<OldEnd>,
+    pub old_end: Option<OldArchiveEnd>,
     /// Which archived writes the operator meant to keep. The repository does not get this, because release 0.6.0 would reject it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keeps: Option<Keeps>,
+    pub keeps: Option<ExpectedWrites>,
     /// The base backup of an instant restore. The repository does not get this either.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "text_option")]
     pub instant_base: Option<Ulid>,
@@ -189,7 +189,7 @@ pub struct Recovery {
 
 /// An achieved RPO or RTO in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Achieved {
+pub struct AchievedObjective {
     /// `None` if not even an upper bound is known.
     pub ms: Option<u64>,
     /// Whether the true value may be lower: the time of the failure is not known exactly, or the clients may have been idle for long enough
@@ -203,7 +203,7 @@ pub struct Achieved {
     pub is_met: Option<bool>,
 }
 
-impl Achieved {
+impl AchievedObjective {
     fn new(at_least_us: u64, us: Option<u64>, is_upper_bound: bool, objective_ms: Option<u64>) -> Self {
         let ms = us.map(|us| us.div_ceil(1000));
         let at_least_ms = (at_least_us / 1000).min(ms.unwrap_or(u64::MAX));
@@ -220,7 +220,7 @@ fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
     a.into_iter().chain(b).min()
 }
 
-impl Tries {
+impl EarlierAttempts {
     fn failure(&self) -> Option<FailureTime> {
         Some(FailureTime::new(self.failed_us?, self.failed_precision_us))
     }
@@ -285,7 +285,7 @@ impl Recovery {
             self.lost = self.lost.max(earlier.lost);
         }
         let failure = earliest(earlier.failure(), later.failure());
-        self.tries = Some(Tries {
+        self.tries = Some(EarlierAttempts {
             timelines: [vec![earlier.timeline.to_string()], later.timelines].concat(),
             began_us: earlier.began_us,
             failed_us: failure.map(|time| time.us),
@@ -323,7 +323,7 @@ impl Recovery {
 
     /// The time from the last write that was kept until the old cluster took no more writes.
     #[must_use]
-    pub fn rpo(&self) -> Achieved {
+    pub fn rpo(&self) -> AchievedObjective {
         let active = self.corrected(self.last_active_us());
         // After an accident, the old cluster goes on, and its later writes are lost, too.
         let failed = self.failed_between().filter(|(_, to)| active.is_some_and(|at| at <= to.saturating_add(SLACK_US)));
@@ -341,7 +341,7 @@ impl Recovery {
         let earliest_end_us =
             failed.map_or(0, |(from, _)| from.saturating_add(self.ahead_us)).max(self.last_active_us());
         let proved_us = self.lost.map_or(0, |lost| earliest_end_us.saturating_sub(lost.first_us));
-        Achieved::new(proved_us, us, failed.is_none_or(|(from, _)| end != Some(from)), self.rpo_objective_ms)
+        AchievedObjective::new(proved_us, us, failed.is_none_or(|(from, _)| end != Some(from)), self.rpo_objective_ms)
     }
 
     /// When the outage began, or the earliest time at which it can have begun.
@@ -359,7 +359,7 @@ impl Recovery {
 
     /// The length of the outage.
     #[must_use]
-    pub fn rto(&self) -> Achieved {
+    pub fn rto(&self) -> AchievedObjective {
         let us = self.outage_to_us().zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
         let stopped = self.corrected(self.last_sign_us).filter(|sign| *sign <= self.began_us && self.is_archive_read);
         let failed = self.failed_between();
@@ -367,7 +367,7 @@ impl Recovery {
             failed.map(|(_, to)| to).or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
         let earliest_end = self.ready_us.or(self.overdue_us).max(self.successor_us).unwrap_or(0).max(self.serving_us);
         let at_least_us = latest_start.map_or(0, |start| earliest_end.saturating_sub(start));
-        Achieved::new(at_least_us, us, failed.is_none_or(|(from, to)| from < to), self.rto_objective_ms)
+        AchievedObjective::new(at_least_us, us, failed.is_none_or(|(from, to)| from < to), self.rto_objective_ms)
     }
 
     /// Whether a record that another node has kept aside belongs to what this recovery has lost.
@@ -444,7 +444,7 @@ impl Repository {
         self.check_present(recovery.cluster).await?;
         let whole = recovery.clone().into_archived();
         // Releases up to 0.7.0 skip a version that states a precision, so they get one without it.
-        let tries = whole.tries.clone().map(|tries| Tries { failed_precision_us: None, ..tries });
+        let tries = whole.tries.clone().map(|tries| EarlierAttempts { failed_precision_us: None, ..tries });
         let plain =
             Some(Recovery { failed_precision_us: None, tries, ..whole.clone() }).filter(|plain| *plain != whole);
         for recovery in [whole].into_iter().chain(plain) {
@@ -461,8 +461,9 @@ impl Repository {
     /// An error of the store.
     pub async fn recoveries(&self) -> Result<(Vec<Recovery>, Vec<Error>)> {
         let access = &self.access().await?;
-        let read = |name: ObjectName| async move { apart(read_document::<RecoveryDoc>(access, &name).await) };
-        let names: Vec<_> = access.list(Listing::Recoveries).await?.0.iter().map(|listed| listed.name).collect();
+        let read =
+            |name: ObjectName| async move { split_object_error(read_document::<RecoveryDoc>(access, &name).await) };
+        let names: Vec<_> = access.list(ListingScope::Recoveries).await?.0.iter().map(|listed| listed.name).collect();
         let (mut all, mut unusable) = (Vec::new(), Vec::new());
         for doc in stream::iter(names).map(read).buffered(PARALLEL_READS).try_collect::<Vec<_>>().await? {
             match doc {
@@ -499,7 +500,7 @@ mod tests {
         }
     }
 
-    fn shown(a: Achieved) -> String {
+    fn shown(a: AchievedObjective) -> String {
         let figure = a.ms.map_or_else(|| "?".to_owned(), |ms| (ms / 1000).to_string());
         let verdict = a.is_met.map_or("unknown", |is_met| if is_met { "met" } else { "missed" });
         format!("{}{figure} {verdict}", if a.is_upper_bound { "<" } else { "" })
@@ -507,7 +508,7 @@ mod tests {
 
     #[test]
     fn an_objective_between_the_two_bounds_is_neither_met_nor_missed() {
-        let lost = |first, last| Some(Lost { writes: 3, first_us: first * S, last_us: last * S });
+        let lost = |first, last| Some(LostWrites { writes: 3, first_us: first * S, last_us: last * S });
         let r = restore;
         for (what, recovery, rpo, rto) in [
             ("the failure has no time", r(), "<45 unknown", "<60 unknown"),
@@ -579,7 +580,7 @@ mod tests {
         for precision_us in [S, 60 * S] {
             for true_us in (100 * S + 1000..145 * S).step_by(300_000) {
                 let typed = FailureTime { us: true_us - true_us % precision_us, precision_us };
-                let lost = Some(Lost { writes: 1, first_us: 100 * S, last_us: 100 * S });
+                let lost = Some(LostWrites { writes: 1, first_us: 100 * S, last_us: 100 * S });
                 let mut second_try = Recovery { lost, ..restore() };
                 second_try.add_try(&restore().with_failure(Some(typed)));
                 for r in [Recovery { lost, ..restore() }.with_failure(Some(typed)), second_try.whole()] {
@@ -597,7 +598,7 @@ mod tests {
 
     #[test]
     fn the_order_of_versions_does_not_matter() {
-        let lost = |writes| Some(Lost { writes, first_us: 1, last_us: 2 });
+        let lost = |writes| Some(LostWrites { writes, first_us: 1, last_us: 2 });
         let early = Recovery { ready_us: None, lost: lost(7), ..restore() };
         let late = Recovery { last_sign_us: 120 * S, lost: lost(5), ..restore() };
         for versions in [[&early, &late], [&late, &early]] {

@@ -21,7 +21,7 @@ pub(crate) const ROUND_TRIPS: u32 = 16;
 
 /// What a restore has to fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
+pub struct RestoreSize {
     /// Size of the base backup in bytes.
     pub base_bytes: u64,
     /// Stored size of the log after it in bytes.
@@ -30,7 +30,7 @@ pub struct Size {
     pub objects: u64,
 }
 
-impl Size {
+impl RestoreSize {
     /// Returns the size with more log.
     #[must_use]
     pub const fn with_log(self, bytes: u64, objects: u64) -> Self {
@@ -40,7 +40,7 @@ impl Size {
 
 /// How fast a small part of a backup was restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Speed {
+pub struct RestoreSpeed {
     /// Size of the tables in bytes.
     pub table_bytes: u64,
     /// Time to download them.
@@ -55,10 +55,10 @@ pub struct Speed {
     pub latency: Duration,
 }
 
-impl Speed {
+impl RestoreSpeed {
     /// Predicts the time to download the base backup, and to replay the log after it. Returns `None` if either is far beyond its sample.
     #[must_use]
-    pub fn predict(&self, size: Size) -> Option<(Duration, Duration)> {
+    pub fn predict(&self, size: RestoreSize) -> Option<(Duration, Duration)> {
         // A sample waits for its first responses as long as a whole restore does, so that time does not scale.
         let download = scale(self.tables.saturating_sub(self.latency), self.table_bytes, size.base_bytes, false)?;
         // A quiet cluster has small objects. Their number makes a sample large enough, as long as the objects stay small.
@@ -77,15 +77,15 @@ impl Speed {
 
     /// The same as a total in milliseconds, which is never zero.
     #[must_use]
-    pub fn predict_ms(&self, size: Size) -> Option<u64> {
+    pub fn predict_ms(&self, size: RestoreSize) -> Option<u64> {
         let (download, replay) = self.predict(size)?;
         Some(u64::try_from(download.saturating_add(replay).as_millis()).unwrap_or(u64::MAX).max(1))
     }
 
     /// Whether a new sample is needed before there is no prediction any more.
     #[must_use]
-    pub fn is_outgrown(&self, size: Size) -> bool {
-        self.predict(Size { log_bytes: size.log_bytes.saturating_mul(2), ..size }).is_none()
+    pub fn is_outgrown(&self, size: RestoreSize) -> bool {
+        self.predict(RestoreSize { log_bytes: size.log_bytes.saturating_mul(2), ..size }).is_none()
     }
 }
 
@@ -104,36 +104,48 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn size(base_bytes: u64, log_bytes: u64, objects: u64) -> Size {
-        Size { base_bytes, log_bytes, objects }
+    fn size(base_bytes: u64, log_bytes: u64, objects: u64) -> RestoreSize {
+        RestoreSize { base_bytes, log_bytes, objects }
     }
 
     #[test]
     fn a_small_sample_predicts_little() {
         let s = Duration::from_secs;
-        let speed =
-            Speed { table_bytes: 64 * MIB, tables: s(2), log_bytes: MIB, log: s(1), objects: 1, ..Speed::default() };
+        let speed = RestoreSpeed {
+            table_bytes: 64 * MIB,
+            tables: s(2),
+            log_bytes: MIB,
+            log: s(1),
+            objects: 1,
+            ..RestoreSpeed::default()
+        };
         assert_eq!(speed.predict(size(64 << 30, 1000, 1)), Some((s(2048), s(0))));
         assert_eq!(speed.predict(size(0, 10 * MIB, 3)), Some((s(0), s(10))));
         assert_eq!(speed.predict(size(0, 12 * MIB, 3)), None);
         assert_eq!([4, 6].map(|n| speed.is_outgrown(size(0, n * MIB, 3))), [false, true]);
-        assert_eq!(Speed { log_bytes: 64 * MIB, ..speed }.predict_ms(size(0, 64 << 30, 3)), Some(1_024_000));
-        assert_eq!(Speed { table_bytes: 8 * MIB, ..speed }.predict(size(1 << 30, 0, 0)), None);
-        assert_eq!(Speed::default().predict_ms(size(64 << 10, 64 << 10, 100)), Some(1));
-        assert_eq!(Speed::default().predict(size(0, MIB, 1)), None);
+        assert_eq!(RestoreSpeed { log_bytes: 64 * MIB, ..speed }.predict_ms(size(0, 64 << 30, 3)), Some(1_024_000));
+        assert_eq!(RestoreSpeed { table_bytes: 8 * MIB, ..speed }.predict(size(1 << 30, 0, 0)), None);
+        assert_eq!(RestoreSpeed::default().predict_ms(size(64 << 10, 64 << 10, 100)), Some(1));
+        assert_eq!(RestoreSpeed::default().predict(size(0, MIB, 1)), None);
     }
 
     #[test]
     fn the_latency_counts_for_each_log_object_and_once_for_the_start() {
         let ms = Duration::from_millis;
-        let seconds = |speed: Speed, size| speed.predict(size).map(|(_, replay)| replay.as_secs());
+        let seconds = |speed: RestoreSpeed, size| speed.predict(size).map(|(_, replay)| replay.as_secs());
         // The cluster writes one record a second.
-        let quiet = Speed { log_bytes: 300_000, objects: 1000, log: ms(280), latency: ms(30), ..Speed::default() };
-        assert_eq!(quiet.predict(Size::default()), Some((ms(480), ms(0))));
+        let quiet = RestoreSpeed {
+            log_bytes: 300_000,
+            objects: 1000,
+            log: ms(280),
+            latency: ms(30),
+            ..RestoreSpeed::default()
+        };
+        assert_eq!(quiet.predict(RestoreSize::default()), Some((ms(480), ms(0))));
         assert_eq!(seconds(quiet, size(0, 300 * 86_400, 86_400)), Some(21));
         assert_eq!(seconds(quiet, size(0, 12 * MIB, 1010)), None, "an import");
         // All objects of a small sample arrive together, but those of a day do not.
-        let short = Speed { log_bytes: 3 * MIB, objects: 100, log: ms(31), ..quiet };
+        let short = RestoreSpeed { log_bytes: 3 * MIB, objects: 100, log: ms(31), ..quiet };
         assert_eq!(seconds(short, size(0, 30 * MIB, 86_400)), Some(20));
     }
 }

@@ -11,26 +11,26 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use mainstay_tasks::blocking;
 use ulid::Ulid;
 
-use super::compare::{Archived, compare};
+use super::compare::{ArchivedExtent, compare};
 use super::fence::{Fence, is_newest};
 use super::log_source::{RecordSource, position_at};
-use super::machine::{Action, Event, Facts, Machine, Pending, Place, Verdict};
-use super::silence::{Silence, last_sign};
-use super::succession::{self, Decision, LastWrite, Seen};
-use super::takeover::{Fork, Keeps, Takeover};
-use crate::catalog::end::Tail;
+use super::machine::{Action, Event, OwnershipFacts, OwnershipMachine, PendingFence, TimelineOrder, Verdict};
+use super::silence::{SilenceTimer, last_sign};
+use super::succession::{self, LastWrite, OperatorDecision, RepositoryState};
+use super::takeover::{ExpectedWrites, ForkPoint, TakeoverCheck};
+use crate::catalog::end::EpochTailReader;
 use crate::catalog::latest::{check_splits, current_timeline};
-use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, LeftBehind, OwnerDoc, Owners};
-use crate::catalog::{apart, timeline_ids};
+use crate::catalog::owners::{AbandonedWrites, BaseRef, EarlierTimeline, FenceDoc, OwnerDoc, OwnershipState};
+use crate::catalog::{split_object_error, timeline_ids};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{EpochDoc, FORMAT};
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document};
 use crate::timers::scaled;
-pub(crate) use successor::Turn;
+pub(crate) use successor::FenceTiming;
 
 /// Maximum number of earlier timelines that a record names, and the same for those with writes that were left behind.
 const EARLIER_MAX: usize = 16;
@@ -47,7 +47,7 @@ const COMPARISON_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// What a writer wants from the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum WriterRole {
     /// It leads its epoch, whose first record is committed, and wants to become the owner.
     Primary,
     /// It wants to know whether it may lead.
@@ -58,7 +58,7 @@ pub enum Role {
 
 /// How the timeline of a writer began.
 #[derive(Clone, Debug, Default)]
-pub struct Lineage {
+pub struct WriterLineage {
     /// The timeline that it continues.
     pub parent: TimelineId,
     /// When it began, in microseconds since the Unix epoch by the clock of this machine.
@@ -68,22 +68,22 @@ pub struct Lineage {
     /// The fence of the database that had closed when the restore looked.
     pub closed_fence: Option<u64>,
     /// Its fork, and then those of its ancestors. The first one whose parent is in the repository counts.
-    pub forks: Vec<Fork>,
+    pub forks: Vec<ForkPoint>,
 }
 
 /// A node or a database at one moment.
 #[derive(Clone)]
-pub struct Writer {
+pub struct WriterState {
     /// Its identity. The epoch matters only for a primary.
     pub id: WriterId,
     /// What it wants.
-    pub role: Role,
+    pub role: WriterRole,
     /// Its log.
     pub log: Arc<dyn RecordSource>,
     /// `None` until the first record of its timeline is applied.
-    pub lineage: Option<Lineage>,
+    pub lineage: Option<WriterLineage>,
     /// What the operator has said about the writer before it.
-    pub decision: Decision,
+    pub decision: OperatorDecision,
     /// The last write of another timeline to the second repository.
     pub copy: Option<LastWrite>,
     /// Whether it is a database. Its incarnation is then the timestamp at which its epoch began.
@@ -92,23 +92,23 @@ pub struct Writer {
     pub is_client_write: fn(&Record<'_>) -> bool,
 }
 
-impl std::fmt::Debug for Writer {
+impl std::fmt::Debug for WriterState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer").field("id", &self.id).field("role", &self.role).finish_non_exhaustive()
+        f.debug_struct("WriterState").field("id", &self.id).field("role", &self.role).finish_non_exhaustive()
     }
 }
 
 /// What the last look has read.
 #[derive(Debug, Default)]
-struct Look {
+struct RepositoryObservation {
     /// When it began, in monotonic time.
     began: Duration,
     /// The timelines that have a document.
     timelines: Vec<TimelineId>,
     /// The last timelines, oldest first.
     order: Vec<TimelineId>,
-    owners: Owners,
-    archived: Archived,
+    owners: OwnershipState,
+    archived: ArchivedExtent,
     /// The log could not be compared with the archive.
     is_damaged: bool,
 }
@@ -130,9 +130,9 @@ struct Comparison {
 pub struct Claimant {
     repository: Repository,
     process: Ulid,
-    machine: Machine,
-    silence: Silence,
-    documents: Remembered,
+    machine: OwnershipMachine,
+    silence: SilenceTimer,
+    documents: DocumentCache,
     /// The last fence that this process has created.
     created: FenceDoc,
     fence: Option<Arc<Fence>>,
@@ -209,7 +209,7 @@ impl Claimant {
     ///
     /// # Errors
     /// An error of the store, or one of [`Repository::prepare_for`]. An owner stays the owner then.
-    pub fn claim<'a>(&'a mut self, writer: &'a Writer) -> BoxFuture<'a, Result<Verdict>> {
+    pub fn claim<'a>(&'a mut self, writer: &'a WriterState) -> BoxFuture<'a, Result<Verdict>> {
         Box::pin(async move {
             let verdict = self.attempt(writer).await;
             if matches!(verdict, Err(_) | Ok(Verdict::Gone | Verdict::Unreadable(_))) {
@@ -219,8 +219,8 @@ impl Claimant {
         })
     }
 
-    async fn attempt(&mut self, writer: &Writer) -> Result<Verdict> {
-        let leads = (writer.role == Role::Primary).then_some(writer.id.epoch);
+    async fn attempt(&mut self, writer: &WriterState) -> Result<Verdict> {
+        let leads = (writer.role == WriterRole::Primary).then_some(writer.id.epoch);
         // The fence of an epoch that has ended is not lost: its archiver uploads the rest, in case no other primary does.
         self.fence.take_if(|fence| Some(fence.record().fence.epoch) != leads);
         let mut action = self.machine.start(writer.id.timeline, leads);
@@ -229,16 +229,16 @@ impl Claimant {
         if let Some(verdict) = self.open(writer).await? {
             return Ok(verdict);
         }
-        let (mut look, mut recorded) = (Look::default(), None);
+        let (mut observation, mut recorded) = (RepositoryObservation::default(), None);
         for _ in 0..ACTIONS_MAX {
             let event = match action {
-                Action::Look => Event::Looked(self.look(writer, &mut look).await?),
+                Action::Look => Event::Looked(self.observe(writer, &mut observation).await?),
                 Action::Fence(number) => {
                     let doc = self.describe_fence(writer, number).await?;
                     Event::Fenced(number, self.create_fence(doc).await?)
                 }
                 Action::Record(number) => {
-                    recorded = Some(Arc::new(self.record(writer, &look).await?));
+                    recorded = Some(Arc::new(self.record(writer, &observation).await?));
                     Event::Recorded(number)
                 }
                 Action::Check(number) => {
@@ -260,7 +260,7 @@ impl Claimant {
     }
 
     /// Returns the verdict if the repository cannot be used.
-    async fn open(&mut self, writer: &Writer) -> Result<Option<Verdict>> {
+    async fn open(&mut self, writer: &WriterState) -> Result<Option<Verdict>> {
         let opened = async {
             self.repository.verify_owner(Some(writer.id.cluster)).await?;
             self.repository.access().await
@@ -284,74 +284,105 @@ impl Claimant {
         }))
     }
 
-    async fn look(&mut self, writer: &Writer, look: &mut Look) -> Result<Facts> {
+    async fn observe(
+        &mut self,
+        writer: &WriterState,
+        observation: &mut RepositoryObservation,
+    ) -> Result<OwnershipFacts> {
         let WriterId { cluster, timeline, .. } = writer.id;
-        *look = Look { began: self.repository.env().clock.monotonic(), ..Look::default() };
+        *observation = RepositoryObservation {
+            began: self.repository.env().clock.monotonic(),
+            ..RepositoryObservation::default()
+        };
         let access = match self.repository.access().await {
             Err(Error::NoRepository(_)) => {
                 self.is_latest = writer.copy.is_none();
-                return Ok(Facts { place: place_of_new(writer, look, None), ..Facts::default() });
+                return Ok(OwnershipFacts {
+                    order: order_of_new(writer, observation, None),
+                    ..OwnershipFacts::default()
+                });
             }
             access => access?,
         };
-        self.read_owners(&access, cluster, look).await?;
-        let unrecorded = self.unrecorded(&access, look).await?;
-        let is_own = look.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
-        let mut facts = Facts { newest: look.owners.newest, is_own, ..Facts::default() };
+        self.read_owners(&access, cluster, observation).await?;
+        let unrecorded = self.unrecorded(&access, observation).await?;
+        let is_own = observation.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
+        let mut facts = OwnershipFacts { newest: observation.owners.newest, is_own, ..OwnershipFacts::default() };
         if let Some((fence, written_us)) =
-            unrecorded.filter(|_| writer.role == Role::Primary && !look.owners.is_withdrawn)
+            unrecorded.filter(|_| writer.role == WriterRole::Primary && !observation.owners.is_withdrawn)
         {
-            let age = self.silence.age(&self.repository, written_us, look.began).await?;
-            facts.pending = Some(Pending { timeline: fence.timeline, epoch: fence.epoch, age });
+            let age = self.silence.age(&self.repository, written_us, observation.began).await?;
+            facts.pending = Some(PendingFence { timeline: fence.timeline, epoch: fence.epoch, age });
         }
-        if look.order.contains(&timeline) || look.timelines.contains(&timeline) {
-            facts.place =
-                look.order.last().filter(|last| **last != timeline).map_or(Place::Latest, |last| Place::Before(*last));
-            facts.dispute = self.dispute(&access, timeline, look).await?;
+        if observation.order.contains(&timeline) || observation.timelines.contains(&timeline) {
+            facts.order = observation
+                .order
+                .last()
+                .filter(|last| **last != timeline)
+                .map_or(TimelineOrder::Latest, |last| TimelineOrder::Before(*last));
+            facts.dispute = self.dispute(&access, timeline, observation).await?;
             let is_owner = is_own && self.machine.owned() == Some(facts.newest);
-            if writer.role != Role::Replica && !is_owner {
-                facts.lacks = self.compare(&access, writer, look).await?;
+            if writer.role != WriterRole::Replica && !is_owner {
+                facts.lacks = self.compare(&access, writer, observation).await?;
             }
         } else {
             let fenced = unrecorded.map(|(fence, us)| (us, fence.timeline)).filter(|(_, other)| *other != timeline);
-            facts.place = place_of_new(writer, look, self.last_write(&access, writer, look, fenced).await?);
+            facts.order =
+                order_of_new(writer, observation, self.last_write(&access, writer, observation, fenced).await?);
         }
-        self.is_latest = matches!(facts, Facts { place: Place::Latest, lacks: None, dispute: None, .. });
+        self.is_latest =
+            matches!(facts, OwnershipFacts { order: TimelineOrder::Latest, lacks: None, dispute: None, .. });
         Ok(facts)
     }
 
     /// Reads the owner and the order of the timelines.
-    async fn read_owners(&self, access: &Access, cluster: ClusterId, look: &mut Look) -> Result<()> {
+    async fn read_owners(
+        &self,
+        access: &ObjectAccess,
+        cluster: ClusterId,
+        observation: &mut RepositoryObservation,
+    ) -> Result<()> {
         // In this order, each timeline of an owner comes with its record.
-        look.timelines = timeline_ids(access.list(Listing::Timelines).await?.0.iter().map(|listed| listed.name));
-        look.owners = Owners::read(access, cluster, &self.documents).await?;
-        look.order = match &look.owners.owner {
-            Some(owner) if owner.covers(&look.timelines) => owner.order().collect(),
-            _ if look.timelines.len() < 2 => look.timelines.clone(),
+        observation.timelines =
+            timeline_ids(access.list(ListingScope::Timelines).await?.0.iter().map(|listed| listed.name));
+        observation.owners = OwnershipState::read(access, cluster, &self.documents).await?;
+        observation.order = match &observation.owners.owner {
+            Some(owner) if owner.covers(&observation.timelines) => owner.order().collect(),
+            _ if observation.timelines.len() < 2 => observation.timelines.clone(),
             _ => self.repository.timelines_by_age().await?,
         };
         Ok(())
     }
 
     /// Returns the newest fence and its time, if another process has created it and has not recorded it.
-    async fn unrecorded(&self, access: &Access, look: &Look) -> Result<Option<(FenceDoc, u64)>> {
-        let Some(listed) = look.owners.unrecorded.filter(|_| look.owners.newest != self.created.number) else {
+    async fn unrecorded(
+        &self,
+        access: &ObjectAccess,
+        observation: &RepositoryObservation,
+    ) -> Result<Option<(FenceDoc, u64)>> {
+        let Some(listed) = observation.owners.unrecorded.filter(|_| observation.owners.newest != self.created.number)
+        else {
             return Ok(None);
         };
-        let fence: FenceDoc = apart(self.documents.read(access, listed).await)?.unwrap_or_default();
+        let fence: FenceDoc = split_object_error(self.documents.read(access, listed).await)?.unwrap_or_default();
         Ok((fence.process != self.process).then_some((fence, listed.written_us)))
     }
 
     /// Says why a restore has to ask for the timeline, if that concerns the timeline `own`.
-    async fn dispute(&self, access: &Access, own: TimelineId, look: &Look) -> Result<Option<String>> {
+    async fn dispute(
+        &self,
+        access: &ObjectAccess,
+        own: TimelineId,
+        observation: &RepositoryObservation,
+    ) -> Result<Option<String>> {
         let mut checked = Ok(());
-        let mut must_infer = look.timelines.len() > 1;
-        if let Some(owner) = look.owners.owner.as_ref().filter(|owner| owner.covers(&look.timelines)) {
+        let mut must_infer = observation.timelines.len() > 1;
+        if let Some(owner) = observation.owners.owner.as_ref().filter(|owner| owner.covers(&observation.timelines)) {
             let mut splits = owner.splits(access).await?;
             splits.retain(|split| [*split, owner.fence.timeline].contains(&own));
             checked = check_splits(&splits, owner.fence.timeline);
             // That reads all timelines, so an owner leaves it until after its start.
-            let matters = |earlier: &Earlier| earlier.timeline == own || self.machine.owned().is_some();
+            let matters = |earlier: &EarlierTimeline| earlier.timeline == own || self.machine.owned().is_some();
             must_infer =
                 checked.is_ok() && owner.earlier.iter().any(|earlier| earlier.epoch == Epoch(0) && matters(earlier));
         }
@@ -366,12 +397,18 @@ impl Claimant {
     }
 
     /// Compares the log with the archive of its timeline. Returns the last record that it lacks.
-    async fn compare(&mut self, access: &Access, writer: &Writer, look: &mut Look) -> Result<Option<(Epoch, Lsn)>> {
+    async fn compare(
+        &mut self,
+        access: &ObjectAccess,
+        writer: &WriterState,
+        observation: &mut RepositoryObservation,
+    ) -> Result<Option<(Epoch, Lsn)>> {
         let WriterId { cluster, timeline, epoch, .. } = writer.id;
-        let owner = look.owners.on(timeline);
+        let owner = observation.owners.on(timeline);
         // Two copies of a directory can begin an epoch with the very same record.
-        let is_twin =
-            |fence: &FenceDoc| writer.role == Role::Primary && fence.epoch >= epoch && fence.process != self.process;
+        let is_twin = |fence: &FenceDoc| {
+            writer.role == WriterRole::Primary && fence.epoch >= epoch && fence.process != self.process
+        };
         if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
             return Ok(Some((twin.epoch, twin.start_lsn)));
         }
@@ -379,15 +416,16 @@ impl Claimant {
         // that. The look after the fence always lists, from where the last one has ended [I17].
         let (last, clock) =
             (self.compared.take().filter(|last| last.timeline == timeline), &self.repository.env().clock);
-        let is_before_fence = writer.role == Role::Primary && look.owners.newest != self.created.number;
-        let is_fresh =
-            |last: Comparison| last.fence == look.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX;
+        let is_before_fence = writer.role == WriterRole::Primary && observation.owners.newest != self.created.number;
+        let is_fresh = |last: Comparison| {
+            last.fence == observation.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX
+        };
         if is_before_fence && last.is_some_and(is_fresh) {
             self.compared = last;
             return Ok(None);
         }
         let compared = async {
-            let mut tail = Tail::open(access, cluster, timeline, owner, &self.documents).await?;
+            let mut tail = EpochTailReader::open(access, cluster, timeline, owner, &self.documents).await?;
             let unfenced = tail.newest_epoch().filter(|doc| owner.is_none_or(|owner| owner.fence.epoch < doc.epoch));
             if let Some(doc) = unfenced.filter(|doc| writer.is_embedded && !has_written(&*writer.log, doc)) {
                 return Err(Error::LogBehind { timeline, epoch: doc.epoch, archived: doc.start_lsn });
@@ -397,13 +435,14 @@ impl Claimant {
         match compared.await {
             Ok(archived) => {
                 let end = archived.end.unwrap_or_default().lsn;
-                self.compared = Some(Comparison { timeline, fence: look.owners.newest, end, at: clock.monotonic() });
-                look.archived = archived;
+                self.compared =
+                    Some(Comparison { timeline, fence: observation.owners.newest, end, at: clock.monotonic() });
+                observation.archived = archived;
             }
             Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some((epoch, archived))),
             Err(e @ Error::Store { .. }) => return Err(e),
             // The archiver compares again, and reports what is damaged.
-            Err(_) => look.is_damaged = true,
+            Err(_) => observation.is_damaged = true,
         }
         Ok(None)
     }
@@ -412,19 +451,19 @@ impl Claimant {
     /// to the owner.
     async fn last_write(
         &mut self,
-        access: &Access,
-        writer: &Writer,
-        look: &Look,
+        access: &ObjectAccess,
+        writer: &WriterState,
+        observation: &RepositoryObservation,
         fenced: Option<(u64, TimelineId)>,
     ) -> Result<Option<LastWrite>> {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
-        let parent =
-            Some(&lineage.parent).filter(|parent| look.timelines.contains(parent) && look.order.last() != Some(parent));
+        let parent = Some(&lineage.parent)
+            .filter(|parent| observation.timelines.contains(parent) && observation.order.last() != Some(parent));
         let (mut last, mut is_closed) = (fenced, false);
-        for &timeline in [look.order.last(), parent].iter().flatten().copied() {
-            let sign = last_sign(access, writer.id.cluster, timeline, &look.owners, &self.documents).await?;
+        for &timeline in [observation.order.last(), parent].iter().flatten().copied() {
+            let sign = last_sign(access, writer.id.cluster, timeline, &observation.owners, &self.documents).await?;
             let Some((written_us, epoch)) = sign else { continue };
-            let closed = look.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
+            let closed = observation.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
             is_closed |= closed.is_some();
             if closed.is_some_and(|owner| lineage.closed_fence == Some(owner.fence.number)) {
                 break;
@@ -432,11 +471,17 @@ impl Claimant {
             last = last.max(Some((written_us, timeline)));
         }
         self.silence
-            .last_write(&self.repository, last, lineage, writer.decision == Decision::None && !is_closed, look.began)
+            .last_write(
+                &self.repository,
+                last,
+                lineage,
+                writer.decision == OperatorDecision::None && !is_closed,
+                observation.began,
+            )
             .await
     }
 
-    async fn describe_fence(&self, writer: &Writer, number: u64) -> Result<FenceDoc> {
+    async fn describe_fence(&self, writer: &WriterState, number: u64) -> Result<FenceDoc> {
         let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
         let log = Arc::clone(&writer.log);
         let (start_lsn, start_ts, start_chain) = blocking(move || {
@@ -478,12 +523,12 @@ impl Claimant {
     }
 
     /// Writes the first version of the record.
-    async fn record(&self, writer: &Writer, look: &Look) -> Result<Fence> {
+    async fn record(&self, writer: &WriterState, observation: &RepositoryObservation) -> Result<Fence> {
         let (access, own) = (self.repository.access().await?, writer.id.timeline);
-        let old = look.owners.owner.clone().unwrap_or_default();
+        let old = observation.owners.owner.clone().unwrap_or_default();
         let describe = |&timeline: &TimelineId| {
             let epoch = if timeline == old.fence.timeline { old.fence.epoch } else { Epoch(0) };
-            old.earlier.iter().find(|known| known.timeline == timeline).copied().unwrap_or(Earlier {
+            old.earlier.iter().find(|known| known.timeline == timeline).copied().unwrap_or(EarlierTimeline {
                 timeline,
                 epoch,
                 end: None,
@@ -492,40 +537,47 @@ impl Claimant {
         let mut doc = OwnerDoc {
             format: FORMAT,
             fence: self.created,
-            end: look.archived.end.map(Into::into),
-            earlier: look.order.iter().filter(|timeline| **timeline != own).map(describe).collect(),
-            base: look.archived.base.as_ref().map(BaseRef::from),
-            is_compared: !look.is_damaged,
+            end: observation.archived.end.map(Into::into),
+            earlier: observation.order.iter().filter(|timeline| **timeline != own).map(describe).collect(),
+            base: observation.archived.base.as_ref().map(BaseRef::from),
+            is_compared: !observation.is_damaged,
             is_closed: false,
             ..old.clone()
         };
         doc.left_behind.retain(|left| left.is_recent(self.repository.env().clock.wall()));
-        if !look.order.contains(&own) {
-            self.take_over(&access, writer, look, &mut doc).await?;
+        if !observation.order.contains(&own) {
+            self.take_over(&access, writer, observation, &mut doc).await?;
         }
         doc.earlier.drain(..doc.earlier.len().saturating_sub(EARLIER_MAX));
         doc.left_behind.drain(..doc.left_behind.len().saturating_sub(EARLIER_MAX));
-        doc.older = doc.count_others(&look.timelines);
+        doc.older = doc.count_others(&observation.timelines);
         // An earlier attempt may have arrived meanwhile. It has read after the fence, too.
         let found = create_document(&access, &ObjectName::Owner(doc.fence.number, 1), &doc).await?;
-        Ok(Fence::new(access, found.unwrap_or(doc), look.archived.base.clone()))
+        Ok(Fence::new(access, found.unwrap_or(doc), observation.archived.base.clone()))
     }
 
     /// Notes where the previous timeline ends, and whether the new one lacks any of its writes.
-    async fn take_over(&self, access: &Access, writer: &Writer, look: &Look, doc: &mut OwnerDoc) -> Result<()> {
-        let Some(previous) = doc.earlier.iter_mut().rfind(|earlier| look.timelines.contains(&earlier.timeline)) else {
+    async fn take_over(
+        &self,
+        access: &ObjectAccess,
+        writer: &WriterState,
+        observation: &RepositoryObservation,
+        doc: &mut OwnerDoc,
+    ) -> Result<()> {
+        let Some(previous) = doc.earlier.iter_mut().rfind(|earlier| observation.timelines.contains(&earlier.timeline))
+        else {
             return Ok(());
         };
         let (timeline, documents) = (previous.timeline, &self.documents);
         let end_of = |timeline| async move {
             let end = async {
-                Tail::open(access, writer.id.cluster, timeline, look.owners.on(timeline), documents)
+                EpochTailReader::open(access, writer.id.cluster, timeline, observation.owners.on(timeline), documents)
                     .await?
                     .end(Lsn::ZERO)
                     .await
             };
             // The restore has reported the damage.
-            Ok::<_, Error>(apart(end.await)?.ok().flatten())
+            Ok::<_, Error>(split_object_error(end.await)?.ok().flatten())
         };
         let end = end_of(timeline).await?;
         previous.end = end.map(Into::into);
@@ -533,7 +585,8 @@ impl Claimant {
             previous.epoch = Epoch(0);
         }
         let forks = writer.lineage.as_ref().map_or(&[][..], |lineage| &lineage.forks);
-        let Some(&fork) = forks.iter().find(|fork| look.timelines.contains(&fork.parent)).or(forks.first()) else {
+        let Some(&fork) = forks.iter().find(|fork| observation.timelines.contains(&fork.parent)).or(forks.first())
+        else {
             return Ok(());
         };
         // The archiver completes the parent, whose last epochs may have had no fence.
@@ -548,29 +601,32 @@ impl Claimant {
         doc.left_behind.retain(|left| {
             left.timeline != fork.parent
                 || left.last_lsn > fork.lsn
-                || fork.keeps == Keeps::All && timeline != fork.parent
+                || fork.keeps == ExpectedWrites::All && timeline != fork.parent
         });
         let (timeline, end) = match fork.keeps {
-            Keeps::Parent if timeline != fork.parent => (fork.parent, end_of(fork.parent).await?),
+            ExpectedWrites::Parent if timeline != fork.parent => (fork.parent, end_of(fork.parent).await?),
             _ => (timeline, end),
         };
-        if (Takeover { access, documents, writer, fork }).leaves_writes(timeline, end).await? {
+        if (TakeoverCheck { access, documents, writer, fork }).leaves_writes(timeline, end).await? {
             let (last_lsn, at_us) = (end.unwrap_or_default().lsn, self.repository.env().clock.wall().0);
             doc.left_behind.retain(|left| left.timeline != timeline);
-            doc.left_behind.push(LeftBehind { timeline, last_lsn, successor: writer.id.timeline, at_us });
+            doc.left_behind.push(AbandonedWrites { timeline, last_lsn, successor: writer.id.timeline, at_us });
         }
         Ok(())
     }
 }
 
 /// Returns the place of a timeline that the repository does not have.
-fn place_of_new(writer: &Writer, look: &Look, write: Option<LastWrite>) -> Place {
-    if look.order.is_empty() && write.is_none() && writer.copy.is_none() {
-        return Place::Latest;
+fn order_of_new(writer: &WriterState, observation: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
+    if observation.order.is_empty() && write.is_none() && writer.copy.is_none() {
+        return TimelineOrder::Latest;
     }
-    let repository =
-        if writer.lineage.is_none() && writer.role != Role::Primary { Seen::Unanswered } else { Seen::Answered(write) };
-    Place::New(succession::Facts { repository, copy: writer.copy, decision: writer.decision })
+    let repository = if writer.lineage.is_none() && writer.role != WriterRole::Primary {
+        RepositoryState::Unanswered
+    } else {
+        RepositoryState::Answered(write)
+    };
+    TimelineOrder::New(succession::SuccessionFacts { repository, copy: writer.copy, decision: writer.decision })
 }
 
 /// Whether a run of this database has written the document of an epoch, for a release without fences. A later run documents the

@@ -11,15 +11,15 @@ use mainstay_tasks::blocking;
 
 use super::log_source::RecordSource;
 use crate::catalog::base::BaseInfo;
-use crate::catalog::end::Tail;
-use crate::catalog::owners::Owners;
+use crate::catalog::end::EpochTailReader;
+use crate::catalog::owners::OwnershipState;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 
 /// A record that the repository knows. The document of an epoch and the name of a damaged object have no hash for it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct KnownRecord {
     epoch: Epoch,
     lsn: Lsn,
     chain: Option<Chain>,
@@ -27,7 +27,7 @@ pub(super) struct Known {
     start_ts: Option<CommitTs>,
 }
 
-impl From<Position> for Known {
+impl From<Position> for KnownRecord {
     fn from(Position { epoch, lsn, chain, .. }: Position) -> Self {
         Self { epoch, lsn, chain: Some(chain), start_ts: None }
     }
@@ -45,16 +45,16 @@ pub fn compare_log(
     source: Arc<dyn RecordSource>,
 ) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let (access, documents) = (repository.access().await?, Remembered::default());
-        let owners = Owners::read(&access, cluster, &documents).await?;
-        let mut tail = Tail::open(&access, cluster, timeline, owners.on(timeline), &documents).await?;
+        let (access, documents) = (repository.access().await?, DocumentCache::default());
+        let owners = OwnershipState::read(&access, cluster, &documents).await?;
+        let mut tail = EpochTailReader::open(&access, cluster, timeline, owners.on(timeline), &documents).await?;
         compare(&mut tail, Lsn::ZERO, source).await.map(drop)
     })
 }
 
 /// What a repository has of a log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Archived {
+pub(crate) struct ArchivedExtent {
     /// The record after which the archive continues.
     pub(crate) end: Option<Position>,
     /// The newest base backup.
@@ -62,21 +62,29 @@ pub(crate) struct Archived {
 }
 
 /// As [`compare_log`]. `known` is an LSN that is archived, or zero.
-pub(crate) async fn compare(tail: &mut Tail<'_>, known: Lsn, source: Arc<dyn RecordSource>) -> Result<Archived> {
+pub(crate) async fn compare(
+    tail: &mut EpochTailReader<'_>,
+    known: Lsn,
+    source: Arc<dyn RecordSource>,
+) -> Result<ArchivedExtent> {
     let mut bases = tail.newest_bases().await?;
     bases.sort_by_key(|base| (base.at.lsn, base.created_us));
     let end = tail.end(bases.last().map_or(known, |base| base.at.lsn.max(known))).await?;
-    let unhashed = |epoch, lsn| Known { epoch, lsn, chain: None, start_ts: None };
+    let unhashed = |epoch, lsn| KnownRecord { epoch, lsn, chain: None, start_ts: None };
     let fence = tail.owner.map(|owner| owner.fence);
-    let fence =
-        fence.map(|f| Known { epoch: f.epoch, lsn: f.start_lsn, chain: f.start_chain, start_ts: Some(f.start_ts) });
+    let fence = fence.map(|f| KnownRecord {
+        epoch: f.epoch,
+        lsn: f.start_lsn,
+        chain: f.start_chain,
+        start_ts: Some(f.start_ts),
+    });
     let starts: Vec<_> = tail.newest_epoch().map(|e| unhashed(e.epoch, e.start_lsn)).into_iter().chain(fence).collect();
     let named = tail.archive.named().max_by_key(|p| p.to).map(|p| unhashed(p.name.epoch, p.to));
-    let ends: Vec<_> = end.map(Known::from).into_iter().chain(named).collect();
+    let ends: Vec<_> = end.map(KnownRecord::from).into_iter().chain(named).collect();
     let (timeline, recorded) = (tail.timeline, tail.owner.and_then(|owner| owner.end));
     let is_compared = tail.owner.is_some_and(|owner| owner.is_compared);
     blocking(move || {
-        let (mut archived, mut lacking) = (Archived { end, base: None }, Vec::new());
+        let (mut archived, mut lacking) = (ArchivedExtent { end, base: None }, Vec::new());
         for &start in &starts {
             lacking.extend((!has(&*source, start)?).then_some(start));
         }
@@ -91,7 +99,7 @@ pub(crate) async fn compare(tail: &mut Tail<'_>, known: Lsn, source: Arc<dyn Rec
             }
         }
         for base in bases {
-            let at = Known::from(Position::from(base.at));
+            let at = KnownRecord::from(Position::from(base.at));
             match has(&*source, at)? {
                 true => archived.base = Some(BaseInfo::from(&base)),
                 // Readers ignore a base backup that a newer epoch cuts off.
@@ -106,7 +114,7 @@ pub(crate) async fn compare(tail: &mut Tail<'_>, known: Lsn, source: Arc<dyn Rec
 }
 
 /// Whether a log has a record, or had it as far as can be told.
-pub(super) fn has(source: &dyn RecordSource, known: Known) -> Result<bool> {
+pub(super) fn has(source: &dyn RecordSource, known: KnownRecord) -> Result<bool> {
     let is_same = |own: Position| {
         (own.lsn, own.epoch) == (known.lsn, known.epoch) && known.chain.is_none_or(|chain| chain == own.chain)
     };

@@ -117,9 +117,9 @@ mod tests {
     use mainstay_engine::watermark::Watermark;
     use mainstay_engine::{CommitTs, Env, Epoch, Options, TimelineId};
 
-    use crate::repository::documents::Cause;
+    use crate::repository::documents::TimelineCause;
     use crate::testing::{CLUSTER, FaultStore, T1, WRITER, repository, whole_catalog};
-    use crate::upload::archive::{Archiver, ArchiverOptions, Step};
+    use crate::upload::archive::{Archiver, ArchiverOptions, StepResult};
 
     fn log(dir: &std::path::Path, records: u64) -> Arc<Log> {
         let (log, _) = Log::open(&Env::real(), dir, &Options::tiny(), Lsn::ZERO, Position::default()).unwrap();
@@ -143,12 +143,12 @@ mod tests {
         let source = Arc::new(LogSource::new(log));
         let mut archiver =
             Archiver::new(repository(&store), WRITER, source, committed.clone(), archived.clone(), options);
-        while let Step::Archived(_) = archiver.step().await.unwrap() {}
+        while let StepResult::Archived(_) = archiver.step().await.unwrap() {}
         assert_eq!(archived.get(), Lsn(150));
         committed.raise(Lsn(200));
-        while let Step::Archived(_) = archiver.step().await.unwrap() {}
+        while let StepResult::Archived(_) = archiver.step().await.unwrap() {}
         let catalog = whole_catalog(&store).await;
         assert_eq!(catalog.archive(T1).cover(T1, Lsn(1), Lsn(200)).1, []);
-        assert_eq!(catalog.timelines[&T1].cause, Cause::Created);
+        assert_eq!(catalog.timelines[&T1].cause, TimelineCause::Created);
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 
-use super::succession::{self, Succession, Wait};
-use crate::sim::{Rule, omits};
+use super::succession::{self, SuccessionVerdict, WaitReason};
+use crate::sim::{OmittedRule, omits};
 use crate::timers::scaled;
 
 /// How long other writers wait for the record of a fence. The fenced owner must be back well before its silence lets a trial in.
@@ -24,7 +24,7 @@ pub enum Verdict {
     /// Its timeline is the latest one, but another writer has just created a fence, and may become the owner.
     Contested,
     /// Its timeline is new, and has not taken over yet.
-    Waiting(Wait),
+    Waiting(WaitReason),
     /// The repository has records of its timeline that its log lacks, up to this one.
     Behind(Epoch, Lsn),
     /// This timeline took over while the writer was running. There is a text if restores have to ask which one to use.
@@ -41,19 +41,19 @@ pub enum Verdict {
 
 /// Where the timeline of the writer is in the order of the repository.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Place {
+pub(super) enum TimelineOrder {
     /// It is the last one, or there is no other.
     #[default]
     Latest,
     /// This one is the last.
     Before(TimelineId),
     /// It is not there yet.
-    New(succession::Facts),
+    New(succession::SuccessionFacts),
 }
 
 /// The newest fence, if another process has created it, and has neither recorded nor withdrawn it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingFence {
     pub(super) timeline: TimelineId,
     pub(super) epoch: Epoch,
     /// By the clock of the store.
@@ -62,23 +62,23 @@ pub(super) struct Pending {
 
 /// What one look at the repository has found.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct OwnershipFacts {
     /// The number of the newest fence, or 0.
     pub(super) newest: u64,
     /// Whether this process has recorded that fence.
     pub(super) is_own: bool,
-    pub(super) pending: Option<Pending>,
-    pub(super) place: Place,
+    pub(super) pending: Option<PendingFence>,
+    pub(super) order: TimelineOrder,
     /// The last record of the own timeline that the repository has and the log lacks.
     pub(super) lacks: Option<(Epoch, Lsn)>,
     /// Why a restore has to ask which timeline to use.
     pub(super) dispute: Option<String>,
 }
 
-/// The result of an [`Action`]. After a request has failed, the caller starts again with [`Machine::start`].
+/// The result of an [`Action`]. After a request has failed, the caller starts again with [`OwnershipMachine::start`].
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    Looked(Facts),
+    Looked(OwnershipFacts),
     /// Whether the fence with this number is that of this process.
     Fenced(u64, bool),
     Recorded(u64),
@@ -110,7 +110,7 @@ enum Phase {
 
 /// What one process knows about its claim to one repository.
 #[derive(Debug, Default)]
-pub(super) struct Machine {
+pub(super) struct OwnershipMachine {
     timeline: TimelineId,
     /// The epoch that the writer leads. Others only want to know the verdict.
     leads: Option<Epoch>,
@@ -122,7 +122,7 @@ pub(super) struct Machine {
     early: Option<Phase>,
 }
 
-impl Machine {
+impl OwnershipMachine {
     /// Begins an attempt. A fence is only good for one epoch.
     pub(super) fn start(&mut self, timeline: TimelineId, leads: Option<Epoch>) -> Action {
         if (self.timeline, self.leads) != (timeline, leads) {
@@ -165,8 +165,8 @@ impl Machine {
         assert_eq!(self.phase, expected, "{event:?} is out of turn");
         let action;
         (self.phase, action) = match event {
-            Event::Looked(facts) => self.after_look(facts),
-            Event::Fenced(number, true) if omits(Rule::ReadAfterFence) => {
+            Event::Looked(facts) => self.after_observation(facts),
+            Event::Fenced(number, true) if omits(OmittedRule::ReadAfterFence) => {
                 (Phase::Fencing(number), Action::Record(number))
             }
             Event::Fenced(number, true) => (Phase::Fencing(number), Action::Look),
@@ -179,23 +179,23 @@ impl Machine {
         action
     }
 
-    fn after_look(&mut self, facts: Facts) -> (Phase, Action) {
+    fn after_observation(&mut self, facts: OwnershipFacts) -> (Phase, Action) {
         let phase = match self.phase {
             Phase::Fencing(number) if number == facts.newest => self.phase,
             Phase::Owner(number) if number == facts.newest && facts.is_own => self.phase,
             _ => Phase::Outside,
         };
         self.dispute.clone_from(&facts.dispute);
-        let is_new = matches!(facts.place, Place::New(_)) && !self.has_forked();
+        let is_new = matches!(facts.order, TimelineOrder::New(_)) && !self.has_forked();
         let must_wait = self.leads.is_none() || facts.pending.is_some_and(|pending| self.yields_to(pending));
         let action = match (self.refusal(&facts, phase), phase) {
             (Some(refusal), Phase::Fencing(number)) => return (Phase::Outside, Action::Withdraw(number, refusal)),
             (Some(refusal), _) => return (Phase::Outside, Action::Report(refusal)),
             (None, Phase::Fencing(number)) => Action::Record(number),
             (None, Phase::Outside) if !must_wait => Action::Fence(facts.newest.saturating_add(1)),
-            (None, Phase::Outside) if is_new => Action::Report(Verdict::Waiting(Wait::Answer)),
+            (None, Phase::Outside) if is_new => Action::Report(Verdict::Waiting(WaitReason::Answer)),
             (None, Phase::Outside) if self.leads.is_some() => Action::Report(Verdict::Contested),
-            (None, Phase::Outside) if matches!(facts.place, Place::New(_)) => Action::Report(Verdict::Current),
+            (None, Phase::Outside) if matches!(facts.order, TimelineOrder::New(_)) => Action::Report(Verdict::Current),
             (None, Phase::Outside | Phase::Owner(_)) => Action::Report(self.current()),
         };
         (phase, action)
@@ -212,32 +212,32 @@ impl Machine {
     }
 
     /// Returns why the writer must not become the owner.
-    fn refusal(&mut self, facts: &Facts, phase: Phase) -> Option<Verdict> {
+    fn refusal(&mut self, facts: &OwnershipFacts, phase: Phase) -> Option<Verdict> {
         if facts.dispute.is_some() {
             self.was_current = Some(self.timeline);
         }
-        match (facts.place, facts.lacks) {
-            (Place::Before(newer), _) if !self.was_current() => Some(Verdict::Replaced(newer)),
+        match (facts.order, facts.lacks) {
+            (TimelineOrder::Before(newer), _) if !self.was_current() => Some(Verdict::Replaced(newer)),
             (_, Some((epoch, lsn))) => Some(Verdict::Behind(epoch, lsn)),
-            (Place::Before(newer), None) => Some(Verdict::Fenced(newer, facts.dispute.clone())),
-            (Place::New(_), None) if !self.heeds_silence() => {
-                (phase == Phase::Outside || self.early != Some(phase)).then_some(Verdict::Waiting(Wait::Answer))
+            (TimelineOrder::Before(newer), None) => Some(Verdict::Fenced(newer, facts.dispute.clone())),
+            (TimelineOrder::New(_), None) if !self.heeds_silence() => {
+                (phase == Phase::Outside || self.early != Some(phase)).then_some(Verdict::Waiting(WaitReason::Answer))
             }
-            (Place::New(seen), None) if !self.has_forked() => match succession::judge(seen) {
-                Succession::Successor => None,
-                Succession::Undecided(wait) => Some(Verdict::Waiting(wait)),
-                Succession::Trial => Some(Verdict::Waiting(Wait::Answer)),
+            (TimelineOrder::New(seen), None) if !self.has_forked() => match succession::judge(seen) {
+                SuccessionVerdict::Successor => None,
+                SuccessionVerdict::Undecided(wait) => Some(Verdict::Waiting(wait)),
+                SuccessionVerdict::Trial => Some(Verdict::Waiting(WaitReason::Answer)),
             },
-            (Place::New(_) | Place::Latest, None) => None,
+            (TimelineOrder::New(_) | TimelineOrder::Latest, None) => None,
         }
     }
 
     /// Whether another writer gets time to record its fence. Neither a restart nor a failover waits for an earlier epoch.
     ///
     /// The timeout also applies to a higher epoch. A copy of the directory has one, and may have died after its fence.
-    fn yields_to(&self, pending: Pending) -> bool {
+    fn yields_to(&self, pending: PendingFence) -> bool {
         let is_earlier = pending.timeline == self.timeline && Some(pending.epoch) < self.leads;
-        !is_earlier && (pending.age < scaled(RECORD_TIMEOUT) || omits(Rule::FenceTimeout))
+        !is_earlier && (pending.age < scaled(RECORD_TIMEOUT) || omits(OmittedRule::FenceTimeout))
     }
 }
 
@@ -248,16 +248,19 @@ mod tests {
     const OWN: TimelineId = TimelineId(1);
     const OTHER: TimelineId = TimelineId(2);
 
-    fn look(machine: &mut Machine, leads: Option<u64>, facts: Facts) -> Action {
+    fn look(machine: &mut OwnershipMachine, leads: Option<u64>, facts: OwnershipFacts) -> Action {
         machine.start(OWN, leads.map(Epoch));
         machine.step(Event::Looked(facts))
     }
 
     #[test]
     fn only_a_writer_that_had_stopped_is_replaced() {
-        let (mut machine, newer) = (Machine::default(), Facts { place: Place::Before(OTHER), ..Facts::default() });
+        let (mut machine, newer) = (
+            OwnershipMachine::default(),
+            OwnershipFacts { order: TimelineOrder::Before(OTHER), ..OwnershipFacts::default() },
+        );
         assert_eq!(look(&mut machine, None, newer.clone()), Action::Report(Verdict::Replaced(OTHER)));
-        assert_eq!(look(&mut machine, None, Facts::default()), Action::Report(Verdict::Current));
+        assert_eq!(look(&mut machine, None, OwnershipFacts::default()), Action::Report(Verdict::Current));
         assert_eq!(look(&mut machine, Some(1), newer), Action::Report(Verdict::Fenced(OTHER, None)));
     }
 
@@ -266,8 +269,12 @@ mod tests {
         for (timeline, epoch, age, waits) in
             [(OWN, 4, 0, false), (OWN, 5, 0, true), (OWN, 6, 19, true), (OWN, 6, 20, false), (OTHER, 4, 0, true)]
         {
-            let pending = Some(Pending { timeline, epoch: Epoch(epoch), age: Duration::from_secs(age) });
-            let action = look(&mut Machine::default(), Some(5), Facts { newest: 7, pending, ..Facts::default() });
+            let pending = Some(PendingFence { timeline, epoch: Epoch(epoch), age: Duration::from_secs(age) });
+            let action = look(
+                &mut OwnershipMachine::default(),
+                Some(5),
+                OwnershipFacts { newest: 7, pending, ..OwnershipFacts::default() },
+            );
             assert_eq!(
                 action,
                 if waits { Action::Report(Verdict::Contested) } else { Action::Fence(8) },
@@ -278,15 +285,22 @@ mod tests {
 
     #[test]
     fn restored_data_takes_over_with_its_early_fence_or_not_at_all() {
-        let silent = succession::Facts { repository: succession::Seen::Answered(None), ..Default::default() };
-        let refused = Action::Report(Verdict::Waiting(Wait::Answer));
+        let silent = succession::SuccessionFacts {
+            repository: succession::RepositoryState::Answered(None),
+            ..Default::default()
+        };
+        let refused = Action::Report(Verdict::Waiting(WaitReason::Answer));
         for (fence, newest, expected) in
             [(Some(7), 7, Action::Record(7)), (Some(7), 8, refused.clone()), (None, 7, refused)]
         {
-            let mut machine = Machine::default();
+            let mut machine = OwnershipMachine::default();
             machine.continue_early(OWN, Epoch(5), fence);
             assert_eq!(
-                look(&mut machine, Some(5), Facts { newest, place: Place::New(silent), ..Facts::default() }),
+                look(
+                    &mut machine,
+                    Some(5),
+                    OwnershipFacts { newest, order: TimelineOrder::New(silent), ..OwnershipFacts::default() }
+                ),
                 expected
             );
         }
@@ -294,10 +308,10 @@ mod tests {
 
     #[test]
     fn a_copy_that_falls_behind_before_its_fence_withdraws() {
-        let mut machine = Machine::default();
-        assert_eq!(look(&mut machine, Some(2), Facts::default()), Action::Fence(1));
+        let mut machine = OwnershipMachine::default();
+        assert_eq!(look(&mut machine, Some(2), OwnershipFacts::default()), Action::Fence(1));
         assert_eq!(machine.step(Event::Fenced(1, true)), Action::Look);
-        let behind = Facts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..Facts::default() };
+        let behind = OwnershipFacts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..OwnershipFacts::default() };
         assert_eq!(machine.step(Event::Looked(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
     }
 }

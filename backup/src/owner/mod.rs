@@ -20,9 +20,9 @@ mod silence;
 pub mod succession;
 mod takeover;
 
-pub(crate) use claimant::Turn;
-pub use claimant::{Claimant, Lineage, Role, Writer};
+pub(crate) use claimant::FenceTiming;
+pub use claimant::{Claimant, WriterLineage, WriterRole, WriterState};
 pub use fence::Fence;
 pub use machine::Verdict;
-pub use silence::Silence;
-pub use takeover::{Fork, Keeps};
+pub use silence::SilenceTimer;
+pub use takeover::{ExpectedWrites, ForkPoint};

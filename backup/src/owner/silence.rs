@@ -11,16 +11,16 @@ use std::time::Duration;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, Epoch, TimelineId};
 
-use super::Lineage;
-use super::succession::{Decision, IDLE_MAX, LastWrite, QUIET_TIME};
-use crate::catalog::apart;
-use crate::catalog::end::Tail;
-use crate::catalog::owners::Owners;
+use super::WriterLineage;
+use super::succession::{IDLE_MAX, LastWrite, OperatorDecision, QUIET_TIME};
+use crate::catalog::end::EpochTailReader;
+use crate::catalog::owners::OwnershipState;
+use crate::catalog::split_object_error;
 use crate::error::Result;
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
-use crate::repository::remembered::Remembered;
+use crate::repository::access::ObjectAccess;
+use crate::repository::remembered::DocumentCache;
 use crate::timers::scaled;
 
 /// A smaller difference to the clock of the object store may only be its rounding and its delay.
@@ -42,7 +42,7 @@ struct Reading {
 
 /// Measures silence in one repository.
 #[derive(Debug, Default)]
-pub struct Silence {
+pub struct SilenceTimer {
     reading: Option<Reading>,
     /// The store's times of the last few objects, each with the monotonic time at which it was first seen.
     seen: VecDeque<(u64, Duration)>,
@@ -52,7 +52,7 @@ pub struct Silence {
     pub(super) is_complete: bool,
 }
 
-impl Silence {
+impl SilenceTimer {
     /// Returns the last write of another timeline to a repository without fences, unless that has the timeline of `own` already.
     ///
     /// # Errors
@@ -61,19 +61,19 @@ impl Silence {
         &mut self,
         copy: &Repository,
         own: Identity,
-        lineage: &Lineage,
-        decision: Decision,
+        lineage: &WriterLineage,
+        decision: OperatorDecision,
     ) -> Result<Option<LastWrite>> {
         let looked_at = copy.env().clock.monotonic();
         copy.verify_owner(Some(own.cluster)).await?;
         let timelines = copy.timelines_by_age().await?;
         let Some(&newest) = timelines.last().filter(|_| !timelines.contains(&own.timeline)) else { return Ok(None) };
-        let (access, documents, mut last) = (copy.access().await?, Remembered::default(), None);
+        let (access, documents, mut last) = (copy.access().await?, DocumentCache::default(), None);
         for timeline in timelines.into_iter().filter(|t| [newest, lineage.parent].contains(t)) {
-            let sign = last_sign(&access, own.cluster, timeline, &Owners::default(), &documents).await?;
+            let sign = last_sign(&access, own.cluster, timeline, &OwnershipState::default(), &documents).await?;
             last = last.max(sign.map(|(us, _)| (us, timeline)));
         }
-        self.last_write(copy, last, lineage, decision == Decision::None, looked_at).await
+        self.last_write(copy, last, lineage, decision == OperatorDecision::None, looked_at).await
     }
 
     /// Describes the last sign of life that a look has found, which began at the monotonic time `looked_at`. If its writer `may_return`,
@@ -82,7 +82,7 @@ impl Silence {
         &mut self,
         repository: &Repository,
         sign: Option<(u64, TimelineId)>,
-        lineage: &Lineage,
+        lineage: &WriterLineage,
         may_return: bool,
         looked_at: Duration,
     ) -> Result<Option<LastWrite>> {
@@ -156,18 +156,19 @@ impl Silence {
 /// Returns when the store last received log of a timeline, and the epoch of its writer. For a writer without usable log, returns
 /// when it began: it may be about to archive, and an abandoned one must not block a recovery forever.
 pub(super) async fn last_sign(
-    access: &Access,
+    access: &ObjectAccess,
     cluster: ClusterId,
     timeline: TimelineId,
-    owners: &Owners,
-    documents: &Remembered,
+    owners: &OwnershipState,
+    documents: &DocumentCache,
 ) -> Result<Option<(u64, Epoch)>> {
     let owner = owners.on(timeline);
-    let uploaded = async { Tail::open(access, cluster, timeline, owner, documents).await?.last_upload().await };
-    let uploaded = apart(uploaded.await)?.ok().flatten().map(|(end, written_us)| (written_us, end.epoch));
+    let uploaded =
+        async { EpochTailReader::open(access, cluster, timeline, owner, documents).await?.last_upload().await };
+    let uploaded = split_object_error(uploaded.await)?.ok().flatten().map(|(end, written_us)| (written_us, end.epoch));
     if let Some(sign) = uploaded.max(owner.map(|owner| (owners.recorded_us, owner.fence.epoch))) {
         return Ok(Some(sign));
     }
-    let (listed, _) = access.list(Listing::Timelines).await?;
+    let (listed, _) = access.list(ListingScope::Timelines).await?;
     Ok(listed.iter().find(|l| l.name == ObjectName::Timeline(timeline)).map(|l| (l.written_us, Epoch(0))))
 }

@@ -30,7 +30,7 @@ pub struct LastWrite {
 
 /// What is known about the repository that the restored data was given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Seen {
+pub enum RepositoryState {
     /// There is none.
     NotGiven,
     /// It belongs to another cluster ID: the data got a new one, from a restore or from an exercise.
@@ -44,7 +44,7 @@ pub enum Seen {
 
 /// What the operator has said about the old cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Decision {
+pub enum OperatorDecision {
     /// Nothing.
     #[default]
     None,
@@ -56,29 +56,29 @@ pub enum Decision {
 
 /// Everything that the judgment depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct SuccessionFacts {
     /// The first repository.
-    pub repository: Seen,
+    pub repository: RepositoryState,
     /// The last write to the second repository. There is none if that does not answer, so that it cannot block a recovery.
     pub copy: Option<LastWrite>,
     /// What the operator has said.
-    pub decision: Decision,
+    pub decision: OperatorDecision,
 }
 
 /// What restored data is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Succession {
+pub enum SuccessionVerdict {
     /// It changes nothing outside its directory.
     Trial,
     /// It may become the successor. Until then, it archives and announces nothing.
-    Undecided(Wait),
+    Undecided(WaitReason),
     /// It replaces the old cluster.
     Successor,
 }
 
 /// What an undecided node waits for. A later variant takes more to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wait {
+pub enum WaitReason {
     /// An answer of the repository, or a promotion.
     Answer,
     /// The end of the quiet time on this timeline, or any decision. Its cluster may only be idle.
@@ -89,25 +89,30 @@ pub enum Wait {
 
 /// Says what restored data is.
 #[must_use]
-pub fn judge(Facts { repository, copy, decision }: Facts) -> Succession {
+pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) -> SuccessionVerdict {
     let first = match repository {
-        Seen::NotGiven | Seen::Foreign => return Succession::Trial,
-        Seen::Unanswered if decision == Decision::Promoted => None,
-        Seen::Unanswered => return Succession::Undecided(Wait::Answer),
-        Seen::Answered(write) => write,
+        RepositoryState::NotGiven | RepositoryState::Foreign => return SuccessionVerdict::Trial,
+        RepositoryState::Unanswered if decision == OperatorDecision::Promoted => None,
+        RepositoryState::Unanswered => return SuccessionVerdict::Undecided(WaitReason::Answer),
+        RepositoryState::Answered(write) => write,
     };
     let wait = |write: LastWrite| match decision {
         _ if write.quiet >= scaled(QUIET_TIME) => None,
-        _ if write.is_after_restore => Some(Wait::Stop(write.timeline)),
-        Decision::None => Some(Wait::Quiet(write.timeline)),
-        Decision::TakeOver | Decision::Promoted => None,
+        _ if write.is_after_restore => Some(WaitReason::Stop(write.timeline)),
+        OperatorDecision::None => Some(WaitReason::Quiet(write.timeline)),
+        OperatorDecision::TakeOver | OperatorDecision::Promoted => None,
     };
-    first.into_iter().chain(copy).filter_map(wait).max().map_or(Succession::Successor, Succession::Undecided)
+    first
+        .into_iter()
+        .chain(copy)
+        .filter_map(wait)
+        .max()
+        .map_or(SuccessionVerdict::Successor, SuccessionVerdict::Undecided)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Succession::{Successor, Trial, Undecided};
+    use super::SuccessionVerdict::{Successor, Trial, Undecided};
     use super::*;
 
     #[test]
@@ -115,29 +120,30 @@ mod tests {
         let timeline = TimelineId(7);
         let write = |is_after_restore, s| Some(LastWrite { timeline, is_after_restore, quiet: Duration::from_secs(s) });
         let (before, after) = (|s| write(false, s), |s| write(true, s));
-        let [answer, quiet, stop] = [Wait::Answer, Wait::Quiet(timeline), Wait::Stop(timeline)].map(Undecided);
+        let [answer, quiet, stop] =
+            [WaitReason::Answer, WaitReason::Quiet(timeline), WaitReason::Stop(timeline)].map(Undecided);
         for (repository, copy, expected) in [
             // The results are for no decision, for the setting, and for a promotion.
-            (Seen::NotGiven, None, [Trial; 3]),
-            (Seen::Foreign, None, [Trial; 3]),
-            (Seen::Foreign, after(0), [Trial; 3]),
-            (Seen::Unanswered, None, [answer, answer, Successor]),
-            (Seen::Unanswered, before(60), [answer, answer, Successor]),
-            (Seen::Unanswered, after(0), [answer, answer, stop]),
-            (Seen::Answered(None), None, [Successor; 3]),
-            (Seen::Answered(before(59)), None, [quiet, Successor, Successor]),
-            (Seen::Answered(before(60)), None, [Successor; 3]),
-            (Seen::Answered(after(59)), None, [stop; 3]),
-            (Seen::Answered(after(60)), None, [Successor; 3]),
+            (RepositoryState::NotGiven, None, [Trial; 3]),
+            (RepositoryState::Foreign, None, [Trial; 3]),
+            (RepositoryState::Foreign, after(0), [Trial; 3]),
+            (RepositoryState::Unanswered, None, [answer, answer, Successor]),
+            (RepositoryState::Unanswered, before(60), [answer, answer, Successor]),
+            (RepositoryState::Unanswered, after(0), [answer, answer, stop]),
+            (RepositoryState::Answered(None), None, [Successor; 3]),
+            (RepositoryState::Answered(before(59)), None, [quiet, Successor, Successor]),
+            (RepositoryState::Answered(before(60)), None, [Successor; 3]),
+            (RepositoryState::Answered(after(59)), None, [stop; 3]),
+            (RepositoryState::Answered(after(60)), None, [Successor; 3]),
             // A cluster that was restored from the copy writes only there.
-            (Seen::Answered(before(60)), before(0), [quiet, Successor, Successor]),
-            (Seen::Answered(before(0)), after(0), [stop; 3]),
-            (Seen::Answered(None), after(0), [stop; 3]),
-            (Seen::Answered(after(0)), before(60), [stop; 3]),
-            (Seen::Answered(before(60)), after(60), [Successor; 3]),
+            (RepositoryState::Answered(before(60)), before(0), [quiet, Successor, Successor]),
+            (RepositoryState::Answered(before(0)), after(0), [stop; 3]),
+            (RepositoryState::Answered(None), after(0), [stop; 3]),
+            (RepositoryState::Answered(after(0)), before(60), [stop; 3]),
+            (RepositoryState::Answered(before(60)), after(60), [Successor; 3]),
         ] {
-            let decisions = [Decision::None, Decision::TakeOver, Decision::Promoted];
-            let judged = decisions.map(|decision| judge(Facts { repository, copy, decision }));
+            let decisions = [OperatorDecision::None, OperatorDecision::TakeOver, OperatorDecision::Promoted];
+            let judged = decisions.map(|decision| judge(SuccessionFacts { repository, copy, decision }));
             assert_eq!(judged, expected, "{repository:?}, copy {copy:?}");
         }
     }

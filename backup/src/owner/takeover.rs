@@ -7,17 +7,17 @@ use mainstay_engine::{Lsn, Position, TimelineId};
 use mainstay_tasks::blocking;
 use serde::{Deserialize, Serialize};
 
-use super::Writer;
+use super::WriterState;
 use super::compare::has;
-use crate::catalog::apart;
-use crate::catalog::end::Tail;
+use crate::catalog::end::EpochTailReader;
 use crate::catalog::history::TimelineRange;
 use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::split_object_error;
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
-use crate::repository::access::Access;
-use crate::repository::remembered::Remembered;
-use crate::sim::{Rule, omits};
+use crate::repository::access::ObjectAccess;
+use crate::repository::remembered::DocumentCache;
+use crate::sim::{OmittedRule, omits};
 
 /// Maximum number of timelines and of log objects to search. If that does not settle it, writes count as left behind \[I16\].
 const TIMELINES_MAX: usize = 16;
@@ -26,7 +26,7 @@ const OBJECTS_MAX: usize = 10_000;
 /// Which archived writes a restore or a promotion was meant to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Keeps {
+pub enum ExpectedWrites {
     /// All, unless an operator has knowingly given some up.
     All,
     /// Those of its own cluster: an operator has promoted a node that warned of another one.
@@ -37,28 +37,28 @@ pub enum Keeps {
 
 /// Where a timeline has left its parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fork {
+pub struct ForkPoint {
     /// The parent.
     pub parent: TimelineId,
     /// Its last record that the new timeline has.
     pub lsn: Lsn,
     /// What it was meant to have.
-    pub keeps: Keeps,
+    pub keeps: ExpectedWrites,
 }
 
 /// Compares a new timeline with the one that it takes over from.
-pub(super) struct Takeover<'a> {
-    pub(super) access: &'a Access,
-    pub(super) documents: &'a Remembered,
-    pub(super) writer: &'a Writer,
-    pub(super) fork: Fork,
+pub(super) struct TakeoverCheck<'a> {
+    pub(super) access: &'a ObjectAccess,
+    pub(super) documents: &'a DocumentCache,
+    pub(super) writer: &'a WriterState,
+    pub(super) fork: ForkPoint,
 }
 
-impl Takeover<'_> {
+impl TakeoverCheck<'_> {
     /// Whether the history of `previous`, whose own archive ends at `end`, has writes that the new timeline should have and lacks.
     pub(super) async fn leaves_writes(&self, previous: TimelineId, end: Option<Position>) -> Result<bool> {
-        let Fork { parent, lsn, keeps } = self.fork;
-        if keeps == Keeps::Target || omits(Rule::ReportLeftBehind) {
+        let ForkPoint { parent, lsn, keeps } = self.fork;
+        if keeps == ExpectedWrites::Target || omits(OmittedRule::ReportLeftBehind) {
             return Ok(false);
         }
         let last = end.map_or(Lsn::ZERO, |end| end.lsn);
@@ -90,7 +90,10 @@ impl Takeover<'_> {
     async fn history(&self, mut timeline: TimelineId, mut to: Lsn, depth: usize) -> Result<Vec<TimelineRange>> {
         let mut ranges = Vec::new();
         while timeline != TimelineId(0) && ranges.len() < depth {
-            let Ok(doc) = apart(read_timeline(self.access, self.writer.id.cluster, timeline).await)? else { break };
+            let Ok(doc) = split_object_error(read_timeline(self.access, self.writer.id.cluster, timeline).await)?
+            else {
+                break;
+            };
             ranges.push(TimelineRange { timeline, from: doc.start_lsn, to });
             (timeline, to) = (doc.parent, doc.fork_lsn);
         }
@@ -100,19 +103,20 @@ impl Takeover<'_> {
     /// Whether a range has a write of a client that the new timeline lacks. That has the records up to `shared`, unless their hashes
     /// differ \[I14\].
     async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
-        let mut tail = Tail::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
+        let mut tail =
+            EpochTailReader::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
         let (pieces, missing) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
         // Records without a log object are in a base backup, which does not say who wrote them.
         if pieces.len() > OBJECTS_MAX || missing.iter().any(|gap| Some(gap.last) > shared) {
             return Ok(true);
         }
         let mut objects = fetch_ahead(self.access.clone(), pieces);
-        while let Some((piece, object)) = objects.try_next().await? {
+        while let Some((slice, object)) = objects.try_next().await? {
             let (log, is_write, mut is_found) = (Arc::clone(&self.writer.log), self.writer.is_client_write, false);
             let search = move || {
                 object.each::<Error>(|record| {
                     is_found |= match record.header.lsn {
-                        lsn if !(piece.from..=piece.to).contains(&lsn) => false,
+                        lsn if !(slice.from..=slice.to).contains(&lsn) => false,
                         lsn if Some(lsn) <= shared => !has(&*log, record.position().into())?,
                         _ => is_write(record),
                     };

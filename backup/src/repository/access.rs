@@ -20,14 +20,14 @@ use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
 use super::directory::is_listed;
-use super::encryption::{Key, Keys, plain_size, stored_range};
+use super::encryption::{Key, KeyRing, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
-use super::patience::Patience;
-use super::versions::{self, Past};
+use super::patience::ReadRetrier;
+use super::versions::{self, PastBucket};
 use crate::error::{Error, Result, StoreKind, one_line};
 use crate::names::ObjectName;
-use crate::repository::in_flight::Transfers;
-use crate::repository::pace::Pace;
+use crate::repository::in_flight::SharedTransferState;
+use crate::repository::pace::RateLimiter;
 use crate::repository::redact::redact;
 
 /// Time for the answer to one attempt, without the time to transfer an object.
@@ -82,18 +82,18 @@ impl retry::RetryPolicy for RetryPolicy {
     }
 }
 
-/// The result of [`Access::create`].
+/// The result of [`ObjectAccess::create`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Created {
+pub enum CreateResult {
     /// The object exists with this content.
     Done,
     /// The object existed before, with the content returned here.
     Exists(Bytes),
 }
 
-/// The result of [`Access::look_at`].
+/// The result of [`ObjectAccess::look_at`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum ObjectState {
     Missing,
     /// It is in cold storage.
     Frozen,
@@ -103,33 +103,33 @@ pub(crate) enum Found {
 
 /// Access to the objects of a repository. Clones are cheap.
 #[derive(Clone)]
-pub struct Access {
+pub struct ObjectAccess {
     store: Arc<dyn ObjectStore>,
     url: Arc<str>,
     pub(super) policy: RetryPolicy,
     pub(super) env: Arc<Env>,
     /// Replaces `policy` for reads, once the store has answered.
-    pub(super) patience: Option<Arc<Patience>>,
+    pub(super) retrier: Option<Arc<ReadRetrier>>,
     /// The directory of the repository, unless it is in a bucket.
     pub(super) directory: Option<Arc<Path>>,
     /// The store, if it is one of an earlier time.
-    pub(super) past: Option<Arc<Past>>,
+    pub(super) past: Option<Arc<PastBucket>>,
     /// Why the newest document with data keys is not used, if `keys` are from an older one.
     pub(super) skipped_keys: Option<Arc<str>>,
     /// Limits the rate of downloads.
-    pace: Option<Pace>,
-    transfers: Arc<Transfers>,
+    rate_limiter: Option<RateLimiter>,
+    transfers: Arc<SharedTransferState>,
     /// Encrypts all objects, if the repository is encrypted.
-    keys: Option<Arc<Keys>>,
+    keys: Option<Arc<KeyRing>>,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for ObjectAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access").field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("ObjectAccess").field("url", &self.url).finish_non_exhaustive()
     }
 }
 
-impl Access {
+impl ObjectAccess {
     pub(crate) fn new(
         store: Arc<dyn ObjectStore>,
         url: Arc<str>,
@@ -141,29 +141,29 @@ impl Access {
             url,
             policy,
             env: Arc::new(Env::real()),
-            patience: None,
-            transfers: Transfers::new(directory.is_some(), None),
+            retrier: None,
+            transfers: SharedTransferState::new(directory.is_some(), None),
             directory,
             past: None,
             skipped_keys: None,
-            pace: None,
+            rate_limiter: None,
             keys: None,
         }
     }
 
     /// Returns access that encrypts all objects. The last key encrypts new ones.
     pub(super) fn with_keys(&self, keys: Vec<Key>) -> Self {
-        Self { keys: Some(Arc::new(Keys(keys))), ..self.clone() }
+        Self { keys: Some(Arc::new(KeyRing(keys))), ..self.clone() }
     }
 
     /// Returns access to the store as of an earlier time.
-    pub(super) fn with_past(self, past: Past) -> Self {
+    pub(super) fn with_past(self, past: PastBucket) -> Self {
         let past = Arc::new(past);
         Self { store: Arc::clone(&past) as _, past: Some(past), ..self }
     }
 
     /// Returns the keys for an object, or `None` if it is not encrypted.
-    pub(super) fn keys_of(&self, name: &ObjectName) -> Option<&Arc<Keys>> {
+    pub(super) fn keys_of(&self, name: &ObjectName) -> Option<&Arc<KeyRing>> {
         // `repo.json` says whether the others are encrypted. Test objects contain only random numbers.
         self.keys.as_ref().filter(|_| !matches!(name, ObjectName::Repo | ObjectName::Probe(_)))
     }
@@ -171,8 +171,8 @@ impl Access {
     /// Returns what to store for an object.
     async fn seal(&self, name: &ObjectName, plain: Bytes) -> Result<Bytes> {
         let Some(keys) = self.keys_of(name) else { return Ok(plain) };
-        let mut sealer = keys.sealer(name)?;
-        blocking(move || sealer.seal(&plain, true).map(Bytes::from)).await
+        let mut encryptor = keys.encryptor(name)?;
+        blocking(move || encryptor.seal(&plain, true).map(Bytes::from)).await
     }
 
     /// Returns the size of an object's content from its size in the store.
@@ -182,23 +182,23 @@ impl Access {
 
     /// Limits the rate of downloads, in bytes per second.
     pub(crate) fn with_max_rate(mut self, bytes_per_second: Option<u64>) -> Self {
-        self.pace = bytes_per_second.map(Pace::new);
-        self.transfers = Transfers::new(self.is_local(), self.max_rate());
+        self.rate_limiter = bytes_per_second.map(RateLimiter::new);
+        self.transfers = SharedTransferState::new(self.is_local(), self.max_rate());
         self
     }
 
-    pub(crate) fn transfers(&self) -> &Transfers {
+    pub(crate) fn transfers(&self) -> &SharedTransferState {
         &self.transfers
     }
 
     /// Returns the limit on the rate of downloads, in bytes per second.
     pub(crate) fn max_rate(&self) -> Option<u64> {
-        self.pace.as_ref().and_then(Pace::limit)
+        self.rate_limiter.as_ref().and_then(RateLimiter::limit)
     }
 
     async fn keep_pace(&self, bytes: usize) {
-        if let Some(pace) = &self.pace {
-            pace.wait(bytes as u64).await;
+        if let Some(rate_limiter) = &self.rate_limiter {
+            rate_limiter.wait(bytes as u64).await;
         }
     }
 
@@ -258,7 +258,7 @@ impl Access {
         self.read(action, object, || in_time(0, attempt())).await
     }
 
-    /// As [`Access::read_small`], for a read that applies its own timeout.
+    /// As [`ObjectAccess::read_small`], for a read that applies its own timeout.
     pub(super) async fn read<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         action: &'static str,
@@ -266,9 +266,9 @@ impl Access {
         mut attempt: impl FnMut() -> F,
     ) -> Result<T> {
         let object = object.to_string();
-        let Some(patience) = self.patience.as_ref().filter(|patience| patience.has_answered()) else {
+        let Some(retrier) = self.retrier.as_ref().filter(|retrier| retrier.has_answered()) else {
             let answer = self.with_retries(action, object, attempt).await?;
-            self.patience.iter().for_each(|patience| patience.set_answered());
+            self.retrier.iter().for_each(|retrier| retrier.set_answered());
             return Ok(answer);
         };
         let once = || attempt().map_err(|e| self.error(action, &object, &e));
@@ -277,7 +277,7 @@ impl Access {
             found.map(drop).map_err(|e| self.error("look up", ObjectName::Repo, &e))
         };
         // The box keeps the futures of all callers small.
-        Box::pin(patience.read(once, control)).await
+        Box::pin(retrier.read(once, control)).await
     }
 
     /// Runs a request that applies its own timeout. Retries it a few times after transient errors.
@@ -298,7 +298,7 @@ impl Access {
     ///
     /// # Errors
     /// An error of the store, after all retries.
-    pub async fn create(&self, name: &ObjectName, bytes: Bytes) -> Result<Created> {
+    pub async fn create(&self, name: &ObjectName, bytes: Bytes) -> Result<CreateResult> {
         let path = name.path();
         let max = bytes.len() as u64;
         let stored = self.seal(name, bytes.clone()).await?;
@@ -312,15 +312,15 @@ impl Access {
                 })
                 .await;
             match put {
-                Ok(_) => return Ok(Created::Done),
+                Ok(_) => return Ok(CreateResult::Done),
                 Err(Error::Store { kind: StoreKind::AlreadyExists, .. }) => {}
                 // Some stores check the right to overwrite before the condition.
                 Err(e) if e.is_denied() && matches!(self.size(name).await, Ok(Some(_))) => {}
                 Err(e) => return Err(e),
             }
             match self.get(name, max.max(super::documents::DOCUMENT_BYTES_MAX as u64 * 2)).await {
-                Ok(found) if found == bytes => return Ok(Created::Done),
-                Ok(found) => return Ok(Created::Exists(found)),
+                Ok(found) if found == bytes => return Ok(CreateResult::Done),
+                Ok(found) => return Ok(CreateResult::Exists(found)),
                 Err(e) if e.is_not_found() => {}
                 Err(e) => return Err(e),
             }
@@ -428,7 +428,7 @@ impl Access {
     }
 
     /// Finds out whether an object can be read, by reading one byte. Its size alone does not say that.
-    pub(crate) async fn look_at(&self, name: &ObjectName) -> Result<Found> {
+    pub(crate) async fn look_at(&self, name: &ObjectName) -> Result<ObjectState> {
         let path = name.path();
         let read = self.read_small("read", name, || async {
             let options = GetOptions { range: Some(GetRange::Bounded(0..1)), ..GetOptions::default() };
@@ -437,11 +437,11 @@ impl Access {
             found.bytes().await.map(|_| size)
         });
         match read.await {
-            Ok(size) => Ok(Found::Readable(self.content_size(name, size))),
-            Err(e) if e.is_not_found() => Ok(Found::Missing),
-            Err(e) if e.is_frozen() => Ok(Found::Frozen),
+            Ok(size) => Ok(ObjectState::Readable(self.content_size(name, size))),
+            Err(e) if e.is_not_found() => Ok(ObjectState::Missing),
+            Err(e) if e.is_frozen() => Ok(ObjectState::Frozen),
             // An empty object has no first byte, and stores report that in different ways.
-            Err(_) if matches!(self.size(name).await, Ok(Some(0))) => Ok(Found::Readable(0)),
+            Err(_) if matches!(self.size(name).await, Ok(Some(0))) => Ok(ObjectState::Readable(0)),
             Err(e) => Err(e),
         }
     }
@@ -521,7 +521,7 @@ mod tests {
         use object_store::throttle::{ThrottleConfig, ThrottledStore};
         let config = ThrottleConfig { wait_delete_per_call: 100 * ANSWER_TIMEOUT, ..ThrottleConfig::default() };
         let store = ThrottledStore::new(object_store::memory::InMemory::new(), config);
-        let access = Access::new(Arc::new(store), "memory".into(), RetryPolicy::default(), None);
+        let access = ObjectAccess::new(Arc::new(store), "memory".into(), RetryPolicy::default(), None);
         let name = ObjectName::Probe(ulid::Ulid::nil());
         assert!(tokio::time::timeout(2 * ANSWER_TIMEOUT, access.discard(&name)).await.is_ok());
     }

@@ -15,24 +15,24 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
 use super::credentials::{self, check_header};
-use super::parts::Connector;
+use super::parts::MultipartConnector;
 use super::redact::redact;
-use super::upload_checksum::Checksummed;
+use super::upload_checksum::ChecksummingStore;
 use super::url::{BucketUrl, check_endpoint, without_user};
-use super::versions::{S3Versions, Versions};
+use super::versions::{S3Versions, VersionApi};
 use crate::error::Result;
 
 /// Names a file with certificates that are trusted in addition to those of the system.
 const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 
 /// Names and values of environment variables.
-pub(crate) type Variables = [(String, String)];
+pub(crate) type EnvVariables = [(String, String)];
 
 /// The client of a bucket.
-pub(super) struct Client {
+pub(super) struct BucketClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// Only S3 has them.
-    pub(super) versions: Option<Arc<dyn Versions>>,
+    pub(super) versions: Option<Arc<dyn VersionApi>>,
     /// A sentence for each variable that is ignored, because its value is invalid.
     pub(super) warnings: Vec<String>,
 }
@@ -45,7 +45,7 @@ pub(crate) fn environment() -> Vec<(String, String)> {
 }
 
 /// Returns the client for a URL. If `own` has variables for its store, they replace all of the environment.
-pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
+pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> {
     // The clients panic without a provider. One that the program has installed stays.
     #[allow(deprecated, reason = "rustls prefers aws-lc, a large C library; a program can install that as its default")]
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -86,7 +86,7 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
             (prefixed(store.map_err(|e| url.invalid(credentials::explain_az(&e)))?, url), warnings)
         }
     };
-    Ok(Client { store, versions, warnings })
+    Ok(BucketClient { store, versions, warnings })
 }
 
 /// Returns the name and the value of the setting that replaces the endpoint of Google Cloud Storage, if there is one.
@@ -130,12 +130,12 @@ fn check_azure(builder: &MicrosoftAzureBuilder) -> std::result::Result<(), Strin
 ///
 /// Values lose the line end that a file has left in them. The store's client would panic at one in a header.
 fn configured<'a, B: Default, K: FromStr>(
-    own: &'a Variables,
-    environment: &'a Variables,
+    own: &'a EnvVariables,
+    environment: &'a EnvVariables,
     prefix: &str,
     from_env: fn() -> B,
     set: fn(B, K, String) -> B,
-) -> (B, &'a Variables) {
+) -> (B, &'a EnvVariables) {
     let known = |(name, value): &(String, String)| {
         Some((name.to_lowercase().parse().ok().filter(|_| name.starts_with(prefix))?, value.trim_end().to_owned()))
     };
@@ -148,7 +148,7 @@ fn configured<'a, B: Default, K: FromStr>(
 ///
 /// [`super::access`] limits the time of each request by the number of bytes that it transfers. The timeouts of the client would also
 /// run while a large object is uploaded, so no variable turns them on.
-fn client_options(variables: &Variables, prefix: &str) -> (ClientOptions, Vec<String>) {
+fn client_options(variables: &EnvVariables, prefix: &str) -> (ClientOptions, Vec<String>) {
     let mut options = ClientOptions::new().with_read_timeout_disabled().with_timeout_disabled();
     let mut warnings = Vec::new();
     for (name, value) in variables.iter().filter(|(_, value)| !value.trim().is_empty()) {
@@ -186,7 +186,7 @@ fn s3(
     mut options: ClientOptions,
     url: &BucketUrl,
     has_profile: bool,
-) -> Result<(Arc<dyn ObjectStore>, Arc<dyn Versions>)> {
+) -> Result<(Arc<dyn ObjectStore>, Arc<dyn VersionApi>)> {
     let mut builder = builder.with_url(url.bucket());
     // The builder keeps the first value of AWS_DEFAULT_REGION, which may have a line end.
     if let Some(region) = url.region.clone().or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Region)) {
@@ -206,18 +206,21 @@ fn s3(
             .map_err(|_| url.invalid(format!("{region:?} is not the name of a region, such as eu-west-1")))?;
     }
     let invalid = |e: object_store::Error| url.invalid(redact(&e.to_string()));
-    let builder = builder.with_client_options(options.clone()).with_retry(retry()).with_http_connector(Connector);
+    let builder =
+        builder.with_client_options(options.clone()).with_retry(retry()).with_http_connector(MultipartConnector);
     let builder = credentials::s3(builder, options.clone(), has_profile).map_err(invalid)?;
     let with = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
     let versions = Arc::new(S3Versions::new(&builder, &with, &url.prefix, options).map_err(invalid)?);
     let without = builder.with_disable_bulk_delete(true).build().map_err(invalid)?;
-    Ok((prefixed(Checksummed::new(with, without), url), versions))
+    Ok((prefixed(ChecksummingStore::new(with, without), url), versions))
 }
 
 /// Returns a bucket with the credentials of `builder`, not with those of the environment.
 #[cfg(test)]
-pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> (Arc<dyn ObjectStore>, Arc<dyn Versions>) {
-    let super::url::Place::Bucket(url) = super::url::parse(text).unwrap().place else { panic!("not a bucket") };
+pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> (Arc<dyn ObjectStore>, Arc<dyn VersionApi>) {
+    let super::url::StorageLocation::Bucket(url) = super::url::parse(text).unwrap().location else {
+        panic!("not a bucket")
+    };
     s3(builder, client_options(&[], "AWS_").0.with_no_system_certificates(true), &url, false).unwrap()
 }
 

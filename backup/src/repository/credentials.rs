@@ -1,7 +1,7 @@
 //! Checks the credentials of an object store, and explains why there are none.
 //!
 //! The client of a store panics at a text that does not fit into a header or a URL, and a panic ends the process. So it gets every
-//! credential from [`Explained`], and never asks a source of credentials that has a malformed variable.
+//! credential from [`CheckedCredentialProvider`], and never asks a source of credentials that has a malformed variable.
 
 mod container;
 mod metadata;
@@ -19,7 +19,7 @@ use object_store::{ClientOptions, CredentialProvider, HeaderValue, Result};
 
 use super::redact::redact;
 use super::url::check_request_url;
-use container::Container;
+use container::ContainerCredentialProvider;
 
 /// Maximum size of a token file, and of an answer with credentials.
 const BYTES_MAX: usize = 64 << 10;
@@ -34,24 +34,24 @@ const KEPT: &str =
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 /// Says what is wrong with a text, without repeating it.
-type Checked = std::result::Result<(), String>;
+type CheckResult = std::result::Result<(), String>;
 
 fn error(cause: impl Into<Cause>) -> object_store::Error {
     object_store::Error::Generic { store: "credentials", source: cause.into() }
 }
 
 /// Checks a text that becomes a header, if there is one.
-pub(super) fn check_header(name: &str, text: Option<impl AsRef<str>>) -> Checked {
+pub(super) fn check_header(name: &str, text: Option<impl AsRef<str>>) -> CheckResult {
     let is_valid = text.is_none_or(|text| HeaderValue::from_str(text.as_ref()).is_ok());
     is_valid.then_some(()).ok_or_else(|| format!("{name} must be one line, without control characters"))
 }
 
-fn check_url(name: &str, text: Option<String>) -> Checked {
+fn check_url(name: &str, text: Option<String>) -> CheckResult {
     text.map_or(Ok(()), |text| check_request_url(&text).map(drop).map_err(|what| format!("{name} {what}")))
 }
 
 /// Checks a text that takes the place of `{}` in a URL.
-fn check_part(name: &str, text: Option<String>, url: &str) -> Checked {
+fn check_part(name: &str, text: Option<String>, url: &str) -> CheckResult {
     check_url(name, text.map(|text| url.replace("{}", &text)))
         .map_err(|_| format!("{name} must fit into a URL such as {}", url.replace("{}", "…")))
 }
@@ -70,23 +70,23 @@ pub(super) async fn read_body(body: HttpResponseBody, max: usize) -> std::result
 
 trait Credential: Debug + Send + Sync + 'static {
     /// Checks that a request can carry it.
-    fn check(&self) -> Checked;
+    fn check(&self) -> CheckResult;
 }
 
 impl Credential for AwsCredential {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         check_header("the access key", Some(&self.key_id)).and(check_header("the session token", self.token.as_ref()))
     }
 }
 
 impl Credential for GcpCredential {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         check_header("the token", Some(&self.bearer))
     }
 }
 
 impl Credential for AzureCredential {
-    fn check(&self) -> Checked {
+    fn check(&self) -> CheckResult {
         match self {
             Self::BearerToken(token) => check_header("the token", Some(token)),
             Self::SASToken(pairs)
@@ -111,16 +111,16 @@ pub(super) struct NoCredentials {
 
 /// The provider that the client has chosen, with checks, and with an explanation in its errors.
 #[derive(Debug)]
-struct Explained<T> {
+struct CheckedCredentialProvider<T> {
     provider: Provider<T>,
     /// The check of the variables that this provider uses.
-    variables: Checked,
+    variables: CheckResult,
     looked_for: &'static str,
     remedy: &'static str,
 }
 
 #[async_trait]
-impl<T: Credential> CredentialProvider for Explained<T> {
+impl<T: Credential> CredentialProvider for CheckedCredentialProvider<T> {
     type Credential = T;
 
     async fn get_credential(&self) -> Result<Arc<T>> {
@@ -138,7 +138,10 @@ fn uses<T: 'static>(provider: &Provider<T>, source: &str) -> bool {
 }
 
 /// Returns the first failure among the checks for the chosen source. Other variables may be meant for another program.
-fn of_chosen<T: 'static>(provider: &Provider<T>, checks: impl IntoIterator<Item = (&'static str, Checked)>) -> Checked {
+fn of_chosen<T: 'static>(
+    provider: &Provider<T>,
+    checks: impl IntoIterator<Item = (&'static str, CheckResult)>,
+) -> CheckResult {
     checks.into_iter().filter(|(source, _)| uses(provider, source)).try_for_each(|(_, checked)| checked)
 }
 
@@ -153,7 +156,8 @@ pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: 
     } else {
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the machine a role; the files in ~/.aws are not read"
     };
-    let mut provider = Arc::clone(builder.clone().with_http_connector(metadata::Connector).build()?.credentials());
+    let mut provider =
+        Arc::clone(builder.clone().with_http_connector(metadata::MetadataConnector).build()?.credentials());
     let value = |key| builder.get_config_value(&key);
     let (path, agent) = (value(Key::ContainerCredentialsRelativeUri), value(Key::ContainerCredentialsFullUri));
     let sts_region = value(Key::Region).filter(|_| value(Key::StsEndpoint).is_none());
@@ -173,10 +177,10 @@ pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: 
     if let Some((url, token_file)) = agent.zip(value(Key::ContainerAuthorizationTokenFile))
         && uses(&provider, "EKSPodCredentialProvider")
     {
-        provider = Arc::new(Container::new(url, token_file, options)?);
+        provider = Arc::new(ContainerCredentialProvider::new(url, token_file, options)?);
         remedy = "check the agent and the file in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE; neither needs a restart";
     }
-    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
+    Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
 /// As [`s3`], for Google Cloud Storage.
@@ -194,7 +198,7 @@ pub(super) fn gs(builder: GoogleCloudStorageBuilder) -> Result<GoogleCloudStorag
         ("InstanceCredentialProvider", host(first).and(host("GCE_METADATA_IP"))),
     ];
     let variables = of_chosen(&provider, checks);
-    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
+    Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
 /// Says why a client of Google Cloud Storage cannot be built.
@@ -235,7 +239,7 @@ pub(super) fn az(builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder
         ("ImdsManagedIdentityProvider", check_header("IDENTITY_HEADER", std::env::var("IDENTITY_HEADER").ok())),
     ];
     let variables = of_chosen(&provider, checks);
-    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
+    Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
 /// Says why a client of Azure cannot be built.

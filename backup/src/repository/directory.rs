@@ -31,7 +31,7 @@ use super::listing::LIST_PAGE;
 use super::mount;
 use super::parts::is_conditional;
 use crate::names::ObjectName;
-use walk::Walk;
+use walk::DirectoryWalk;
 
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = mainstay_engine::fs::SYNC_BYTES as usize;
@@ -41,13 +41,13 @@ pub(super) const NO_HARD_LINKS: &str = "cannot create a hard link";
 
 /// A directory that exists.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct DirectoryStore {
     root: PathBuf,
     rng: Arc<dyn Rng>,
     files: LocalFileSystem,
 }
 
-impl Directory {
+impl DirectoryStore {
     pub(super) fn open(env: &Env, root: &Path) -> Result<Self> {
         let files = LocalFileSystem::new_with_prefix(root)?.with_fsync(true);
         // The paths of files have no symbolic links.
@@ -66,14 +66,14 @@ impl Directory {
         prefix: Option<&ObjectPath>,
         after: Option<&ObjectPath>,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let next_page = |mut walk: Walk| {
+        let next_page = |mut walk: DirectoryWalk| {
             on_disk(move || {
                 let files = std::iter::from_fn(|| walk.next_file().transpose()).take(LIST_PAGE);
                 let files = files.collect::<io::Result<Vec<_>>>()?;
                 Ok((!files.is_empty()).then(|| (stream::iter(files).map(Ok), walk)))
             })
         };
-        let listing = stream::try_unfold(Walk::new(&self.root, prefix, after), next_page).try_flatten();
+        let listing = stream::try_unfold(DirectoryWalk::new(&self.root, prefix, after), next_page).try_flatten();
         self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
     }
 
@@ -234,7 +234,7 @@ fn link_error(e: io::Error) -> io::Error {
     }
 }
 
-impl fmt::Display for Directory {
+impl fmt::Display for DirectoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.root.display())
     }
@@ -251,7 +251,7 @@ async fn publish(file: NewFile, may_replace: bool) -> Result<PutResult> {
 }
 
 #[async_trait]
-impl ObjectStore for Directory {
+impl ObjectStore for DirectoryStore {
     async fn put_opts(&self, at: &ObjectPath, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let may_replace = match options.mode {
             PutMode::Overwrite => true,
@@ -354,9 +354,9 @@ mod tests {
 
     use super::*;
 
-    async fn store() -> (tempfile::TempDir, Directory) {
+    async fn store() -> (tempfile::TempDir, DirectoryStore) {
         let dir = tempfile::tempdir().unwrap();
-        let store = Directory::open(&Env::real(), dir.path()).unwrap();
+        let store = DirectoryStore::open(&Env::real(), dir.path()).unwrap();
         (dir, store)
     }
 

@@ -163,13 +163,13 @@ pub struct TimelineDoc {
     /// Creation time of this document in microseconds since the Unix epoch.
     pub created_us: u64,
     /// Why it began.
-    pub cause: Cause,
+    pub cause: TimelineCause,
 }
 
 /// Why a timeline began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Cause {
+pub enum TimelineCause {
     /// The cluster was created.
     Created,
     /// A restore.

@@ -141,7 +141,7 @@ pub(super) const fn stored_range(plain: &Range<u64>) -> Range<u64> {
 }
 
 /// Encrypts one object.
-pub(super) struct Sealer {
+pub(super) struct ObjectEncryptor {
     name: String,
     key: LessSafeKey,
     header: [u8; HEADER_BYTES],
@@ -149,13 +149,13 @@ pub(super) struct Sealer {
     next: u64,
 }
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for ObjectEncryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("ObjectEncryptor").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Sealer {
+impl ObjectEncryptor {
     pub(super) fn new(key: &Key, name: &ObjectName) -> Result<Self> {
         let salt: [u8; SALT_BYTES] = random()?;
         let mut header = [0; HEADER_BYTES];
@@ -193,11 +193,11 @@ fn failed(name: impl fmt::Display) -> Error {
 
 /// The keys of a repository. The last one encrypts new objects.
 #[derive(Clone, Debug)]
-pub(super) struct Keys(pub(super) Vec<Key>);
+pub(super) struct KeyRing(pub(super) Vec<Key>);
 
-impl Keys {
-    pub(super) fn sealer(&self, name: &ObjectName) -> Result<Sealer> {
-        Sealer::new(self.0.last().ok_or_else(|| failed(name))?, name)
+impl KeyRing {
+    pub(super) fn encryptor(&self, name: &ObjectName) -> Result<ObjectEncryptor> {
+        ObjectEncryptor::new(self.0.last().ok_or_else(|| failed(name))?, name)
     }
 
     /// Whether blocks are encrypted with a key that is not among these.
@@ -270,17 +270,17 @@ mod tests {
         (0..bytes).map(|i| ((i * 31) >> 4) as u8).collect()
     }
 
-    fn seal(keys: &Keys, plain: &[u8]) -> Vec<u8> {
-        keys.sealer(&NAME).unwrap().seal(plain, true).unwrap()
+    fn seal(keys: &KeyRing, plain: &[u8]) -> Vec<u8> {
+        keys.encryptor(&NAME).unwrap().seal(plain, true).unwrap()
     }
 
-    fn open(keys: &Keys, name: &ObjectName, stored: &[u8]) -> Result<Bytes> {
+    fn open(keys: &KeyRing, name: &ObjectName, stored: &[u8]) -> Result<Bytes> {
         keys.open(name, stored.to_vec(), stored.len() as u64, &(0..u64::MAX))
     }
 
     #[test]
     fn any_range_can_be_read() {
-        let keys = Keys(vec![Key::generate().unwrap()]);
+        let keys = KeyRing(vec![Key::generate().unwrap()]);
         let block = PLAIN_BYTES;
         for size in [0, 1, block - 1, block, block + 1, 3 * block + 7] {
             let plain = content(size as usize);
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn blocks_that_were_moved_removed_or_exchanged_are_rejected() {
-        let keys = Keys(vec![Key::generate().unwrap()]);
+        let keys = KeyRing(vec![Key::generate().unwrap()]);
         let plain = content(3 * PLAIN_BYTES as usize);
         let first = seal(&keys, &plain);
         let second = seal(&keys, &plain);

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
-use crate::repository::access::{Access, time_limit};
-use crate::repository::parts::Tested;
+use crate::repository::access::{ObjectAccess, time_limit};
+use crate::repository::parts::CachedSupportTest;
 
 /// Number of transfers that may always run, whatever their size. A local directory gets no more.
 const REQUESTS_MIN: usize = 4;
@@ -38,26 +38,26 @@ pub(crate) fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
 
 /// What all users of a repository in this process share.
 #[derive(Debug)]
-pub(crate) struct Transfers {
+pub(crate) struct SharedTransferState {
     /// Limits the uploads of tables.
-    pub(crate) uploads: InFlight,
+    pub(crate) uploads: TransferLimiter,
     /// Limits the downloads of tables.
-    pub(crate) downloads: InFlight,
-    pub(crate) tested: Tested,
+    pub(crate) downloads: TransferLimiter,
+    pub(crate) tested: CachedSupportTest,
     /// Number of names in all listings so far.
     pub(crate) listed: AtomicU64,
 }
 
-impl Transfers {
+impl SharedTransferState {
     pub(crate) fn new(is_local: bool, max_rate: Option<u64>) -> Arc<Self> {
-        let (uploads, downloads) = (InFlight::with(is_local, None), InFlight::with(is_local, max_rate));
-        Arc::new(Self { uploads, downloads, tested: Tested::default(), listed: AtomicU64::new(0) })
+        let (uploads, downloads) = (TransferLimiter::with(is_local, None), TransferLimiter::with(is_local, max_rate));
+        Arc::new(Self { uploads, downloads, tested: CachedSupportTest::default(), listed: AtomicU64::new(0) })
     }
 }
 
 /// The transfers of one task, such as a restore. Clones share the limits.
 #[derive(Clone, Debug)]
-pub(crate) struct InFlight(Arc<Shared>);
+pub(crate) struct TransferLimiter(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -77,9 +77,9 @@ struct State {
     window: u64,
 }
 
-impl InFlight {
+impl TransferLimiter {
     /// Returns separate limits for downloads from a repository.
-    pub(crate) fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &ObjectAccess) -> Self {
         Self::with(access.is_local(), access.max_rate())
     }
 
@@ -116,13 +116,13 @@ impl InFlight {
     }
 
     /// Waits until there is room for a transfer of this size.
-    pub(crate) async fn reserve(&self, bytes: u64) -> Slot {
+    pub(crate) async fn reserve(&self, bytes: u64) -> TransferPermit {
         let bytes = bytes.clamp(1, BYTES_MAX);
         let _turn = self.0.queue.lock().await;
         while !self.try_add(bytes) {
             self.0.changed.notified().await;
         }
-        Slot { shared: Arc::clone(&self.0), bytes }
+        TransferPermit { shared: Arc::clone(&self.0), bytes }
     }
 
     fn try_add(&self, bytes: u64) -> bool {
@@ -150,9 +150,9 @@ impl InFlight {
         let start = move |(bytes, download): (u64, F)| {
             let limits = limits.clone();
             async move {
-                let slot = limits.reserve(bytes).await;
+                let permit = limits.reserve(bytes).await;
                 // In a task of its own, a download does not time out while the caller is busy.
-                Some(AbortOnDropHandle::new(mainstay_tasks::spawn(async move { (slot.run(download).await, slot) })))
+                Some(AbortOnDropHandle::new(mainstay_tasks::spawn(async move { (permit.run(download).await, permit) })))
             }
         };
         // A result keeps its room until its turn, because it needs memory while an earlier download is slow.
@@ -163,12 +163,12 @@ impl InFlight {
 
 /// Room for one transfer. Dropping it frees the room.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct TransferPermit {
     shared: Arc<Shared>,
     bytes: u64,
 }
 
-impl Slot {
+impl TransferPermit {
     /// Runs the transfer, and adapts the limit to the time that it took.
     pub(crate) async fn run<T>(&self, transfer: impl Future<Output = T>) -> T {
         let started = Instant::now();
@@ -188,7 +188,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for TransferPermit {
     fn drop(&mut self) {
         let mut state = self.shared.state.lock();
         state.requests -= 1;

@@ -8,12 +8,12 @@
 
 use mainstay_engine::ClusterId;
 
-use super::access::Access;
+use super::access::ObjectAccess;
 use super::documents::{DOCUMENT_BYTES_MAX, DataKey, Document, FORMAT, KeysDoc, RepoDoc};
-use super::encryption::{Key, Keys, id_text, key_id};
+use super::encryption::{Key, KeyRing, id_text, key_id};
 use super::{Repository, create_document};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 
 /// How objects are encrypted; see [`super::encryption`].
 pub(super) const CIPHER: &str = "aes-256-gcm";
@@ -27,7 +27,7 @@ fn is_unreadable(e: &Error) -> bool {
     e.is_unusable() || matches!(e, Error::WrongKey { .. })
 }
 
-impl Access {
+impl ObjectAccess {
     /// Returns a warning if the data keys are not the newest ones.
     pub(crate) fn key_warning(&self) -> Option<String> {
         self.skipped_keys.as_ref().map(|why| {
@@ -53,13 +53,13 @@ impl Repository {
     }
 
     /// Returns access that encrypts and decrypts all objects.
-    pub(super) async fn unlock(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<Access> {
+    pub(super) async fn unlock(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<ObjectAccess> {
         let with = |doc: KeysDoc| stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect());
         let (error, warn) = match (self.newest_keys(stored, key, cluster).await, self.inner.older_keys) {
             (Err(e), Some(warn)) if is_unreadable(&e) => (e, warn),
             (newest, _) => return Ok(with(newest?.1)),
         };
-        let (listed, _) = stored.list(Listing::Keys).await?;
+        let (listed, _) = stored.list(ListingScope::Keys).await?;
         let (newest, older) = listed.split_last().map_or((None, &[][..]), |(newest, older)| (Some(newest), older));
         // Stray documents follow the real one, however many there are.
         for listed in older.iter().take(OLDER_MAX).rev() {
@@ -105,9 +105,9 @@ impl Repository {
     }
 
     /// Returns the number and the content of the newest document.
-    async fn newest_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
+    async fn newest_keys(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
         for _ in 0..ATTEMPTS {
-            let (listed, _) = stored.list(Listing::Keys).await?;
+            let (listed, _) = stored.list(ListingScope::Keys).await?;
             let Some(name @ ObjectName::Keys(number)) = listed.last().map(|l| l.name) else { break };
             match self.read_keys(stored, name, key, cluster).await {
                 // The key was changed after the listing.
@@ -118,13 +118,19 @@ impl Repository {
         Err(Error::damaged("keys/", "the data keys are missing, and nothing can be read without them"))
     }
 
-    async fn read_keys(&self, stored: &Access, name: ObjectName, key: &Key, cluster: ClusterId) -> Result<KeysDoc> {
+    async fn read_keys(
+        &self,
+        stored: &ObjectAccess,
+        name: ObjectName,
+        key: &Key,
+        cluster: ClusterId,
+    ) -> Result<KeysDoc> {
         let bytes = stored.get(&name, DOCUMENT_BYTES_MAX as u64).await?;
         if let Some(needed) = key_id(&bytes).filter(|id| *id != key.id) {
             return Err(Error::WrongKey { url: self.url().to_owned(), given: key.id(), needed: id_text(needed) });
         }
         let total = bytes.len() as u64;
-        let plain = Keys(vec![key.clone()]).open(&name, bytes.into(), total, &(0..u64::MAX))?;
+        let plain = KeyRing(vec![key.clone()]).open(&name, bytes.into(), total, &(0..u64::MAX))?;
         let doc = KeysDoc::decode(&name, &plain)?;
         if doc.cluster != cluster {
             return Err(Error::damaged(name, "it belongs to another cluster"));
@@ -133,7 +139,7 @@ impl Repository {
     }
 
     /// Creates the first data key, unless another node was faster.
-    pub(super) async fn create_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<()> {
+    pub(super) async fn create_keys(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<()> {
         let doc = KeysDoc { format: FORMAT, cluster, keys: vec![self.new_data_key()?] };
         match create_document(&stored.with_keys(vec![key.clone()]), &ObjectName::Keys(1), &doc).await {
             // Another node may have created it, with this key or with another one.
@@ -176,7 +182,7 @@ impl Repository {
             }
             Err(e) => return Err(e),
         };
-        let (listed, _) = stored.list(Listing::Keys).await?;
+        let (listed, _) = stored.list(ListingScope::Keys).await?;
         let old: Vec<_> = listed.iter().map(|l| l.name).filter(|n| *n < ObjectName::Keys(newest)).collect();
         match stored.delete(&old).await {
             Err(e) if !e.is_transient() => Ok(false),

@@ -12,12 +12,12 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore};
 use ulid::Ulid;
 
-use super::access::{Access, with_timeout};
+use super::access::{ObjectAccess, with_timeout};
 use super::documents::EpochDoc;
 use super::spelling::TextForm;
-use super::versions::State;
+use super::versions::PastObjectState;
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName, UnknownNames, WalName, hex_bytes};
+use crate::names::{ListingScope, ObjectName, UnknownNames, WalName, hex_bytes};
 
 /// Maximum number of names in one listing. An archiver that uploads one object per second creates 604,800 a week.
 pub(crate) const LIST_MAX: usize = 8_000_000;
@@ -32,7 +32,7 @@ type Objects = BoxStream<'static, object_store::Result<ObjectMeta>>;
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Listed {
+pub struct ListedObject {
     /// Its name.
     pub name: ObjectName,
     /// Its size in bytes.
@@ -41,17 +41,17 @@ pub struct Listed {
     pub written_us: u64,
 }
 
-impl Access {
+impl ObjectAccess {
     /// Lists a group of objects in order of their names. Also returns the names that are unknown.
     ///
     /// # Errors
     /// An error of the store; `Damaged` if there are too many objects.
-    pub async fn list(&self, what: Listing) -> Result<(Vec<Listed>, UnknownNames)> {
+    pub async fn list(&self, what: ListingScope) -> Result<(Vec<ListedObject>, UnknownNames)> {
         self.list_until(what, None, |_| Some(true), |_| false).await
     }
 
-    /// As [`Access::list`], for any number of objects. Each part has later names than the one before.
-    pub(crate) fn list_in_parts(&self, what: Listing) -> BoxStream<'_, Result<(Vec<Listed>, UnknownNames)>> {
+    /// As [`ObjectAccess::list`], for any number of objects. Each part has later names than the one before.
+    pub(crate) fn list_in_parts(&self, what: ListingScope) -> BoxStream<'_, Result<(Vec<ListedObject>, UnknownNames)>> {
         // The state is the name after which the next part begins, or `None` after the last part.
         let next = move |after: Option<Option<ObjectName>>| async move {
             let Some(after) = after else { return Ok(None) };
@@ -71,19 +71,19 @@ impl Access {
     }
 
     /// Lists the objects of a group whose names sort after `after`.
-    pub(crate) async fn list_after(&self, what: Listing, after: ObjectName) -> Result<Vec<Listed>> {
+    pub(crate) async fn list_after(&self, what: ListingScope, after: ObjectName) -> Result<Vec<ListedObject>> {
         Ok(self.list_until(what, Some(after), |_| Some(true), |_| false).await?.0)
     }
 
     /// Lists the epochs of a timeline from this one on.
-    pub(crate) async fn list_epochs_from(&self, timeline: TimelineId, first: Epoch) -> Result<Vec<Listed>> {
-        self.list_after(Listing::EpochsOf(timeline), ObjectName::Epoch(timeline, Epoch(first.0.saturating_sub(1))))
+    pub(crate) async fn list_epochs_from(&self, timeline: TimelineId, first: Epoch) -> Result<Vec<ListedObject>> {
+        self.list_after(ListingScope::EpochsOf(timeline), ObjectName::Epoch(timeline, Epoch(first.0.saturating_sub(1))))
             .await
     }
 
     /// Lists the base backups from this one on. Their names sort by time.
-    pub(crate) async fn list_bases_from(&self, first: Ulid) -> Result<Vec<Listed>> {
-        self.list_after(Listing::Bases, ObjectName::Base(Ulid(first.0.saturating_sub(1)))).await
+    pub(crate) async fn list_bases_from(&self, first: Ulid) -> Result<Vec<ListedObject>> {
+        self.list_after(ListingScope::Bases, ObjectName::Base(Ulid(first.0.saturating_sub(1)))).await
     }
 
     /// Returns up to `max` objects for which `select` returns true. `max` is a multiple of 1,000. `select`
@@ -93,10 +93,10 @@ impl Access {
     /// An error of the store.
     pub(crate) async fn find(
         &self,
-        what: Listing,
+        what: ListingScope,
         max: usize,
-        select: impl Fn(&Listed) -> Option<bool>,
-    ) -> Result<Vec<Listed>> {
+        select: impl Fn(&ListedObject) -> Option<bool>,
+    ) -> Result<Vec<ListedObject>> {
         Ok(self.list_until(what, None, select, |found| found.len() >= max).await?.0)
     }
 
@@ -104,13 +104,13 @@ impl Access {
     /// for the objects found so far, if the store lists the epoch's objects in order. Also returns the names that are unknown.
     ///
     /// # Errors
-    /// As [`Access::list`].
+    /// As [`ObjectAccess::list`].
     pub async fn list_log(
         &self,
         epoch: &EpochDoc,
         from: Lsn,
-        is_enough: impl Fn(&[Listed]) -> bool,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        is_enough: impl Fn(&[ListedObject]) -> bool,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         self.list_log_until(epoch, from, |found| epoch.has_sorted_log() && is_enough(found)).await
     }
 
@@ -127,10 +127,10 @@ impl Access {
         epoch: &EpochDoc,
         records: RangeInclusive<Lsn>,
         max: usize,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let (in_order, (from, to)) = (epoch.has_sorted_log(), records.into_inner());
-        let is_past = |listed: &Listed| matches!(listed.name, ObjectName::Wal(name) if name.last >= to);
-        let is_enough = |found: &mut Vec<Listed>| {
+        let is_past = |listed: &ListedObject| matches!(listed.name, ObjectName::Wal(name) if name.last >= to);
+        let is_enough = |found: &mut Vec<ListedObject>| {
             if !in_order && found.len() >= 2 * max {
                 keep_first(found, max);
             }
@@ -144,17 +144,22 @@ impl Access {
 
     /// Lists the log objects of an epoch that contain `from` or later records, and those of all later epochs, with one request.
     /// Returns at most [`LIST_PAGE`] of them, and the names that are unknown. The epoch must have a sorted log.
-    pub(crate) async fn list_log_onward(&self, epoch: &EpochDoc, from: Lsn) -> Result<(Vec<Listed>, UnknownNames)> {
+    pub(crate) async fn list_log_onward(
+        &self,
+        epoch: &EpochDoc,
+        from: Lsn,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let before = WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev());
-        self.list_until(Listing::Log(epoch.timeline), Some(ObjectName::Wal(before)), |_| Some(true), |_| true).await
+        self.list_until(ListingScope::Log(epoch.timeline), Some(ObjectName::Wal(before)), |_| Some(true), |_| true)
+            .await
     }
 
     async fn list_log_until(
         &self,
         epoch: &EpochDoc,
         from: Lsn,
-        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let (mut found, unknown) = self.list_log_once(epoch, from..=Lsn::MAX, is_enough).await?;
         self.list_gaps_again(epoch, from, &mut found).await?;
         Ok((found, unknown))
@@ -164,7 +169,7 @@ impl Access {
     ///
     /// A listing is not atomic. That of a directory can miss a new object, and still contain the next one. But objects are created in
     /// order, so those in a gap exist when the second listing begins. Later ones are left out, because they could have new gaps.
-    async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<Listed>) -> Result<()> {
+    async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<ListedObject>) -> Result<()> {
         if let Some(gaps) = span_of_gaps(found, epoch.epoch, from.max(epoch.start_lsn)) {
             found.extend(self.list_log_once(epoch, gaps, |_| false).await?.0);
             found.sort_unstable();
@@ -177,27 +182,27 @@ impl Access {
         &self,
         epoch: &EpochDoc,
         records: RangeInclusive<Lsn>,
-        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let (from, to) = records.into_inner();
         let in_order = epoch.has_sorted_log();
         let before =
             in_order.then(|| ObjectName::Wal(WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev())));
-        let select = |listed: &Listed| match listed.name {
+        let select = |listed: &ListedObject| match listed.name {
             ObjectName::Wal(name) if name.first > to && in_order => None,
             ObjectName::Wal(name) => Some(name.first <= to && name.last >= from),
             _ => Some(false),
         };
-        self.list_until(Listing::Wal(epoch.timeline, epoch.epoch), before, select, is_enough).await
+        self.list_until(ListingScope::Wal(epoch.timeline, epoch.epoch), before, select, is_enough).await
     }
 
     async fn list_until(
         &self,
-        what: Listing,
+        what: ListingScope,
         after: Option<ObjectName>,
-        select: impl Fn(&Listed) -> Option<bool>,
-        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        select: impl Fn(&ListedObject) -> Option<bool>,
+        is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let (mut found, unknown) = self.list_unsorted(what, after, select, is_enough).await?;
         // Log objects compare by their first records, which their names have last.
         found.sort_unstable();
@@ -207,11 +212,11 @@ impl Access {
     /// Returns the objects in the order of the store.
     async fn list_unsorted(
         &self,
-        what: Listing,
+        what: ListingScope,
         after: Option<ObjectName>,
-        select: impl Fn(&Listed) -> Option<bool>,
-        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
-    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        select: impl Fn(&ListedObject) -> Option<bool>,
+        is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
+    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
         let prefix = what.path();
         let after = after.map(|name| name.path());
         let listed = self
@@ -226,7 +231,7 @@ impl Access {
                         continue;
                     };
                     let written_us = u64::try_from(meta.last_modified.timestamp_micros()).unwrap_or(0);
-                    let listed = Listed { name, bytes: self.content_size(&name, meta.size), written_us };
+                    let listed = ListedObject { name, bytes: self.content_size(&name, meta.size), written_us };
                     match select(&listed) {
                         Some(true) if found.len() < LIST_MAX => found.push(listed),
                         Some(true) => return Ok(None),
@@ -266,7 +271,11 @@ impl Access {
     }
 
     /// In a store of an earlier time, returns what the first page of names after `after` stood for, also if they did not exist.
-    pub(crate) async fn states(&self, what: Listing, after: Option<ObjectName>) -> Result<Vec<(ObjectName, State)>> {
+    pub(crate) async fn states(
+        &self,
+        what: ListingScope,
+        after: Option<ObjectName>,
+    ) -> Result<Vec<(ObjectName, PastObjectState)>> {
         let (Some(past), dir, after) = (&self.past, what.path(), after.map(|name| name.path())) else {
             return Ok(Vec::new());
         };
@@ -276,14 +285,14 @@ impl Access {
     }
 
     /// In a store of an earlier time, returns what a name stood for.
-    pub(crate) async fn state(&self, name: ObjectName) -> Result<Option<State>> {
+    pub(crate) async fn state(&self, name: ObjectName) -> Result<Option<PastObjectState>> {
         let (Some(past), path) = (&self.past, name.path()) else { return Ok(None) };
         self.read("look up", name, || past.state(&path)).await.map(Some)
     }
 
     /// In a store of an earlier time, returns when it received an object, by its clock.
     pub(crate) async fn written(&self, name: ObjectName) -> Result<Option<CommitTs>> {
-        Ok(if let Some(State::Present { version, .. }) = self.state(name).await? {
+        Ok(if let Some(PastObjectState::Present { version, .. }) = self.state(name).await? {
             Some(version.written)
         } else {
             None
@@ -321,7 +330,7 @@ impl Access {
 
     /// Returns the epochs of a timeline that have log objects, also those without a document.
     pub(crate) async fn list_epochs_with_log(&self, timeline: TimelineId) -> Result<Vec<Epoch>> {
-        let prefix = Listing::Log(timeline).path();
+        let prefix = ListingScope::Log(timeline).path();
         let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
         let epochs = listed.common_prefixes.iter().filter_map(|directory| hex_bytes(directory.filename()?));
         Ok(epochs.map(|bytes| Epoch(u64::from_be_bytes(bytes))).collect())
@@ -329,8 +338,8 @@ impl Access {
 }
 
 /// Returns the first and the last record that are missing between `from` and the last listed object of an epoch.
-fn span_of_gaps(found: &[Listed], epoch: Epoch, from: Lsn) -> Option<RangeInclusive<Lsn>> {
-    let records = |listed: &Listed| match listed.name {
+fn span_of_gaps(found: &[ListedObject], epoch: Epoch, from: Lsn) -> Option<RangeInclusive<Lsn>> {
+    let records = |listed: &ListedObject| match listed.name {
         ObjectName::Wal(name) if name.epoch == epoch => Some((name.first, name.last)),
         _ => None,
     };
@@ -347,7 +356,7 @@ fn span_of_gaps(found: &[Listed], epoch: Epoch, from: Lsn) -> Option<RangeInclus
 }
 
 /// Removes all log objects but the `max` ones with the lowest last records.
-fn keep_first(found: &mut Vec<Listed>, max: usize) {
+fn keep_first(found: &mut Vec<ListedObject>, max: usize) {
     if found.len() > max {
         found.select_nth_unstable_by_key(max, |listed| match listed.name {
             ObjectName::Wal(name) => name.last,
@@ -371,21 +380,22 @@ mod tests {
     async fn the_timeout_of_a_listing_applies_to_each_name() {
         let store = FaultStore::new(1);
         let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
-        let access = Access::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, None);
+        let access =
+            ObjectAccess::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, None);
         for epoch in 0..100 {
             let name = ObjectName::Epoch(TimelineId(1), Epoch(epoch));
             access.create(&name, Bytes::from_static(b"an epoch")).await.unwrap();
         }
         store.set(Faults { slow_list: 59, ..Faults::default() });
-        assert_eq!(access.list(Listing::Epochs).await.unwrap().0.len(), 100);
+        assert_eq!(access.list(ListingScope::Epochs).await.unwrap().0.len(), 100);
         store.set(Faults { slow_list: 61, ..Faults::default() });
-        let late = access.list(Listing::Epochs).await.unwrap_err();
+        let late = access.list(ListingScope::Epochs).await.unwrap_err();
         assert!(late.is_transient() && late.to_string().contains("no answer within 60 s"), "{late}");
     }
 
     #[tokio::test]
     async fn a_log_that_is_not_sorted_is_listed_from_its_first_records_on() {
-        let access = Access::new(FaultStore::new(1), "memory://test".into(), RetryPolicy::default(), None);
+        let access = ObjectAccess::new(FaultStore::new(1), "memory://test".into(), RetryPolicy::default(), None);
         let name = |n| ObjectName::Wal(WalName::new(TimelineId(1), Epoch(1), Lsn(n), Lsn(n)));
         for n in 1..=3000 {
             access.create(&name(n), Bytes::new()).await.unwrap();

@@ -47,21 +47,21 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result, StoreKind};
-use crate::names::{Listing, ObjectName};
-use crate::repository::pace::Pace;
-use access::{Access, Created, RetryPolicy};
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::pace::RateLimiter;
+use access::{CreateResult, ObjectAccess, RetryPolicy};
 pub use data_format::NEWEST_DATA_FORMAT;
-use directory::Directory;
+use directory::DirectoryStore;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
 pub use encryption::Key;
 pub(crate) use failure::is_full;
 use failure::{full_text, kind_of, kind_of_local};
 pub use mount::MountWarning;
-use patience::Patience;
-pub use probe::Rights;
+use patience::ReadRetrier;
+pub use probe::StorePermissions;
 pub(crate) use probe::new_ulid;
 pub use url::check_url;
-use versions::{Past, Versions};
+use versions::{PastBucket, VersionApi};
 
 /// Parts of the messages of S3, Google Cloud Storage and Azure that say that a bucket does not exist.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "ContainerNotFound"];
@@ -81,9 +81,9 @@ enum Location {
 #[derive(Debug)]
 struct Inner {
     location: Location,
-    versions: Option<Arc<dyn Versions>>,
+    versions: Option<Arc<dyn VersionApi>>,
     /// Replaces the objects with those of an earlier time.
-    past: Option<Past>,
+    past: Option<PastBucket>,
     /// What is wrong with the environment, but does not prevent its use.
     warnings: Vec<String>,
     /// The URL with its options.
@@ -96,14 +96,14 @@ struct Inner {
     /// Set for a reader, which may use older data keys. It gets the warning about that.
     older_keys: Option<fn(&str)>,
     /// Access to the objects as they are stored.
-    stored: OnceCell<Access>,
+    stored: OnceCell<ObjectAccess>,
     /// Access that decrypts them, if they are encrypted.
-    access: OnceCell<Access>,
+    access: OnceCell<ObjectAccess>,
     /// Maximum rate of downloads in bytes per second.
     max_rate: Option<u64>,
-    patience: Option<Arc<Patience>>,
+    retrier: Option<Arc<ReadRetrier>>,
     /// Limits the rate at which base backups are uploaded.
-    uploads: Pace,
+    uploads: RateLimiter,
     /// The repository was created earlier, so that writers must not create it again.
     exists: AtomicBool,
     /// The format of the cluster that writes here, and the newest one that the repository is known to state.
@@ -138,8 +138,8 @@ impl Inner {
             stored: OnceCell::new(),
             access: OnceCell::new(),
             max_rate: None,
-            patience: None,
-            uploads: Pace::new(0),
+            retrier: None,
+            uploads: RateLimiter::new(0),
             exists: AtomicBool::new(false),
             data_format: OnceLock::new(),
             // Every program reads the first format.
@@ -186,12 +186,12 @@ impl Repository {
     }
 
     /// If there are `variables` for the store, they replace all of the environment.
-    pub(crate) fn with_variables(url: &str, variables: &client::Variables, key: Option<Key>) -> Result<Self> {
-        let url::Address { place, full, shown } = url::parse(url)?;
+    pub(crate) fn with_variables(url: &str, variables: &client::EnvVariables, key: Option<Key>) -> Result<Self> {
+        let url::RepositoryAddress { location: place, full, shown } = url::parse(url)?;
         let (location, versions, warnings) = match place {
-            url::Place::Directory(dir) => (Location::Directory(dir), None, Vec::new()),
-            url::Place::Bucket(url) => {
-                let client::Client { store, versions, warnings } = client::open(&url, variables)?;
+            url::StorageLocation::Directory(dir) => (Location::Directory(dir), None, Vec::new()),
+            url::StorageLocation::Bucket(url) => {
+                let client::BucketClient { store, versions, warnings } = client::open(&url, variables)?;
                 (Location::Store(store), versions, warnings)
             }
         };
@@ -231,14 +231,14 @@ impl Repository {
     /// Lets reads from a bucket that has answered once wait out its failures, for up to 15 minutes or until `stop` is canceled.
     /// Meanwhile, `report` regularly gets the error and the time that is left. Call this before the repository is used.
     #[must_use]
-    pub fn with_patience(
+    pub fn with_retries(
         mut self,
         stop: CancellationToken,
         report: impl Fn(&Error, Duration) + Send + Sync + 'static,
     ) -> Self {
         // The errors of a disk rarely pass.
         if let Some(inner) = Arc::get_mut(&mut self.inner).filter(|i| matches!(i.location, Location::Store(_))) {
-            inner.patience = Some(Arc::new(Patience::new(stop, Box::new(report))));
+            inner.retrier = Some(Arc::new(ReadRetrier::new(stop, Box::new(report))));
         }
         self
     }
@@ -248,12 +248,12 @@ impl Repository {
     #[must_use]
     pub fn with_upload_rate(mut self, bytes_per_second: u64) -> Self {
         if let Some(inner) = Arc::get_mut(&mut self.inner) {
-            inner.uploads = Pace::new(bytes_per_second);
+            inner.uploads = RateLimiter::new(bytes_per_second);
         }
         self
     }
 
-    pub(crate) fn uploads(&self) -> &Pace {
+    pub(crate) fn uploads(&self) -> &RateLimiter {
         &self.inner.uploads
     }
 
@@ -292,7 +292,7 @@ impl Repository {
     /// # Errors
     /// `NoRepository` if the repository is a directory that does not exist; `NoKey`, `WrongKey` or `NotEncrypted`; or an
     /// error of the store.
-    pub fn access(&self) -> BoxFuture<'_, Result<Access>> {
+    pub fn access(&self) -> BoxFuture<'_, Result<ObjectAccess>> {
         Box::pin(async move {
             if let Some(access) = self.inner.access.get() {
                 return Ok(access.clone());
@@ -312,7 +312,7 @@ impl Repository {
     }
 
     /// Returns access to the objects as they are stored.
-    pub(crate) async fn stored(&self, write: bool) -> Result<Access> {
+    pub(crate) async fn stored(&self, write: bool) -> Result<ObjectAccess> {
         // No upload creates the directory, which may have been removed since it was opened.
         if let (true, Location::Directory(dir)) = (write && self.inner.stored.initialized(), &self.inner.location) {
             self.directory(dir.clone(), write).await?;
@@ -322,9 +322,9 @@ impl Repository {
                 Location::Store(store) => (Arc::clone(store), None),
                 Location::Directory(dir) => (self.directory(dir.clone(), write).await?, Some(dir.as_path().into())),
             };
-            let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
+            let mut access = ObjectAccess::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
             access.env = Arc::new(self.inner.env.clone());
-            access.patience.clone_from(&self.inner.patience);
+            access.retrier.clone_from(&self.inner.retrier);
             if let Some(past) = &self.inner.past {
                 access = access.with_past(past.clone());
                 Box::pin(self.check_versioning(&access)).await?;
@@ -350,7 +350,7 @@ impl Repository {
             {
                 return Err(Error::NoRepository(url));
             }
-            let directory = Directory::open(&env, &dir).map_err(|e| failed("open", full_text(&e), kind_of(&e)))?;
+            let directory = DirectoryStore::open(&env, &dir).map_err(|e| failed("open", full_text(&e), kind_of(&e)))?;
             Ok(Arc::new(directory) as Arc<dyn ObjectStore>)
         })
         .await
@@ -392,8 +392,8 @@ impl Repository {
             stored => stored?,
         };
         // A directory stays when its files are deleted.
-        let logs = stored.list_logs().await?.0.into_iter().map(Listing::Log);
-        for what in [Listing::Timelines, Listing::Bases].into_iter().chain(logs).collect::<Vec<_>>() {
+        let logs = stored.list_logs().await?.0.into_iter().map(ListingScope::Log);
+        for what in [ListingScope::Timelines, ListingScope::Bases].into_iter().chain(logs).collect::<Vec<_>>() {
             // Another writer may have created the repository meanwhile.
             if !stored.find(what, listing::LIST_PAGE, |_| Some(true)).await?.is_empty()
                 && stored.size(&ObjectName::Repo).await?.is_none()
@@ -408,7 +408,7 @@ impl Repository {
         Ok(())
     }
 
-    async fn create(&self, stored: &Access, cluster: ClusterId) -> Result<()> {
+    async fn create(&self, stored: &ObjectAccess, cluster: ClusterId) -> Result<()> {
         // The data keys must exist before the document that says that everything is encrypted.
         let (format, cipher) = match &self.inner.key {
             Some(key) => {
@@ -486,14 +486,18 @@ pub fn copy_variables() -> Vec<(String, String)> {
 }
 
 /// Downloads and decodes a document.
-pub(crate) async fn read_document<D: Document>(access: &Access, name: &ObjectName) -> Result<D> {
+pub(crate) async fn read_document<D: Document>(access: &ObjectAccess, name: &ObjectName) -> Result<D> {
     D::decode(name, &access.get(name, DOCUMENT_BYTES_MAX as u64).await?)
 }
 
 /// Creates a document. If a different one exists already under this name, returns that one.
-pub(crate) async fn create_document<D: Document>(access: &Access, name: &ObjectName, doc: &D) -> Result<Option<D>> {
+pub(crate) async fn create_document<D: Document>(
+    access: &ObjectAccess,
+    name: &ObjectName,
+    doc: &D,
+) -> Result<Option<D>> {
     match access.create(name, Bytes::from(doc.encode(name)?)).await? {
-        Created::Done => Ok(None),
-        Created::Exists(bytes) => D::decode(name, &bytes).map(Some),
+        CreateResult::Done => Ok(None),
+        CreateResult::Exists(bytes) => D::decode(name, &bytes).map(Some),
     }
 }

@@ -11,13 +11,13 @@ const SLACK: Duration = Duration::from_millis(20);
 
 /// A maximum rate. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Pace {
+pub struct RateLimiter {
     bytes_per_second: u64,
     /// When the limit allows the next transfer.
     free_at: Arc<Mutex<Instant>>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates a limit. 0 means no limit.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
@@ -53,15 +53,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn small_transfers_reach_the_rate_together_and_save_nothing_while_idle() {
-        let pace = Pace::new(1_000_000);
+        let rate_limiter = RateLimiter::new(1_000_000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let start = Instant::now();
-        let transfer = |pace: Pace| async move {
+        let transfer = |rate_limiter: RateLimiter| async move {
             for _ in 0..10_000 {
-                pace.wait(100).await;
+                rate_limiter.wait(100).await;
             }
         };
-        tokio::join!(transfer(pace.clone()), transfer(pace), transfer(Pace::new(0)));
+        tokio::join!(transfer(rate_limiter.clone()), transfer(rate_limiter), transfer(RateLimiter::new(0)));
         assert!((1950..2050).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
     }
 }

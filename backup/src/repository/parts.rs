@@ -1,7 +1,7 @@
 //! Uploads one object in parts, which travel over several connections at once.
 //!
 //! The object appears as a whole, with the request that completes it. The client of the store cannot make that request
-//! conditional, so `Connector` adds the header for S3. Some compatible stores ignore it. So a log object is only
+//! conditional, so `MultipartConnector` adds the header for S3. Some compatible stores ignore it. So a log object is only
 //! uploaded in parts after a test has shown that this cannot overwrite another one \[I10\].
 
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use object_store::{ClientOptions, HeaderValue, MultipartUpload, PutMultipartOpti
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::access::{Access, Created, in_time};
-use super::encryption::Sealer;
+use super::access::{CreateResult, ObjectAccess, in_time};
+use super::encryption::ObjectEncryptor;
 use super::new_ulid;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::ObjectName;
@@ -46,9 +46,9 @@ pub(crate) fn is_conditional() -> bool {
 
 /// Creates clients for S3 that can complete an upload conditionally.
 #[derive(Debug)]
-pub(super) struct Connector;
+pub(super) struct MultipartConnector;
 
-impl HttpConnector for Connector {
+impl HttpConnector for MultipartConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(Client(ReqwestConnector::default().connect(options)?)))
     }
@@ -72,7 +72,7 @@ impl HttpService for Client {
 
 /// What a store does with the condition that an upload in parts must not replace an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartsCondition {
+pub enum ConditionalMultipartSupport {
     /// Only one of several uploads with the same name succeeds.
     Enforced,
     /// More than one succeeds.
@@ -85,20 +85,20 @@ pub enum PartsCondition {
 
 /// The result of the last test of a store, and when it ended.
 #[derive(Debug, Default)]
-pub(crate) struct Tested(tokio::sync::Mutex<Option<(PartsCondition, Instant)>>);
+pub(crate) struct CachedSupportTest(tokio::sync::Mutex<Option<(ConditionalMultipartSupport, Instant)>>);
 
-/// An upload in parts. End it with [`Parts::complete`] or [`Parts::abort`]: the store charges for parts that remain.
-pub(crate) struct Parts {
-    access: Access,
+/// An upload in parts. End it with [`MultipartWriter::complete`] or [`MultipartWriter::abort`]: the store charges for parts that remain.
+pub(crate) struct MultipartWriter {
+    access: ObjectAccess,
     name: ObjectName,
     upload: Box<dyn MultipartUpload>,
-    sealer: Option<Sealer>,
+    encryptor: Option<ObjectEncryptor>,
     is_conditional: bool,
     /// Size of the parts so far.
     bytes: u64,
 }
 
-impl Parts {
+impl MultipartWriter {
     /// Adds the next part, which has [`PART_BYTES`] unless it is the last one. Returns its transfer, which can run
     /// together with others. All transfers must succeed before the upload is completed.
     pub(crate) async fn add(
@@ -107,9 +107,9 @@ impl Parts {
         is_last: bool,
     ) -> Result<impl Future<Output = Result<()>> + Send + use<>> {
         self.bytes += part.len() as u64;
-        if let Some(mut sealer) = self.sealer.take() {
-            (part, self.sealer) =
-                blocking(move || Ok::<_, Error>((sealer.seal(&part, is_last)?.into(), Some(sealer)))).await?;
+        if let Some(mut encryptor) = self.encryptor.take() {
+            (part, self.encryptor) =
+                blocking(move || Ok::<_, Error>((encryptor.seal(&part, is_last)?.into(), Some(encryptor)))).await?;
         }
         // This leaves time for a retry.
         let bytes = 2 * part.len() as u64;
@@ -169,38 +169,38 @@ impl Parts {
     }
 }
 
-impl Access {
+impl ObjectAccess {
     /// Starts to upload an object that is named after its content. Unless `replace` is true, the upload is conditional
     /// where the store allows that, because a bucket that forbids overwriting denies all others.
     ///
     /// # Errors
     /// An error of the store.
-    pub(crate) async fn put_content_parts(&self, name: &ObjectName, replace: bool) -> Result<Parts> {
-        let takes_condition = self.is_local() || self.parts_condition().await != PartsCondition::Rejected;
+    pub(crate) async fn put_content_parts(&self, name: &ObjectName, replace: bool) -> Result<MultipartWriter> {
+        let takes_condition = self.is_local() || self.parts_condition().await != ConditionalMultipartSupport::Rejected;
         self.start_parts(name, takes_condition && !replace).await
     }
 
-    async fn start_parts(&self, name: &ObjectName, is_conditional: bool) -> Result<Parts> {
-        let sealer = self.keys_of(name).map(|keys| keys.sealer(name)).transpose()?;
-        let path = name.path();
+    async fn start_parts(&self, name: &ObjectName, is_conditional: bool) -> Result<MultipartWriter> {
+        let encryptor = self.keys_of(name).map(|keys| keys.encryptor(name)).transpose()?;
+        let coverage = name.path();
         let options = || PutMultipartOptions::default().with_retry_policy(Arc::new(self.policy));
-        let start = || in_time(0, self.store().put_multipart_opts(&path, options()));
+        let start = || in_time(0, self.store().put_multipart_opts(&coverage, options()));
         let upload = self.with_retries("start writing", name, start).await?;
-        Ok(Parts { access: self.clone(), name: *name, upload, sealer, is_conditional, bytes: 0 })
+        Ok(MultipartWriter { access: self.clone(), name: *name, upload, encryptor, is_conditional, bytes: 0 })
     }
 
-    /// As [`Access::create`], but over several connections if the object is large and the store is known not to
+    /// As [`ObjectAccess::create`], but over several connections if the object is large and the store is known not to
     /// overwrite objects then.
-    pub(crate) async fn create_large(&self, name: &ObjectName, bytes: Bytes) -> Result<Created> {
+    pub(crate) async fn create_large(&self, name: &ObjectName, bytes: Bytes) -> Result<CreateResult> {
         let is_large = bytes.len() > SINGLE_PUT_BYTES && !self.is_local();
-        if is_large && self.parts_condition().await == PartsCondition::Enforced {
+        if is_large && self.parts_condition().await == ConditionalMultipartSupport::Enforced {
             let created = async {
                 let mut parts = self.start_parts(name, true).await?;
                 parts.send_all(bytes.clone()).await?;
                 parts.finish().await
             };
             match created.await {
-                Ok(()) => return Ok(Created::Done),
+                Ok(()) => return Ok(CreateResult::Done),
                 // `create` retries, and finds out what the store has under this name.
                 Err(e) => tracing::debug!(error = %e, "cannot upload an object in parts; trying a single request"),
             }
@@ -209,10 +209,12 @@ impl Access {
     }
 
     /// Returns whether an upload in parts can overwrite an object. The first call tests that with an object of its own.
-    pub async fn parts_condition(&self) -> PartsCondition {
+    pub async fn parts_condition(&self) -> ConditionalMultipartSupport {
         let mut tested = self.transfers().tested.0.lock().await;
         match *tested {
-            Some((found @ (PartsCondition::Enforced | PartsCondition::Ignored), _)) => return found,
+            Some((found @ (ConditionalMultipartSupport::Enforced | ConditionalMultipartSupport::Ignored), _)) => {
+                return found;
+            }
             Some((found, at)) if at.elapsed() < TEST_AGAIN_AFTER => return found,
             _ => {}
         }
@@ -224,8 +226,8 @@ impl Access {
         }
         self.discard(&name).await;
         let error = result.as_ref().err().map(Error::to_string);
-        let found = result.unwrap_or(PartsCondition::Unknown);
-        if found != PartsCondition::Enforced && tested.is_none_or(|(before, _)| before != found) {
+        let found = result.unwrap_or(ConditionalMultipartSupport::Unknown);
+        if found != ConditionalMultipartSupport::Enforced && tested.is_none_or(|(before, _)| before != found) {
             let what = "cannot create objects in parts safely in this store, so the archive uses one connection";
             tracing::info!(url = self.url(), condition = ?found, error, "{what}");
         }
@@ -234,7 +236,7 @@ impl Access {
     }
 
     /// Completes several uploads with the same name at once.
-    async fn race_in_parts(&self, name: &ObjectName) -> Result<PartsCondition> {
+    async fn race_in_parts(&self, name: &ObjectName) -> Result<ConditionalMultipartSupport> {
         let send = |body: u8| async move {
             let mut parts = self.start_parts(name, true).await?;
             parts.send_all(vec![body].into()).await.map(|()| parts)
@@ -247,23 +249,23 @@ impl Access {
             }
         }
         if let Some(e) = failed {
-            join_all(racers.iter_mut().map(Parts::abort)).await;
+            join_all(racers.iter_mut().map(MultipartWriter::abort)).await;
             return Err(e);
         }
-        let results = join_all(racers.iter_mut().map(Parts::finish)).await;
+        let results = join_all(racers.iter_mut().map(MultipartWriter::finish)).await;
         let winners: Vec<u8> =
             (0..RACERS).zip(&results).filter_map(|(n, result)| result.is_ok().then_some(n)).collect();
         if winners.len() > 1 {
-            return Ok(PartsCondition::Ignored);
+            return Ok(ConditionalMultipartSupport::Ignored);
         }
         for refusal in results.into_iter().filter_map(Result::err) {
             match refusal {
                 Error::Store { kind: StoreKind::AlreadyExists, .. } if !winners.is_empty() => {}
-                e if e.is_unsupported() && winners.is_empty() => return Ok(PartsCondition::Rejected),
+                e if e.is_unsupported() && winners.is_empty() => return Ok(ConditionalMultipartSupport::Rejected),
                 e => return Err(e),
             }
         }
         let is_kept = self.get(name, 1).await? == winners;
-        Ok(if is_kept { PartsCondition::Enforced } else { PartsCondition::Ignored })
+        Ok(if is_kept { ConditionalMultipartSupport::Enforced } else { ConditionalMultipartSupport::Ignored })
     }
 }

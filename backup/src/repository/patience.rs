@@ -31,7 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 type Report = Box<dyn Fn(&Error, Duration) + Send + Sync>;
 
 /// What the reads of one repository share.
-pub(super) struct Patience {
+pub(super) struct ReadRetrier {
     stop: CancellationToken,
     report: Report,
     has_answered: AtomicBool,
@@ -50,9 +50,9 @@ struct State {
     reported: Option<Instant>,
 }
 
-impl fmt::Debug for Patience {
+impl fmt::Debug for ReadRetrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Patience").finish_non_exhaustive()
+        f.debug_struct("ReadRetrier").finish_non_exhaustive()
     }
 }
 
@@ -61,7 +61,7 @@ const fn is_refusal(e: &Error) -> bool {
     matches!(e, Error::Store { kind: StoreKind::Denied | StoreKind::Unsupported, .. })
 }
 
-impl Patience {
+impl ReadRetrier {
     pub(super) fn new(stop: CancellationToken, report: Report) -> Self {
         let state = Mutex::new(State { width: REQUESTS_MAX, ..State::default() });
         Self { stop, report, has_answered: AtomicBool::new(false), turns: Semaphore::new(REQUESTS_MAX), state }

@@ -20,10 +20,10 @@ use tokio::task::JoinHandle;
 use ulid::Ulid;
 
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::{Access, DELETE_TIMEOUT};
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::{DELETE_TIMEOUT, ObjectAccess};
 use crate::repository::documents::{FORMAT, PinDoc};
-use crate::repository::listing::Listed;
+use crate::repository::listing::ListedObject;
 use crate::repository::{Repository, create_document, new_ulid, read_document};
 
 /// Time after which others ignore a pin that is not renewed.
@@ -47,13 +47,13 @@ const _: () = assert!(RENEW_INTERVAL.as_secs() * RENEWALS_KEPT as u64 > EXPIRES_
 /// Keeps the objects of a repository from being deleted. It renews itself until it is released or dropped.
 #[derive(Debug)]
 pub struct Pin {
-    held: Arc<Held>,
+    state: Arc<PinState>,
     renewing: JoinHandle<()>,
 }
 
 #[derive(Debug)]
-struct Held {
-    access: Access,
+struct PinState {
+    access: ObjectAccess,
     env: Env,
     /// The document of the first object.
     doc: PinDoc,
@@ -69,7 +69,7 @@ fn pin_id(env: &Env, deletes: bool, random: u128) -> Ulid {
     Ulid::from_parts(if deletes { ms.max(PRUNES_FROM) } else { ms / 1000 }, random)
 }
 
-impl Held {
+impl PinState {
     async fn create(&self, id: Ulid) -> Result<()> {
         create_document(&self.access, &ObjectName::Pin(id), &PinDoc { id, ..self.doc.clone() }).await.map(drop)
     }
@@ -165,9 +165,9 @@ impl Repository {
         let id = pin_id(&env, deletes, new_ulid(&env).random());
         let doc = PinDoc { format: FORMAT, id, deletes, purpose: purpose.to_owned(), created_us: env.clock.wall().0 };
         let renewed = Mutex::new((id, env.clock.monotonic()));
-        let held = Arc::new(Held { access, env, doc, attempts: Mutex::new([id].into()), renewed });
-        held.create(id).await?;
-        let renewed = Arc::clone(&held);
+        let state = Arc::new(PinState { access, env, doc, attempts: Mutex::new([id].into()), renewed });
+        state.create(id).await?;
+        let renewed = Arc::clone(&state);
         let renewing = mainstay_tasks::spawn(async move {
             // A restore continues after an outage, so its pin must keep later prunes away even if it has lapsed.
             while !deletes || renewed.check().is_ok() {
@@ -177,7 +177,7 @@ impl Repository {
                 }
             }
         });
-        Ok(Pin { held, renewing })
+        Ok(Pin { state, renewing })
     }
 }
 
@@ -187,7 +187,7 @@ impl Pin {
     /// # Errors
     /// `PinLost` if it could not be renewed for too long. Objects may have been deleted then.
     pub fn check(&self) -> Result<()> {
-        self.held.check()
+        self.state.check()
     }
 
     /// Deletes all objects that the store allows. Returns its first refusal.
@@ -199,7 +199,7 @@ impl Pin {
             let other = self.other(|doc| !doc.deletes).await?;
             self.check().map(|()| other)
         };
-        delete_unless(&self.held.access, names, waiting).await
+        delete_unless(&self.state.access, names, waiting).await
     }
 
     /// Ends the protection. A pin that is only dropped expires after three minutes, and until then nothing is deleted.
@@ -207,8 +207,8 @@ impl Pin {
         self.renewing.abort();
         // Wait for the end of a renewal, which would create the pin again.
         let _ = (&mut self.renewing).await;
-        let ids = self.held.attempts.lock().clone();
-        let access = &self.held.access;
+        let ids = self.state.attempts.lock().clone();
+        let access = &self.state.access;
         let deleted = access.delete(&ids.iter().copied().map(ObjectName::Pin).collect::<Vec<_>>()).await;
         // This name sorts after all others of the pin, so a listing that has any of those has this one, too.
         let end = ids.back().map(|id| ObjectName::PinEnd(Ulid::from_parts(id.timestamp_ms() + 1, id.random())));
@@ -227,7 +227,7 @@ impl Pin {
     /// Returns another pin that `matters` and has not expired. Only a prune sees all pins.
     async fn other(&self, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
         let (_, others) = self.now_and_others().await?;
-        find(&self.held.access, others, matters).await
+        find(&self.state.access, others, matters).await
     }
 
     /// Returns a recent time of the store, in microseconds since the Unix epoch.
@@ -237,12 +237,12 @@ impl Pin {
 
     /// Returns when the store received the last renewal, and the other pins that had not expired or ended by then.
     async fn now_and_others(&self) -> Result<(u64, Vec<ObjectName>)> {
-        let Held { access, doc, .. } = &*self.held;
-        let own = self.held.renewed.lock().0;
+        let PinState { access, doc, .. } = &*self.state;
+        let own = self.state.renewed.lock().0;
         let listed = if doc.deletes {
-            access.list(Listing::Pins).await?.0
+            access.list(ListingScope::Pins).await?.0
         } else {
-            access.list_after(Listing::Pins, ObjectName::Pin(Ulid(own.0.saturating_sub(1)))).await?
+            access.list_after(ListingScope::Pins, ObjectName::Pin(Ulid(own.0.saturating_sub(1)))).await?
         };
         // If the listing lacks the pin, it may lack others, too.
         let renewal = listed.iter().find(|l| l.name == ObjectName::Pin(own));
@@ -255,9 +255,13 @@ impl Pin {
 
 /// As [`Pin::delete`], in a store that has no room for a pin. Backups do not wait for this, so the objects must be ones that no
 /// backup reuses. Pins count unless they had expired at `now_us`.
-pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], now_us: u64) -> Result<Option<Error>> {
+pub(crate) async fn delete_without_pin(
+    access: &ObjectAccess,
+    names: &[ObjectName],
+    now_us: u64,
+) -> Result<Option<Error>> {
     let any = || async {
-        let (listed, _) = access.list(Listing::Pins).await?;
+        let (listed, _) = access.list(ListingScope::Pins).await?;
         find(access, live(&listed, now_us).into_values().collect(), |_| true).await
     };
     delete_unless(access, names, any).await
@@ -265,7 +269,7 @@ pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], no
 
 /// Deletes objects in batches, until `other` returns a pin.
 async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
-    access: &Access,
+    access: &ObjectAccess,
     names: &[ObjectName],
     other: impl Fn() -> F,
 ) -> Result<Option<Error>> {
@@ -283,7 +287,11 @@ async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
 }
 
 /// Returns the first of `pins` that still exists and `matters`.
-async fn find(access: &Access, pins: Vec<ObjectName>, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
+async fn find(
+    access: &ObjectAccess,
+    pins: Vec<ObjectName>,
+    matters: impl Fn(&PinDoc) -> bool,
+) -> Result<Option<PinDoc>> {
     for name in pins {
         match read_document::<PinDoc>(access, &name).await {
             Ok(doc) if matters(&doc) => return Ok(Some(doc)),
@@ -296,12 +304,12 @@ async fn find(access: &Access, pins: Vec<ObjectName>, matters: impl Fn(&PinDoc) 
 }
 
 /// As [`not_ended`], without the pins that had expired at `now_us`.
-fn live(listed: &[Listed], now_us: u64) -> BTreeMap<u128, ObjectName> {
+fn live(listed: &[ListedObject], now_us: u64) -> BTreeMap<u128, ObjectName> {
     not_ended(listed.iter().filter(|l| now_us.saturating_sub(l.written_us) < EXPIRES_AFTER.as_micros() as u64))
 }
 
 /// Returns the newest object of each pin that has not ended, by the random part of its name.
-fn not_ended<'a>(listed: impl Iterator<Item = &'a Listed>) -> BTreeMap<u128, ObjectName> {
+fn not_ended<'a>(listed: impl Iterator<Item = &'a ListedObject>) -> BTreeMap<u128, ObjectName> {
     let mut pins = BTreeMap::new();
     // The ends sort after all pins.
     for l in listed {
@@ -315,8 +323,8 @@ fn not_ended<'a>(listed: impl Iterator<Item = &'a Listed>) -> BTreeMap<u128, Obj
 }
 
 /// Whether a prune is running, or has died in the last days.
-pub(crate) async fn has_unfinished_prune(access: &Access) -> Result<bool> {
-    let listed = access.list_after(Listing::Pins, ObjectName::Pin(Ulid::from_parts(PRUNES_FROM - 1, 0))).await?;
+pub(crate) async fn has_unfinished_prune(access: &ObjectAccess) -> Result<bool> {
+    let listed = access.list_after(ListingScope::Pins, ObjectName::Pin(Ulid::from_parts(PRUNES_FROM - 1, 0))).await?;
     // Older releases name all their pins like those of prunes.
     for name in not_ended(listed.iter()).into_values() {
         if read_document::<PinDoc>(access, &name).await.is_ok_and(|doc| doc.deletes) {

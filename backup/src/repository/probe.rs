@@ -15,13 +15,13 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 use ulid::Ulid;
 
-use super::access::{Access, in_time};
+use super::access::{ObjectAccess, in_time};
 use super::directory::missing;
 use super::failure::kind_of;
-use super::parts::PartsCondition;
+use super::parts::ConditionalMultipartSupport;
 use super::{Location, Repository};
 use crate::error::{Error, NO_CONDITIONS, Result, StoreKind};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 
 /// Number of creates to send at the same time.
 const RACERS: u8 = 4;
@@ -40,7 +40,7 @@ fn before(id: Ulid) -> ObjectName {
 
 /// What the store and the credentials allow besides creating, reading and listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct StorePermissions {
     /// Whether objects can be deleted.
     pub delete: bool,
     /// Whether objects can be overwritten on purpose.
@@ -54,7 +54,7 @@ impl Repository {
     ///
     /// # Errors
     /// `Probe` if objects can be overwritten; `NoKey`, `WrongKey` or `NotEncrypted`; or an error of the store.
-    pub async fn test(&self) -> Result<Rights> {
+    pub async fn test(&self) -> Result<StorePermissions> {
         let Location::Directory(root) = &self.inner.location else { return self.test_store().await };
         // The node may run as another user, who could not write to directories that this test has created.
         let fs = Arc::clone(&self.inner.env.fs);
@@ -81,13 +81,13 @@ impl Repository {
         let name = ObjectName::Probe(id);
         // A full disk usually still takes an empty file.
         access.create(&name, Bytes::new()).await?;
-        let listed = access.list_after(Listing::Probes, before(id)).await;
+        let listed = access.list_after(ListingScope::Probes, before(id)).await;
         access.discard(&name).await;
         let found = listed?.into_iter().find(|listed| listed.name == name);
         found.map(|listed| listed.written_us).ok_or_else(|| unfit(&access, &name, "created objects are not listed"))
     }
 
-    async fn test_store(&self) -> Result<Rights> {
+    async fn test_store(&self) -> Result<StorePermissions> {
         let stored = self.stored(true).await?;
         match self.access().await {
             Ok(_) | Err(Error::NoRepository(_)) => probe(&stored, &self.inner.env).await?,
@@ -101,21 +101,21 @@ impl Repository {
             test_parts(&stored, &names[3]).await?;
             test_rights(&stored, &names).await
         };
-        let rights = tested.await;
-        if rights.is_err() {
+        let permissions = tested.await;
+        if permissions.is_err() {
             let _ = stored.delete(&names).await;
         }
-        rights
+        permissions
     }
 }
 
 /// Tests that a listing starts after a given name, and is in order.
-async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
+async fn test_order(access: &ObjectAccess, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
     // A store may list in the order of creation.
     for name in [third, first, second] {
         access.create(name, Bytes::from_static(b"order")).await?;
     }
-    let (prefix, after) = (Listing::Probes.path(), first.path());
+    let (prefix, after) = (ListingScope::Probes.path(), first.path());
     let list = || access.objects(&prefix, Some(after.clone())).map_ok(|meta| meta.location).try_collect();
     let listed: Vec<_> = access.read_small("list", &prefix, list).await?;
     if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
@@ -128,7 +128,7 @@ async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]
 }
 
 /// Uploads an object in the way of a large table.
-async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
+async fn test_parts(access: &ObjectAccess, name: &ObjectName) -> Result<()> {
     let uploaded = async {
         let mut parts = access.put_content_parts(name, false).await?;
         parts.send_all(Bytes::from_static(b"parts")).await?;
@@ -142,34 +142,34 @@ async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
 }
 
 /// Tries to overwrite and to delete test objects.
-async fn test_rights(access: &Access, names: &[ObjectName; 4]) -> Result<Rights> {
+async fn test_rights(access: &ObjectAccess, names: &[ObjectName; 4]) -> Result<StorePermissions> {
     let is_allowed = |result: Result<()>| match result {
         Err(e) if e.is_transient() => Err(e),
         result => Ok(result.is_ok()),
     };
     let overwrite = is_allowed(access.put_content(&names[0], Bytes::from_static(b"order")).await)?;
-    let parts = access.is_local() || access.parts_condition().await == PartsCondition::Enforced;
-    Ok(Rights { delete: is_allowed(access.delete(names).await)?, overwrite, parts })
+    let parts = access.is_local() || access.parts_condition().await == ConditionalMultipartSupport::Enforced;
+    Ok(StorePermissions { delete: is_allowed(access.delete(names).await)?, overwrite, parts })
 }
 
 /// Tests conditional create, reads, range reads and listings.
 ///
 /// # Errors
 /// `Probe` if objects can be overwritten, or an error of the store.
-pub(crate) async fn probe(access: &Access, env: &Env) -> Result<()> {
+pub(crate) async fn probe(access: &ObjectAccess, env: &Env) -> Result<()> {
     let id = new_ulid(env);
     let result = run_tests(access, id, &*env.rng).await;
     access.discard(&ObjectName::Probe(id)).await;
     result
 }
 
-async fn create(access: &Access, name: &ObjectName, body: Bytes) -> object_store::Result<()> {
+async fn create(access: &ObjectAccess, name: &ObjectName, body: Bytes) -> object_store::Result<()> {
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     in_time(0, access.store().put_opts(&name.path(), PutPayload::from(body), options)).await.map(drop)
 }
 
 /// Creates a test object several times at once. Returns the content of the only one that succeeded.
-async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
+async fn race(access: &ObjectAccess, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
     let mut pauses = access.policy.pauses();
     for attempt in 1.. {
         let results = join_all(bodies.iter().map(|b| create(access, name, b.clone()))).await;
@@ -203,17 +203,17 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
 }
 
 /// The proof that objects are not safe in this store.
-fn overwrites(access: &Access, what: &str) -> Error {
+fn overwrites(access: &ObjectAccess, what: &str) -> Error {
     Error::Probe { url: access.url().to_owned(), what: what.to_owned() }
 }
 
 /// Another error of the store. Its operator may correct that.
-fn unfit(access: &Access, name: &ObjectName, what: &str) -> Error {
+fn unfit(access: &ObjectAccess, name: &ObjectName, what: &str) -> Error {
     let remedy = "use another store or another kind of bucket, or bypass a cache in front of it";
     access.error_text("use", name, what, StoreKind::Unsupported).or_remedy(Some(remedy))
 }
 
-async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
+async fn run_tests(access: &ObjectAccess, id: Ulid, rng: &dyn Rng) -> Result<()> {
     let name = &ObjectName::Probe(id);
     let body = |n: u8| Bytes::from(format!("mainstay probe {n} {:016x}", rng.next_u64()));
     let found = race(access, name, &(0..RACERS).map(body).collect::<Vec<_>>()).await?;
@@ -237,7 +237,7 @@ async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
     if access.get_range(name, 3..9).await? != found.slice(3..9) {
         return Err(unfit(access, name, "range reads return wrong bytes"));
     }
-    let listed = access.list_after(Listing::Probes, before(id)).await?;
+    let listed = access.list_after(ListingScope::Probes, before(id)).await?;
     if !listed.iter().any(|l| l.name == *name && l.bytes == found.len() as u64) {
         return Err(unfit(access, name, "a listing does not show an object that was just created"));
     }
@@ -249,7 +249,7 @@ const fn is_permanent(kind: StoreKind) -> bool {
 }
 
 /// Returns the time of a request that transfers nothing. It is the median of three, because one may open a connection.
-pub(crate) async fn latency(access: &Access, env: &Env) -> Result<Duration> {
+pub(crate) async fn latency(access: &ObjectAccess, env: &Env) -> Result<Duration> {
     let mut times = [Duration::ZERO; 3];
     for time in &mut times {
         let started = env.clock.monotonic();

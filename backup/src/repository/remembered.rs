@@ -9,9 +9,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, BaseSummary, DOCUMENT_BYTES_MAX, Document};
-use crate::repository::listing::Listed;
+use crate::repository::listing::ListedObject;
 use crate::repository::read_document;
 
 /// Maximum number of documents to remember. Each has about 500 bytes. Further ones are downloaded each time.
@@ -19,15 +19,15 @@ const DOCUMENTS_MAX: usize = 20_000;
 
 /// Documents that were read from one repository.
 #[derive(Debug, Default)]
-pub struct Remembered {
-    documents: Mutex<BTreeMap<Listed, Bytes>>,
-    summaries: Mutex<BTreeMap<Listed, BaseSummary>>,
+pub struct DocumentCache {
+    documents: Mutex<BTreeMap<ListedObject, Bytes>>,
+    summaries: Mutex<BTreeMap<ListedObject, BaseSummary>>,
 }
 
-impl Remembered {
+impl DocumentCache {
     /// Returns a document. Downloads it unless it was read before with the same size and time. Those differ if the
     /// repository was replaced.
-    pub(crate) async fn read<D: Document>(&self, access: &Access, listed: Listed) -> Result<D> {
+    pub(crate) async fn read<D: Document>(&self, access: &ObjectAccess, listed: ListedObject) -> Result<D> {
         let known = self.documents.lock().get(&listed).cloned();
         if let Some(bytes) = known {
             return D::decode(&listed.name, &bytes);
@@ -43,7 +43,7 @@ impl Remembered {
     }
 
     /// The same for a base backup.
-    pub(crate) async fn read_summary(&self, access: &Access, listed: Listed) -> Result<BaseSummary> {
+    pub(crate) async fn read_summary(&self, access: &ObjectAccess, listed: ListedObject) -> Result<BaseSummary> {
         let known = self.summaries.lock().get(&listed).copied();
         if let Some(summary) = known {
             return Ok(summary);

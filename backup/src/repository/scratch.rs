@@ -9,7 +9,7 @@ use mainstay_tasks::blocking;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
-use super::access::{Access, DELETE_TIMEOUT, with_timeout};
+use super::access::{DELETE_TIMEOUT, ObjectAccess, with_timeout};
 use super::{Location, Repository, new_ulid};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -20,7 +20,7 @@ const REMOVALS_MAX: usize = 3;
 
 /// A prefix that only this process knows.
 #[derive(Debug)]
-pub struct Scratch(Repository);
+pub struct ScratchPrefix(Repository);
 
 /// Returns a URL with one more part in its path.
 fn below(url: &str, name: &str) -> String {
@@ -28,7 +28,7 @@ fn below(url: &str, name: &str) -> String {
     format!("{}/{name}{options}", path.strip_suffix('/').unwrap_or(path))
 }
 
-impl Scratch {
+impl ScratchPrefix {
     /// Chooses a prefix below `url`, without any I/O.
     ///
     /// # Errors
@@ -103,6 +103,6 @@ impl Scratch {
     }
 }
 
-async fn list(access: &Access, prefix: Option<&Path>) -> Result<Vec<ObjectMeta>> {
+async fn list(access: &ObjectAccess, prefix: Option<&Path>) -> Result<Vec<ObjectMeta>> {
     access.read_small("list", "the prefix", || access.store().list(prefix).try_collect()).await
 }

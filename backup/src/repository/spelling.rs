@@ -100,14 +100,14 @@ pub(crate) mod number {
     use mainstay_engine::{CommitTs, Epoch, Lsn};
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(crate) trait Number: Copy {
+    pub(crate) trait NumericId: Copy {
         fn get(self) -> u64;
         fn make(v: u64) -> Self;
     }
 
     macro_rules! number {
         ($($t:ident)*) => {$(
-            impl Number for $t {
+            impl NumericId for $t {
                 fn get(self) -> u64 {
                     self.0
                 }
@@ -119,11 +119,11 @@ pub(crate) mod number {
     }
     number!(Lsn Epoch CommitTs);
 
-    pub(crate) fn serialize<T: Number, S: Serializer>(v: &T, s: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: NumericId, S: Serializer>(v: &T, s: S) -> Result<S::Ok, S::Error> {
         s.serialize_u64(v.get())
     }
 
-    pub(crate) fn deserialize<'de, T: Number, D: Deserializer<'de>>(d: D) -> Result<T, D::Error> {
+    pub(crate) fn deserialize<'de, T: NumericId, D: Deserializer<'de>>(d: D) -> Result<T, D::Error> {
         u64::deserialize(d).map(T::make)
     }
 }

@@ -15,7 +15,7 @@ use mainstay_tasks::blocking;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::ranges;
 
@@ -40,7 +40,7 @@ pub async fn copy_table(
         return Ok(false);
     }
     let env = repository.env();
-    match download_table(&access, Arc::clone(&env.fs), (to, Syncs::Often), hash, table.bytes, &progress).await {
+    match download_table(&access, Arc::clone(&env.fs), (to, SyncPolicy::Often), hash, table.bytes, &progress).await {
         Ok(()) => Ok(true),
         Err(Error::NotSynced { source, .. }) => {
             Err(final_if_sync(env, mainstay_engine::Error::failed_sync(to, source)).into())
@@ -51,7 +51,7 @@ pub async fn copy_table(
 
 /// When a download syncs its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Syncs {
+pub(crate) enum SyncPolicy {
     /// Once. That is fastest.
     AtEnd,
     /// After each [`SYNC_BYTES`], because a running node has its log on that disk.
@@ -60,18 +60,18 @@ pub(crate) enum Syncs {
 
 /// The file of a download.
 #[derive(Clone)]
-pub(crate) struct Output {
+pub(crate) struct DownloadFile {
     file: Arc<dyn File>,
     path: PathBuf,
-    syncs: Syncs,
+    sync_policy: SyncPolicy,
 }
 
-impl Output {
+impl DownloadFile {
     fn write(&self, part: &[u8], offset: u64) -> Result<()> {
-        let step = if self.syncs == Syncs::Often { SYNC_BYTES as usize } else { part.len().max(1) };
+        let step = if self.sync_policy == SyncPolicy::Often { SYNC_BYTES as usize } else { part.len().max(1) };
         for (piece, at) in part.chunks(step).zip((offset..).step_by(step)) {
             self.file.write_all_at(piece, at).map_err(Error::io("write", &self.path))?;
-            if self.syncs == Syncs::Often && piece.len() == step {
+            if self.sync_policy == SyncPolicy::Often && piece.len() == step {
                 self.sync()?;
             }
         }
@@ -85,9 +85,9 @@ impl Output {
 
 /// Downloads the table with this hash and size into the new file `path`, verifies it and syncs it.
 pub(crate) async fn download_table(
-    access: &Access,
+    access: &ObjectAccess,
     fs: Arc<dyn Fs>,
-    (path, syncs): (&Path, Syncs),
+    (path, sync_policy): (&Path, SyncPolicy),
     blake3: ContentHash,
     bytes: u64,
     advance: &(impl Fn(u64) + Sync),
@@ -100,13 +100,13 @@ pub(crate) async fn download_table(
         move || fs.open(&path, OpenMode::CreateNew).map_err(Error::io("create", &path))
     })
     .await?;
-    let output = Output { file, path, syncs };
+    let output = DownloadFile { file, path, sync_policy };
     read_content(access, &name, blake3, bytes, Some(&output), advance).await?;
     blocking(move || output.sync()).await
 }
 
 /// Reads a range that a table must have.
-pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
+pub(crate) async fn read_range(access: &ObjectAccess, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
     let name = ObjectName::Table(table.blake3);
     match access.get_range(&name, range.clone()).await {
         Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
@@ -117,7 +117,7 @@ pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u
 }
 
 /// Checks that an object exists and has this size.
-pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -> Result<()> {
+pub(crate) async fn check_size(access: &ObjectAccess, name: &ObjectName, bytes: u64) -> Result<()> {
     match access.size(name).await? {
         Some(found) if found == bytes => Ok(()),
         Some(found) => Err(Error::damaged(name, format!("it has {found} bytes instead of {bytes}"))),
@@ -128,11 +128,11 @@ pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -
 /// Reads `bytes` of an object, many parts at once, and verifies its hash. Writes it to the file `to`, if there is one.
 /// All calls for one repository share a limit on their memory.
 pub(crate) async fn read_content(
-    access: &Access,
+    access: &ObjectAccess,
     name: &ObjectName,
     blake3: ContentHash,
     bytes: u64,
-    to: Option<&Output>,
+    to: Option<&DownloadFile>,
     advance: &(impl Fn(u64) + Sync),
 ) -> Result<()> {
     let mut hash = blake3::Hasher::new();
@@ -171,9 +171,10 @@ mod tests {
     #[test]
     fn a_running_node_syncs_a_download_in_small_steps() {
         let part: Vec<u8> = (0..3 * SYNC_BYTES + 5).map(|n| (n % 251) as u8).collect();
-        for (syncs, count) in [(Syncs::AtEnd, 0), (Syncs::Often, 6)] {
+        for (sync_policy, count) in [(SyncPolicy::AtEnd, 0), (SyncPolicy::Often, 6)] {
             let (fs, path) = (SimFs::new(1), PathBuf::from("/table"));
-            let output = Output { file: fs.open(&path, OpenMode::CreateNew).unwrap(), path: path.clone(), syncs };
+            let output =
+                DownloadFile { file: fs.open(&path, OpenMode::CreateNew).unwrap(), path: path.clone(), sync_policy };
             [0, part.len() as u64].into_iter().for_each(|offset| output.write(&part, offset).unwrap());
             assert_eq!(fs.class_count(OpClass::SyncData), count);
             assert!(fs.read_all(&path).unwrap() == part.repeat(2));

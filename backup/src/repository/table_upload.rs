@@ -14,14 +14,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
-use crate::repository::access::{Access, Created};
+use crate::repository::access::{CreateResult, ObjectAccess};
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
-use crate::repository::parts::{PART_BYTES, Parts, SINGLE_PUT_BYTES};
+use crate::repository::parts::{MultipartWriter, PART_BYTES, SINGLE_PUT_BYTES};
 
 /// Number of calls of [`upload_table`] to run at the same time. They share a limit on their memory. A local directory gets one
 /// at a time: it may be on the disk of a node, whose writes wait for each sync of another file.
-pub(crate) const fn parallel_tables(access: &Access) -> usize {
+pub(crate) const fn parallel_tables(access: &ObjectAccess) -> usize {
     if access.is_local() { 1 } else { TABLES_MAX }
 }
 
@@ -32,7 +32,7 @@ pub(crate) const fn parallel_tables(access: &Access) -> usize {
 /// `Damaged` if the file does not have its hash, or if an object that may not be replaced differs; or an error of the
 /// store or the file.
 pub(crate) async fn upload_table<F: Future<Output = ()>>(
-    access: &Access,
+    access: &ObjectAccess,
     fs: Arc<dyn Fs>,
     files: &CheckpointFiles,
     name: &ObjectName,
@@ -46,14 +46,19 @@ pub(crate) async fn upload_table<F: Future<Output = ()>>(
 }
 
 /// As [`upload_table`], for a table in the repository `from`.
-pub(crate) async fn transfer_table(from: &Access, to: &Access, table: &TableRef, replace: bool) -> Result<()> {
+pub(crate) async fn transfer_table(
+    from: &ObjectAccess,
+    to: &ObjectAccess,
+    table: &TableRef,
+    replace: bool,
+) -> Result<()> {
     let name = ObjectName::Table(table.blake3);
     let open = async { Ok(Source::Object(from.clone(), table.blake3, Box::default())) };
     upload(to, open, &name, table.bytes, replace, |_| async {}).await
 }
 
 async fn upload<F: Future<Output = ()>>(
-    access: &Access,
+    access: &ObjectAccess,
     open: impl Future<Output = Result<Source>>,
     name: &ObjectName,
     bytes: u64,
@@ -64,15 +69,15 @@ async fn upload<F: Future<Output = ()>>(
     let _admitted = limits.admit_table(bytes).await;
     let mut reader = TableReader { source: open.await?, bytes, offset: 0 };
     if bytes <= SINGLE_PUT_BYTES as u64 {
-        let slot = limits.reserve(bytes).await;
+        let permit = limits.reserve(bytes).await;
         let whole = reader.read(bytes).await?;
         advance(bytes).await;
         if replace {
-            return slot.run(access.put_content(name, whole)).await;
+            return permit.run(access.put_content(name, whole)).await;
         }
-        return match slot.run(access.create(name, whole)).await? {
-            Created::Done => Ok(()),
-            Created::Exists(_) => Err(Error::damaged(name, "its content does not match the hash in its name")),
+        return match permit.run(access.create(name, whole)).await? {
+            CreateResult::Done => Ok(()),
+            CreateResult::Exists(_) => Err(Error::damaged(name, "its content does not match the hash in its name")),
         };
     }
     let mut parts = access.put_content_parts(name, replace).await?;
@@ -86,22 +91,22 @@ async fn upload<F: Future<Output = ()>>(
 }
 
 async fn send_parts<F: Future<Output = ()>>(
-    access: &Access,
+    access: &ObjectAccess,
     reader: &mut TableReader,
-    parts: &mut Parts,
+    parts: &mut MultipartWriter,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
     let mut sending = FuturesUnordered::new();
     while reader.left() > 0 {
         let bytes = reader.left().min(PART_BYTES as u64);
-        let slot = access.transfers().uploads.reserve(bytes).await;
+        let permit = access.transfers().uploads.reserve(bytes).await;
         let part = reader.read(bytes).await?;
         advance(bytes).await;
         let transfer = parts.add(part, reader.left() == 0).await?;
         if access.is_local() {
             transfer.await?;
         } else {
-            sending.push(AbortOnDropHandle::new(spawn(async move { slot.run(transfer).await })));
+            sending.push(AbortOnDropHandle::new(spawn(async move { permit.run(transfer).await })));
         }
         while let Some(Some(sent)) = sending.next().now_or_never() {
             sent??;
@@ -117,7 +122,7 @@ async fn send_parts<F: Future<Output = ()>>(
 enum Source {
     File(Arc<Mutex<TableCopy>>),
     /// With the hash of the bytes so far.
-    Object(Access, ContentHash, Box<blake3::Hasher>),
+    Object(ObjectAccess, ContentHash, Box<blake3::Hasher>),
 }
 
 /// Reads a table from its start, and verifies it.

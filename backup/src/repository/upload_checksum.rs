@@ -22,7 +22,7 @@ use crate::error::StoreKind;
 
 /// A bucket.
 #[derive(Debug)]
-pub(super) struct Checksummed {
+pub(super) struct ChecksummingStore {
     /// Sends checksums.
     with: AmazonS3,
     /// Sends none.
@@ -33,7 +33,7 @@ pub(super) struct Checksummed {
     is_rejected_in_parts: Arc<AtomicBool>,
 }
 
-impl Checksummed {
+impl ChecksummingStore {
     pub(super) fn new(with: AmazonS3, without: AmazonS3) -> Self {
         Self { with, without, is_rejected: AtomicBool::new(false), is_rejected_in_parts: Arc::default() }
     }
@@ -59,13 +59,13 @@ fn is_about_checksum(e: &object_store::Error) -> bool {
 
 /// An upload in parts with checksums. It cannot go on without them, but the next one can.
 #[derive(Debug)]
-struct Parts {
+struct ChecksummedUpload {
     upload: Box<dyn MultipartUpload>,
     is_rejected: Arc<AtomicBool>,
 }
 
 #[async_trait]
-impl MultipartUpload for Parts {
+impl MultipartUpload for ChecksummedUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let is_rejected = Arc::clone(&self.is_rejected);
         let note = move |e: &object_store::Error| {
@@ -86,14 +86,14 @@ impl MultipartUpload for Parts {
     }
 }
 
-impl fmt::Display for Checksummed {
+impl fmt::Display for ChecksummingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.with.fmt(f)
     }
 }
 
 #[async_trait]
-impl ObjectStore for Checksummed {
+impl ObjectStore for ChecksummingStore {
     async fn put_opts(&self, at: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         if self.sends_checksums() {
             let result = self.with.put_opts(at, payload.clone(), options.clone()).await;
@@ -108,7 +108,10 @@ impl ObjectStore for Checksummed {
         if self.sends_checksums() && !self.is_rejected_in_parts.load(Ordering::Relaxed) {
             let result = self.with.put_multipart_opts(at, options.clone()).await;
             if !self.rejects(&result) {
-                return Ok(Box::new(Parts { upload: result?, is_rejected: Arc::clone(&self.is_rejected_in_parts) }));
+                return Ok(Box::new(ChecksummedUpload {
+                    upload: result?,
+                    is_rejected: Arc::clone(&self.is_rejected_in_parts),
+                }));
             }
         }
         self.without.put_multipart_opts(at, options).await

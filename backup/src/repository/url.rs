@@ -12,8 +12,8 @@ use crate::repository::redact::redact;
 
 /// The parts of a repository's URL. None of them contains credentials.
 #[derive(Debug)]
-pub(crate) struct Address {
-    pub(super) place: Place,
+pub(crate) struct RepositoryAddress {
+    pub(super) location: StorageLocation,
     /// The URL with its options, which opens the repository again.
     pub(super) full: String,
     /// The URL without options, to print.
@@ -22,7 +22,7 @@ pub(crate) struct Address {
 
 /// What a URL names.
 #[derive(Debug)]
-pub(super) enum Place {
+pub(super) enum StorageLocation {
     Directory(PathBuf),
     Bucket(Box<BucketUrl>),
 }
@@ -92,7 +92,7 @@ pub fn check_url(text: &str) -> Result<()> {
     parse(text).map(drop)
 }
 
-pub(super) fn parse(text: &str) -> Result<Address> {
+pub(super) fn parse(text: &str) -> Result<RepositoryAddress> {
     const NO_CREDENTIALS: &str = "it must not contain credentials; set them in the environment";
     if has_password(text) {
         return Err(Error::Url { url: hide_credentials(text), what: NO_CREDENTIALS.to_owned() });
@@ -118,14 +118,14 @@ pub(super) fn parse(text: &str) -> Result<Address> {
         url.query_pairs_mut().clear().extend_pairs(&options);
         full = url.to_string();
     }
-    let place = match url.scheme() {
-        "file" => Place::Directory(
+    let location = match url.scheme() {
+        "file" => StorageLocation::Directory(
             url.to_file_path().map_err(|()| invalid(&url, "the path must be absolute, as in file:///dir"))?,
         ),
-        "s3" | "gs" | "az" => Place::Bucket(Box::new(bucket(&url, &options)?)),
+        "s3" | "gs" | "az" => StorageLocation::Bucket(Box::new(bucket(&url, &options)?)),
         other => return Err(invalid(&url, format!("unknown scheme {other:?}; use file, s3, gs or az"))),
     };
-    Ok(Address { place, full, shown: to_print(&url) })
+    Ok(RepositoryAddress { location, full, shown: to_print(&url) })
 }
 
 fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_url_is_accepted_or_rejected_with_a_hint() {
         let directory = parse("file:///var/backup").unwrap();
-        assert!(matches!(directory.place, Place::Directory(_)) && directory.shown == "file:///var/backup");
+        assert!(matches!(directory.location, StorageLocation::Directory(_)) && directory.shown == "file:///var/backup");
         let bucket = parse("s3://bucket/pre/fix?endpoint=http://127.0.0.1:9000&region=eu").unwrap();
         assert_eq!(bucket.shown, "s3://bucket/pre/fix");
         assert_eq!(bucket.full, "s3://bucket/pre/fix?endpoint=http://127.0.0.1:9000&region=eu");
@@ -231,9 +231,12 @@ mod tests {
     #[test]
     fn a_number_sign_belongs_to_the_path() {
         let address = parse("file:///var/a#b/c").unwrap();
-        assert!(matches!(&address.place, Place::Directory(path) if path.ends_with("a#b/c")), "{address:?}");
+        assert!(
+            matches!(&address.location, StorageLocation::Directory(path) if path.ends_with("a#b/c")),
+            "{address:?}"
+        );
         assert_eq!(address.shown, "file:///var/a#b/c");
-        let Place::Bucket(url) = parse("s3://bucket/a#b").unwrap().place else { panic!("not a bucket") };
+        let StorageLocation::Bucket(url) = parse("s3://bucket/a#b").unwrap().location else { panic!("not a bucket") };
         assert_eq!(url.prefix.as_ref(), "a#b");
     }
 }

@@ -13,12 +13,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mainstay_engine::CommitTs;
 
-use super::access::{Access, in_time, with_timeout};
+use super::access::{ObjectAccess, in_time, with_timeout};
 use super::{Inner, Location, Repository};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::window::utc_seconds;
-pub(crate) use past::{Past, State};
+pub(crate) use past::{PastBucket, PastObjectState};
 pub(super) use s3::S3Versions;
 
 /// The remedy if the store denies a request for an earlier time.
@@ -29,7 +29,7 @@ pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A version of an object, or a delete marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
+pub(crate) struct ObjectVersion {
     /// The name of the object in the repository. It can be any text.
     pub(crate) name: String,
     pub(crate) id: String,
@@ -40,25 +40,25 @@ pub(crate) struct Version {
 }
 
 /// The place after which a page starts: a name, and one of its versions or else all of them.
-pub(crate) type Marker = (String, Option<String>);
+pub(crate) type PageMarker = (String, Option<String>);
 
 /// Asks for a page of versions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query {
+pub(crate) struct VersionQuery {
     pub(crate) prefix: String,
     /// Whether to list the directories under the prefix instead of their contents.
     pub(crate) by_directory: bool,
-    pub(crate) after: Option<Marker>,
+    pub(crate) after: Option<PageMarker>,
 }
 
 /// A part of a listing of versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Page {
+pub(crate) struct VersionPage {
     /// In the order of their names, and for each name the newest first.
-    pub(crate) versions: Vec<Version>,
+    pub(crate) versions: Vec<ObjectVersion>,
     pub(crate) directories: Vec<String>,
     /// Where the next page starts, unless this is the last one.
-    pub(crate) next: Option<Marker>,
+    pub(crate) next: Option<PageMarker>,
 }
 
 /// Whether a bucket keeps old versions.
@@ -74,8 +74,8 @@ pub enum Versioning {
 
 /// The requests about versions that the client of a store lacks. Names are relative to the repository.
 #[async_trait]
-pub(crate) trait Versions: Debug + Send + Sync {
-    async fn page(&self, query: &Query) -> object_store::Result<Page>;
+pub(crate) trait VersionApi: Debug + Send + Sync {
+    async fn page(&self, query: &VersionQuery) -> object_store::Result<VersionPage>;
     async fn versioning(&self) -> object_store::Result<Versioning>;
     /// Whether the store says that an object has a delete marker. That needs no right for versions, but not all stores say it.
     async fn is_marked(&self, name: ObjectName) -> object_store::Result<bool>;
@@ -85,7 +85,7 @@ pub(crate) trait Versions: Debug + Send + Sync {
 
 /// What protects the objects of a bucket. An error means that the answer is unknown.
 #[derive(Debug)]
-pub struct Protection {
+pub struct BucketProtection {
     /// Whether the bucket keeps old versions.
     pub versioning: Result<Versioning>,
     /// When the lock of `repo.json` ends, if it has one. No backup can be read without that object.
@@ -94,14 +94,14 @@ pub struct Protection {
 
 /// How an object has lost its content, in a bucket that may still have that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum ObjectLoss {
     /// It was deleted. Without the right to list versions, the time is unknown.
     Deleted(Option<CommitTs>),
     /// It was overwritten at this time.
     Overwritten(CommitTs),
 }
 
-impl Loss {
+impl ObjectLoss {
     /// Returns its time, by the clock of the store.
     #[must_use]
     pub const fn time(self) -> Option<CommitTs> {
@@ -113,7 +113,7 @@ impl Loss {
 }
 
 /// Reads as the end of a sentence, after "was".
-impl std::fmt::Display for Loss {
+impl std::fmt::Display for ObjectLoss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(if matches!(self, Self::Deleted(_)) { "deleted" } else { "overwritten" })?;
         self.time().map_or(Ok(()), |at| write!(f, " at {}", utc_seconds(at)))
@@ -149,7 +149,7 @@ impl Repository {
     /// Returns the time of [`Repository::at`], or `None` for the repository as it is now.
     #[must_use]
     pub fn as_of(&self) -> Option<CommitTs> {
-        self.inner.past.as_ref().map(Past::time)
+        self.inner.past.as_ref().map(PastBucket::time)
     }
 
     /// Whether the store is one that can keep versions.
@@ -157,28 +157,28 @@ impl Repository {
         self.inner.versions.is_some()
     }
 
-    fn past(&self, time: CommitTs) -> Option<Past> {
+    fn past(&self, time: CommitTs) -> Option<PastBucket> {
         let Location::Store(store) = &self.inner.location else { return None };
-        Some(Past::new(Arc::clone(store), Arc::clone(self.inner.versions.as_ref()?), time, self.inner.policy))
+        Some(PastBucket::new(Arc::clone(store), Arc::clone(self.inner.versions.as_ref()?), time, self.inner.policy))
     }
 
     /// Gives a repository in a simulated store its versions. Call this before the repository is cloned.
     #[cfg(test)]
-    pub(crate) fn with_versions(mut self, versions: Arc<dyn Versions>) -> Self {
+    pub(crate) fn with_versions(mut self, versions: Arc<dyn VersionApi>) -> Self {
         Arc::get_mut(&mut self.inner).unwrap().versions = Some(versions);
         self
     }
 
     /// Returns access that knows the versions up to the time of this repository, unless its store has none. It never waits for the store.
-    pub(crate) async fn versions(&self) -> Option<Access> {
+    pub(crate) async fn versions(&self) -> Option<ObjectAccess> {
         let mut access =
             self.stored(false).await.ok()?.with_past(self.past(self.as_of().unwrap_or(CommitTs(u64::MAX)))?);
-        access.patience = None;
+        access.retrier = None;
         Some(access)
     }
 
     /// Fails for a bucket without versions, which would list its current objects instead.
-    pub(super) async fn check_versioning(&self, access: &Access) -> Result<()> {
+    pub(super) async fn check_versioning(&self, access: &ObjectAccess) -> Result<()> {
         let Some(versions) = &self.inner.versions else { return Ok(()) };
         match access.with_retries("read", "the versioning", || in_time(0, versions.versioning())).await? {
             Versioning::Enabled | Versioning::Suspended => Ok(()),
@@ -190,14 +190,14 @@ impl Repository {
     }
 
     /// Returns how an object was lost before the time of this repository, if the store tells that at once.
-    pub async fn loss_of(&self, name: ObjectName) -> Option<Loss> {
+    pub async fn loss_of(&self, name: ObjectName) -> Option<ObjectLoss> {
         let past = self.past(self.as_of().unwrap_or(CommitTs(u64::MAX)))?;
         match with_timeout(HINT_TIMEOUT, past.state(&name.path())).await {
-            Ok(State::Deleted(at)) => Some(Loss::Deleted(Some(at))),
-            Ok(State::Present { replaced: Some(loss @ Loss::Overwritten(_)), .. }) => Some(loss),
+            Ok(PastObjectState::Deleted(at)) => Some(ObjectLoss::Deleted(Some(at))),
+            Ok(PastObjectState::Present { replaced: Some(loss @ ObjectLoss::Overwritten(_)), .. }) => Some(loss),
             Err(_) if self.as_of().is_none() => {
                 let is_marked = with_timeout(HINT_TIMEOUT, self.inner.versions.as_ref()?.is_marked(name)).await;
-                is_marked.ok()?.then_some(Loss::Deleted(None))
+                is_marked.ok()?.then_some(ObjectLoss::Deleted(None))
             }
             _ => None,
         }
@@ -205,7 +205,7 @@ impl Repository {
 
     /// Warns if a new repository takes the place of a deleted one. That is no error, because scripts empty prefixes on purpose.
     pub(super) async fn warn_if_deleted(&self) {
-        if let Some(loss @ Loss::Deleted(_)) = self.loss_of(ObjectName::Repo).await {
+        if let Some(loss @ ObjectLoss::Deleted(_)) = self.loss_of(ObjectName::Repo).await {
             tracing::warn!(
                 "starting a new repository in {}, where an earlier one was {loss}. If that was an accident, `mainstay restore \
                  --repository-at TIME` can read it from the old versions in the bucket; see `mainstay runbook backups-deleted`",
@@ -215,13 +215,13 @@ impl Repository {
     }
 
     /// Asks the bucket what protects its objects. Returns `None` unless the store is S3.
-    pub async fn protection(&self) -> Option<Protection> {
+    pub async fn protection(&self) -> Option<BucketProtection> {
         let (versions, access) = (self.inner.versions.as_ref()?, self.stored(false).await.ok()?);
         let (versioning, lock_end) = futures::join!(
             with_timeout(HINT_TIMEOUT, versions.versioning()),
             with_timeout(HINT_TIMEOUT, versions.lock_end(ObjectName::Repo))
         );
-        Some(Protection {
+        Some(BucketProtection {
             versioning: versioning.map_err(|e| access.error("get", "the versioning", &e)),
             lock_end: lock_end.map_err(|e| access.error("get the lock of", ObjectName::Repo, &e)),
         })

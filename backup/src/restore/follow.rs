@@ -18,13 +18,13 @@ use crate::catalog::end::archived_lsn_with;
 use crate::catalog::latest::check_ended;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::timeline::read_listed_timeline;
-use crate::catalog::{Catalog, NAMES_AHEAD, Piece, TimelineArchive, apart, wal_object};
+use crate::catalog::{Catalog, LogSlice, NAMES_AHEAD, TimelineArchive, split_object_error, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::repository::documents::EpochDoc;
 use crate::repository::listing::LIST_PAGE;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WalObject;
 use crate::restore::plan::{RestorePlan, Target, plan};
 
@@ -48,7 +48,7 @@ pub fn plan_seed(repository: &Repository, mut whole: RestorePlan) -> BoxFuture<'
         if whole.base.is_empty() {
             return Err(Error::NoBase { timeline: whole.timeline });
         }
-        let first = whole.pieces.iter().find(|piece| piece.name.timeline == whole.landing_timeline);
+        let first = whole.pieces.iter().find(|slice| slice.name.timeline == whole.landing_timeline);
         if let Some(first) = first.filter(|_| whole.base.timeline != whole.landing_timeline) {
             return plan(repository, Target::Lsn(first.from), Some(whole.timeline)).await;
         }
@@ -68,7 +68,7 @@ pub struct ArchiveTail {
     timeline: TimelineId,
     /// Whether an operator has named the timeline.
     is_named: bool,
-    documents: Remembered,
+    documents: DocumentCache,
     /// The newest epoch. `None` makes the next poll read everything, as after an error.
     newest: Option<EpochDoc>,
     /// Whether the archive is known to contain the last record of the caller. It may end before a base backup.
@@ -81,7 +81,7 @@ pub struct ArchiveTail {
 
 /// The log objects of one listing that were not returned yet.
 struct Batch {
-    objects: BoxStream<'static, Result<(Piece, WalObject)>>,
+    objects: BoxStream<'static, Result<(LogSlice, WalObject)>>,
     /// The first record of the next object.
     next: Lsn,
     /// Whether the listing showed nothing after these objects, such as a gap.
@@ -95,7 +95,7 @@ impl fmt::Debug for Batch {
 }
 
 /// The pieces that follow a record, and whether the archive ends with them.
-type Found = (Vec<Piece>, bool);
+type NextSlices = (Vec<LogSlice>, bool);
 
 impl ArchiveTail {
     /// Creates a tail. Does not connect to the repository yet.
@@ -106,7 +106,7 @@ impl ArchiveTail {
             cluster,
             timeline,
             is_named: false,
-            documents: Remembered::default(),
+            documents: DocumentCache::default(),
             newest: None,
             has_last: false,
             batch: None,
@@ -153,9 +153,9 @@ impl ArchiveTail {
     async fn try_next(&mut self, after: Lsn) -> Result<Vec<u8>> {
         loop {
             if let Some(mut batch) = self.batch.take().filter(|batch| batch.next == after.next()) {
-                if let Some((piece, object)) = batch.objects.next().await.transpose()? {
-                    self.batch = Some(Batch { next: piece.to.next(), ..batch });
-                    return records_of(&piece, &object);
+                if let Some((slice, object)) = batch.objects.next().await.transpose()? {
+                    self.batch = Some(Batch { next: slice.to.next(), ..batch });
+                    return records_of(&slice, &object);
                 }
                 if batch.is_all && self.listed_at.elapsed() <= LISTING_AGE_MAX {
                     break;
@@ -186,7 +186,7 @@ impl ArchiveTail {
     }
 
     /// Looks for new log objects with one listing. Returns `None` if it shows anything unusual.
-    async fn poll(&mut self, after: Lsn) -> Result<Option<Found>> {
+    async fn poll(&mut self, after: Lsn) -> Result<Option<NextSlices>> {
         let next = after.next();
         let Some(epoch) = self.newest.as_ref().filter(|epoch| epoch.start_lsn <= next) else { return Ok(None) };
         if !epoch.has_sorted_log() {
@@ -209,12 +209,12 @@ impl ArchiveTail {
     }
 
     /// Lists the log of each epoch from `next` on. A standby that is far behind gets a part of it.
-    async fn list_all(&mut self, next: Lsn) -> Result<Found> {
+    async fn list_all(&mut self, next: Lsn) -> Result<NextSlices> {
         let (mut archive, access) = (self.load_epochs(next).await?, self.repository.access().await?);
         let listed = archive.list_ahead(&access, self.timeline, next..=Lsn::MAX, NAMES_AHEAD).await?;
         if listed < Lsn::MAX {
             let end = archived_lsn_with(&self.repository, self.cluster, self.timeline, Lsn::ZERO, &self.documents);
-            self.listed_end = apart(end.await)?.ok().flatten().unwrap_or(listed);
+            self.listed_end = split_object_error(end.await)?.ok().flatten().unwrap_or(listed);
         }
         let (mut pieces, missing) = archive.cover(self.timeline, next, listed);
         if let Some(gap) = missing.first() {
@@ -250,7 +250,7 @@ impl ArchiveTail {
             return Ok(());
         }
         self.repository.verify_owner(Some(self.cluster)).await?;
-        let timelines = if self.is_named { Vec::new() } else { access.list(Listing::Timelines).await?.0 };
+        let timelines = if self.is_named { Vec::new() } else { access.list(ListingScope::Timelines).await?.0 };
         for listed in timelines.into_iter().filter(|listed| listed.name != ObjectName::Timeline(self.timeline)) {
             let Some(other) = read_listed_timeline(&access, self.cluster, listed, &self.documents).await? else {
                 continue;
@@ -266,10 +266,10 @@ impl ArchiveTail {
     }
 }
 
-fn records_of(piece: &Piece, object: &WalObject) -> Result<Vec<u8>> {
+fn records_of(slice: &LogSlice, object: &WalObject) -> Result<Vec<u8>> {
     let mut records = Vec::new();
     object.each::<Error>(|record| {
-        if (piece.from..=piece.to).contains(&record.header.lsn) {
+        if (slice.from..=slice.to).contains(&record.header.lsn) {
             records.extend_from_slice(record.bytes);
         }
         Ok(())

@@ -37,15 +37,15 @@ use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{TableId, TableRef};
 use crate::repository::in_flight::TABLES_MAX;
-use crate::repository::table_copy::{Syncs, download_table};
+use crate::repository::table_copy::{SyncPolicy, download_table};
 use crate::restore::destination::{Destination, remove_manifest, with_suffix};
 use crate::restore::follow::{NEW_STANDBY, STANDBY};
 use crate::restore::plan::RestorePlan;
 pub use prefix::{RestoredKeys, restore_keys};
-use resume::Start;
+use resume::ReplayStart;
 
 /// Maximum time to release the pin after a request to stop. Otherwise, it expires.
 const RELEASE_AFTER_STOP: Duration = Duration::from_secs(3);
@@ -54,7 +54,7 @@ const PART: &str = ".part";
 
 /// A phase of a restore, with the unit of its progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum RestorePhase {
     /// Download of tables and manifest, in bytes.
     Fetch,
     /// Download and replay of the log, in records.
@@ -69,7 +69,7 @@ pub struct RestoreOptions {
     /// The cluster id of the restored store. `None` keeps the id of the backed-up cluster.
     pub new_cluster: Option<ClusterId>,
     /// Called with the phase, the work done and the total.
-    pub progress: Arc<dyn Fn(Phase, u64, u64) + Send + Sync>,
+    pub progress: Arc<dyn Fn(RestorePhase, u64, u64) + Send + Sync>,
     /// Called with what the operator should know before the restore has ended.
     pub warn: fn(&str),
     /// The engine's options while it builds the store.
@@ -114,7 +114,7 @@ impl fmt::Debug for RestoreOptions {
 
 /// The result of a verified restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreResult {
     /// Cluster id of the restored store.
     pub cluster: ClusterId,
     /// LSN of the last restored record.
@@ -151,7 +151,7 @@ pub fn restore<'a>(
     plan: &'a RestorePlan,
     dir: &'a Path,
     options: &'a RestoreOptions,
-) -> BoxFuture<'a, Result<(RestorePlan, Restored)>> {
+) -> BoxFuture<'a, Result<(RestorePlan, RestoreResult)>> {
     Box::pin(async move {
         let env = repository.env();
         let began_us = env.clock.wall().0;
@@ -198,7 +198,7 @@ pub fn execute<'a>(
     plan: &'a RestorePlan,
     dir: &'a Path,
     options: &'a RestoreOptions,
-) -> BoxFuture<'a, Result<Restored>> {
+) -> BoxFuture<'a, Result<RestoreResult>> {
     Box::pin(with_pin(repository, plan, dir, options, move |access, instant| async move {
         build(repository, access, plan, dir, &RestoreOptions { instant, ..options.clone() }).await
     }))
@@ -210,7 +210,7 @@ async fn with_pin<T, F: Future<Output = Result<T>>>(
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
-    build: impl FnOnce(Access, bool) -> F,
+    build: impl FnOnce(ObjectAccess, bool) -> F,
 ) -> Result<T> {
     let is_past = repository.as_of().is_some();
     if is_past && (options.instant || options.standby) {
@@ -260,11 +260,11 @@ async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Futu
 
 async fn build(
     repository: &Repository,
-    access: Access,
+    access: ObjectAccess,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
-) -> Result<Restored> {
+) -> Result<RestoreResult> {
     let env = repository.env();
     let started = env.clock.monotonic();
     let destination = destination_for(repository, plan, dir, options).await?;
@@ -290,11 +290,11 @@ async fn build(
         tracing::debug!(error = %e, "cannot remove the restore point of a failed restore");
     }
     let (last, first) = ends?;
-    (options.progress)(Phase::Finish, 1, 1);
+    (options.progress)(RestorePhase::Finish, 1, 1);
     let finished = env.clock.monotonic();
     let missing_bytes = plan.bytes_of(|t| !restore.reused.contains(&t.id));
     let remote_bytes = if options.instant { missing_bytes } else { 0 };
-    Ok(Restored {
+    Ok(RestoreResult {
         cluster,
         lsn: last.lsn,
         ts: last.ts,
@@ -321,7 +321,7 @@ async fn keep_tables(repository: &Repository, restore_point: &str, plan: &Restor
 /// A restore whose working directory exists.
 struct Restore<'a> {
     repository: &'a Repository,
-    access: &'a Access,
+    access: &'a ObjectAccess,
     env: &'a Env,
     plan: &'a RestorePlan,
     /// The directory that the user has named.
@@ -348,7 +348,7 @@ async fn destination_for(
 impl<'a> Restore<'a> {
     fn new(
         repository: &'a Repository,
-        access: &'a Access,
+        access: &'a ObjectAccess,
         plan: &'a RestorePlan,
         dir: &'a Path,
         destination: &Destination,
@@ -360,14 +360,14 @@ impl<'a> Restore<'a> {
 
     /// Does everything before the replay. Returns the environment in which the engine can read the tables, and where the
     /// replay starts. An instant restore has a restore point.
-    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, Start)> {
+    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, ReplayStart)> {
         let env = match restore_point {
             Some(point) => self.list_tables(point).await?,
             None => self.env.clone(),
         };
         let base = &self.plan.base;
         let manifest = if base.is_empty() { None } else { Some(fetch_manifest(self.access, base).await?.to_vec()) };
-        let mut start = Start::at_base(self.plan, manifest);
+        let mut start = ReplayStart::at_base(self.plan, manifest);
         if has_replay {
             start = self.resume(&env).await?.unwrap_or(start);
         }
@@ -392,7 +392,7 @@ impl<'a> Restore<'a> {
         let (total, reused) = tables.fold((0, 0), add);
         let done = AtomicU64::new(0);
         let advance = move |bytes: u64| {
-            (self.options.progress)(Phase::Fetch, done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
+            (self.options.progress)(RestorePhase::Fetch, done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
         };
         advance(reused);
         advance
@@ -411,7 +411,7 @@ impl<'a> Restore<'a> {
         blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
     }
 
-    async fn replay_all(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
+    async fn replay_all(&self, env: Env, start: ReplayStart) -> Result<(Builder, u64)> {
         let (work, engine, continues) = (self.work.clone(), self.options.engine.clone(), start.records > 0);
         let create = move |manifest: Option<&[u8]>| {
             // If the replay continues, the engine installs the same manifest again.
@@ -460,7 +460,7 @@ impl<'a> Restore<'a> {
         let path = table_path(&self.work, t.id.0);
         let fs = Arc::clone(&self.env.fs);
         let part = with_suffix(&path, PART);
-        download_table(self.access, Arc::clone(&fs), (&part, Syncs::AtEnd), t.blake3, t.bytes, advance).await?;
+        download_table(self.access, Arc::clone(&fs), (&part, SyncPolicy::AtEnd), t.blake3, t.bytes, advance).await?;
         blocking(move || fs.rename(&part, &path).map_err(Error::io("rename to", &path))).await
     }
 }

@@ -34,20 +34,20 @@ use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Piece;
-use crate::catalog::settings::Settings;
+use crate::catalog::LogSlice;
+use crate::catalog::settings::SettingsRecord;
 use crate::error::{Error, Result};
 use crate::plural::counted;
 use crate::repository::Repository;
 use crate::repository::documents::{BaseDoc, TableRef};
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::{number, text, text_option};
 use crate::window::utc;
-use planner::{Landing, Planner};
-use recent::Query;
+use planner::{Planner, ResolvedTarget};
+use recent::PlanRequest;
 
-pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
-pub use estimate::Estimate;
+pub use coverage::{Gap, RestoreCoverage, coverage, coverage_of, oldest_moment};
+pub use estimate::DownloadEstimate;
 pub(crate) use latest::is_in_latest;
 pub use latest::plan_latest;
 pub(crate) use past::check_whole;
@@ -96,7 +96,7 @@ pub enum TargetKind {
 /// How the last restored record relates to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Answer {
+pub enum TargetMatch {
     /// It has the requested LSN or commit timestamp.
     Exact,
     /// No record has the requested commit timestamp, so this is the last one before it.
@@ -136,11 +136,11 @@ pub struct RestorePlan {
     #[serde(with = "number")]
     pub landing_ts: CommitTs,
     /// How the last restored record relates to the target.
-    pub answer: Answer,
+    pub answer: TargetMatch,
     /// The base backup to start from. It [is empty](BaseDoc::is_empty) if the log is replayed from the first record.
     pub base: BaseDoc,
     /// The log objects to replay, in order, without gap or overlap.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<LogSlice>,
     /// Number of records to replay.
     pub records: u64,
     /// Epoch of the new timeline's first record. It is higher than any epoch in the repository.
@@ -178,7 +178,7 @@ pub struct RestorePlan {
     pub closed_fence: Option<u64>,
     /// The newest settings that an owner has recorded, whatever the target is.
     #[serde(skip)]
-    pub settings: Option<Settings>,
+    pub settings: Option<SettingsRecord>,
 }
 
 impl RestorePlan {
@@ -241,9 +241,9 @@ impl fmt::Display for RestorePlan {
             self.landing_timeline
         )?;
         match self.answer {
-            Answer::Exact => f.write_str(", exactly")?,
-            Answer::Idle { next_ts } => write!(f, "; the next record is from {}", utc(next_ts))?,
-            Answer::EndOfArchive => f.write_str(", the end of the archive")?,
+            TargetMatch::Exact => f.write_str(", exactly")?,
+            TargetMatch::Idle { next_ts } => write!(f, "; the next record is from {}", utc(next_ts))?,
+            TargetMatch::EndOfArchive => f.write_str(", the end of the archive")?,
         }
         if let Some(newer) = self.newer_timeline {
             write!(f, "\n  note      timeline {newer} is newer")?;
@@ -277,7 +277,7 @@ pub fn plan_keys<'a>(
     timeline: Option<TimelineId>,
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
-    Box::pin(async move { Ok(Query { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
+    Box::pin(async move { Ok(PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
 }
 
 /// As [`plan_keys`], for an operator. The plan also says if the versions in a bucket show that objects were deleted.
@@ -291,7 +291,7 @@ pub fn plan_with_versions<'a>(
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
-        let (mut plan, planner) = Query { target, timeline, prefix, earlier: None }.answer(repository).await?;
+        let (mut plan, planner) = PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?;
         Box::pin(planner.ask_versions(&mut plan, timeline.is_some() || target != Target::Latest)).await;
         Ok(plan)
     })
@@ -314,19 +314,19 @@ impl RestorePlan {
             return Err(error);
         }
         earlier.push(error);
-        let mut planner = Planner::new(repository, &Remembered::default()).await?;
+        let mut planner = Planner::new(repository, &DocumentCache::default()).await?;
         for error in earlier {
             planner.avoid(error);
         }
-        let landing = Landing {
+        let resolved = ResolvedTarget {
             answer: self.answer,
             target: self.target.clone(),
             warnings: self.problems.clone(),
             notes: self.notes.clone(),
-            ..Landing::exact(self.timeline, self.landing_lsn, self.landing_ts)
+            ..ResolvedTarget::exact(self.timeline, self.landing_lsn, self.landing_ts)
         };
         loop {
-            match planner.route(&landing).await {
+            match planner.route(&resolved).await {
                 Err(e) if planner.avoid(&e) => {}
                 Err(e) => return Err(e),
                 Ok(mut plan) => {

@@ -17,13 +17,13 @@ use mainstay_engine::tree::Scan;
 use mainstay_tasks::blocking;
 
 use super::destination::Destination;
-use super::resume::Start;
-use super::selection::Selection;
+use super::resume::ReplayStart;
+use super::selection::BaseSelection;
 use super::{Restore, RestoreOptions, unless_stopped, with_fallback, with_pin};
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::{TABLES_MAX, ranges};
 use crate::repository::table_copy::read_range;
@@ -79,13 +79,13 @@ pub fn restore_keys<'a>(
 
 async fn build(
     repository: &Repository,
-    access: Access,
+    access: ObjectAccess,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
 ) -> Result<RestoredKeys> {
     let (env, prefix) = (repository.env(), plan.prefix.clone().unwrap_or_default());
-    let selection = unless_stopped(options, dir, Selection::of(&access, &plan.base, &prefix)).await?;
+    let selection = unless_stopped(options, dir, BaseSelection::of(&access, &plan.base, &prefix)).await?;
     // No later restore continues this replay, because it lacks other keys.
     let origin = format!("keys {:016x}\n", env.rng.next_u64());
     let (fs, target, whole) = (Arc::clone(&env.fs), dir.to_owned(), selection.whole.clone());
@@ -94,21 +94,21 @@ async fn build(
     let bytes = unless_stopped(options, dir, restore.fetch_selection(&selection)).await?;
 
     let tables: Vec<_> = selection.sizes().map(|table| table.id.0).collect();
-    let Selection { manifest, parts, read_bytes, .. } = selection;
+    let BaseSelection { manifest, parts, read_bytes, .. } = selection;
     let (store_env, work, engine) = (env.clone(), destination.work.clone(), options.engine.clone());
     let create = move |manifest: Option<&[u8]>| {
         let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, prefix.as_bytes())?;
         parts.iter().try_for_each(|(table, _)| excerpt.verify(table.id.0))?;
         Ok(excerpt)
     };
-    let (excerpt, _) = restore.replay(Start::at_base(plan, manifest), create).await?;
-    let bytes = read_bytes + bytes + plan.pieces.iter().map(|piece| piece.bytes).sum::<u64>();
+    let (excerpt, _) = restore.replay(ReplayStart::at_base(plan, manifest), create).await?;
+    let bytes = read_bytes + bytes + plan.pieces.iter().map(|slice| slice.bytes).sum::<u64>();
     Ok(RestoredKeys { excerpt, destination, fs: Arc::clone(&env.fs), bytes })
 }
 
 impl Restore<'_> {
     /// Returns the number of downloaded bytes.
-    async fn fetch_selection(&self, selection: &Selection) -> Result<u64> {
+    async fn fetch_selection(&self, selection: &BaseSelection) -> Result<u64> {
         let bytes = selection.sizes().filter(|table| !self.reused.contains(&table.id)).map(|table| table.bytes).sum();
         self.check_free(bytes, "").await?;
         let advance = self.fetch_progress(selection.sizes());

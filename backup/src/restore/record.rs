@@ -6,21 +6,21 @@ use std::sync::Arc;
 use mainstay_engine::Env;
 use mainstay_tasks::blocking;
 
-use super::Restored;
+use super::RestoreResult;
 use super::plan::{RestorePlan, TargetKind};
-use crate::evidence::recovery::{Method, Recovery};
-use crate::owner::Keeps;
+use crate::evidence::recovery::{Recovery, RecoveryMethod};
+use crate::owner::ExpectedWrites;
 
 impl Recovery {
     /// Returns what a restore that has just ended knows about the recovery.
     #[must_use]
-    pub fn of_restore(plan: &RestorePlan, restored: &Restored, ended_us: u64) -> Self {
+    pub fn of_restore(plan: &RestorePlan, restored: &RestoreResult, ended_us: u64) -> Self {
         let (target, keeps) = match (plan.target_kind, plan.newer_timeline) {
-            (TargetKind::Latest, None) => (plan.target.clone(), Keeps::All),
-            (TargetKind::Latest, Some(_)) => (format!("the end of timeline {}", plan.timeline), Keeps::Target),
+            (TargetKind::Latest, None) => (plan.target.clone(), ExpectedWrites::All),
+            (TargetKind::Latest, Some(_)) => (format!("the end of timeline {}", plan.timeline), ExpectedWrites::Target),
             // The record is public, but the key of `--before` is not.
-            (TargetKind::Before, _) => ("the moment before a change".to_owned(), Keeps::Target),
-            (TargetKind::Moment, _) => (plan.target.clone(), Keeps::Target),
+            (TargetKind::Before, _) => ("the moment before a change".to_owned(), ExpectedWrites::Target),
+            (TargetKind::Moment, _) => (plan.target.clone(), ExpectedWrites::Target),
         };
         Self {
             cluster: plan.cluster,
@@ -39,11 +39,11 @@ impl Recovery {
     }
 
     /// Which archived writes the recovery was meant to keep. A record of a release before 0.7.0 says that only in its text.
-    pub(crate) fn keeps(&self) -> Keeps {
+    pub(crate) fn keeps(&self) -> ExpectedWrites {
         self.keeps.unwrap_or(match self.method {
-            Method::Restore if self.target == "latest" => Keeps::All,
-            Method::Restore => Keeps::Target,
-            Method::Standby | Method::Promotion => Keeps::Parent,
+            RecoveryMethod::Restore if self.target == "latest" => ExpectedWrites::All,
+            RecoveryMethod::Restore => ExpectedWrites::Target,
+            RecoveryMethod::Standby | RecoveryMethod::Promotion => ExpectedWrites::Parent,
         })
     }
 }

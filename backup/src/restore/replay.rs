@@ -7,9 +7,9 @@ use mainstay_engine::restore::{Builder, Excerpt};
 use mainstay_engine::{ClusterId, Lsn, Position};
 use mainstay_tasks::{blocking, spawn_blocking};
 
-use super::resume::Start;
-use super::{Phase, Restore, unless_stopped};
-use crate::catalog::Piece;
+use super::resume::ReplayStart;
+use super::{Restore, RestorePhase, unless_stopped};
+use crate::catalog::LogSlice;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -21,12 +21,12 @@ use crate::restore::plan::RestorePlan;
 const CHUNKS_PER_MEMTABLE: usize = 128;
 
 /// What gets the records.
-pub(super) trait Store: Send + 'static {
+pub(super) trait ReplayTarget: Send + 'static {
     fn position(&self) -> Position;
     fn replay(&mut self, record: &Record<'_>) -> mainstay_engine::Result<()>;
 }
 
-impl Store for Builder {
+impl ReplayTarget for Builder {
     fn position(&self) -> Position {
         self.position()
     }
@@ -36,7 +36,7 @@ impl Store for Builder {
     }
 }
 
-impl Store for Excerpt {
+impl ReplayTarget for Excerpt {
     fn position(&self) -> Position {
         self.position()
     }
@@ -49,12 +49,12 @@ impl Store for Excerpt {
 impl Restore<'_> {
     /// Replays the log objects in order, while the next ones are downloaded. `create` gets the manifest. Returns the store and the
     /// number of replayed records.
-    pub(super) async fn replay<S: Store>(
+    pub(super) async fn replay<S: ReplayTarget>(
         &self,
-        start: Start,
+        start: ReplayStart,
         create: impl FnOnce(Option<&[u8]>) -> Result<S> + Send + 'static,
     ) -> Result<(S, u64)> {
-        let Start { manifest, position, records, pieces } = start;
+        let ReplayStart { manifest, position, records, pieces } = start;
         let (plan, cluster) = (self.plan, self.plan.cluster);
         let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
         let mut working = spawn_blocking(move || {
@@ -65,13 +65,13 @@ impl Restore<'_> {
         let chunk_bytes = self.options.engine.memtable_bytes / CHUNKS_PER_MEMTABLE;
         loop {
             let report =
-                |replayer: &Replayer<S>| (self.options.progress)(Phase::Replay, replayer.records, plan.records);
+                |replayer: &Replayer<S>| (self.options.progress)(RestorePhase::Replay, replayer.records, plan.records);
             let next = unless_stopped(self.options, self.dir, next_chunk(&mut objects, chunk_bytes));
             let (replayed, next) = tokio::join!(async { working.await?.inspect(report) }, next);
             let mut replayer = replayed?;
             working = match next {
                 Ok(chunk) if !chunk.is_empty() => spawn_blocking(move || {
-                    chunk.iter().try_for_each(|(piece, object)| replayer.replay(piece, object)).map(|()| replayer)
+                    chunk.iter().try_for_each(|(slice, object)| replayer.replay(slice, object)).map(|()| replayer)
                 }),
                 end => {
                     let checked = end.and_then(|_| replayer.check_end(plan));
@@ -85,15 +85,15 @@ impl Restore<'_> {
 
 /// Returns the next objects, until their records exceed `bytes`. Returns none at the end.
 async fn next_chunk(
-    objects: &mut (impl Stream<Item = Result<(Piece, WalObject)>> + Unpin),
+    objects: &mut (impl Stream<Item = Result<(LogSlice, WalObject)>> + Unpin),
     bytes: usize,
-) -> Result<Vec<(Piece, WalObject)>> {
+) -> Result<Vec<(LogSlice, WalObject)>> {
     let (mut chunk, mut size) = (Vec::new(), 0);
     while size <= bytes
-        && let Some((piece, object)) = objects.try_next().await?
+        && let Some((slice, object)) = objects.try_next().await?
     {
         size += object.raw.len();
-        chunk.push((piece, object));
+        chunk.push((slice, object));
     }
     Ok(chunk)
 }
@@ -106,7 +106,7 @@ struct Replayer<S> {
     records: u64,
 }
 
-impl<S: Store> Replayer<S> {
+impl<S: ReplayTarget> Replayer<S> {
     fn check_start(&self, base: Position) -> Result<()> {
         let found = self.store.position();
         if found != base {
@@ -132,15 +132,15 @@ impl<S: Store> Replayer<S> {
         Ok(())
     }
 
-    fn replay(&mut self, piece: &Piece, object: &WalObject) -> Result<()> {
-        let name = ObjectName::Wal(piece.name);
+    fn replay(&mut self, slice: &LogSlice, object: &WalObject) -> Result<()> {
+        let name = ObjectName::Wal(slice.name);
         if object.header.cluster != self.cluster {
             return Err(Error::damaged(name, "it belongs to another cluster"));
         }
         object.each::<Error>(|record| {
             let lsn = record.header.lsn;
             let at = self.store.position();
-            if lsn < piece.from {
+            if lsn < slice.from {
                 // Objects can overlap. The overlap must contain the same records as the previous object.
                 if lsn == at.lsn && record.position() != at {
                     return Err(Error::damaged(
@@ -150,10 +150,10 @@ impl<S: Store> Replayer<S> {
                 }
                 return Ok(());
             }
-            if lsn > piece.to.min(self.last) {
+            if lsn > slice.to.min(self.last) {
                 return Ok(());
             }
-            if record.header.epoch != piece.name.epoch {
+            if record.header.epoch != slice.name.epoch {
                 return Err(Error::damaged(name, format!("record {lsn} has epoch {}", record.header.epoch)));
             }
             record.follows(&at).map_err(|e| Error::damaged(name, e))?;

@@ -11,7 +11,7 @@ use mainstay_engine::{Env, Position};
 use mainstay_tasks::blocking;
 
 use super::Restore;
-use crate::catalog::Piece;
+use crate::catalog::LogSlice;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_positions;
 use crate::error::Result;
@@ -19,7 +19,7 @@ use crate::restore::destination::{has_hash, remove_manifest, remove_replayed};
 use crate::restore::plan::RestorePlan;
 
 /// Where a replay starts.
-pub(super) struct Start {
+pub(super) struct ReplayStart {
     /// The engine's manifest. `None` for an empty store.
     pub(super) manifest: Option<Vec<u8>>,
     /// The last record in its tables.
@@ -27,10 +27,10 @@ pub(super) struct Start {
     /// Number of the plan's records up to there.
     pub(super) records: u64,
     /// The log after it.
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<LogSlice>,
 }
 
-impl Start {
+impl ReplayStart {
     pub(super) fn at_base(plan: &RestorePlan, manifest: Option<Vec<u8>>) -> Self {
         Self { manifest, position: plan.base.at.into(), records: 0, pieces: plan.pieces.clone() }
     }
@@ -39,14 +39,14 @@ impl Start {
         let done = plan.pieces.iter().filter(|p| p.from <= position.lsn);
         let records = done.map(|p| p.to.min(position.lsn).0 - p.from.0 + 1).sum();
         let left = plan.pieces.iter().filter(|p| p.to > position.lsn);
-        let pieces = left.map(|p| Piece { from: p.from.max(position.lsn.next()), ..*p }).collect();
+        let pieces = left.map(|p| LogSlice { from: p.from.max(position.lsn.next()), ..*p }).collect();
         Self { manifest: Some(manifest), position, records, pieces }
     }
 }
 
 impl Restore<'_> {
     /// Returns where the interrupted replay has ended. If it cannot be continued, removes what it has written.
-    pub(super) async fn resume(&self, env: &Env) -> Result<Option<Start>> {
+    pub(super) async fn resume(&self, env: &Env) -> Result<Option<ReplayStart>> {
         let (env, work, engine) = (env.clone(), self.work.clone(), self.options.engine.clone());
         let fs = Arc::clone(&self.env.fs);
         let base: BTreeSet<_> = self.plan.base.tables.iter().map(|t| t.id.0).collect();
@@ -64,7 +64,7 @@ impl Restore<'_> {
             }
         });
         let start = match flushed.await? {
-            Some((at, manifest)) if self.is_planned(at).await? => Some(Start::after(self.plan, at, manifest)),
+            Some((at, manifest)) if self.is_planned(at).await? => Some(ReplayStart::after(self.plan, at, manifest)),
             _ => None,
         };
         if start.is_none() {
@@ -76,9 +76,9 @@ impl Restore<'_> {
 
     /// Whether the plan replays a record with this position.
     async fn is_planned(&self, position: Position) -> Result<bool> {
-        let Some(piece) = self.plan.pieces.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
+        let Some(slice) = self.plan.pieces.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
             return Ok(false);
         };
-        Ok(fetch_positions(self.access, piece).await?.contains(&position))
+        Ok(fetch_positions(self.access, slice).await?.contains(&position))
     }
 }

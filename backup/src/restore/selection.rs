@@ -13,14 +13,14 @@ use mainstay_engine::table::{Extents, extents_for_prefix};
 use super::remote::{END_BYTES, naming_table};
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, TableRef};
-use crate::repository::in_flight::InFlight;
+use crate::repository::in_flight::TransferLimiter;
 use crate::repository::table_copy::read_range;
 
 /// What is needed of a base backup.
 #[derive(Default)]
-pub(crate) struct Selection {
+pub(crate) struct BaseSelection {
     /// `None` for the empty state.
     pub(super) manifest: Option<Vec<u8>>,
     /// The tables that are mostly needed.
@@ -31,8 +31,8 @@ pub(crate) struct Selection {
     pub(super) read_bytes: u64,
 }
 
-impl Selection {
-    pub(crate) async fn of(access: &Access, base: &BaseDoc, prefix: &str) -> Result<Self> {
+impl BaseSelection {
+    pub(crate) async fn of(access: &ObjectAccess, base: &BaseDoc, prefix: &str) -> Result<Self> {
         if base.is_empty() {
             return Ok(Self::default());
         }
@@ -49,7 +49,7 @@ impl Selection {
             }
             future::ok(Self { read_bytes: found.read_bytes + read_bytes, ..found })
         };
-        InFlight::new(access).in_order(searches.into_iter()).try_fold(found, add).await
+        TransferLimiter::new(access).in_order(searches.into_iter()).try_fold(found, add).await
     }
 
     /// Returns each needed table with the size of what is downloaded of it.
@@ -64,7 +64,7 @@ fn length(ranges: &[Range<u64>]) -> u64 {
 }
 
 /// Returns the table, its needed bytes, and the number of bytes that were read.
-async fn needed(access: Access, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
+async fn needed(access: ObjectAccess, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
     let path = table_path(Path::new(""), table.id.0);
     let mut read: Vec<(u64, Bytes)> = Vec::new();
     let mut next = table.bytes.saturating_sub(END_BYTES)..table.bytes;

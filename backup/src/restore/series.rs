@@ -14,7 +14,7 @@ const PAUSE_MAX_US: u64 = 60_000_000;
 
 /// What one write deletes.
 #[derive(Clone, Debug, Default)]
-pub struct Deletes {
+pub struct DeleteSummary {
     /// Its LSN.
     pub lsn: Lsn,
     /// Its commit timestamp.
@@ -30,7 +30,7 @@ pub struct Deletes {
     pub in_ranges: u64,
 }
 
-impl Deletes {
+impl DeleteSummary {
     /// Describes a write from the single keys that it deletes, in its order.
     pub fn new<'a>(lsn: Lsn, ts: CommitTs, mut keys: impl Iterator<Item = &'a [u8]>, has_range: bool) -> Self {
         let found = keys.next().map(|first| (first, keys.fold((1, first), |(count, _), key| (count + 1, key))));
@@ -59,19 +59,19 @@ impl Deletes {
 
 /// A series of deletes, which grows toward its beginning.
 #[derive(Clone, Debug)]
-pub struct Series {
+pub struct DeleteSeries {
     /// The oldest write that is known to belong to it.
-    pub first: Deletes,
+    pub first: DeleteSummary,
     /// Whether it consists of the parts of `mainstay delete`.
     has_parts: bool,
     /// Whether the write before `first` was seen, and does not belong to the series.
     is_separated: bool,
 }
 
-impl Series {
+impl DeleteSeries {
     /// Begins with the last write.
     #[must_use]
-    pub const fn ending_with(last: Deletes) -> Self {
+    pub const fn ending_with(last: DeleteSummary) -> Self {
         Self { first: last, has_parts: false, is_separated: false }
     }
 
@@ -84,13 +84,13 @@ impl Series {
 
     /// Whether the series begins with the last key of a write.
     #[must_use]
-    pub fn repeats_end_of(&self, write: &Deletes) -> bool {
+    pub fn repeats_end_of(&self, write: &DeleteSummary) -> bool {
         let ends = write.ends.as_ref().zip(self.first.ends.as_ref());
         self.first.keys > 1 && ends.is_some_and(|((_, last), (first, _))| last == first)
     }
 
     /// Looks at the next older write to the same range of keys. Returns whether it belongs to the series.
-    pub fn see(&mut self, write: &Deletes) -> bool {
+    pub fn see(&mut self, write: &DeleteSummary) -> bool {
         let is_part = self.repeats_end_of(write) && (write.keys >= PART_KEYS_MIN || write.may_have_more);
         let is_adjacent = !self.is_separated && !self.has_parts && self.first.is_bulk();
         let belongs = is_part || (is_adjacent && write.is_many());
@@ -106,13 +106,13 @@ impl Series {
 mod tests {
     use super::*;
 
-    fn keys(lsn: u64, numbers: std::ops::Range<u32>) -> Deletes {
+    fn keys(lsn: u64, numbers: std::ops::Range<u32>) -> DeleteSummary {
         let keys: Vec<_> = numbers.map(u32::to_be_bytes).collect();
-        Deletes::new(Lsn(lsn), CommitTs(lsn), keys.iter().map(|key| &key[..]), false)
+        DeleteSummary::new(Lsn(lsn), CommitTs(lsn), keys.iter().map(|key| &key[..]), false)
     }
 
-    fn range(lsn: u64, in_ranges: u64) -> Deletes {
-        Deletes { in_ranges, ..Deletes::new(Lsn(lsn), CommitTs(lsn), [].into_iter(), true) }
+    fn range(lsn: u64, in_ranges: u64) -> DeleteSummary {
+        DeleteSummary { in_ranges, ..DeleteSummary::new(Lsn(lsn), CommitTs(lsn), [].into_iter(), true) }
     }
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
             ("parts after another delete", vec![keys(1, 0..500), keys(2, 500..1000), keys(3, 999..1500)], 2),
             ("ranges", vec![range(1, 49), range(2, 50), range(3, 1)], 2),
         ] {
-            let mut series = Series::ending_with(writes.last().unwrap().clone());
+            let mut series = DeleteSeries::ending_with(writes.last().unwrap().clone());
             writes.iter().rev().skip(1).for_each(|write| _ = series.see(write));
             assert_eq!(series.first.lsn, Lsn(first), "{what}");
         }

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use mainstay_tasks::spawn_blocking;
 
 use super::Restore;
-use crate::catalog::Piece;
+use crate::catalog::LogSlice;
 use crate::error::{Error, Result};
 
 /// Returns the share of an object's size that belongs to the records in use.
-fn used_bytes(piece: &Piece) -> u64 {
-    let all = piece.name.last.0.saturating_sub(piece.name.first.0) as f64 + 1.0;
-    let used = piece.to.0.saturating_sub(piece.from.0) as f64 + 1.0;
-    (piece.bytes as f64 * used / all) as u64
+fn used_bytes(slice: &LogSlice) -> u64 {
+    let all = slice.name.last.0.saturating_sub(slice.name.first.0) as f64 + 1.0;
+    let used = slice.to.0.saturating_sub(slice.from.0) as f64 + 1.0;
+    (slice.bytes as f64 * used / all) as u64
 }
 
 impl Restore<'_> {
     /// Fails unless the disk has room for the tables that are not there yet, and for the log in `pieces`. The log counts with
     /// its compressed size, so the replay can need more.
-    pub(super) async fn check_space(&self, pieces: &[Piece]) -> Result<()> {
+    pub(super) async fn check_space(&self, pieces: &[LogSlice]) -> Result<()> {
         let tables = self.plan.bytes_of(|t| !self.reused.contains(&t.id));
         // The log begins with a whole segment. After an instant restore, the node keeps its reserve while it fetches the tables.
         let engine = &self.options.engine;

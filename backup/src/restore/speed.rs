@@ -14,18 +14,18 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Options, Position, TimelineId};
 use mainstay_tasks::blocking;
 
-use crate::catalog::Piece;
+use crate::catalog::LogSlice;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
-use crate::evidence::speed::{ROUND_TRIPS, SAMPLE_BYTES, SAMPLE_OBJECTS, Speed};
+use crate::evidence::speed::{ROUND_TRIPS, RestoreSpeed, SAMPLE_BYTES, SAMPLE_OBJECTS};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::probe::latency;
-use crate::repository::table_copy::{Syncs, download_table};
-use crate::restore::plan::{Estimate, RestorePlan, Target, plan};
+use crate::repository::table_copy::{SyncPolicy, download_table};
+use crate::restore::plan::{DownloadEstimate, RestorePlan, Target, plan};
 
 /// The start of the name of a directory for [`predict`]. A restore removes one that a killed process has left in its way.
 pub const TRIAL_PREFIX: &str = "mainstay-dry-run-";
@@ -37,11 +37,11 @@ const TRIAL_SECONDS: f64 = 3.0;
 const TRIAL_SPACE_PART: u64 = 16;
 
 /// Returns the row of at most [`SAMPLE_OBJECTS`] with the most bytes.
-fn densest(pieces: &[Piece]) -> &[Piece] {
+fn densest(pieces: &[LogSlice]) -> &[LogSlice] {
     let (mut sum, mut best) = (0u64, (0, 0));
-    for (at, piece) in pieces.iter().enumerate() {
+    for (at, slice) in pieces.iter().enumerate() {
         let first = (at + 1).saturating_sub(SAMPLE_OBJECTS);
-        sum = sum + piece.bytes - first.checked_sub(1).and_then(|left| pieces.get(left)).map_or(0, |left| left.bytes);
+        sum = sum + slice.bytes - first.checked_sub(1).and_then(|left| pieces.get(left)).map_or(0, |left| left.bytes);
         best = best.max((sum, first));
     }
     pieces.get(best.1..pieces.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
@@ -73,7 +73,7 @@ fn sample_tables(env: &Env, plan: &RestorePlan, enough: u64) -> Vec<TableRef> {
 pub fn predict<'a>(
     repository: &'a Repository,
     plan: &'a RestorePlan,
-    reading: Estimate,
+    reading: DownloadEstimate,
     dir: &'a Path,
 ) -> BoxFuture<'a, Result<(f64, f64)>> {
     Box::pin(async move {
@@ -90,7 +90,7 @@ pub fn predict<'a>(
         let time = download(&access, env, &chosen, dir).await?;
         let tables = start + scale(time, chosen.iter().map(|t| t.bytes).sum(), plan.bytes_of(|_| true));
 
-        let size = |pieces: &[Piece]| pieces.iter().map(|p| p.bytes).sum();
+        let size = |pieces: &[LogSlice]| pieces.iter().map(|p| p.bytes).sum();
         let pieces = sample(densest(&plan.pieces).iter().copied(), enough, |p| p.bytes);
         let (done, started) = (size(&pieces), env.clock.monotonic());
         let store = replay(&access, env, pieces, &dir.join("log"), &Options::default()).await?;
@@ -121,7 +121,7 @@ pub fn measure<'a>(
     timeline: TimelineId,
     dir: &'a Path,
     engine: &'a Options,
-) -> BoxFuture<'a, Result<Speed>> {
+) -> BoxFuture<'a, Result<RestoreSpeed>> {
     Box::pin(async move {
         let plan = plan(repository, Target::Latest, Some(timeline)).await?;
         let access = repository.access().await?;
@@ -140,12 +140,12 @@ pub fn measure<'a>(
         let started = env.clock.monotonic();
         replay(&access, &env, pieces, &dir.join("log"), engine).await?;
         let log = env.clock.monotonic().saturating_sub(started);
-        Ok(Speed { table_bytes, tables, log_bytes, log, objects, latency })
+        Ok(RestoreSpeed { table_bytes, tables, log_bytes, log, objects, latency })
     })
 }
 
 /// Downloads tables into `dir` and removes them again. Returns the time of the download.
-async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
+async fn download(access: &ObjectAccess, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
     let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
     blocking(move || fs.create_dir_all(&path).map_err(Error::io("create", &path))).await?;
     let started = env.clock.monotonic();
@@ -154,7 +154,7 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
         download_table(
             access,
             Arc::clone(&env.fs),
-            (&table_path(dir, t.id.0), Syncs::AtEnd),
+            (&table_path(dir, t.id.0), SyncPolicy::AtEnd),
             t.blake3,
             t.bytes,
             &|_| (),
@@ -170,9 +170,9 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
 
 /// Downloads log objects and replays them into a new engine in `dir`.
 async fn replay(
-    access: &Access,
+    access: &ObjectAccess,
     env: &Env,
-    pieces: Vec<Piece>,
+    pieces: Vec<LogSlice>,
     dir: &Path,
     engine: &Options,
 ) -> Result<Option<Builder>> {

@@ -10,13 +10,13 @@ use mainstay_tasks::blocking;
 
 use super::destination::Destination;
 use super::plan::{RestorePlan, plan_latest};
-use super::resume::Start;
+use super::resume::ReplayStart;
 use super::{Restore, RestoreOptions, destination_for, with_fallback, with_pin};
 use crate::error::Result;
 use crate::repository::Repository;
 
 /// Restored data without a timeline of its own. If it is dropped, the next restore into its directory continues it.
-pub(crate) struct Unfinished<'a> {
+pub(crate) struct UnfinishedRestore<'a> {
     repository: &'a Repository,
     options: &'a RestoreOptions,
     dir: &'a Path,
@@ -27,7 +27,7 @@ pub(crate) struct Unfinished<'a> {
     destination: Destination,
 }
 
-impl<'a> Unfinished<'a> {
+impl<'a> UnfinishedRestore<'a> {
     /// Downloads and replays a plan.
     pub(crate) async fn download(
         repository: &'a Repository,
@@ -46,7 +46,7 @@ impl<'a> Unfinished<'a> {
         // Only the download has met the objects that are unusable.
         plan.problems.retain(|problem| !self.plan.problems.contains(problem));
         plan.problems.extend(self.plan.problems);
-        let start = Start { manifest: None, position: store.position(), records: 0, pieces: plan.pieces.clone() };
+        let start = ReplayStart { manifest: None, position: store.position(), records: 0, pieces: plan.pieces.clone() };
         let restore = Restore::new(repository, &access, &plan, dir, &destination, options);
         let (store, _) = restore.replay(start, |_| Ok(store)).await?;
         Ok(Self { repository, options, dir, plan, store, destination })

@@ -9,13 +9,13 @@ use tokio::sync::Notify;
 
 use crate::catalog::owners::BaseRef;
 use crate::error::Error;
-use crate::evidence::speed::Size;
+use crate::evidence::speed::RestoreSize;
 use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
 use crate::timers::scaled;
-use crate::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
+use crate::upkeep::audit::{AUDIT_INTERVAL, AuditResult, Auditor, RepositoryDamage, SHORT_AUDIT_INTERVAL};
 
 /// An audit that could not be completed is repeated after this fraction of the time for which audits have failed. So `status`
 /// recovers soon after a short outage, and a long one costs few requests.
@@ -25,13 +25,13 @@ const NAMED_MAX: usize = 5;
 
 /// What the audits of a repository have found.
 #[derive(Clone, Debug, Default)]
-pub struct Checked {
+pub struct AuditStatus {
     /// When the last one was completed.
     pub at: Option<CommitTs>,
     /// Why a later one was not.
     pub error: Option<String>,
     /// Why the newest write cannot be restored.
-    pub damage: Option<Damage>,
+    pub damage: Option<RepositoryDamage>,
     /// When the last loss was found, and what it was. It may be repaired.
     pub last_loss: Option<(CommitTs, String)>,
     /// When the repository was last known to be intact.
@@ -39,7 +39,7 @@ pub struct Checked {
     /// The times of the last loss.
     pub loss_times: Option<LossTimes>,
     /// What a restore had to fetch at the last audit.
-    pub size: Option<Size>,
+    pub size: Option<RestoreSize>,
     /// Says that the key of this process no longer opens the repository.
     pub old_key: Option<String>,
 }
@@ -64,7 +64,7 @@ struct Schedule {
 
 /// What an audit has to tell the operator.
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum AuditEvent {
     /// The repository has lost something.
     Damaged(String),
     /// It can restore the newest write again.
@@ -72,20 +72,20 @@ pub enum News {
 }
 
 /// Gets what audits find.
-pub trait Listener: std::fmt::Debug + Send + Sync {
+pub trait AuditListener: std::fmt::Debug + Send + Sync {
     /// Tells the operator. This must not wait.
-    fn tell(&self, news: News);
+    fn tell(&self, news: AuditEvent);
 }
 
 /// The audits of one repository.
 #[derive(Debug)]
-pub struct Audits {
+pub struct AuditScheduler {
     /// The repository.
     pub repository: Repository,
     cluster: ClusterId,
-    listener: Arc<dyn Listener>,
+    listener: Arc<dyn AuditListener>,
     auditor: tokio::sync::Mutex<Auditor>,
-    checked: Mutex<Checked>,
+    checked: Mutex<AuditStatus>,
     schedule: Mutex<Schedule>,
     /// The newest base backup that is known.
     pub(super) base: Mutex<Option<BaseRef>>,
@@ -95,14 +95,14 @@ pub struct Audits {
     pub repaired: Notify,
 }
 
-impl Audits {
+impl AuditScheduler {
     /// Without a `log`, lost records cannot be written again.
     #[must_use]
     pub fn new(
         repository: &Repository,
         writer: WriterId,
         log: Option<Arc<dyn RecordSource>>,
-        listener: Arc<dyn Listener>,
+        listener: Arc<dyn AuditListener>,
     ) -> Self {
         Self {
             repository: repository.clone(),
@@ -119,7 +119,7 @@ impl Audits {
 
     /// What they have found.
     #[must_use]
-    pub fn checked(&self) -> Checked {
+    pub fn checked(&self) -> AuditStatus {
         self.checked.lock().clone()
     }
 
@@ -163,7 +163,7 @@ impl Audits {
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
             Err(e) => self.checked.lock().error = Some(e.to_string()),
         }
-        let (Checked { error, damage, .. }, now) = (self.checked(), self.repository.env().clock.monotonic());
+        let (AuditStatus { error, damage, .. }, now) = (self.checked(), self.repository.env().clock.monotonic());
         let mut schedule = self.schedule.lock();
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
         schedule.next = now
@@ -174,7 +174,7 @@ impl Audits {
             };
     }
 
-    fn report(&self, Audit { repaired, damage, size }: Audit, began: CommitTs) {
+    fn report(&self, AuditResult { repaired, damage, size }: AuditResult, began: CommitTs) {
         let (url, now) = (self.repository.url(), self.repository.env().clock.wall());
         let mut checked = self.checked.lock();
         let mut losses = Vec::new();
@@ -183,16 +183,16 @@ impl Audits {
             let more = if repaired.len() > NAMED_MAX { " and more" } else { "" };
             losses.push(format!("it had lost {named}{more}, which this node has written again"));
         }
-        let what = |damage: &Option<Damage>| damage.as_ref().map(|damage| damage.what.clone());
+        let what = |damage: &Option<RepositoryDamage>| damage.as_ref().map(|damage| damage.what.clone());
         losses.extend(what(&damage).filter(|new| Some(new) != what(&checked.damage).as_ref()));
         if !losses.is_empty() {
             let text = losses.join("; ");
-            self.listener.tell(News::Damaged(format!("repository {url}: {text}")));
+            self.listener.tell(AuditEvent::Damaged(format!("repository {url}: {text}")));
             checked.last_loss = Some((now, text));
         }
         if damage.is_none() && (checked.damage.is_some() || !repaired.is_empty()) {
             self.listener
-                .tell(News::Repaired(format!("the data is protected again: {url} can restore the newest write")));
+                .tell(AuditEvent::Repaired(format!("the data is protected again: {url} can restore the newest write")));
             self.repaired.notify_one();
         }
         if checked.damage.is_some() {

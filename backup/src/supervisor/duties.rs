@@ -8,23 +8,25 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Duty, Host, Source, Supervisor, detach};
+use super::{ArchiveSource, Duty, Supervisor, SupervisorHost, detach};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::newest_bases;
 use crate::catalog::owners::BaseRef;
 use crate::restore::plan::{Target, plan};
 use crate::timers::scaled;
 use crate::upkeep::audit::AUDIT_INTERVAL;
-use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, RETRY_PAUSE, due, pause_after_prune};
+use crate::upkeep::due::{
+    BaseBackupState, CHECK_INTERVAL, DueFacts, DueReason, PRUNE_INTERVAL, RETRY_PAUSE, due, pause_after_prune,
+};
 use crate::upkeep::prune::prune_until;
 use crate::upload::archive::ArchiverState;
 
 /// Maximum time to wait until a prune has released its pin.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) struct Duties<'a> {
+pub(super) struct DutyRunner<'a> {
     owner: &'a Supervisor,
-    host: &'a dyn Host,
+    host: &'a dyn SupervisorHost,
     next_prune: Mutex<Instant>,
     /// Ends a prune, which holds the lock until it has released its pin.
     no_prunes: CancellationToken,
@@ -33,8 +35,8 @@ pub(super) struct Duties<'a> {
     audited: Mutex<Option<BaseInfo>>,
 }
 
-impl<'a> Duties<'a> {
-    pub(super) fn new(owner: &'a Supervisor, host: &'a dyn Host) -> Self {
+impl<'a> DutyRunner<'a> {
+    pub(super) fn new(owner: &'a Supervisor, host: &'a dyn SupervisorHost) -> Self {
         let (record, newest) = (owner.fence.record().clone(), owner.bases.borrow().newest().cloned());
         // Both are due after a base backup. A time in the future comes from a wrong clock.
         let time_left = |last_us: u64, interval, is_inherited| match owner.now().0.checked_sub(last_us) {
@@ -94,19 +96,19 @@ impl<'a> Duties<'a> {
 
     /// Until a new timeline has a base backup, finds out whether a restore can start from one of its parent.
     async fn find_inherited(&self) {
-        let Source { repository, writer, store, .. } = &self.owner.source;
+        let ArchiveSource { repository, writer, store, .. } = &self.owner.source;
         let _ = self.owner.archived.reached(Lsn(1)).await;
         // The base backup of a small database is done sooner than the plan.
         if self.owner.is_new_database() {
             sleep(CHECK_INTERVAL).await;
         }
         let has_parent = store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0));
-        while has_parent && matches!(*self.owner.bases.borrow(), Bases::None) {
+        while has_parent && matches!(*self.owner.bases.borrow(), BaseBackupState::None) {
             // The plan finds any gap.
             if let Ok(plan) = plan(repository, Target::Latest, Some(writer.timeline)).await {
                 self.owner.bases.send_modify(|bases| {
                     if bases.newest().is_none() && !plan.base.is_empty() {
-                        *bases = Bases::Inherited(BaseInfo::from(&plan.base));
+                        *bases = BaseBackupState::Inherited(BaseInfo::from(&plan.base));
                     }
                 });
             }
@@ -114,7 +116,7 @@ impl<'a> Duties<'a> {
         }
     }
 
-    fn due(&self) -> Option<Due> {
+    fn due(&self) -> Option<DueReason> {
         let Supervisor { source, upkeep, bases, audits, .. } = self.owner;
         let bases = bases.borrow().clone();
         let since = bases.newest().map_or(Lsn::MAX, |base| base.lsn);
@@ -122,13 +124,13 @@ impl<'a> Duties<'a> {
         let (is_damaged, now_us) = (audits.needs_base(), self.owner.now().0);
         due(
             &upkeep.schedule,
-            &Facts { bases, epochs, is_damaged, now_us, prediction: self.host.prediction(), rto: upkeep.rto },
+            &DueFacts { bases, epochs, is_damaged, now_us, prediction: self.host.prediction(), rto: upkeep.rto },
         )
     }
 
     /// Takes a base backup if one is due. Returns the reason if one still is.
-    async fn back_up(&self) -> Option<Due> {
-        if !matches!(self.due()?, Due::First | Due::Damage) {
+    async fn back_up(&self) -> Option<DueReason> {
+        if !matches!(self.due()?, DueReason::First | DueReason::Damage) {
             // A replica may have taken one for an operator.
             self.find_newer().await;
             self.due()?;
@@ -146,11 +148,11 @@ impl<'a> Duties<'a> {
         if needs_prune {
             *self.next_prune.lock() = Instant::now();
         }
-        self.due().filter(|due| *due == Due::Damage)
+        self.due().filter(|due| *due == DueReason::Damage)
     }
 
     async fn find_newer(&self) -> Option<()> {
-        let (Source { repository, writer, .. }, known) = (&self.owner.source, self.newest()?);
+        let (ArchiveSource { repository, writer, .. }, known) = (&self.owner.source, self.newest()?);
         let found = newest_bases(
             &repository.access().await.ok()?,
             writer.cluster,
@@ -166,13 +168,13 @@ impl<'a> Duties<'a> {
         newer.max_by_key(|base| (base.at.lsn, base.created_us)).map(|base| self.owner.add_base(repository, base.into()))
     }
 
-    async fn pause_after(&self, failed: Option<Due>) {
+    async fn pause_after(&self, failed: Option<DueReason>) {
         let damage = || self.owner.audits.checked().damage;
         let before = damage();
         sleep(CHECK_INTERVAL).await;
         // Another base backup hardly helps before the damage changes.
         let same_damage = async {
-            while failed.is_some_and(|due| due != Due::First) && damage() == before {
+            while failed.is_some_and(|due| due != DueReason::First) && damage() == before {
                 sleep(CHECK_INTERVAL).await;
             }
         };

@@ -58,9 +58,9 @@ struct Failure {
 
 /// The duties whose last attempt has failed.
 #[derive(Debug, Default)]
-pub(super) struct Failures(BTreeMap<Duty, Failure>);
+pub(super) struct DutyFailures(BTreeMap<Duty, Failure>);
 
-impl Failures {
+impl DutyFailures {
     /// Notes the result of an attempt. An error that can pass by itself counts from the second one in a row on.
     pub(super) fn note(&mut self, duty: Duty, error: Option<&Error>) {
         match error {
@@ -93,7 +93,7 @@ mod tests {
     fn a_failure_counts_if_it_is_permanent_or_repeats_and_ends_with_a_success() {
         let (passing, permanent) = (Error::PinLost("r".into()), Error::CannotDelete("r".into()));
         let waiting = Error::InUse { url: "r".into(), purpose: "a restore".into() };
-        let mut failures = Failures::default();
+        let mut failures = DutyFailures::default();
         for (step, (error, count)) in [
             (Some(&waiting), 0),
             (Some(&passing), 0),

@@ -25,13 +25,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The parts of a URL that identify a repository. Other options, such as the region, only say how to reach it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Place<'a> {
+pub struct RepositoryLocation<'a> {
     /// The URL without options.
     pub path: &'a str,
     endpoint: Option<String>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> RepositoryLocation<'a> {
     /// Returns the place that a URL names.
     #[must_use]
     pub fn of(url: &'a str) -> Self {
@@ -43,14 +43,14 @@ impl<'a> Place<'a> {
 
 /// A repository that the cluster may remember.
 #[derive(Clone, Copy, Debug)]
-pub enum Known<'a> {
+pub enum RepositoryRole<'a> {
     /// The one with the archive.
     First(&'a Repository),
     /// The second one.
     Copy(&'a Repository),
 }
 
-impl Known<'_> {
+impl RepositoryRole<'_> {
     const fn repository(&self) -> &Repository {
         let (Self::First(repository) | Self::Copy(repository)) = self;
         repository
@@ -70,31 +70,32 @@ impl Known<'_> {
     }
 
     /// Looks for the repository among the `names` that the cluster remembers.
-    fn find(self, names: &[String]) -> Memory {
-        let own = Place::of(self.repository().address());
-        let places = || names.iter().filter_map(|name| name.strip_prefix(self.role())).map(Place::of);
-        if places().any(|place| place == own) {
-            Memory::Certain
-        } else if places().all(|place| place.path != own.path) && self.short_name().is_some_and(|n| names.contains(&n))
+    fn find(self, names: &[String]) -> PriorUse {
+        let own = RepositoryLocation::of(self.repository().address());
+        let places = || names.iter().filter_map(|name| name.strip_prefix(self.role())).map(RepositoryLocation::of);
+        if places().any(|location| location == own) {
+            PriorUse::Certain
+        } else if places().all(|location| location.path != own.path)
+            && self.short_name().is_some_and(|n| names.contains(&n))
         {
-            Memory::Possible
+            PriorUse::Possible
         } else {
-            Memory::None
+            PriorUse::None
         }
     }
 
-    async fn look_up(self, store: &Arc<Store>) -> Memory {
+    async fn look_up(self, store: &Arc<Store>) -> PriorUse {
         let store = Arc::clone(store);
         match spawn_blocking(move || names(&store)).await {
             Ok(Ok(names)) => self.find(&names),
-            _ => Memory::Possible,
+            _ => PriorUse::Possible,
         }
     }
 }
 
 /// Whether the cluster has used a repository before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Memory {
+enum PriorUse {
     None,
     /// The cluster remembers its URL but no endpoint, or the records cannot be read.
     Possible,
@@ -118,28 +119,28 @@ pub async fn remembers_any(store: &Arc<Store>) -> Option<bool> {
 }
 
 /// Tells writers not to create the repository if the cluster may have used it. Returns whether that is so.
-pub async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
-    let is_known = known.look_up(store).await != Memory::None;
+pub async fn recall(store: &Arc<Store>, role: RepositoryRole<'_>) -> bool {
+    let is_known = role.look_up(store).await != PriorUse::None;
     if is_known {
-        known.repository().expect_existing();
+        role.repository().expect_existing();
     }
     is_known
 }
 
 /// Remembers the repository as soon as it exists, unless the cluster remembers it already.
-pub async fn remember(store: &Arc<Store>, epoch: Epoch, known: Known<'_>) {
-    let repository = known.repository();
+pub async fn remember(store: &Arc<Store>, epoch: Epoch, role: RepositoryRole<'_>) {
+    let repository = role.repository();
     while !repository.exists() {
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
     loop {
-        let is_there = match known.look_up(store).await {
-            Memory::Certain => return,
+        let is_there = match role.look_up(store).await {
+            PriorUse::Certain => return,
             // The cluster may have used another endpoint. Writing a wrong one would make it forget the right one.
-            Memory::Possible => repository.check_present(store.identity().cluster).await.is_ok(),
-            Memory::None => true,
+            PriorUse::Possible => repository.check_present(store.identity().cluster).await.is_ok(),
+            PriorUse::None => true,
         };
-        let names = [format!("{}{}", known.role(), repository.address())].into_iter().chain(known.short_name());
+        let names = [format!("{}{}", role.role(), repository.address())].into_iter().chain(role.short_name());
         let store = Arc::clone(store);
         if is_there && matches!(spawn_blocking(move || touch(&store, epoch, names)).await, Ok(Ok(()))) {
             return;
@@ -166,7 +167,7 @@ pub(super) async fn send_heartbeats(store: &Arc<Store>, epoch: Epoch, repository
             Err(_) if at >= store.log().last().lsn => {}
             _ => continue,
         }
-        let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
+        let (store, name) = (Arc::clone(store), RepositoryRole::First(repository).short_name());
         if let Ok(Err(error)) = spawn_blocking(move || touch(&store, epoch, name)).await {
             tracing::debug!(%error, "cannot write a record for the archive");
         }
@@ -181,23 +182,23 @@ mod tests {
     fn a_repository_is_known_by_its_url_with_its_endpoint() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let repository = Repository::open("s3://b/p?endpoint=http://127.0.0.1:1&region=eu").unwrap();
-        let (first, copy) = (Known::First(&repository), Known::Copy(&repository));
-        for (known, names, expected) in [
-            (first, &[][..], Memory::None),
-            (first, &["first s3://b/p?region=us&endpoint=http://127.0.0.1:1/", "s3://b/p"], Memory::Certain),
-            (first, &["first s3://b/p?endpoint=http://127.0.0.1:2&region=eu", "s3://b/p"], Memory::None),
-            (first, &["first s3://b/p", "s3://b/p"], Memory::None),
-            (first, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=eu"], Memory::None),
-            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=us"], Memory::Certain),
-            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:2&region=eu"], Memory::None),
+        let (first, copy) = (RepositoryRole::First(&repository), RepositoryRole::Copy(&repository));
+        for (role, names, expected) in [
+            (first, &[][..], PriorUse::None),
+            (first, &["first s3://b/p?region=us&endpoint=http://127.0.0.1:1/", "s3://b/p"], PriorUse::Certain),
+            (first, &["first s3://b/p?endpoint=http://127.0.0.1:2&region=eu", "s3://b/p"], PriorUse::None),
+            (first, &["first s3://b/p", "s3://b/p"], PriorUse::None),
+            (first, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=eu"], PriorUse::None),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=us"], PriorUse::Certain),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:2&region=eu"], PriorUse::None),
             // What 0.4.0 has written.
-            (first, &["s3://b/p"], Memory::Possible),
-            (first, &["s3://b/p", "first s3://b/p2", "s3://b/p2", "copy s3://b/p"], Memory::Possible),
-            (first, &["s3://b/p2"], Memory::None),
-            (copy, &["s3://b/p"], Memory::None),
+            (first, &["s3://b/p"], PriorUse::Possible),
+            (first, &["s3://b/p", "first s3://b/p2", "s3://b/p2", "copy s3://b/p"], PriorUse::Possible),
+            (first, &["s3://b/p2"], PriorUse::None),
+            (copy, &["s3://b/p"], PriorUse::None),
         ] {
             let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
-            assert_eq!(known.find(&names), expected, "{}{names:?}", known.role());
+            assert_eq!(role.find(&names), expected, "{}{names:?}", role.role());
         }
     }
 }

@@ -57,9 +57,9 @@ impl RecordSource for StoreLog {
 
 /// Retains the log that is not archived, up to the size limit of the log. Clones share the slot.
 #[derive(Clone, Debug, Default)]
-pub struct Retained(Arc<Mutex<Option<Slot>>>);
+pub struct ArchiveRetention(Arc<Mutex<Option<Slot>>>);
 
-impl Retained {
+impl ArchiveRetention {
     /// Retains the log after `lsn`, whatever was retained before.
     pub fn reset(&self, store: &Store, lsn: Lsn) {
         *self.0.lock() = Some(store.log().slot("archiver", lsn));

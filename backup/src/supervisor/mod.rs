@@ -26,26 +26,26 @@ use tokio_util::sync::CancellationToken;
 
 use crate::catalog::base::BaseInfo;
 use crate::catalog::owners::BaseRef;
-use crate::catalog::settings::{KEY, REPOSITORY, Settings};
+use crate::catalog::settings::{KEY, REPOSITORY, SettingsRecord};
 use crate::error::{Error, Result};
-use crate::evidence::speed::Size;
+use crate::evidence::speed::RestoreSize;
 use crate::owner::Fence;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
 use crate::timers::scaled;
-use crate::upkeep::due::Bases;
+use crate::upkeep::due::BaseBackupState;
 use crate::upkeep::merge::merge_regularly;
-use crate::upkeep::prune::Pruned;
-use crate::upkeep::retention::Policy;
+use crate::upkeep::prune::PruneResult;
+use crate::upkeep::retention::RetentionPolicy;
 use crate::upkeep::schedule::Schedule;
 use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
-pub use audits::{Audits, Checked, Listener, LossTimes, News};
-use duties::Duties;
+pub use audits::{AuditEvent, AuditListener, AuditScheduler, AuditStatus, LossTimes};
+use duties::DutyRunner;
 pub use failures::Duty;
-use failures::Failures;
+use failures::DutyFailures;
 use known_repository::send_heartbeats;
-pub use log::{Retained, StoreLog};
+pub use log::{ArchiveRetention, StoreLog};
 
 /// Pause after an error that has ended the archiver.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
@@ -55,12 +55,12 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const LAST_PRUNE_TIME: Duration = Duration::from_secs(7);
 
 /// What differs between a node and a database.
-pub trait Host: Sync {
+pub trait SupervisorHost: Sync {
     /// Gets the result of each base backup that the supervisor takes itself.
     fn base_taken(&self, result: std::result::Result<&BaseInfo, &Error>);
 
     /// Gets the result of each prune.
-    fn pruned(&self, result: Result<Pruned>);
+    fn pruned(&self, result: Result<PruneResult>);
 
     /// Returns the predicted time to download the newest base backup, and to replay the log after it.
     fn prediction(&self) -> Option<(Duration, Duration)> {
@@ -75,7 +75,7 @@ pub trait Host: Sync {
 
 /// One epoch of a store, and the repository that it goes to.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct ArchiveSource {
     /// The store.
     pub store: Arc<Store>,
     /// Its log.
@@ -83,7 +83,7 @@ pub struct Source {
     /// The last record that may be archived.
     pub committed: Watermark,
     /// Keeps the rest of the log until then.
-    pub retained: Retained,
+    pub retention: ArchiveRetention,
     /// The repository.
     pub repository: Repository,
     /// The identity under which it writes.
@@ -92,7 +92,7 @@ pub struct Source {
     pub options: ArchiverOptions,
 }
 
-impl Source {
+impl ArchiveSource {
     async fn archiver(
         &self,
         uploaded: &Watermark,
@@ -115,33 +115,33 @@ impl Source {
 
 /// When base backups are taken and deleted.
 #[derive(Clone, Debug)]
-pub struct Upkeep {
+pub struct UpkeepOptions {
     /// The schedule of base backups.
     pub schedule: Schedule,
     /// The retention policy. Without one, nothing is deleted.
-    pub keep: Option<Policy>,
+    pub keep: Option<RetentionPolicy>,
     /// The objective `recovery.rto`.
     pub rto: Option<Duration>,
     /// A database may run for only a moment. So it relies on the audit of an earlier run, completes what is due when it
     /// closes, and then gives the repository up. A node does none of that.
     pub is_embedded: bool,
     /// Gets what audits find.
-    pub listener: Arc<dyn Listener>,
+    pub listener: Arc<dyn AuditListener>,
 }
 
 /// The work of one owner.
 #[derive(Debug)]
 pub struct Supervisor {
-    source: Source,
-    upkeep: Upkeep,
+    source: ArchiveSource,
+    upkeep: UpkeepOptions,
     fence: Arc<Fence>,
     archived: Watermark,
     archiver: Mutex<ArchiverHandle>,
-    bases: watch::Sender<Bases>,
-    audits: Arc<Audits>,
+    bases: watch::Sender<BaseBackupState>,
+    audits: Arc<AuditScheduler>,
     /// The size that the last audit has found, and what the archiver had uploaded before it.
-    audited_size: Mutex<Option<(Size, (u64, u64))>>,
-    failures: Mutex<Failures>,
+    audited_size: Mutex<Option<(RestoreSize, (u64, u64))>>,
+    failures: Mutex<DutyFailures>,
     /// Held during a base backup.
     backing_up: tokio::sync::Mutex<()>,
 }
@@ -149,8 +149,8 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates a supervisor. It raises `archived`, which must be zero.
     #[must_use]
-    pub fn new(source: Source, fence: Arc<Fence>, archived: Watermark, upkeep: Upkeep) -> Self {
-        let audits = Arc::new(Audits::new(
+    pub fn new(source: ArchiveSource, fence: Arc<Fence>, archived: Watermark, upkeep: UpkeepOptions) -> Self {
+        let audits = Arc::new(AuditScheduler::new(
             &source.repository,
             source.writer,
             Some(StoreLog::new(&source.store, || false)),
@@ -159,7 +159,8 @@ impl Supervisor {
         *audits.base.lock() = fence.base().map(BaseRef::from);
         let audited_us = fence.record().audited_us;
         audits.inherit(fence.base().map(|base| CommitTs(audited_us.max(base.created_us))));
-        let bases = watch::Sender::new(Bases::of(fence.base().cloned(), source.repository.env().clock.wall()));
+        let bases =
+            watch::Sender::new(BaseBackupState::of(fence.base().cloned(), source.repository.env().clock.wall()));
         Self {
             source,
             upkeep,
@@ -182,13 +183,13 @@ impl Supervisor {
 
     /// What is known about the base backups.
     #[must_use]
-    pub fn bases(&self) -> watch::Receiver<Bases> {
+    pub fn bases(&self) -> watch::Receiver<BaseBackupState> {
         self.bases.subscribe()
     }
 
     /// The audits of the repository.
     #[must_use]
-    pub const fn audits(&self) -> &Arc<Audits> {
+    pub const fn audits(&self) -> &Arc<AuditScheduler> {
         &self.audits
     }
 
@@ -222,7 +223,7 @@ impl Supervisor {
             record.pruned_us = if needs_prune { 0 } else { record.pruned_us };
             drop(record);
             self.note(Duty::Base, None);
-            self.bases.send_replace(Bases::of(Some(base), self.now()));
+            self.bases.send_replace(BaseBackupState::of(Some(base), self.now()));
         }
     }
 
@@ -234,7 +235,9 @@ impl Supervisor {
 
     /// Notes the base backup that the store was just restored from. Its log continues the archive after that one.
     pub(crate) fn inherit(&self, base: BaseInfo) {
-        self.bases.send_if_modified(|bases| bases.start().is_none().then(|| *bases = Bases::Inherited(base)).is_some());
+        self.bases.send_if_modified(|bases| {
+            bases.start().is_none().then(|| *bases = BaseBackupState::Inherited(base)).is_some()
+        });
     }
 
     /// Audits the repository now, unless this writer is fenced.
@@ -243,7 +246,7 @@ impl Supervisor {
         if archived > Lsn::ZERO && !matches!(self.fence.check().await, Err(Error::Fenced(_))) {
             let before = self.audits.checked().at;
             self.audits.run(archived).await;
-            let Checked { at, damage, size, .. } = self.audits.checked();
+            let AuditStatus { at, damage, size, .. } = self.audits.checked();
             if at != before {
                 *self.audited_size.lock() = size.map(|size| (size, uploaded));
             }
@@ -253,7 +256,7 @@ impl Supervisor {
 
     /// What a restore to the newest write has to fetch. `None` until an audit has seen a base backup of this timeline.
     #[must_use]
-    pub fn size(&self) -> Option<Size> {
+    pub fn size(&self) -> Option<RestoreSize> {
         let ((size, before), (bytes, objects)) = ((*self.audited_size.lock())?, self.status().uploaded);
         Some(size.with_log(bytes.saturating_sub(before.0), objects.saturating_sub(before.1)))
     }
@@ -266,10 +269,10 @@ impl Supervisor {
     ///
     /// # Errors
     /// `Fenced` if the writer is no longer the owner. All its work has ended then.
-    pub fn run<'a>(&'a self, host: &'a dyn Host, stop: &'a CancellationToken) -> BoxFuture<'a, Result<()>> {
+    pub fn run<'a>(&'a self, host: &'a dyn SupervisorHost, stop: &'a CancellationToken) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let Source { store, repository, writer, retained, committed, .. } = &self.source;
-            let duties = Duties::new(self, host);
+            let ArchiveSource { store, repository, writer, retention, committed, .. } = &self.source;
+            let duties = DutyRunner::new(self, host);
             let archiving = async {
                 self.archive(host, stop).await?;
                 let is_complete = self.archived.get() >= committed.get();
@@ -296,12 +299,12 @@ impl Supervisor {
                 ended = work => ended,
                 never = ending_prunes => never,
                 () = self.save_regularly() => Ok(()),
-                () = retained.follow(store, &self.archived) => Ok(()),
+                () = retention.follow(store, &self.archived) => Ok(()),
                 () = send_heartbeats(store, writer.epoch, repository, &self.archived) => Ok(()),
                 () = merge_regularly(repository.clone(), *writer, Some(Arc::clone(&self.fence)), merged) => Ok(()),
             };
             duties.end_prunes().await;
-            retained.advance(store, self.archived.get());
+            retention.advance(store, self.archived.get());
             ended
         })
     }
@@ -312,7 +315,7 @@ impl Supervisor {
     }
 
     /// Archives until `stop` is canceled. After a gap, it continues with a new base backup.
-    async fn archive(&self, host: &dyn Host, stop: &CancellationToken) -> Result<()> {
+    async fn archive(&self, host: &dyn SupervisorHost, stop: &CancellationToken) -> Result<()> {
         let mut gap_end = None;
         loop {
             let archiver = self.source.archiver(&self.archived, Some(Arc::clone(&self.fence)), gap_end).await;
@@ -338,24 +341,24 @@ impl Supervisor {
     }
 
     /// Takes the base backup after a gap. Returns the position after which the archive continues, which is beyond `tried`.
-    async fn bridge_gap(&self, host: &dyn Host, tried: Option<Position>) -> Option<Position> {
+    async fn bridge_gap(&self, host: &dyn SupervisorHost, tried: Option<Position>) -> Option<Position> {
         // Continue with the last applied record, so that the archiver can upload an object immediately. A later writer
         // continues after this object, so the gap need not be accepted again.
         let (store, log) = (&self.source.store, Arc::clone(self.source.store.log()));
         let after = Some(store.applied().get().prev()).filter(|after| tried.is_none_or(|tried| tried.lsn < *after))?;
-        self.source.retained.reset(store, after);
+        self.source.retention.reset(store, after);
         let after = blocking(move || log.position_at(after)).await.ok()??;
         self.take_base(host).await.then_some(after)
     }
 
     /// Takes a base backup of this store. Returns false if that failed.
-    async fn take_base(&self, host: &dyn Host) -> bool {
+    async fn take_base(&self, host: &dyn SupervisorHost) -> bool {
         let _one = self.backing_up.lock().await;
         // A new base backup would hide what the repository has lost.
         if self.bases.borrow().newest().is_some() {
             self.audit().await;
         }
-        let (Source { store, repository, writer, .. }, fence) = (self.source.clone(), Arc::clone(&self.fence));
+        let (ArchiveSource { store, repository, writer, .. }, fence) = (self.source.clone(), Arc::clone(&self.fence));
         let is_compared = self.is_new_database();
         let made = detach(async move {
             fence.check().await?;
@@ -380,7 +383,7 @@ impl Supervisor {
         let (store, timeline) = (Arc::clone(&self.source.store), self.source.writer.timeline);
         let stored = spawn_blocking(move || of_store::system_value(&store, KEY)).await.ok().flatten();
         // Restored data has those of the moment that was restored, until its writer stores its own.
-        let is_own = |s: Settings| s.timeline == timeline.0 && s.values.contains_key(REPOSITORY);
+        let is_own = |s: SettingsRecord| s.timeline == timeline.0 && s.values.contains_key(REPOSITORY);
         if let Some(json) = stored.filter(|json| serde_json::from_str(json).is_ok_and(is_own)) {
             self.fence.record().settings = Some(json);
         }

@@ -11,32 +11,37 @@ use mainstay_tasks::{blocking, spawn_blocking};
 
 use super::StoreLog;
 use crate::catalog::base::BaseInfo;
-use crate::catalog::timeline::{Cause, Origin};
+use crate::catalog::timeline::{TimelineCause, TimelineOrigin};
 use crate::error::{Error, Result};
 use crate::evidence::recovery;
 use crate::evidence::recovery::Recovery;
 use crate::owner::compare::compare_log;
-use crate::owner::{Fork, Keeps, Lineage};
+use crate::owner::{ExpectedWrites, ForkPoint, WriterLineage};
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
 use crate::upload::base::BaseSource;
 
 /// Returns how the timeline of a store began, or `None` until that is applied.
-pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
+pub async fn lineage(store: &Arc<Store>) -> Option<WriterLineage> {
     let start = store.tree().timeline().filter(|t| t.timeline == store.identity().timeline)?;
     let store = Arc::clone(store);
     let read = move || {
         let records = recoveries(&store);
         let of = |timeline| records.iter().find(|record| record.timeline == timeline);
         let own = of(start.timeline);
-        let first = Fork { parent: start.parent, lsn: start.fork, keeps: own.map_or(Keeps::All, Recovery::keeps) };
-        let before =
-            |fork: &Fork| of(fork.parent).map(|r| Fork { parent: r.parent, lsn: r.kept_lsn, keeps: r.keeps() });
-        Lineage {
+        let first = ForkPoint {
+            parent: start.parent,
+            lsn: start.fork,
+            keeps: own.map_or(ExpectedWrites::All, Recovery::keeps),
+        };
+        let before = |fork: &ForkPoint| {
+            of(fork.parent).map(|r| ForkPoint { parent: r.parent, lsn: r.kept_lsn, keeps: r.keeps() })
+        };
+        WriterLineage {
             parent: start.parent,
             // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
             began_us: identity_written_us(&store),
-            is_promoted: own.is_some_and(|record| record.method != recovery::Method::Restore),
+            is_promoted: own.is_some_and(|record| record.method != recovery::RecoveryMethod::Restore),
             closed_fence: own.and_then(|record| record.closed_fence),
             forks: std::iter::successors(Some(first), before).take(records.len() + 1).collect(),
         }
@@ -83,8 +88,8 @@ pub fn decision_record(store: &Store) -> Option<Batch> {
 
 /// Returns a value of the system keyspace, if it can be read. May read from the disk.
 pub(super) fn system_value(store: &Store, key: &[u8]) -> Option<String> {
-    let found = store.get(Keyspace::SYSTEM, key).ok()??;
-    String::from_utf8(Value::decode(&found.envelope).ok()?.data.to_vec()).ok()
+    let state = store.get(Keyspace::SYSTEM, key).ok()??;
+    String::from_utf8(Value::decode(&state.envelope).ok()?.data.to_vec()).ok()
 }
 
 /// Returns when a store got its cluster and its timeline, in microseconds since the Unix epoch, or the highest number if that
@@ -97,21 +102,21 @@ fn identity_written_us(store: &Store) -> u64 {
 
 /// Returns what [`ArchiverOptions`](crate::ArchiverOptions) need to know about the beginnings of the timeline, and of the epoch
 /// whose first record is `epoch_start`.
-pub(super) async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<Origin>, Option<Position>) {
+pub(super) async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<TimelineOrigin>, Option<Position>) {
     let store = Arc::clone(store);
     let find = move || (origin(&store), store.log().position_at(epoch_start.prev()).ok().flatten());
     spawn_blocking(find).await.unwrap_or_default()
 }
 
-fn origin(store: &Store) -> Option<Origin> {
+fn origin(store: &Store) -> Option<TimelineOrigin> {
     let t = store.tree().timeline()?;
     let first = t.parent == TimelineId(0);
-    Some(Origin {
+    Some(TimelineOrigin {
         parent: t.parent,
         fork_lsn: t.fork,
         fork_chain: store.log().position_at(t.fork).ok().flatten().map(|p| p.chain),
         start_lsn: if first { Lsn(1) } else { store.tree().first_lsn_after(t.fork) },
-        cause: if first { Cause::Created } else { Cause::Restore },
+        cause: if first { TimelineCause::Created } else { TimelineCause::Restore },
     })
 }
 

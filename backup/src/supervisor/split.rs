@@ -15,15 +15,15 @@ use mainstay_tasks::blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{RESTART_PAUSE, Source};
+use super::{ArchiveSource, RESTART_PAUSE};
 use crate::catalog::Catalog;
 use crate::catalog::end::archived_lsn;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, find_record};
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
-use crate::upload::archive::Step;
+use crate::upload::archive::StepResult;
 
 /// A successor uploads the record of its recovery soon after its fence. Maximum time to wait for that, and the pause between two looks.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(45);
@@ -31,7 +31,7 @@ const RECORD_PAUSE: Duration = Duration::from_secs(2);
 /// S3 states only whole seconds.
 const SECOND_US: u64 = 1_000_000;
 
-impl Source {
+impl ArchiveSource {
     /// Saves the writes of clients until `stop` is canceled, and then once more. The timeline `owned` has the owner. Returns the
     /// record up to which the repository has all of them.
     pub fn save_fenced<'a>(
@@ -58,7 +58,7 @@ impl Source {
             tokio::select! {
                 () = saving => {}
                 () = too_late => {}
-                () = self.retained.follow(&self.store, &saved) => {}
+                () = self.retention.follow(&self.store, &saved) => {}
             }
             saved.get()
         })
@@ -98,7 +98,7 @@ impl Source {
                     is_split = true;
                 }
                 writes.committed.raise(write.lsn);
-                while archiver.step().await? != Step::CaughtUp {}
+                while archiver.step().await? != StepResult::CaughtUp {}
             }
             if is_last {
                 return Ok(());
@@ -110,7 +110,7 @@ impl Source {
 
     /// Returns the time of this cluster from which its successor has accepted writes, or 0 if that is not known.
     async fn takeover_us(&self, stop: &CancellationToken) -> Result<u64> {
-        let (end, documents) = (Instant::now() + RECORD_TIMEOUT, Remembered::default());
+        let (end, documents) = (Instant::now() + RECORD_TIMEOUT, DocumentCache::default());
         loop {
             match self.find_takeover_us(&documents).await? {
                 None if Instant::now() < end && !stop.is_cancelled() => sleep(RECORD_PAUSE).await,
@@ -119,7 +119,7 @@ impl Source {
         }
     }
 
-    async fn find_takeover_us(&self, documents: &Remembered) -> Result<Option<u64>> {
+    async fn find_takeover_us(&self, documents: &DocumentCache) -> Result<Option<u64>> {
         let (catalog, (records, _)) =
             tokio::try_join!(Catalog::salvage(&self.repository, documents), self.repository.recoveries())?;
         let next = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline).nth(1);

@@ -12,13 +12,13 @@ use crate::catalog::end::archived_lsn;
 use crate::error::Error;
 use crate::owner::compare::compare_log;
 use crate::repository::NEWEST_DATA_FORMAT;
-use crate::repository::documents::Cause;
+use crate::repository::documents::TimelineCause;
 use crate::restore::follow::ArchiveTail;
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, range_of, remove, replace, repository,
     ts_of, whole_catalog,
 };
-use crate::upload::archive::{ArchiverOptions, ArchiverState, Step};
+use crate::upload::archive::{ArchiverOptions, ArchiverState, StepResult};
 use crate::window::Missing;
 
 /// Asserts that the archive contains the records `1..=last`, and returns the ranges of its objects.
@@ -65,7 +65,7 @@ async fn objects_grow_while_the_archive_is_behind() {
     let log = MemoryLog::new(&History::new().epoch(1, 400));
     let mut r = archiver(&store, &log, WRITER, Lsn(400), ArchiverOptions { object_bytes_max: 2000, ..options(500) });
     let mut sizes = Vec::new();
-    while let Step::Archived(header) = r.archiver.step().await.unwrap() {
+    while let StepResult::Archived(header) = r.archiver.step().await.unwrap() {
         assert_eq!(r.archived.get(), header.name.last);
         sizes.push(header.raw_bytes);
     }
@@ -127,7 +127,7 @@ async fn a_restart_continues_exactly_where_the_archive_ends() {
     archive_all(&store, &history.cut(17), WRITER, 1 << 20).await;
     let log = MemoryLog::new(&history);
     let mut r = archiver(&store, &log, WRITER, Lsn(30), options(1 << 20));
-    assert!(matches!(r.archiver.step().await.unwrap(), Step::Archived(h) if h.name.first == Lsn(18)));
+    assert!(matches!(r.archiver.step().await.unwrap(), StepResult::Archived(h) if h.name.first == Lsn(18)));
     assert_eq!(contiguous(&store, 30).await, [(1, 17), (18, 30)]);
     let status = r.archiver.handle().status();
     assert_eq!((r.archived.get(), status.archived_ts), (Lsn(30), ts_of(30)));
@@ -344,13 +344,13 @@ async fn the_timeline_document_is_written_when_its_first_record_is_committed() {
     let history = History::new().epoch(1, 9).timeline(2, t2, T1, 1 << 32).epoch(2, 3).from(9);
     let log = MemoryLog::new(&history);
     let mut r = archiver(&store, &log, WriterId { timeline: t2, ..primary(2) }, Lsn::ZERO, options(1 << 20));
-    assert_eq!(r.archiver.step().await.unwrap(), Step::CaughtUp);
+    assert_eq!(r.archiver.step().await.unwrap(), StepResult::CaughtUp);
     assert!(names(&store, "timeline").await.is_empty());
     r.committed.raise(history.end().lsn);
     drain(&mut r.archiver).await.unwrap();
     let doc = whole_catalog(&store).await.timelines.remove(&t2).unwrap();
     assert_eq!((doc.parent, doc.fork_lsn, doc.start_lsn), (T1, Lsn(9), Lsn(1 << 32)));
-    assert_eq!((doc.cause, doc.fork_chain), (Cause::Forked, Some(History::new().epoch(1, 9).end().chain)));
+    assert_eq!((doc.cause, doc.fork_chain), (TimelineCause::Forked, Some(History::new().epoch(1, 9).end().chain)));
 }
 
 #[tokio::test]
@@ -362,13 +362,13 @@ async fn a_timeline_that_starts_in_the_middle_of_a_log_is_archived_from_its_star
     let log = MemoryLog::new(&history);
     let writer = WriterId { timeline: t2, ..primary(2) };
     let mut r = archiver(&store, &log, writer, history.end().lsn, options(300));
-    assert!(matches!(r.archiver.step().await.unwrap(), Step::Archived(h) if h.name.first == Lsn(1 << 32)));
+    assert!(matches!(r.archiver.step().await.unwrap(), StepResult::Archived(h) if h.name.first == Lsn(1 << 32)));
     // A new archiver continues at the same place.
     let mut r = archiver(&store, &log, writer, history.end().lsn, options(300));
     drain(&mut r.archiver).await.unwrap();
     let catalog = whole_catalog(&store).await;
     let doc = &catalog.timelines[&t2];
-    assert_eq!((doc.parent, doc.fork_lsn, doc.cause), (T1, Lsn(9), Cause::Forked));
+    assert_eq!((doc.parent, doc.fork_lsn, doc.cause), (T1, Lsn(9), TimelineCause::Forked));
     assert_eq!(catalog.archive(t2).cover(t2, Lsn(1 << 32), history.end().lsn).1, []);
     super::opaque_base(&store, history.position(4), WRITER).await;
     let plan = crate::plan(&repository(&store), crate::Target::Latest, None).await.unwrap();

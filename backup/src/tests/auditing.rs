@@ -9,7 +9,7 @@ use super::{archive_into, base, in_bucket, primary, restore_latest};
 use crate::error::Error;
 use crate::repository::{Key, Repository};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, damage, names, range_of, remove, repository};
-use crate::upkeep::audit::{Audit, Auditor};
+use crate::upkeep::audit::{AuditResult, Auditor};
 use crate::upkeep::verify::missing_end;
 use crate::{create_base, verify};
 
@@ -26,7 +26,7 @@ async fn audited(repository: &Repository, released: u64) -> (Auditor, History) {
 }
 
 /// The number of repairs, and the damage.
-fn findings(audit: &Audit) -> (usize, Option<String>) {
+fn findings(audit: &AuditResult) -> (usize, Option<String>) {
     (audit.repaired.len(), audit.damage.as_ref().map(|damage| damage.what.clone()))
 }
 

@@ -8,12 +8,12 @@ use super::{archive_into, base, primary, restore_latest};
 use crate::error::{Error, Result};
 use crate::repository::Key;
 use crate::testing::{FaultStore, History, T1, contents, damage, names, range_of, remove, repository};
-use crate::upkeep::copy::{Copied, Copier, CopyProgress, Scope};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope, CopyStats};
 use crate::{Target, WriterId, plan, verify};
 
 const T2: TimelineId = TimelineId(0x72);
 
-async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: Scope) -> Result<Copied> {
+async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: CopyScope) -> Result<CopyStats> {
     let progress = CopyProgress::default();
     let copier = Copier::start(&repository(from), &repository(to), None, scope, progress.clone()).await?;
     copier.copy_log().await?;
@@ -48,17 +48,17 @@ async fn a_copy_can_be_restored_wherever_it_is_interrupted_and_then_continues() 
         let to = FaultStore::new(1);
         to.retries.store(0, std::sync::atomic::Ordering::Relaxed);
         to.die_after(changes);
-        let is_done = copy(&from, &to, Scope::All).await.is_ok();
+        let is_done = copy(&from, &to, CopyScope::All).await.is_ok();
         to.die_after(usize::MAX);
         let restorable = restore_latest(&repository(&to)).await;
         assert!(restorable.is_ok() || !was_restorable, "after {changes} changes: {restorable:?}");
         was_restorable = restorable.is_ok();
-        copy(&from, &to, Scope::All).await.unwrap();
+        copy(&from, &to, CopyScope::All).await.unwrap();
         assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 1005, "after {changes} changes");
         assert_eq!(plan(&repository(&to), Target::Lsn(Lsn(15)), None).await.unwrap().landing_lsn, Lsn(15));
         assert_intact(&to).await;
         if is_done {
-            assert_eq!(copy(&from, &to, Scope::All).await.unwrap(), Copied::default());
+            assert_eq!(copy(&from, &to, CopyScope::All).await.unwrap(), CopyStats::default());
             assert_eq!(plan(&repository(&to), Target::Lsn(Lsn(2)), None).await.unwrap().landing_lsn, Lsn(2));
             break;
         }
@@ -71,7 +71,7 @@ async fn a_copy_of_the_newest_backup_may_have_its_own_key() {
     let (from, _) = source().await;
     let to = FaultStore::new(1);
     *to.key.lock().unwrap() = Some(Key::generate().unwrap());
-    let copied = copy(&from, &to, Scope::Latest).await.unwrap();
+    let copied = copy(&from, &to, CopyScope::Latest).await.unwrap();
     assert_eq!((copied.bases, copied.records, copied.gaps), (1, 10, Vec::new()));
     assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40);
     assert_intact(&to).await;
@@ -83,17 +83,17 @@ async fn a_copy_of_the_newest_backup_may_have_its_own_key() {
 async fn a_copy_that_falls_behind_continues_from_a_base_backup() {
     let (from, history) = source().await;
     let to = FaultStore::new(1);
-    copy(&from, &to, Scope::Continue).await.unwrap();
+    copy(&from, &to, CopyScope::Continue).await.unwrap();
     let had = names(&to, "").await;
     let history = history.epoch(2, 30);
     archive_into(&repository(&from), &history, primary(2)).await;
     for name in names(&from, "wal").await.iter().filter(|name| *range_of(name).end() < 55) {
         remove(&from, name).await;
     }
-    assert!(matches!(copy(&from, &to, Scope::Continue).await, Err(Error::Gap { .. })));
+    assert!(matches!(copy(&from, &to, CopyScope::Continue).await, Err(Error::Gap { .. })));
     assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40);
     base(&repository(&from), &history, 60, primary(2)).await;
-    let gaps = copy(&from, &to, Scope::Continue).await.unwrap().gaps;
+    let gaps = copy(&from, &to, CopyScope::Continue).await.unwrap().gaps;
     assert_eq!(gaps.iter().map(|gap| (gap.first_lsn.0, gap.last_lsn.0)).collect::<Vec<_>>(), [(41, 60)]);
     assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 70);
     assert_intact(&to).await;
@@ -106,11 +106,11 @@ async fn a_copy_that_has_lost_objects_gets_them_again() {
     let (from, _) = source().await;
     for lost in ["sst", "manifest", "wal", "fence"] {
         let to = FaultStore::new(1);
-        copy(&from, &to, Scope::All).await.unwrap();
+        copy(&from, &to, CopyScope::All).await.unwrap();
         for name in names(&to, lost).await {
             remove(&to, &name).await;
         }
-        copy(&from, &to, Scope::All).await.unwrap();
+        copy(&from, &to, CopyScope::All).await.unwrap();
         assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40, "{lost}");
     }
 }
@@ -119,12 +119,12 @@ async fn a_copy_that_has_lost_objects_gets_them_again() {
 async fn damage_in_the_source_does_not_stop_what_comes_after_it() {
     let (from, history) = source().await;
     let (source, to) = (repository(&from), FaultStore::new(1));
-    copy(&from, &to, Scope::Continue).await.unwrap();
+    copy(&from, &to, CopyScope::Continue).await.unwrap();
     let history = history.epoch(2, 30);
     archive_into(&source, &history, primary(2)).await;
     let log = names(&from, "wal").await;
     damage(&from, log.iter().find(|name| range_of(name).contains(&50)).unwrap(), 300).await;
-    assert!(matches!(copy(&from, &to, Scope::Continue).await, Err(Error::Uncopied { .. })));
+    assert!(matches!(copy(&from, &to, CopyScope::Continue).await, Err(Error::Uncopied { .. })));
     source.create_restore_point("old", source.bases().await.unwrap()[0].id).await.unwrap();
     for name in names(&from, "manifest").await {
         remove(&from, &name).await;
@@ -132,23 +132,23 @@ async fn damage_in_the_source_does_not_stop_what_comes_after_it() {
     for lsn in [60, 65] {
         base(&source, &history, lsn, primary(2)).await;
     }
-    assert!(copy(&from, &to, Scope::Continue).await.unwrap_err().to_string().contains("restore point old"));
+    assert!(copy(&from, &to, CopyScope::Continue).await.unwrap_err().to_string().contains("restore point old"));
     assert_eq!((restore_latest(&repository(&to)).await.unwrap(), names(&to, "base").await.len()), (70, 3));
 }
 
 #[tokio::test]
 async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
     let (from, history) = source().await;
-    assert!(matches!(copy(&from, &from, Scope::All).await, Err(Error::NoCopy { .. })));
+    assert!(matches!(copy(&from, &from, CopyScope::All).await, Err(Error::NoCopy { .. })));
     let (other, to) = (FaultStore::new(1), FaultStore::new(1));
     let fork = history.cut(32).fork(2, 3);
     archive_into(&repository(&other), &fork, primary(2)).await;
     base(&repository(&other), &fork, 30, primary(2)).await;
-    copy(&other, &to, Scope::All).await.unwrap();
-    assert!(matches!(copy(&from, &to, Scope::All).await, Err(Error::Diverged { .. })));
+    copy(&other, &to, CopyScope::All).await.unwrap();
+    assert!(matches!(copy(&from, &to, CopyScope::All).await, Err(Error::Diverged { .. })));
     let restored = fork.timeline(3, T2, T1, 1000).from(35);
     archive_into(&repository(&to), &restored, WriterId { timeline: T2, ..primary(3) }).await;
-    let refused = copy(&other, &to, Scope::All).await.unwrap_err();
+    let refused = copy(&other, &to, CopyScope::All).await.unwrap_err();
     assert!(refused.to_string().contains("which is newer"), "{refused}");
 }
 
@@ -156,13 +156,13 @@ async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
 async fn a_copy_refuses_a_source_that_was_set_back() {
     let (from, history) = source().await;
     let (set_back, to) = (FaultStore::new(1), FaultStore::new(1));
-    copy(&from, &to, Scope::All).await.unwrap();
+    copy(&from, &to, CopyScope::All).await.unwrap();
     let had = contents(&to).await;
     // It has fewer records than the copy, then other ones, and then more.
     for log in [history.cut(32), history.cut(32).epoch(3, 8), history.cut(32).epoch(3, 12)] {
         archive_into(&repository(&set_back), &log, primary(3)).await;
         base(&repository(&set_back), &log, 32, primary(3)).await;
-        assert!(matches!(copy(&set_back, &to, Scope::Continue).await, Err(Error::Diverged { .. })));
+        assert!(matches!(copy(&set_back, &to, CopyScope::Continue).await, Err(Error::Diverged { .. })));
         assert_eq!(contents(&to).await, had);
     }
     // An operator accepts the loss. The new timeline does not continue the records of the copy.
@@ -170,7 +170,7 @@ async fn a_copy_refuses_a_source_that_was_set_back() {
     let writer = WriterId { timeline: T2, ..primary(4) };
     archive_into(&repository(&set_back), &promoted.from(44), writer).await;
     base(&repository(&set_back), &promoted, 1 << 33, writer).await;
-    copy(&set_back, &to, Scope::Continue).await.unwrap();
+    copy(&set_back, &to, CopyScope::Continue).await.unwrap();
     assert_eq!(restore_latest(&repository(&to)).await.unwrap(), promoted.end().lsn.0);
 }
 
@@ -178,10 +178,10 @@ async fn a_copy_refuses_a_source_that_was_set_back() {
 async fn a_copy_keeps_both_restore_points_if_a_name_is_used_again() {
     let (from, _) = source().await;
     let (source, to) = (repository(&from), FaultStore::new(1));
-    for (base, scope) in source.bases().await.unwrap().into_iter().zip([Scope::All, Scope::Latest]) {
+    for (base, scope) in source.bases().await.unwrap().into_iter().zip([CopyScope::All, CopyScope::Latest]) {
         source.create_restore_point("deploy", base.id).await.unwrap();
         copy(&from, &to, scope).await.unwrap();
-        assert_eq!(copy(&from, &to, scope).await.unwrap(), Copied::default());
+        assert_eq!(copy(&from, &to, scope).await.unwrap(), CopyStats::default());
         source.remove_restore_point("deploy").await.unwrap();
     }
     let copy = repository(&to);
@@ -200,11 +200,11 @@ async fn a_damaged_restore_point_hides_no_other_and_stops_no_base_backup() {
         for (name, base) in ["bad", "good"].into_iter().zip(source.bases().await.unwrap()) {
             source.create_restore_point(name, base.id).await.unwrap();
         }
-        copy(&from, &to, Scope::All).await.unwrap();
+        copy(&from, &to, CopyScope::All).await.unwrap();
         let store = [&from, &to][side];
         damage(store, "point/bad.json", 30).await;
         base(&source, &history, 40, primary(2)).await;
-        assert!(copy(&from, &to, Scope::All).await.unwrap_err().to_string().contains("point/bad.json"));
+        assert!(copy(&from, &to, CopyScope::All).await.unwrap_err().to_string().contains("point/bad.json"));
         assert_eq!(names(&to, "base").await.len(), 3);
         assert_eq!(repository(store).restore_points().await.unwrap().into_keys().collect::<Vec<_>>(), ["good"]);
     }

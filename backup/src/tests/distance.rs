@@ -18,13 +18,13 @@ use tokio::time::Instant;
 use super::far_store::{DELAY, FarStore};
 use super::{base, drain, options};
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::{Piece, TimelineArchive};
+use crate::catalog::{LogSlice, TimelineArchive};
 use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
 use crate::repository::listing::LIST_PAGE;
 use crate::repository::table_copy::read_content;
 use crate::testing::{History, MemoryLog, T1, WRITER, epoch_doc, opaque_checkpoint};
-use crate::upload::archive::{Archiver, ArchiverOptions, Step};
+use crate::upload::archive::{Archiver, ArchiverOptions, StepResult};
 use crate::{Repository, Target, create_base, plan};
 
 /// Returns bytes that cannot be compressed.
@@ -51,13 +51,13 @@ fn megabytes_per_second(bytes: u64, since: Instant) -> f64 {
 }
 
 /// Adds `count` log objects of this size that are not valid, and returns them.
-async fn junk(store: &FarStore, count: u64, bytes: usize) -> Vec<Piece> {
+async fn junk(store: &FarStore, count: u64, bytes: usize) -> Vec<LogSlice> {
     let content = Bytes::from(vec![0; bytes]);
     let mut pieces = Vec::new();
     for lsn in (1..=count).map(Lsn) {
         let name = WalName::new(T1, Epoch(1), lsn, lsn);
         store.objects.put(&ObjectName::Wal(name).path(), content.clone().into()).await.unwrap();
-        pieces.push(Piece { name, bytes: bytes as u64, from: lsn, to: lsn });
+        pieces.push(LogSlice { name, bytes: bytes as u64, from: lsn, to: lsn });
     }
     pieces
 }
@@ -203,9 +203,9 @@ async fn list_in_parts_and_whole(
     }
     let epochs = (1..5).zip(starts).map(|(epoch, start)| (Epoch(epoch), epoch_doc(T1, epoch, start))).collect();
     let (empty, access) = (TimelineArchive { epochs, ..<_>::default() }, store.repository().access().await.unwrap());
-    let records = |(pieces, missing): (Vec<Piece>, Vec<crate::window::Missing>)| {
+    let records = |(pieces, missing): (Vec<LogSlice>, Vec<crate::window::Missing>)| {
         let found =
-            pieces.into_iter().flat_map(|piece| (piece.from.0..=piece.to.0).map(move |lsn| (lsn, Some(piece.name))));
+            pieces.into_iter().flat_map(|slice| (slice.from.0..=slice.to.0).map(move |lsn| (lsn, Some(slice.name))));
         found.chain(missing.into_iter().flat_map(|gap| (gap.first.0..=gap.last.0).map(|lsn| (lsn, None))))
     };
     let (mut found, mut listed) = (BTreeMap::new(), Lsn::ZERO);
@@ -271,7 +271,7 @@ async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
     let mut archiver = archiver(&repository, &history, options);
     archiver.step().await.unwrap();
     let start = Instant::now();
-    let Step::Archived(header) = archiver.step().await.unwrap() else { panic!("nothing was archived") };
+    let StepResult::Archived(header) = archiver.step().await.unwrap() else { panic!("nothing was archived") };
     assert!(megabytes_per_second(header.raw_bytes, start) > 75.0, "{header:?} took {:?}", start.elapsed());
 
     let access = repository.access().await.unwrap();

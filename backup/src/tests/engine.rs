@@ -40,8 +40,8 @@ pub(super) fn content(store: &Store) -> Model {
     let view = store.view();
     let get = |i: u32| {
         let key = format!("key {i:02}").into_bytes();
-        let found = view.get(Keyspace::USER, &key).unwrap()?;
-        Some((key, Value::decode(&found.envelope).unwrap().data.to_vec()))
+        let state = view.get(Keyspace::USER, &key).unwrap()?;
+        Some((key, Value::decode(&state.envelope).unwrap().data.to_vec()))
     };
     (0..31).filter_map(get).collect()
 }
@@ -57,7 +57,7 @@ pub(super) async fn archive(repository: &Repository, store: &Store, epoch: Epoch
     assert_eq!(archived.get(), committed.get());
 }
 
-async fn restore(bucket: &Arc<FaultStore>, target: Target<'_>, dir: &Path) -> crate::Restored {
+async fn restore(bucket: &Arc<FaultStore>, target: Target<'_>, dir: &Path) -> crate::RestoreResult {
     let p = plan(&repository(bucket), target, None).await.unwrap();
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     execute(&repository(bucket), &p, dir, &options).await.unwrap()

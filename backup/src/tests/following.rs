@@ -15,7 +15,7 @@ use crate::repository::NEWEST_DATA_FORMAT;
 use crate::restore::follow::{ArchiveTail, plan_seed};
 use crate::testing::{CLUSTER, History, MemoryLog, T1, WRITER};
 use crate::upload::archive::{Archiver, ArchiverOptions};
-use crate::{Error, Remembered, RestoreOptions, Result, Target, WriterId, execute, plan};
+use crate::{DocumentCache, Error, RestoreOptions, Result, Target, WriterId, execute, plan};
 
 const JUMP: u64 = 1 << 32;
 const SECONDS_OF_A_MONTH: f64 = 30.0 * 86_400.0;
@@ -111,7 +111,7 @@ async fn an_idle_standby_costs_at_most_15_dollars_a_month_and_gets_each_record_a
 async fn nodes_that_poll_read_the_documents_of_epochs_and_timelines_once() {
     let bucket = Bucket::start();
     let (history, writer) = aged(&bucket, 3).await;
-    let (repository, documents) = (in_bucket(&bucket, "p"), Remembered::default());
+    let (repository, documents) = (in_bucket(&bucket, "p"), DocumentCache::default());
     for is_first in [true, false] {
         let before = bucket.requests().len();
         let end = archived_lsn_with(&repository, CLUSTER, writer.timeline, history.end().lsn, &documents).await;

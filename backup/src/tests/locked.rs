@@ -8,7 +8,7 @@ use super::{archive_into, base, in_bucket, restore_latest};
 use crate::error::Error;
 use crate::names::ObjectName;
 use crate::repository::documents::{Document, FORMAT, PinDoc};
-use crate::repository::{Repository, Rights};
+use crate::repository::{Repository, StorePermissions};
 use crate::testing::{CLUSTER, FaultStore, History, WRITER, names, repository};
 use crate::upkeep::prune::prune;
 use crate::{Merger, verify};
@@ -105,11 +105,14 @@ async fn pins_and_those_of_older_releases_respect_each_other() {
 #[tokio::test]
 async fn the_test_of_a_store_finds_its_rights_and_a_wrong_order() {
     let bucket = Bucket::start();
-    assert_eq!(in_bucket(&bucket, "p").test().await.unwrap(), Rights { delete: true, overwrite: true, parts: true });
+    assert_eq!(
+        in_bucket(&bucket, "p").test().await.unwrap(),
+        StorePermissions { delete: true, overwrite: true, parts: true }
+    );
     assert_eq!(bucket.names(""), [""; 0]);
     assert_eq!(
         in_bucket(&locked(), "p").test().await.unwrap(),
-        Rights { delete: false, overwrite: false, parts: true }
+        StorePermissions { delete: false, overwrite: false, parts: true }
     );
     bucket.set(Behavior { unordered: true, ..Behavior::default() });
     let unfit = in_bucket(&bucket, "p").test().await.unwrap_err();

@@ -18,7 +18,7 @@ use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, contents, copy, damage, names, range_of, remove,
     replace, repository, repository_with,
 };
-use crate::upkeep::merge::{Merged, Merger};
+use crate::upkeep::merge::{MergeStats, Merger};
 use crate::upload::archive::ArchiverOptions;
 use crate::{Target, plan};
 
@@ -67,7 +67,7 @@ impl World {
         self.store.advance(by);
     }
 
-    async fn merge(&self) -> Result<Merged> {
+    async fn merge(&self) -> Result<MergeStats> {
         Merger::new(self.repository(), primary(3)).run().await
     }
 
@@ -168,8 +168,8 @@ async fn nodes_that_merge_the_same_objects_with_stale_listings_lose_nothing() {
             b.unwrap_or_else(|e| panic!("{what}: {e}"));
             let left = world.log_objects().await;
             // A restore without a pin has a day to read what it planned to read. There are nine hours between two rounds.
-            for piece in planned.iter().rev().take(3).flat_map(|p| &p.pieces) {
-                assert!(left.contains(&piece.name.to_string()), "{what}: {} is gone", piece.name);
+            for slice in planned.iter().rev().take(3).flat_map(|p| &p.pieces) {
+                assert!(left.contains(&slice.name.to_string()), "{what}: {} is gone", slice.name);
             }
             world.check(seed + round, &what).await;
             world.pass(HOUR * 9);
@@ -185,7 +185,7 @@ async fn nodes_that_merge_the_same_objects_with_stale_listings_lose_nothing() {
 /// Merges all objects, and calls `disturb` when the small ones can be deleted. Returns how many of the 55 are.
 async fn deleted_after(world: &World, disturb: impl AsyncFnOnce()) -> u64 {
     let first = world.merge().await.unwrap();
-    assert_eq!(first, Merged { created: 2, deleted: 0 });
+    assert_eq!(first, MergeStats { created: 2, deleted: 0 });
     world.pass(HOUR * 24);
     disturb().await;
     world.merge().await.unwrap().deleted
@@ -244,13 +244,13 @@ async fn a_long_archive_of_small_objects_becomes_short_while_the_epoch_continues
     }
     world.pass(HOUR * 72);
     let pin = world.repository().pin("a test restores").await.unwrap();
-    assert_eq!(merger.run().await.unwrap(), Merged::default());
+    assert_eq!(merger.run().await.unwrap(), MergeStats::default());
     pin.release().await;
-    assert_eq!(merger.run().await.unwrap(), Merged { created: 0, deleted: 1500 });
+    assert_eq!(merger.run().await.unwrap(), MergeStats { created: 0, deleted: 1500 });
     assert_eq!(world.log_objects().await.len(), 103);
     // The unfinished row continues, even if its objects are old.
     world.pass(HOUR * 24 * 10);
-    assert_eq!(merger.run().await.unwrap(), Merged::default());
+    assert_eq!(merger.run().await.unwrap(), MergeStats::default());
     let history = world.history.clone().epoch(1, 450);
     archive_all(&world.store, &history, WRITER, 1).await;
     assert_eq!(merger.run().await.unwrap().created, 1);
@@ -291,15 +291,15 @@ async fn merging_continues_while_the_store_refuses_to_delete() {
         let store = Refusing::new(&world.store);
         store.refuse(move |call, _| (call == Call::Delete).then_some(refusal));
         let mut merger = Merger::new(store.repository(world.repository().env().clone()), primary(3));
-        assert_eq!(merger.run().await.unwrap(), Merged { created: 2, deleted: 0 });
+        assert_eq!(merger.run().await.unwrap(), MergeStats { created: 2, deleted: 0 });
         world.pass(HOUR * 25);
         world.history = world.history.clone().epoch(3, 20).epoch(4, 1);
         archive_all(&world.store, &world.history.cut(80), primary(3), 1).await;
         archive_all(&world.store, &world.history, primary(4), 1).await;
-        assert_eq!(merger.run().await.unwrap(), Merged { created: 1, deleted: 0 }, "{refusal}");
+        assert_eq!(merger.run().await.unwrap(), MergeStats { created: 1, deleted: 0 }, "{refusal}");
         // The pins that could not be deleted have ended.
         store.refuse(|_, _| None);
-        assert_eq!(merger.run().await.unwrap(), Merged { created: 0, deleted: 55 }, "{refusal}");
+        assert_eq!(merger.run().await.unwrap(), MergeStats { created: 0, deleted: 55 }, "{refusal}");
         world.check(0, refusal).await;
     }
 }

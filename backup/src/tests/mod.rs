@@ -53,8 +53,8 @@ use crate::repository::access::RetryPolicy;
 use crate::repository::client::s3_with;
 use crate::repository::wal_object::WriterId;
 use crate::testing::{FaultStore, History, MemoryLog, WRITER, opaque_checkpoint, repository};
-use crate::upkeep::copy::{Copier, CopyProgress, Scope};
-use crate::upload::archive::{Archiver, ArchiverOptions, Step};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
+use crate::upload::archive::{Archiver, ArchiverOptions, StepResult};
 use crate::upload::base::{BaseSource, create_base};
 
 /// Returns options without pauses, which check for new epochs at every step.
@@ -108,7 +108,7 @@ fn archiver(
 }
 
 async fn drain(archiver: &mut Archiver) -> Result<()> {
-    while let Step::Archived(_) = archiver.step().await? {}
+    while let StepResult::Archived(_) = archiver.step().await? {}
     Ok(())
 }
 
@@ -166,7 +166,7 @@ fn the_futures_can_be_spawned() {
     is_send(&crate::plan(&repository, crate::Target::Latest, None));
     is_send(&repository.bases());
     is_send(&async {
-        let copier = Copier::start(&repository, &repository, None, Scope::All, CopyProgress::default()).await?;
+        let copier = Copier::start(&repository, &repository, None, CopyScope::All, CopyProgress::default()).await?;
         copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await)?;
         crate::upkeep::prune::prune(&repository, None, &"1d".parse().unwrap(), false).await
     });

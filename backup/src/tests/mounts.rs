@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tempfile::{TempDir, tempdir};
 
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::owner::fence::is_newest;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::{Backups, Error, Repository};
 
 /// A view of a directory, as another machine has it with NFS.
@@ -35,7 +35,7 @@ fn url(dir: &TempDir) -> String {
     format!("file://{}", dir.path().display())
 }
 
-async fn access(dir: &TempDir) -> Access {
+async fn access(dir: &TempDir) -> ObjectAccess {
     Repository::open(&url(dir)).unwrap().stored(false).await.unwrap()
 }
 
@@ -72,7 +72,7 @@ async fn what_another_machine_has_created_never_counts_as_missing() {
     }
     assert_eq!(here.size(&ObjectName::Keys(1)).await.unwrap(), None);
     there.create(&ObjectName::Keys(1), "".into()).await.unwrap();
-    let listed = here.list(Listing::Keys).await.map(|(listed, _)| !listed.is_empty());
+    let listed = here.list(ListingScope::Keys).await.map(|(listed, _)| !listed.is_empty());
     for found in [listed, here.size(&ObjectName::Keys(1)).await.map(|size| size.is_some())] {
         assert!(
             found.as_ref().map_or_else(|e| e.to_string().contains("lookupcache"), |is_found| *is_found),

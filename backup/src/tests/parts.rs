@@ -11,8 +11,8 @@ use super::distance::noise;
 use super::in_bucket;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName, WalName};
-use crate::repository::access::Created;
-use crate::repository::parts::{PART_BYTES, PartsCondition};
+use crate::repository::access::CreateResult;
+use crate::repository::parts::{ConditionalMultipartSupport, PART_BYTES};
 use crate::repository::table_upload::upload_table;
 use crate::repository::{Key, Repository};
 use crate::testing::{CLUSTER, FaultStore, T1, opaque_checkpoint, repository};
@@ -48,8 +48,8 @@ pub(super) async fn a_large_object_is_not_overwritten(repository: &Repository) {
     let access = repository.access().await.unwrap();
     let name = ObjectName::Probe(crate::repository::new_ulid(repository.env()));
     let first = Bytes::from(vec![1; LARGE]);
-    assert!(access.create_large(&name, first.clone()).await.unwrap() == Created::Done);
-    assert!(access.create_large(&name, vec![2; LARGE].into()).await.unwrap() == Created::Exists(first));
+    assert!(access.create_large(&name, first.clone()).await.unwrap() == CreateResult::Done);
+    assert!(access.create_large(&name, vec![2; LARGE].into()).await.unwrap() == CreateResult::Exists(first));
     println!("condition for uploads in parts: {:?}", access.parts_condition().await);
     access.discard(&name).await;
 }
@@ -60,10 +60,10 @@ async fn a_log_object_in_parts_is_created_once() {
     bucket.set(Behavior { no_overwrite: true, ..Behavior::default() });
     let access = in_bucket(&bucket, "p").access().await.unwrap();
     let (ours, theirs) = (Bytes::from(noise(1, LARGE)), Bytes::from(noise(2, LARGE)));
-    assert!(access.create_large(&log_name(), ours.clone()).await.unwrap() == Created::Done);
-    assert_eq!((access.parts_condition().await, log_parts(&bucket)), (PartsCondition::Enforced, 2));
-    assert!(access.create_large(&log_name(), theirs).await.unwrap() == Created::Exists(ours.clone()));
-    assert!(access.create_large(&log_name(), ours).await.unwrap() == Created::Done);
+    assert!(access.create_large(&log_name(), ours.clone()).await.unwrap() == CreateResult::Done);
+    assert_eq!((access.parts_condition().await, log_parts(&bucket)), (ConditionalMultipartSupport::Enforced, 2));
+    assert!(access.create_large(&log_name(), theirs).await.unwrap() == CreateResult::Exists(ours.clone()));
+    assert!(access.create_large(&log_name(), ours).await.unwrap() == CreateResult::Done);
     assert_eq!(bucket.names(""), [format!("p/{}", log_name())]);
 }
 
@@ -71,19 +71,22 @@ async fn a_log_object_in_parts_is_created_once() {
 async fn a_store_that_does_not_enforce_the_condition_gets_each_log_object_in_one_request() {
     let ignores: fn() -> Answer = || Answer::new(200, "<Result><ETag>1</ETag></Result>");
     for (answer, expected) in [
-        (ignores, PartsCondition::Ignored),
-        (|| Answer::refusal(400, "NotImplemented", "A header is not implemented."), PartsCondition::Rejected),
-        (|| Answer::refusal(403, "AccessDenied", "Access Denied"), PartsCondition::Unknown),
+        (ignores, ConditionalMultipartSupport::Ignored),
+        (
+            || Answer::refusal(400, "NotImplemented", "A header is not implemented."),
+            ConditionalMultipartSupport::Rejected,
+        ),
+        (|| Answer::refusal(403, "AccessDenied", "Access Denied"), ConditionalMultipartSupport::Unknown),
     ] {
         let bucket = Bucket::start();
         bucket.answer(move |r| (completes(r) && r.headers.contains_key("if-none-match")).then(answer));
         let repository = in_bucket(&bucket, "p");
         repository.prepare_for(CLUSTER).await.unwrap();
         let access = repository.access().await.unwrap();
-        assert!(access.create_large(&log_name(), vec![1; LARGE].into()).await.unwrap() == Created::Done);
+        assert!(access.create_large(&log_name(), vec![1; LARGE].into()).await.unwrap() == CreateResult::Done);
         assert_eq!((access.parts_condition().await, log_parts(&bucket)), (expected, 0));
         assert_eq!(bucket.requests().iter().filter(|r| completes(r)).count(), 4, "one test is enough");
-        if expected == PartsCondition::Rejected {
+        if expected == ConditionalMultipartSupport::Rejected {
             upload(&repository, &vec![1; LARGE], false).await.unwrap();
         }
     }
@@ -119,7 +122,7 @@ async fn a_conflict_without_an_object_is_no_success() {
     let repository = in_bucket(&bucket, "p");
     assert!(upload(&repository, &vec![1; LARGE], false).await.is_err());
     let access = repository.access().await.unwrap();
-    assert!(access.create_large(&log_name(), vec![1; LARGE].into()).await.unwrap() == Created::Done);
+    assert!(access.create_large(&log_name(), vec![1; LARGE].into()).await.unwrap() == CreateResult::Done);
     assert_eq!((access.size(&log_name()).await.unwrap(), log_parts(&bucket)), (Some(LARGE as u64), 2));
 }
 

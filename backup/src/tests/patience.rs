@@ -46,7 +46,7 @@ impl World {
         let reports = Arc::new(Mutex::new(Vec::new()));
         let reported = Arc::clone(&reports);
         let report = move |e: &Error, _| reported.lock().push(e.to_string());
-        Self { repository: store.repository(Env::real()).with_patience(stop.clone(), report), store, stop, reports }
+        Self { repository: store.repository(Env::real()).with_retries(stop.clone(), report), store, stop, reports }
     }
 
     /// Fails all requests after the first `good` ones, for `time`.

@@ -9,7 +9,7 @@ use crate::WriterId;
 use crate::catalog::Catalog;
 use crate::catalog::latest::choose_timeline;
 use crate::error::Error;
-use crate::restore::plan::{Answer, RestorePlan, Target, plan};
+use crate::restore::plan::{RestorePlan, Target, TargetMatch, plan};
 use crate::testing::{FaultStore, History, T1, WRITER, names, range_of, remove, repository, ts_of};
 
 async fn plan_for(store: &Arc<FaultStore>, target: Target<'_>) -> crate::Result<RestorePlan> {
@@ -29,17 +29,21 @@ async fn archived() -> (Arc<FaultStore>, History) {
 async fn every_target_selects_its_record() {
     let (store, history) = archived().await;
     let p = plan_for(&store, Target::Latest).await.unwrap();
-    assert_eq!((p.landing_lsn, p.landing_ts, p.answer, p.records), (Lsn(60), ts_of(60), Answer::EndOfArchive, 50));
+    assert_eq!((p.landing_lsn, p.landing_ts, p.answer, p.records), (Lsn(60), ts_of(60), TargetMatch::EndOfArchive, 50));
     for lsn in 10..=60 {
         let p = plan_for(&store, Target::Lsn(Lsn(lsn))).await.unwrap();
         assert_eq!((p.landing_lsn, p.landing_ts, p.records), (Lsn(lsn), history.position(lsn).ts, lsn - 10));
         let t = plan_for(&store, Target::Time(ts_of(lsn))).await.unwrap();
-        assert_eq!((t.landing_lsn, t.landing_ts, t.answer), (Lsn(lsn), ts_of(lsn), Answer::Exact), "time of {lsn}");
+        assert_eq!(
+            (t.landing_lsn, t.landing_ts, t.answer),
+            (Lsn(lsn), ts_of(lsn), TargetMatch::Exact),
+            "time of {lsn}"
+        );
     }
     for lsn in 10..60 {
         let between = CommitTs(ts_of(lsn).0 + 3);
         let t = plan_for(&store, Target::Time(between)).await.unwrap();
-        assert_eq!((t.landing_lsn, t.answer), (Lsn(lsn), Answer::Idle { next_ts: ts_of(lsn + 1) }), "after {lsn}");
+        assert_eq!((t.landing_lsn, t.answer), (Lsn(lsn), TargetMatch::Idle { next_ts: ts_of(lsn + 1) }), "after {lsn}");
     }
 }
 
@@ -119,12 +123,12 @@ async fn a_time_between_the_end_of_the_archive_and_a_later_base_is_rejected() {
     assert!(matches!(plan_for(&store, Target::Lsn(Lsn(35))).await, Err(Error::NotArchived { next: Lsn(31), .. })));
     for (ts, lsn) in [(ts_of(30), 30), (ts_of(29), 29), (ts_of(45), 45)] {
         let p = plan_for(&store, Target::Time(ts)).await.unwrap();
-        assert_eq!((p.landing_lsn, p.answer), (Lsn(lsn), Answer::Exact), "{ts}");
+        assert_eq!((p.landing_lsn, p.answer), (Lsn(lsn), TargetMatch::Exact), "{ts}");
     }
     // A base backup right after the end of the archive leaves no gap.
     opaque_base(&store, history.position(31), WRITER).await;
     let p = plan_for(&store, Target::Time(CommitTs(ts_of(30).0 + 3))).await.unwrap();
-    assert_eq!((p.landing_lsn, p.answer), (Lsn(30), Answer::Idle { next_ts: ts_of(31) }));
+    assert_eq!((p.landing_lsn, p.answer), (Lsn(30), TargetMatch::Idle { next_ts: ts_of(31) }));
 }
 
 #[tokio::test]
@@ -181,7 +185,7 @@ async fn the_lsns_that_a_new_timeline_skips_are_not_a_gap() {
     let between = CommitTs(start.ts.0 - 1);
     assert!(between > t2.position(40).ts);
     let p = plan(&repository(&store), Target::Time(between), Some(*timeline)).await.unwrap();
-    assert_eq!((p.landing_lsn, p.answer), (Lsn(40), Answer::Idle { next_ts: start.ts }));
+    assert_eq!((p.landing_lsn, p.answer), (Lsn(40), TargetMatch::Idle { next_ts: start.ts }));
 }
 
 #[tokio::test]

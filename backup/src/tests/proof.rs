@@ -17,7 +17,7 @@ use super::{archive_all, base, primary};
 use crate::WriterId;
 use crate::error::{Error, Result};
 use crate::restore::plan::{RestorePlan, Target, plan};
-use crate::restore::{RestoreOptions, Restored, execute};
+use crate::restore::{RestoreOptions, RestoreResult, execute};
 use crate::testing::{FaultStore, Faults, History, T1, repository, repository_with};
 
 pub(super) const DIR: &str = "/here/data";
@@ -26,7 +26,7 @@ fn memory(fs: &Arc<SimFs>, seed: u64) -> Env {
     Env::sim(Arc::clone(fs), SimClock::new(CommitTs(1)), seed).0
 }
 
-async fn restore(store: &Arc<FaultStore>, plan: &RestorePlan, env: &Env) -> Result<Restored> {
+async fn restore(store: &Arc<FaultStore>, plan: &RestorePlan, env: &Env) -> Result<RestoreResult> {
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     execute(&repository_with(store, env.clone()), plan, Path::new(DIR), &options).await
 }
@@ -36,7 +36,7 @@ pub(super) async fn restore_in_memory(
     store: &Arc<FaultStore>,
     plan: &RestorePlan,
     seed: u64,
-) -> Result<(Env, Restored)> {
+) -> Result<(Env, RestoreResult)> {
     let env = memory(&SimFs::new(seed), seed);
     let restored = restore(store, plan, &env).await?;
     Ok((env, restored))

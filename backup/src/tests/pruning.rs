@@ -19,7 +19,7 @@ use crate::repository::Repository;
 use crate::testing::{
     CLUSTER, FaultStore, History, MemoryLog, T1, WRITER, names, opaque_checkpoint, range_of, repository_with,
 };
-use crate::upkeep::prune::{Pruned, prune};
+use crate::upkeep::prune::{PruneResult, prune};
 use crate::upload::archive::Archiver;
 use crate::{BaseInfo, Merger, Target, WriterId, create_base, plan, verify};
 
@@ -93,7 +93,7 @@ impl World {
         self.history.end()
     }
 
-    async fn prune(&self, policy: &str) -> Result<Pruned> {
+    async fn prune(&self, policy: &str) -> Result<PruneResult> {
         let own = Identity { cluster: CLUSTER, timeline: T1 };
         prune(&self.repository, Some(own), &policy.parse().unwrap(), false).await
     }

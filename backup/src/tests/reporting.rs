@@ -8,10 +8,10 @@ use mainstay_engine::{CommitTs, Env, Lsn, TimelineId};
 
 use super::{archive_all, archiver, base, drain, opaque_base, options, primary};
 use crate::evidence::objectives::intervals::{Interval, State};
-use crate::evidence::objectives::{self, Stored, Summary};
+use crate::evidence::objectives::{self, NodeSummary, StoredHistory};
 use crate::evidence::recovery::Recovery;
 use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, WRITER, damage, names, repository, repository_with};
-use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use crate::upkeep::prune::prune;
 use crate::{Merger, WriterId};
 
@@ -58,16 +58,16 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
     let log = History::new().epoch(1, 10);
     opaque_base(&store, log.position(5), WRITER).await;
     archive_all(&store, &log, WRITER, 400).await;
-    let part = |from_us| objectives::History {
+    let part = |from_us| objectives::ObjectiveHistory {
         exposure: vec![Interval::new(from_us, from_us + 1, State::Missed, Some(1))],
-        ..objectives::History::default()
+        ..objectives::ObjectiveHistory::default()
     };
     first.add_history(CLUSTER, &part(1)).await.unwrap();
     let found = Recovery { first_write_us: Some(7), ..recovery(T2, T1, 10) };
     for version in [&recovery(T2, T1, 10), &found, &found] {
         first.add_recovery(version).await.unwrap();
     }
-    Copier::start(&first, &second, None, Scope::All, CopyProgress::default())
+    Copier::start(&first, &second, None, CopyScope::All, CopyProgress::default())
         .await
         .unwrap()
         .copy_bases()
@@ -77,7 +77,7 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
     assert_eq!(second.recoveries().await.unwrap().0, std::slice::from_ref(&found));
 
     damage(&copy, &names(&copy, "objectives").await[0], 30).await;
-    let Stored { history, unusable, .. } = second.history(0, &[]).await.unwrap();
+    let StoredHistory { history, unusable, .. } = second.history(0, &[]).await.unwrap();
     assert_eq!((history.exposure.len(), unusable.len()), (0, 1));
 
     for (days, objects) in [(399, 1), (2, 0)] {
@@ -106,10 +106,10 @@ async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_uplo
         }
         store.advance(DAY / 24);
         assert_eq!(Merger::new(repository.clone(), WRITER).run().await.unwrap().created, merged);
-        let known = objectives::History {
+        let known = objectives::ObjectiveHistory {
             exposure: vec![Interval::new(0, 10 * S, State::Measured, Some(10_000))],
-            summaries: vec![Summary { time_us: 10 * S, rpo_ms: Some(10_000), ..Summary::default() }],
-            ..objectives::History::default()
+            summaries: vec![NodeSummary { time_us: 10 * S, rpo_ms: Some(10_000), ..NodeSummary::default() }],
+            ..objectives::ObjectiveHistory::default()
         };
         let mut proved = repository.prove_from_log(&known, 0, u64::MAX).await.unwrap();
         assert!(proved.exposure.iter().all(|interval| interval.is_upper_bound && interval.worst_ms <= Some(10_000)));

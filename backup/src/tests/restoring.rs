@@ -19,7 +19,7 @@ use crate::names::ContentHash;
 use crate::repository::Repository;
 use crate::repository::table_copy::copy_table;
 use crate::restore::plan::{RestorePlan, Target, plan};
-use crate::restore::{RestoreOptions, Restored, execute};
+use crate::restore::{RestoreOptions, RestoreResult, execute};
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, opaque_checkpoint, remove, repository,
     repository_with, ts_of,
@@ -35,7 +35,7 @@ async fn archived() -> (Arc<FaultStore>, History) {
     (store, history)
 }
 
-async fn restore(repository: &Repository, p: &RestorePlan, dir: &Path) -> crate::Result<Restored> {
+async fn restore(repository: &Repository, p: &RestorePlan, dir: &Path) -> crate::Result<RestoreResult> {
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     execute(repository, p, dir, &options).await
 }

@@ -13,7 +13,7 @@ use mainstay_engine::{CommitTs, Env, Lsn, Options};
 
 use super::{archive_all, base};
 use crate::error::Error;
-use crate::restore::Phase;
+use crate::restore::RestorePhase;
 use crate::testing::{FaultStore, History, WRITER, names, remove, repository, repository_with};
 use crate::{RemoteTables, RestoreOptions, RestorePlan, Target, execute, plan};
 
@@ -37,7 +37,7 @@ async fn interrupt(store: &Arc<FaultStore>, plan: &RestorePlan, dir: &Path, inst
     let mut options = options(instant);
     let stop = options.stop.clone();
     options.progress = Arc::new(move |phase, done, total| {
-        if phase == Phase::Replay && done > total / 3 * 2 {
+        if phase == RestorePhase::Replay && done > total / 3 * 2 {
             stop.cancel();
         }
     });

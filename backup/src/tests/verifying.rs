@@ -9,13 +9,13 @@ use super::proof::{content, restore_in_memory};
 use super::{archive_all, archiver, base, drain, options, primary};
 use crate::restore::plan::{Target, plan};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, copy, damage, names, range_of, remove, repository};
-use crate::upkeep::verify::{AcceptedGap, Verified, verify};
+use crate::upkeep::verify::{AcceptedGap, VerifyResult, verify};
 use crate::upload::archive::ArchiverOptions;
 use crate::{Error, WriterId};
 
 const T2: TimelineId = TimelineId(0x72);
 
-async fn verified(store: &Arc<FaultStore>, share: f64) -> Verified {
+async fn verified(store: &Arc<FaultStore>, share: f64) -> VerifyResult {
     verify(&repository(store), share, |done, total| assert!(done <= total)).await.unwrap()
 }
 

@@ -21,20 +21,20 @@ use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::owners::BaseRef;
 use crate::catalog::timeline::{ensure_epoch, record_gap};
-use crate::catalog::{Catalog, PARALLEL_READS, Piece, apart};
+use crate::catalog::{Catalog, LogSlice, PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
-use crate::evidence::speed::Size;
+use crate::evidence::speed::RestoreSize;
 use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
-use crate::repository::access::{Access, Found};
+use crate::repository::access::{ObjectAccess, ObjectState};
 use crate::repository::documents::BaseDoc;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::table_copy::read_content;
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::object::read_object;
 use crate::window::{Missing, utc};
-use documents::Documents;
+use documents::RawDocuments;
 
 /// Number of log objects that are chosen at random, to find out whether they can be read.
 const SAMPLES: usize = 8;
@@ -49,7 +49,7 @@ pub const SHORT_AUDIT_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Why the newest write cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct RepositoryDamage {
     /// What is wrong, and what cannot be restored. Written for users.
     pub what: String,
     /// The last record that can still be restored, and its commit timestamp. `None` if that is not known.
@@ -58,7 +58,7 @@ pub struct Damage {
     pub needs_base: bool,
 }
 
-impl Damage {
+impl RepositoryDamage {
     fn of_base(what: String) -> Self {
         Self { what, restorable: None, needs_base: true }
     }
@@ -66,13 +66,13 @@ impl Damage {
 
 /// The result of [`Auditor::run`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Audit {
+pub struct AuditResult {
     /// What was missing and is written again. Written for users.
     pub repaired: Vec<String>,
     /// What is still wrong.
-    pub damage: Option<Damage>,
+    pub damage: Option<RepositoryDamage>,
     /// What a restore has to fetch. `None` without a base backup.
-    pub size: Option<Size>,
+    pub size: Option<RestoreSize>,
 }
 
 /// Audits the timeline of one writer.
@@ -81,7 +81,7 @@ pub struct Auditor {
     writer: WriterId,
     /// The log of this node. `None` for a copy.
     log: Option<Arc<dyn RecordSource>>,
-    documents: Documents,
+    documents: RawDocuments,
     /// Nothing before this base backup is read.
     since: Option<BaseRef>,
     /// Position of the newest base backup that was seen.
@@ -106,7 +106,7 @@ impl Auditor {
             repository,
             writer,
             log,
-            documents: Documents::default(),
+            documents: RawDocuments::default(),
             since: None,
             base_lsn: Lsn::ZERO,
             reached: Lsn::ZERO,
@@ -125,9 +125,9 @@ impl Auditor {
     ///
     /// # Errors
     /// `NewerEpoch`, `RepositoryGone` or an error of the store. The state of the repository is unknown then.
-    pub fn run<'a>(&'a mut self, archived: Lsn, suspects: &'a [ObjectName]) -> BoxFuture<'a, Result<Audit>> {
+    pub fn run<'a>(&'a mut self, archived: Lsn, suspects: &'a [ObjectName]) -> BoxFuture<'a, Result<AuditResult>> {
         Box::pin(async move {
-            let mut audit = Audit::default();
+            let mut audit = AuditResult::default();
             self.reached = self.reached.max(archived);
             audit.damage = match self.check(self.reached, suspects, &mut audit).await {
                 Ok(damage) => damage,
@@ -139,7 +139,7 @@ impl Auditor {
                         }
                         _ => format!("nothing can be restored: {e}{next}"),
                     };
-                    Some(Damage { what, restorable: None, needs_base: false })
+                    Some(RepositoryDamage { what, restorable: None, needs_base: false })
                 }
                 Err(e) => return Err(e),
             };
@@ -157,8 +157,8 @@ impl Auditor {
         &mut self,
         archived: Lsn,
         suspects: &[ObjectName],
-        Audit { repaired, size, .. }: &mut Audit,
-    ) -> Result<Option<Damage>> {
+        AuditResult { repaired, size, .. }: &mut AuditResult,
+    ) -> Result<Option<RepositoryDamage>> {
         let timeline = self.writer.timeline;
         repaired.extend(
             self.documents.keep(&self.repository, &self.writer, archived, self.since.map(|base| base.epoch)).await?,
@@ -168,7 +168,7 @@ impl Auditor {
             Some(base) => Catalog::load_since(&self.repository, timeline, base).await?,
             None => {
                 let is_last = up_to_newest_of(&access, self.writer.cluster, timeline).await?;
-                Catalog::load_back_to(&self.repository, &Remembered::default(), &is_last).await?
+                Catalog::load_back_to(&self.repository, &DocumentCache::default(), &is_last).await?
             }
         };
         if let Some(newest) = catalog.archive(timeline).epochs.keys().next_back() {
@@ -176,20 +176,20 @@ impl Auditor {
         }
         let base = bases(&catalog, &history(&catalog, timeline)?).pop().filter(|base| base.timeline == timeline);
         let base = match base.filter(|base| base.at.lsn >= self.base_lsn) {
-            Some(base) => apart(base.read_whole(&access).await)?.ok(),
+            Some(base) => split_object_error(base.read_whole(&access).await)?.ok(),
             None => None,
         };
         let Some(base) = base else {
             let what = "the document of the newest base backup is missing or cannot be read";
-            return Ok((self.base_lsn > Lsn::ZERO).then(|| Damage::of_base(what.to_owned())));
+            return Ok((self.base_lsn > Lsn::ZERO).then(|| RepositoryDamage::of_base(what.to_owned())));
         };
         self.base_lsn = base.at.lsn;
         self.accept_gaps(&access, base.at.lsn).await?;
         let from = base.at.lsn.next();
         catalog.list_log(&access, timeline, from, archived).await?;
         let (mut pieces, missing) = catalog.archive(timeline).cover(timeline, from, archived);
-        let of_base = Size { base_bytes: BaseInfo::from(&base).bytes, ..Size::default() };
-        *size = Some(pieces.iter().fold(of_base, |size, piece| size.with_log(piece.bytes, 1)));
+        let of_base = RestoreSize { base_bytes: BaseInfo::from(&base).bytes, ..RestoreSize::default() };
+        *size = Some(pieces.iter().fold(of_base, |size, slice| size.with_log(slice.bytes, 1)));
         let mut lost = Vec::new();
         for range in missing {
             match self.write_again(&access, range).await {
@@ -211,16 +211,16 @@ impl Auditor {
         // The object before may be unreadable, too. Only the base backup is known to be good then.
         let before = pieces.iter().rfind(|p| p.to < first && p.to == p.name.last);
         let end = match before {
-            Some(piece) => fetch_header(&access, self.writer.cluster, &piece.name).await.ok().map(|h| h.end()),
+            Some(slice) => fetch_header(&access, self.writer.cluster, &slice.name).await.ok().map(|h| h.end()),
             None => None,
         };
         let Position { lsn, ts, .. } = end.unwrap_or(base.at.into());
         let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
-        Ok(Some(Damage { what, restorable: Some((lsn, ts)), needs_base: true }))
+        Ok(Some(RepositoryDamage { what, restorable: Some((lsn, ts)), needs_base: true }))
     }
 
     /// Records the lost records before a base backup as a gap, so that readers neither wait for them nor report them again.
-    async fn accept_gaps(&mut self, access: &Access, base: Lsn) -> Result<()> {
+    async fn accept_gaps(&mut self, access: &ObjectAccess, base: Lsn) -> Result<()> {
         for missing in self.lost.iter().filter(|missing| missing.last <= base) {
             record_gap(&self.repository, access, &self.writer, *missing).await?;
         }
@@ -229,7 +229,7 @@ impl Auditor {
     }
 
     /// Archives missing records again. Returns false if the log no longer has them.
-    async fn write_again(&self, access: &Access, missing: Missing) -> Result<bool> {
+    async fn write_again(&self, access: &ObjectAccess, missing: Missing) -> Result<bool> {
         let Some(log) = &self.log else { return Ok(false) };
         let source = Arc::clone(log);
         let Some(mut prev) = blocking(move || position_at(&*source, missing.first.prev())).await? else {
@@ -254,7 +254,12 @@ impl Auditor {
     }
 
     /// Checks the tables and the manifest of a base backup.
-    async fn check_tables(&self, access: &Access, base: &BaseDoc, suspects: &[ObjectName]) -> Result<Option<Damage>> {
+    async fn check_tables(
+        &self,
+        access: &ObjectAccess,
+        base: &BaseDoc,
+        suspects: &[ObjectName],
+    ) -> Result<Option<RepositoryDamage>> {
         let manifest = (ObjectName::Manifest(base.manifest.blake3), base.manifest.blake3, base.manifest.bytes);
         let tables = base.tables.iter().map(|t| (ObjectName::Table(t.blake3), t.blake3, t.bytes));
         let check = |(name, blake3, bytes)| async move {
@@ -274,17 +279,17 @@ impl Auditor {
             n => format!(" (and {n} more of its objects are unusable)"),
         };
         let what = format!("the newest base backup, {}, cannot be restored: {name} {problem}{more}", base.id);
-        Ok(Some(Damage::of_base(what)))
+        Ok(Some(RepositoryDamage::of_base(what)))
     }
 
     /// Checks some log objects. Returns the first record of one that is unusable, and why it is.
     async fn check_log(
         &self,
-        access: &Access,
-        pieces: &[Piece],
+        access: &ObjectAccess,
+        pieces: &[LogSlice],
         suspects: &[ObjectName],
     ) -> Result<Option<(Lsn, String)>> {
-        let is_suspect = |p: &Piece| suspects.contains(&ObjectName::Wal(p.name));
+        let is_suspect = |p: &LogSlice| suspects.contains(&ObjectName::Wal(p.name));
         // Lifecycle rules choose by age and by size.
         let likely =
             [pieces.first(), pieces.iter().find(|p| p.bytes >= FREEZES_FROM), pieces.iter().max_by_key(|p| p.bytes)];
@@ -294,14 +299,14 @@ impl Auditor {
             likely.into_iter().flatten().chain(random).chain(pieces.iter().filter(|p| is_suspect(p))).collect();
         chosen.sort_unstable_by_key(|p| p.from);
         chosen.dedup();
-        for piece in chosen {
-            let name = ObjectName::Wal(piece.name);
-            let mut problem = problem_of(access, &name, piece.bytes).await?;
-            if problem.is_none() && is_suspect(piece) {
-                problem = damage_in(fetch_object(access, &piece.name).await)?;
+        for slice in chosen {
+            let name = ObjectName::Wal(slice.name);
+            let mut problem = problem_of(access, &name, slice.bytes).await?;
+            if problem.is_none() && is_suspect(slice) {
+                problem = damage_in(fetch_object(access, &slice.name).await)?;
             }
             if let Some(problem) = problem {
-                return Ok(Some((piece.from, format!("{name} {problem}"))));
+                return Ok(Some((slice.from, format!("{name} {problem}"))));
             }
         }
         Ok(None)
@@ -309,12 +314,12 @@ impl Auditor {
 }
 
 /// Says why an object of this size cannot be read, as the rest of a sentence.
-async fn problem_of(access: &Access, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
+async fn problem_of(access: &ObjectAccess, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
     Ok(match access.look_at(name).await? {
-        Found::Readable(size) if size == bytes => None,
-        Found::Readable(_) => Some("has the wrong size"),
-        Found::Frozen => Some("is in cold storage (thaw it, or use a new URL)"),
-        Found::Missing => Some("is missing"),
+        ObjectState::Readable(size) if size == bytes => None,
+        ObjectState::Readable(_) => Some("has the wrong size"),
+        ObjectState::Frozen => Some("is in cold storage (thaw it, or use a new URL)"),
+        ObjectState::Missing => Some("is missing"),
     })
 }
 

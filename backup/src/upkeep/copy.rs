@@ -20,18 +20,18 @@ use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::catalog::end::{Tail, archived_lsn};
-use crate::catalog::inference::{Beginning, rank};
+use crate::catalog::end::{EpochTailReader, archived_lsn};
+use crate::catalog::inference::{TimelineBeginning, rank};
 use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::timeline::record_gap;
-use crate::catalog::{Catalog, TimelineArchive, apart};
+use crate::catalog::{Catalog, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseSummary, TimelineDoc};
 use crate::repository::listing::LIST_PAGE;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document, new_ulid};
 use crate::restore::plan::{Target, check_whole, plan};
@@ -42,7 +42,7 @@ use catalogs::{bases_of, load_copy, load_source};
 
 /// What to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum CopyScope {
     /// Everything that is newer than the copy.
     All,
     /// Only the newest base backup, and the log after it.
@@ -53,7 +53,7 @@ pub enum Scope {
 
 /// What a [`Copier`] has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Copied {
+pub struct CopyStats {
     /// Number of base backups.
     pub bases: u64,
     /// Number of log records.
@@ -65,14 +65,14 @@ pub struct Copied {
 }
 
 const ITSELF: &str = "it is the repository itself; choose another URL";
-/// Number of gaps that [`Copied`] lists.
+/// Number of gaps that [`CopyStats`] lists.
 const GAPS_MAX: usize = 100;
 /// Minimum time between two checks whether another cluster writes to the copy.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the copy has of a timeline.
 #[derive(Clone, Debug, Default)]
-struct Has {
+struct TimelineCopyProgress {
     /// The record after which its log continues. `None` if a base backup must come first.
     log: Option<Position>,
     /// The newest base backup.
@@ -87,22 +87,22 @@ pub struct CopyProgress(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    copied: Copied,
-    timelines: BTreeMap<TimelineId, Has>,
+    copied: CopyStats,
+    timelines: BTreeMap<TimelineId, TimelineCopyProgress>,
 }
 
 impl CopyProgress {
     /// Returns what was copied so far.
     #[must_use]
-    pub fn copied(&self) -> Copied {
+    pub fn copied(&self) -> CopyStats {
         self.0.lock().copied.clone()
     }
 
     /// Returns the last record of a timeline that can be restored from the copy, as far as that is known.
     #[must_use]
     pub fn end(&self, timeline: TimelineId) -> Option<Position> {
-        let has = self.of(timeline);
-        has.log.into_iter().chain(has.base).max_by_key(|at| at.lsn)
+        let progress = self.of(timeline);
+        progress.log.into_iter().chain(progress.base).max_by_key(|at| at.lsn)
     }
 
     /// Returns the position of the newest base backup of a timeline in the copy.
@@ -111,11 +111,11 @@ impl CopyProgress {
         self.of(timeline).base
     }
 
-    fn of(&self, timeline: TimelineId) -> Has {
+    fn of(&self, timeline: TimelineId) -> TimelineCopyProgress {
         self.0.lock().timelines.get(&timeline).cloned().unwrap_or_default()
     }
 
-    fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut Has, &mut Copied)) {
+    fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut TimelineCopyProgress, &mut CopyStats)) {
         let State { copied, timelines } = &mut *self.0.lock();
         change(timelines.entry(timeline).or_default(), copied);
     }
@@ -126,15 +126,15 @@ impl CopyProgress {
 pub struct Copier {
     from: Repository,
     to: Repository,
-    source: Access,
-    target: Access,
+    source: ObjectAccess,
+    target: ObjectAccess,
     /// The chosen timeline.
     timeline: TimelineDoc,
     /// What the caller has asked for.
-    scope: Scope,
+    scope: CopyScope,
     progress: CopyProgress,
     /// Those of the source.
-    documents: Remembered,
+    documents: DocumentCache,
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
     known: BTreeSet<TimelineId>,
     known_at: Mutex<Duration>,
@@ -152,11 +152,11 @@ impl Copier {
         from: &'a Repository,
         to: &'a Repository,
         timeline: Option<TimelineId>,
-        scope: Scope,
+        scope: CopyScope,
         progress: CopyProgress,
     ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
-            let documents = Remembered::default();
+            let documents = DocumentCache::default();
             let catalog = match timeline {
                 // An earlier state must have all that leads to the end of its log.
                 _ if from.as_of().is_some() => Catalog::load_with(from, &documents).await?,
@@ -176,7 +176,7 @@ impl Copier {
             let catalog = match last {
                 _ if catalog.unread.is_none() => catalog,
                 Some(last) => load_source(from, &documents, chosen, last.at.lsn).await?,
-                None if scope == Scope::Latest || scope == Scope::Continue && copy.bases.is_empty() => {
+                None if scope == CopyScope::Latest || scope == CopyScope::Continue && copy.bases.is_empty() => {
                     load_source(from, &documents, chosen, Lsn::MAX).await?
                 }
                 None => Catalog::load_with(from, &documents).await?,
@@ -199,10 +199,10 @@ impl Copier {
                 newest_history,
             };
             let scope = match scope {
-                Scope::Continue if copy.bases.is_empty() => Scope::Latest,
+                CopyScope::Continue if copy.bases.is_empty() => CopyScope::Latest,
                 scope => scope,
             };
-            for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != Scope::Latest) {
+            for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != CopyScope::Latest) {
                 let finished = async {
                     this.begin(&catalog, &copy, doc, scope).await?;
                     this.log_of(doc).await?;
@@ -229,7 +229,7 @@ impl Copier {
         let now = all.iter().map(|b| b.written_us).max().unwrap_or_default();
         for b in source.beginnings().into_iter().filter(|b| !held.contains(&b.timeline)) {
             let place = in_source.iter().position(|(_, timeline)| *timeline == b.timeline).unwrap_or_default();
-            all.push(Beginning { written_us: now + 1 + place as u64, ..b });
+            all.push(TimelineBeginning { written_us: now + 1 + place as u64, ..b });
         }
         let ranked = rank(all);
         let own = ranked.iter().find(|(_, timeline)| *timeline == chosen).map(|(rank, _)| *rank);
@@ -257,7 +257,7 @@ impl Copier {
         Box::pin(async move { self.log_of(&self.timeline).await })
     }
 
-    /// Copies the base backups that are newer than those of the copy, and the restore points. With [`Scope::Latest`], copies only the
+    /// Copies the base backups that are newer than those of the copy, and the restore points. With [`CopyScope::Latest`], copies only the
     /// restore points whose names stand for another base backup in the copy. Then copies what a report needs.
     ///
     /// # Errors
@@ -279,7 +279,7 @@ impl Copier {
     pub async fn start_over(&self) -> Result<()> {
         let timeline = self.timeline();
         let newest = self.source_bases(timeline, Lsn::MAX).await?.pop().ok_or(Error::NoBase { timeline })?;
-        self.progress.update(timeline, |has, _| has.epochs.clear());
+        self.progress.update(timeline, |progress, _| progress.epochs.clear());
         self.continue_from(&self.timeline, &newest).await
     }
 
@@ -320,7 +320,7 @@ impl Copier {
         if now < *self.known_at.lock() + TIMELINES_INTERVAL {
             return Ok(());
         }
-        for listed in self.target.list(Listing::Timelines).await?.0 {
+        for listed in self.target.list(ListingScope::Timelines).await?.0 {
             if let ObjectName::Timeline(other) = listed.name
                 && !self.known.contains(&other)
             {
@@ -333,11 +333,13 @@ impl Copier {
     }
 
     /// Finds out where the copy of a timeline continues. Copies a base backup if it has no start.
-    async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: Scope) -> Result<()> {
+    async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: CopyScope) -> Result<()> {
         let timeline = doc.timeline;
         let base = bases_of(copy, timeline)?.last().map(|base| Position::from(base.at));
-        let end =
-            Tail::open(&self.target, doc.cluster, timeline, None, &Remembered::default()).await?.end(Lsn::ZERO).await?;
+        let end = EpochTailReader::open(&self.target, doc.cluster, timeline, None, &DocumentCache::default())
+            .await?
+            .end(Lsn::ZERO)
+            .await?;
         if let Some(last) = end.into_iter().chain(base).max_by_key(|at| at.lsn) {
             self.check_source_has(source, timeline, last).await?;
         }
@@ -350,23 +352,24 @@ impl Copier {
         }
         self.accept_gap_before(copy, doc).await?;
         let log = log.or(base);
-        self.progress.update(timeline, |has, _| *has = Has { log, base, epochs: BTreeSet::new() });
+        self.progress
+            .update(timeline, |progress, _| *progress = TimelineCopyProgress { log, base, epochs: BTreeSet::new() });
         let bases = bases_of(source, timeline)?;
         let start = match (log, scope) {
-            (Some(log), Scope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),
+            (Some(log), CopyScope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),
             (Some(_), _) => None,
-            (None, Scope::Latest) => Some(bases.last().ok_or(Error::NoBase { timeline })?),
+            (None, CopyScope::Latest) => Some(bases.last().ok_or(Error::NoBase { timeline })?),
             (None, _) => Some(bases.first().ok_or(Error::NoBase { timeline })?),
         };
         let Some(base) = start else { return self.state_timeline(doc).await };
         self.continue_from(doc, base).await?;
         // The writes before the first base backup of a cluster belong to it, too.
         let is_first = source.unread_bases().is_empty() && bases.first() == Some(base);
-        if log.is_none() && self.scope != Scope::Latest && is_first && doc.start_lsn == Lsn(1) {
+        if log.is_none() && self.scope != CopyScope::Latest && is_first && doc.start_lsn == Lsn(1) {
             let mut archive = self.source_epochs(timeline, Lsn(1)).await?;
             archive.list(&self.source, timeline, Lsn(1), base.at.lsn).await?;
             if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
-                self.progress.update(timeline, |has, _| has.log = Some(Position::default()));
+                self.progress.update(timeline, |progress, _| progress.log = Some(Position::default()));
             }
         }
         Ok(())
@@ -376,7 +379,7 @@ impl Copier {
     async fn accept_gap_before(&self, copy: &Catalog, doc: &TimelineDoc) -> Result<()> {
         let TimelineDoc { cluster, parent, fork_lsn, .. } = *doc;
         if parent != TimelineId(0)
-            && let Ok(Some(end)) = apart(archived_lsn(&self.to, cluster, parent, fork_lsn).await)?
+            && let Ok(Some(end)) = split_object_error(archived_lsn(&self.to, cluster, parent, fork_lsn).await)?
             && end < fork_lsn
             && (!copy.timelines.contains_key(&doc.timeline)
                 || self.source.size(&ObjectName::Gap(parent, end.next(), fork_lsn)).await?.is_some())
@@ -393,12 +396,11 @@ impl Copier {
         let mut archive = self.source_epochs(timeline, last.lsn).await?;
         archive.list_ahead(&self.source, timeline, last.lsn..=Lsn::MAX, LIST_PAGE).await?;
         let is_same = match archive.cover(timeline, last.lsn, last.lsn).0.first() {
-            Some(piece) => {
-                apart(fetch_end(&self.source, source.repo.cluster, piece).await)?.map_or(true, |end| end == last)
-            }
+            Some(slice) => split_object_error(fetch_end(&self.source, source.repo.cluster, slice).await)?
+                .map_or(true, |end| end == last),
             None => {
                 let is_later = |at: Position| at.lsn > last.lsn || at == last;
-                archive.named().any(|piece| piece.to >= last.lsn)
+                archive.named().any(|slice| slice.to >= last.lsn)
                     || source.bases_on(timeline).any(|b| is_later(b.at.into()))
             }
         };
@@ -414,7 +416,7 @@ impl Copier {
             Ok(plan) => plan,
         };
         let fork = match plan.pieces.last() {
-            Some(piece) => apart(fetch_end(&self.target, doc.cluster, piece).await)?.ok(),
+            Some(slice) => split_object_error(fetch_end(&self.target, doc.cluster, slice).await)?.ok(),
             None => Some(plan.base.at.into()),
         };
         Ok(fork.filter(|fork| doc.fork_chain.is_none_or(|expected| fork.chain == expected)))
@@ -436,7 +438,7 @@ impl Copier {
                 copied.gaps.drain(..copied.gaps.len().saturating_sub(GAPS_MAX));
             });
         }
-        self.progress.update(timeline, |has, _| has.log = Some(base.at.into()));
+        self.progress.update(timeline, |progress, _| progress.log = Some(base.at.into()));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! When a base backup or a prune is due. What is decided depends only on [`Facts`].
+//! When a base backup or a prune is due. What is decided depends only on [`DueFacts`].
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub fn pause_after_prune(error: Option<&Error>) -> Duration {
 
 /// What is known about the base backups in the repository.
 #[derive(Clone, Debug, Default)]
-pub enum Bases {
+pub enum BaseBackupState {
     /// The repository has not answered yet.
     #[default]
     Unknown,
@@ -48,7 +48,7 @@ pub enum Bases {
     Newest(BaseInfo),
 }
 
-impl Bases {
+impl BaseBackupState {
     /// Returns what is known if this is the newest one of the writer's timeline.
     pub(crate) fn of(newest: Option<BaseInfo>, now: CommitTs) -> Self {
         match newest {
@@ -83,7 +83,7 @@ impl Bases {
 
 /// Why a base backup is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum DueReason {
     /// There is none of the writer's timeline. Even if its parent has one, the log between the two may not be archived.
     First,
     /// The repository has lost something that a restore from the newest one needs.
@@ -98,9 +98,9 @@ pub enum Due {
 
 /// Everything that the decision depends on.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct DueFacts {
     /// What the repository has.
-    pub bases: Bases,
+    pub bases: BaseBackupState,
     /// Number of epochs that have begun since the newest base backup.
     pub epochs: usize,
     /// An audit asks for a base backup.
@@ -113,7 +113,7 @@ pub struct Facts {
     pub rto: Option<Duration>,
 }
 
-impl Facts {
+impl DueFacts {
     /// Whether the log takes more than half of the time that the objective leaves for it. A new base backup does not help
     /// if the download takes too long.
     fn is_log_long(&self) -> bool {
@@ -124,15 +124,17 @@ impl Facts {
 
 /// Returns why a base backup is due, or `None` if it is not.
 #[must_use]
-pub fn due(schedule: &Schedule, facts: &Facts) -> Option<Due> {
+pub fn due(schedule: &Schedule, facts: &DueFacts) -> Option<DueReason> {
     let age = |base: &BaseInfo| Duration::from_micros(facts.now_us.saturating_sub(base.created_us));
     match &facts.bases {
-        _ if facts.is_damaged => Some(Due::Damage),
-        Bases::None | Bases::Inherited(_) => Some(Due::First),
-        Bases::Newest(base) if schedule.is_due(base.created_us, facts.now_us) => Some(Due::Scheduled),
-        Bases::Newest(base) if facts.is_log_long() && age(base) >= EARLY_INTERVAL => Some(Due::RecoveryTime),
-        Bases::Newest(_) if facts.epochs >= EPOCHS_MAX => Some(Due::Epochs),
-        Bases::Unknown | Bases::Newest(_) => None,
+        _ if facts.is_damaged => Some(DueReason::Damage),
+        BaseBackupState::None | BaseBackupState::Inherited(_) => Some(DueReason::First),
+        BaseBackupState::Newest(base) if schedule.is_due(base.created_us, facts.now_us) => Some(DueReason::Scheduled),
+        BaseBackupState::Newest(base) if facts.is_log_long() && age(base) >= EARLY_INTERVAL => {
+            Some(DueReason::RecoveryTime)
+        }
+        BaseBackupState::Newest(_) if facts.epochs >= EPOCHS_MAX => Some(DueReason::Epochs),
+        BaseBackupState::Unknown | BaseBackupState::Newest(_) => None,
     }
 }
 
@@ -162,14 +164,14 @@ mod tests {
 
     #[test]
     fn a_node_whose_clock_is_ahead_does_not_stop_the_schedule() {
-        let newest = |base| Bases::of(Some(base), CommitTs(10 * HOUR)).newest().cloned().unwrap();
+        let newest = |base| BaseBackupState::of(Some(base), CommitTs(10 * HOUR)).newest().cloned().unwrap();
         assert_eq!([newest(base(5, 4, 1000)), newest(base(7, 7, 8))], [base(5, 4, 4), base(7, 7, 8)]);
     }
 
     #[test]
     fn a_base_backup_is_due_for_a_reason() {
         let schedule = "every 6h".parse().unwrap();
-        let facts = |bases: &Bases, epochs, hours: u64| Facts {
+        let facts = |bases: &BaseBackupState, epochs, hours: u64| DueFacts {
             bases: bases.clone(),
             epochs,
             is_damaged: false,
@@ -177,19 +179,19 @@ mod tests {
             prediction: None,
             rto: Some(Duration::from_secs(100)),
         };
-        let is_due = |bases: &Bases, epochs, hours| due(&schedule, &facts(bases, epochs, hours));
-        let newest = Bases::Newest(base(1, 1, 1));
-        assert_eq!(is_due(&Bases::Unknown, 49, 100), None);
-        assert_eq!(is_due(&Bases::None, 49, 1), Some(Due::First));
+        let is_due = |bases: &BaseBackupState, epochs, hours| due(&schedule, &facts(bases, epochs, hours));
+        let newest = BaseBackupState::Newest(base(1, 1, 1));
+        assert_eq!(is_due(&BaseBackupState::Unknown, 49, 100), None);
+        assert_eq!(is_due(&BaseBackupState::None, 49, 1), Some(DueReason::First));
         assert_eq!(is_due(&newest, 49, 6), None);
-        assert_eq!(is_due(&newest, 49, 7), Some(Due::Scheduled));
-        assert_eq!(is_due(&newest, 50, 1), Some(Due::Epochs));
-        assert_eq!(due(&schedule, &Facts { is_damaged: true, ..facts(&newest, 49, 1) }), Some(Due::Damage));
+        assert_eq!(is_due(&newest, 49, 7), Some(DueReason::Scheduled));
+        assert_eq!(is_due(&newest, 50, 1), Some(DueReason::Epochs));
+        assert_eq!(due(&schedule, &DueFacts { is_damaged: true, ..facts(&newest, 49, 1) }), Some(DueReason::Damage));
         // The log may take half of the time that the download leaves. A new base backup does not shorten the download.
-        for (download, replay, why) in [(60, 20, None), (60, 21, Some(Due::RecoveryTime)), (100, 500, None)] {
+        for (download, replay, why) in [(60, 20, None), (60, 21, Some(DueReason::RecoveryTime)), (100, 500, None)] {
             let prediction = Some((Duration::from_secs(download), Duration::from_secs(replay)));
-            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, 49, 2) }), why);
-            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, 49, 1) }), None);
+            assert_eq!(due(&schedule, &DueFacts { prediction, ..facts(&newest, 49, 2) }), why);
+            assert_eq!(due(&schedule, &DueFacts { prediction, ..facts(&newest, 49, 1) }), None);
         }
     }
 }

@@ -18,16 +18,16 @@ use mainstay_tasks::blocking;
 
 use crate::catalog::end::next_base;
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
-use crate::catalog::{Piece, TimelineArchive, wal_object};
+use crate::catalog::{LogSlice, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName, WalName};
+use crate::names::{ListingScope, ObjectName, WalName};
 use crate::owner::Fence;
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::{LIST_PAGE, Listed};
+use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::pin::Pin;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{RAW_BYTES_MAX, WalObject, WalObjectBuilder, WriterId};
 use crate::timers::scaled;
 
@@ -52,7 +52,7 @@ const PARALLEL: usize = 8;
 
 /// What a [`Merger`] has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Merged {
+pub struct MergeStats {
     /// Number of large objects that were created.
     pub created: u64,
     /// Number of small objects that were deleted.
@@ -64,7 +64,7 @@ pub struct Merged {
 pub struct Merger {
     repository: Repository,
     writer: WriterId,
-    documents: Remembered,
+    documents: DocumentCache,
     /// Earlier mergers have finished the log before this record, as far as is known. `None` until the first run.
     start: Option<Lsn>,
     /// Where to start in each epoch. Nothing changes before these records.
@@ -102,7 +102,7 @@ fn age(now: CommitTs, written_us: u64) -> Duration {
 impl Work {
     /// Lists the objects of `epoch` from the record `from` on. `epochs` are those of the timeline.
     async fn list(
-        access: &Access,
+        access: &ObjectAccess,
         epochs: &TimelineArchive,
         writer: &WriterId,
         (epoch, from): (&EpochDoc, Lsn),
@@ -143,7 +143,7 @@ impl Work {
     }
 
     /// Finds the objects that contain others. `pieces` are those that readers use.
-    fn find_larges(&mut self, pieces: &[Piece], written: &BTreeMap<WalName, u64>) {
+    fn find_larges(&mut self, pieces: &[LogSlice], written: &BTreeMap<WalName, u64>) {
         let mut larges: BTreeMap<WalName, Vec<WalName>> = BTreeMap::new();
         for name in written.keys() {
             let used = pieces.get(pieces.partition_point(|p| p.to < name.first)).map(|p| p.name);
@@ -157,7 +157,7 @@ impl Work {
     }
 
     /// Finds the rows of small neighbors. Returns the last row, which may continue after `pieces`.
-    fn find_rows(&mut self, pieces: &[Piece]) -> Vec<WalName> {
+    fn find_rows(&mut self, pieces: &[LogSlice]) -> Vec<WalName> {
         let mut row: Vec<WalName> = Vec::new();
         for p in pieces {
             let is_whole = (p.from, p.to) == (p.name.first, p.name.last);
@@ -196,8 +196,8 @@ pub fn merge_regularly<'a>(
             let merged = merger.run().await;
             report(merged.as_ref().err());
             match merged {
-                Ok(Merged { created: 0, deleted: 0 }) => {}
-                Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
+                Ok(MergeStats { created: 0, deleted: 0 }) => {}
+                Ok(MergeStats { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
                 Err(e) => tracing::warn!(error = %e, "cannot merge small log objects; trying again in an hour"),
             }
         }
@@ -208,7 +208,7 @@ impl Merger {
     /// Creates a merger for the timeline of `writer`.
     #[must_use]
     pub fn new(repository: Repository, writer: WriterId) -> Self {
-        Self { repository, writer, documents: Remembered::default(), start: None, from: BTreeMap::new() }
+        Self { repository, writer, documents: DocumentCache::default(), start: None, from: BTreeMap::new() }
     }
 
     /// Merges what can be merged now, and deletes what was merged a day ago. A call looks at the last few days. If
@@ -216,7 +216,7 @@ impl Merger {
     ///
     /// # Errors
     /// An error of the store. The next call continues.
-    pub async fn run(&mut self) -> Result<Merged> {
+    pub async fn run(&mut self) -> Result<MergeStats> {
         self.repository.check_present(self.writer.cluster).await?;
         let access = self.repository.access().await?;
         let start = match self.start {
@@ -224,7 +224,7 @@ impl Merger {
             None => self.find_start(&access).await?,
         };
         self.start = Some(start);
-        let mut merged = Merged::default();
+        let mut merged = MergeStats::default();
         if self.run_from(&access, start, &mut merged).await? && start > Lsn::ZERO {
             (self.start, self.from) = (Some(Lsn::ZERO), BTreeMap::new());
             self.run_from(&access, Lsn::ZERO, &mut merged).await?;
@@ -234,12 +234,12 @@ impl Merger {
 
     /// Returns the LSN of a base backup before which an earlier merger has finished, or zero if the timeline has none. Such a merger
     /// was running at each base backup, and had deleted the copies from more than a day before.
-    async fn find_start(&self, access: &Access) -> Result<Lsn> {
-        let time = |listed: &Listed| match listed.name {
+    async fn find_start(&self, access: &ObjectAccess) -> Result<Lsn> {
+        let time = |listed: &ListedObject| match listed.name {
             ObjectName::Base(id) => CommitTs(id.timestamp_ms().saturating_mul(1000)),
             _ => CommitTs(0),
         };
-        let (mut listed, _) = access.list(Listing::Bases).await?;
+        let (mut listed, _) = access.list(ListingScope::Bases).await?;
         listed.retain(|l| age(self.repository.env().clock.wall(), time(l).0) > scaled(COPIES_STAY));
         let running = listed.last().map(time).unwrap_or_default();
         listed.retain(|l| age(running, time(l).0) > scaled(OVERDUE));
@@ -248,7 +248,7 @@ impl Merger {
     }
 
     /// Works on the log from the record `start` on. Returns whether it has done something that was overdue.
-    async fn run_from(&mut self, access: &Access, start: Lsn, merged: &mut Merged) -> Result<bool> {
+    async fn run_from(&mut self, access: &ObjectAccess, start: Lsn, merged: &mut MergeStats) -> Result<bool> {
         let WriterId { cluster, timeline, .. } = self.writer;
         let epochs = TimelineArchive::load(access, cluster, timeline, start, &self.documents).await?;
         let mut was_overdue = false;
@@ -282,7 +282,7 @@ impl Merger {
     }
 
     /// Creates the large objects. Returns their number.
-    async fn merge(&self, access: &Access, rows: Vec<Vec<WalName>>) -> Result<u64> {
+    async fn merge(&self, access: &ObjectAccess, rows: Vec<Vec<WalName>>) -> Result<u64> {
         if rows.is_empty() {
             return Ok(0);
         }
@@ -306,7 +306,7 @@ impl Merger {
         created
     }
 
-    async fn merge_row(&self, access: &Access, pin: &Pin, row: Vec<WalName>) -> Result<u64> {
+    async fn merge_row(&self, access: &ObjectAccess, pin: &Pin, row: Vec<WalName>) -> Result<u64> {
         let mut objects = stream::iter(row).map(|name| self.read(access, name)).buffered(PARALLEL);
         let mut next = Vec::new();
         let mut bytes = 0;
@@ -322,7 +322,7 @@ impl Merger {
         Ok(created + self.create(access, pin, next).await?)
     }
 
-    async fn read(&self, access: &Access, name: WalName) -> Result<WalObject> {
+    async fn read(&self, access: &ObjectAccess, name: WalName) -> Result<WalObject> {
         let object = fetch_object(access, &name).await?;
         if object.header.cluster != self.writer.cluster {
             return Err(Error::damaged(name, "it belongs to another cluster"));
@@ -331,7 +331,7 @@ impl Merger {
     }
 
     /// Creates one object with the records of several. Returns the number of created objects.
-    async fn create(&self, access: &Access, pin: &Pin, objects: Vec<WalObject>) -> Result<u64> {
+    async fn create(&self, access: &ObjectAccess, pin: &Pin, objects: Vec<WalObject>) -> Result<u64> {
         if objects.len() < 2 {
             return Ok(0);
         }
@@ -361,7 +361,7 @@ impl Merger {
 
     /// Deletes the small objects whose records have been in a large one for a day. Returns their number, or `None` if a
     /// backup or a restore prevents it.
-    async fn delete_copies(&self, access: &Access, larges: Vec<MergedObject>) -> Result<Option<u64>> {
+    async fn delete_copies(&self, access: &ObjectAccess, larges: Vec<MergedObject>) -> Result<Option<u64>> {
         let wall = self.repository.env().clock.wall();
         let is_due = |large: &MergedObject, now| age(now, large.written_us) >= scaled(COPIES_STAY);
         if !larges.iter().any(|large| is_due(large, wall)) {
@@ -398,7 +398,7 @@ impl Merger {
     }
 
     /// Returns the small objects that can be deleted, because the large one is undamaged and has the same records.
-    async fn copies(&self, access: &Access, large: &MergedObject) -> Result<Vec<ObjectName>> {
+    async fn copies(&self, access: &ObjectAccess, large: &MergedObject) -> Result<Vec<ObjectName>> {
         let object = match self.read(access, large.name).await {
             Err(e @ Error::Damaged { .. }) => {
                 tracing::warn!(error = %e, "the small log objects with the same records stay");

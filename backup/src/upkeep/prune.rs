@@ -21,22 +21,22 @@ use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
-use super::retention::{Kept, is_in_use};
+use super::retention::{RetainedSet, is_in_use};
 use crate::catalog::base::{BaseInfo, read_whole};
 use crate::catalog::history::history;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::restore_point::read_points;
-use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, apart};
+use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::evidence::objectives::AGE_MAX_US;
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseSummary, TimelineDoc};
-use crate::repository::listing::{LIST_PAGE, Listed};
+use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::pin::{BATCH, Pin, delete_without_pin};
 use crate::repository::{Repository, is_full};
 use crate::timers::scaled;
-use crate::upkeep::retention::{Policy, decide};
+use crate::upkeep::retention::{RetentionPolicy, decide};
 
 /// Age until which an object stays although nothing needs it. An interrupted backup may have uploaded it, and then the
 /// next one does not have to.
@@ -46,7 +46,7 @@ const FOUND_MAX: usize = 100_000;
 
 /// What a prune decided about a base backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Judged {
+pub struct BaseDecision {
     /// The base backup.
     #[serde(flatten)]
     pub base: BaseInfo,
@@ -54,7 +54,7 @@ pub struct Judged {
     pub kept_for: BTreeSet<String>,
 }
 
-impl Judged {
+impl BaseDecision {
     const fn order(&self) -> (CommitTs, u64, Ulid) {
         (self.base.ts, self.base.created_us, self.base.id)
     }
@@ -62,14 +62,14 @@ impl Judged {
 
 /// A number of objects and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Amount {
+pub struct ObjectTotals {
     /// Number of objects.
     pub objects: u64,
     /// Their size in bytes.
     pub bytes: u64,
 }
 
-impl Amount {
+impl ObjectTotals {
     const fn add(&mut self, more: Self) {
         self.objects += more.objects;
         self.bytes += more.bytes;
@@ -78,13 +78,13 @@ impl Amount {
 
 /// The result of a prune. If nothing may be deleted, it says what would be.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Pruned {
+pub struct PruneResult {
     /// All base backups, oldest first.
-    pub bases: Vec<Judged>,
+    pub bases: Vec<BaseDecision>,
     /// Deleted tables and manifests.
-    pub tables: Amount,
+    pub tables: ObjectTotals,
     /// Deleted log objects.
-    pub log: Amount,
+    pub log: ObjectTotals,
     /// Whether there are more objects to delete than were counted. Only a dry run stops counting.
     pub has_more: bool,
 }
@@ -101,9 +101,9 @@ pub struct Pruned {
 pub fn prune<'a>(
     repository: &'a Repository,
     own: Option<Identity>,
-    policy: &'a Policy,
+    policy: &'a RetentionPolicy,
     dry_run: bool,
-) -> BoxFuture<'a, Result<Pruned>> {
+) -> BoxFuture<'a, Result<PruneResult>> {
     Box::pin(async move {
         Ok(prune_until(repository, own, policy, dry_run, &CancellationToken::new()).await?.unwrap_or_default())
     })
@@ -116,10 +116,10 @@ pub fn prune<'a>(
 pub fn prune_until<'a>(
     repository: &'a Repository,
     own: Option<Identity>,
-    policy: &'a Policy,
+    policy: &'a RetentionPolicy,
     dry_run: bool,
     stop: &'a CancellationToken,
-) -> BoxFuture<'a, Result<Option<Pruned>>> {
+) -> BoxFuture<'a, Result<Option<PruneResult>>> {
     Box::pin(async move {
         let deleting = RwLock::new(());
         repository.verify_owner(own.map(|o| o.cluster)).await?;
@@ -157,7 +157,7 @@ pub fn prune_until<'a>(
         let Some(mut pruned) = result? else { return Ok(None) };
         if let Some(earlier) = earlier {
             pruned.bases.extend(earlier.bases.into_iter().filter(|j| j.kept_for.is_empty()));
-            pruned.bases.sort_by_key(Judged::order);
+            pruned.bases.sort_by_key(BaseDecision::order);
             pruned.log.add(earlier.log);
         }
         Ok(Some(pruned))
@@ -166,7 +166,7 @@ pub fn prune_until<'a>(
 
 /// Returns when the store received the last base backup. That is a lower bound for its time, if it accepts no object at all.
 async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
-    let (bases, _) = repository.access().await?.list(Listing::Bases).await?;
+    let (bases, _) = repository.access().await?.list(ListingScope::Bases).await?;
     Ok(CommitTs(bases.iter().map(|l| l.written_us).max().unwrap_or(0)))
 }
 
@@ -193,7 +193,7 @@ enum Mode<'a> {
 
 /// Deletes objects of one repository.
 struct Sweep<'a> {
-    access: Access,
+    access: ObjectAccess,
     catalog: Catalog,
     /// The timelines that may still have log objects.
     logs: BTreeSet<TimelineId>,
@@ -216,44 +216,44 @@ impl<'a> Sweep<'a> {
         Ok(Self { access, catalog, logs, mode, store_time, has_more, refusal })
     }
 
-    async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
+    async fn run(self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<PruneResult> {
         let kept = self.decide(policy, now, own).await?;
-        let judge = |base: &BaseSummary| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
+        let judge = |base: &BaseSummary| BaseDecision { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
-        bases.sort_by_key(Judged::order);
+        bases.sort_by_key(BaseDecision::order);
         let old = bases.iter().filter(|j| j.kept_for.is_empty()).map(|j| ObjectName::Base(j.base.id));
         // If a document that stays cannot be read now, nothing may be deleted.
         let mut needed = HashSet::new();
         self.add_needed(|base| kept.bases.contains_key(&base.id), &mut needed).await?;
         if !self.delete(&old.collect::<Vec<_>>()).await? {
-            let left: BTreeSet<_> = self.access.list(Listing::Bases).await?.0.iter().map(|l| l.name).collect();
+            let left: BTreeSet<_> = self.access.list(ListingScope::Bases).await?.0.iter().map(|l| l.name).collect();
             let is_left = |base: &BaseSummary| left.contains(&ObjectName::Base(base.id));
             self.add_needed(|base| !kept.bases.contains_key(&base.id) && is_left(base), &mut needed).await?;
         }
         let tables = match self.mode {
-            Mode::Full { .. } => Amount::default(),
+            Mode::Full { .. } => ObjectTotals::default(),
             Mode::DryRun | Mode::Pinned(..) => self.sweep_tables(&needed).await?,
         };
-        let mut log = Amount::default();
+        let mut log = ObjectTotals::default();
         let sweeps = self.logs.iter().map(|t| self.sweep_log(*t, self.catalog.archive(*t), kept.log.get(t).copied()));
         side_by_side(sweeps.collect()).await?.into_iter().for_each(|deleted| log.add(deleted));
         // Pins, test objects and the history belong to no backup, so it is no error if they stay.
         let refusal = self.refusal.lock().take();
-        self.sweep(Listing::Pins, |l| Some(self.is_old(l))).await?;
-        self.sweep(Listing::Probes, |l| Some(self.is_old(l))).await?;
+        self.sweep(ListingScope::Pins, |l| Some(self.is_old(l))).await?;
+        self.sweep(ListingScope::Probes, |l| Some(self.is_old(l))).await?;
         let oldest_us = self.store_time.0.saturating_sub(AGE_MAX_US);
         // A copy gets an object later than its name says.
         let named_before = ObjectName::Objectives(now.0.saturating_sub(AGE_MAX_US));
-        self.sweep(Listing::Objectives, |l| Some(l.written_us < oldest_us || l.name < named_before)).await?;
+        self.sweep(ListingScope::Objectives, |l| Some(l.written_us < oldest_us || l.name < named_before)).await?;
         if let Some(e) = refusal {
             return Err(Error::Undeleted(Box::new(e)));
         }
-        Ok(Pruned { bases, tables, log, has_more: self.has_more.into_inner() })
+        Ok(PruneResult { bases, tables, log, has_more: self.has_more.into_inner() })
     }
 
     /// Decides what to keep. A database that starts on empty disks leaves a timeline each time. So this reads the log only of those
     /// timelines that would be deleted by their documents alone.
-    async fn decide(&self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Kept> {
+    async fn decide(&self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<RetainedSet> {
         let (catalog, since) = (&self.catalog, policy.used_since(now));
         let points = read_points(&self.access, catalog.repo.cluster).await?;
         let (children, mut used) = (self.children()?, BTreeSet::from_iter(own));
@@ -280,7 +280,7 @@ impl<'a> Sweep<'a> {
     async fn archived_since(&self, timeline: TimelineId, since: CommitTs) -> Result<Option<TimelineId>> {
         let Some(epoch) = self.catalog.archive(timeline).epochs.values().next_back() else { return Ok(None) };
         let from = self.catalog.bases_on(timeline).map(|base| base.at.lsn).fold(epoch.start_lsn, Lsn::max);
-        let has_recent = |listed: &[Listed]| listed.iter().any(|l| l.written_us >= since.0);
+        let has_recent = |listed: &[ListedObject]| listed.iter().any(|l| l.written_us >= since.0);
         Ok(has_recent(&self.access.list_log(epoch, from, has_recent).await?.0).then_some(timeline))
     }
 
@@ -305,19 +305,19 @@ impl<'a> Sweep<'a> {
         let mut archive = self.catalog.archive(parent).clone();
         archive.list(&self.access, parent, fork_lsn, Lsn::MAX).await?;
         let is_fork = |at: Position| (at.lsn, Some(at.chain)) == (fork_lsn, fork_chain);
-        let last = archive.named().filter(|piece| piece.to >= fork_lsn).max_by_key(|piece| piece.to);
+        let last = archive.named().filter(|slice| slice.to >= fork_lsn).max_by_key(|slice| slice.to);
         let is_continued = match last {
             _ if !archive.unknown.is_empty() => false,
-            Some(piece) => apart(fetch_end(&self.access, cluster, &piece).await)?.is_ok_and(is_fork),
+            Some(slice) => split_object_error(fetch_end(&self.access, cluster, &slice).await)?.is_ok_and(is_fork),
             None if self.catalog.bases_on(parent).any(|base| is_fork(base.at.into())) => true,
             // A directory is also listed when it is empty.
-            None => self.access.find(Listing::Log(parent), LIST_PAGE, |_| Some(true)).await?.is_empty(),
+            None => self.access.find(ListingScope::Log(parent), LIST_PAGE, |_| Some(true)).await?.is_empty(),
         };
         Ok((!is_continued).then_some(parent))
     }
 
     /// Whether an object is so old that no unfinished backup can need it.
-    fn is_old(&self, object: &Listed) -> bool {
+    fn is_old(&self, object: &ListedObject) -> bool {
         self.store_time.0.saturating_sub(object.written_us) >= scaled(UNUSED_AGE).as_micros() as u64
     }
 
@@ -335,50 +335,59 @@ impl<'a> Sweep<'a> {
     }
 
     /// Deletes the tables and manifests that are not `needed`.
-    async fn sweep_tables(&self, needed: &HashSet<u64>) -> Result<Amount> {
-        let is_garbage = |l: &Listed| match l.name {
+    async fn sweep_tables(&self, needed: &HashSet<u64>) -> Result<ObjectTotals> {
+        let is_garbage = |l: &ListedObject| match l.name {
             ObjectName::Table(hash) | ObjectName::Manifest(hash) => {
                 Some(!needed.contains(&hash.start()) && self.is_old(l))
             }
             _ => Some(false),
         };
-        let mut deleted = self.sweep(Listing::Tables, is_garbage).await?;
-        deleted.add(self.sweep(Listing::Manifests, is_garbage).await?);
+        let mut deleted = self.sweep(ListingScope::Tables, is_garbage).await?;
+        deleted.add(self.sweep(ListingScope::Manifests, is_garbage).await?);
         Ok(deleted)
     }
 
     /// Deletes the log objects of a timeline that have no record from `keep` on. Deletes all if that is `None`.
-    async fn sweep_log(&self, timeline: TimelineId, archive: &TimelineArchive, keep: Option<Lsn>) -> Result<Amount> {
+    async fn sweep_log(
+        &self,
+        timeline: TimelineId,
+        archive: &TimelineArchive,
+        keep: Option<Lsn>,
+    ) -> Result<ObjectTotals> {
         let keep = keep.unwrap_or(Lsn::MAX);
         let Some(last) = archive.epochs.values().rfind(|epoch| epoch.start_lsn < keep) else {
-            return Ok(Amount::default());
+            return Ok(ObjectTotals::default());
         };
         if keep < Lsn::MAX {
             // The last object shows a new archiver where to continue. It may be older than the base backup.
             let mut recent = archive.clone();
             recent.list(&self.access, timeline, keep, Lsn::MAX).await?;
             if recent.last().is_none() {
-                return Ok(Amount::default());
+                return Ok(ObjectTotals::default());
             }
         }
         // The names sort by the epoch, and then by the last record.
-        let is_garbage = |l: &Listed| match l.name {
+        let is_garbage = |l: &ListedObject| match l.name {
             ObjectName::Wal(name) if name.last < keep => {
                 Some(self.catalog.written.contains_key(&ObjectName::Epoch(timeline, name.epoch)))
             }
             ObjectName::Wal(name) if name.epoch < last.epoch => Some(false),
             _ => None,
         };
-        self.sweep(Listing::Log(timeline), is_garbage).await
+        self.sweep(ListingScope::Log(timeline), is_garbage).await
     }
 
-    /// Deletes the objects that `is_garbage` selects. As in [`Access::find`], `None` ends the search.
-    async fn sweep(&self, what: Listing, is_garbage: impl Fn(&Listed) -> Option<bool>) -> Result<Amount> {
-        let mut deleted = Amount::default();
+    /// Deletes the objects that `is_garbage` selects. As in [`ObjectAccess::find`], `None` ends the search.
+    async fn sweep(
+        &self,
+        what: ListingScope,
+        is_garbage: impl Fn(&ListedObject) -> Option<bool>,
+    ) -> Result<ObjectTotals> {
+        let mut deleted = ObjectTotals::default();
         loop {
             let found = self.access.find(what, FOUND_MAX, &is_garbage).await?;
             let bytes = found.iter().map(|l| l.bytes).sum();
-            deleted.add(Amount { objects: found.len() as u64, bytes });
+            deleted.add(ObjectTotals { objects: found.len() as u64, bytes });
             let are_gone = self.delete(&found.iter().map(|l| l.name).collect::<Vec<_>>()).await?;
             let is_last = found.len() < FOUND_MAX;
             // The next search would find the objects that stay again.

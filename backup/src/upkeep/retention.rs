@@ -66,20 +66,20 @@ impl Period {
 ///
 /// It prints months and years as days, because a cluster stores that text, and nodes of 0.4.0 must be able to read it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct RetentionPolicy {
     text: String,
     any_moment: Duration,
     rules: Vec<(u32, Period, &'static str)>,
     warning: Option<String>,
 }
 
-impl fmt::Display for Policy {
+impl fmt::Display for RetentionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl FromStr for Policy {
+impl FromStr for RetentionPolicy {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
@@ -119,7 +119,7 @@ fn before(now: CommitTs, time: Duration) -> CommitTs {
     CommitTs(now.0.saturating_sub(u64::try_from(time.as_micros()).unwrap_or(u64::MAX)))
 }
 
-impl Policy {
+impl RetentionPolicy {
     /// Returns a warning if the policy may keep far less than its author intended.
     #[must_use]
     pub fn warning(&self) -> Option<&str> {
@@ -134,14 +134,14 @@ impl Policy {
 
 /// What to keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct RetainedSet {
     /// The base backups, each with the reasons to keep it.
     pub(crate) bases: BTreeMap<Ulid, BTreeSet<String>>,
     /// The log: the first record to keep of each timeline. Nothing is kept of other timelines.
     pub(crate) log: BTreeMap<TimelineId, Lsn>,
 }
 
-impl Kept {
+impl RetainedSet {
     /// Returns the reasons to keep a base backup. There are none if it may be deleted.
     pub(crate) fn reasons(&self, base: Ulid) -> BTreeSet<String> {
         self.bases.get(&base).cloned().unwrap_or_default()
@@ -167,14 +167,14 @@ impl Kept {
 /// # Errors
 /// `UnknownTimeline` or `Damaged` if the history of a timeline is not known.
 pub(crate) fn decide(
-    policy: &Policy,
+    policy: &RetentionPolicy,
     now: CommitTs,
     catalog: &Catalog,
     points: &[PointDoc],
     used: &BTreeSet<TimelineId>,
     continued: &BTreeSet<TimelineId>,
-) -> Result<Kept> {
-    let mut kept = Kept::default();
+) -> Result<RetainedSet> {
+    let mut kept = RetainedSet::default();
     let cutoff = before(now, policy.any_moment.saturating_add(scaled(GRACE)));
     let newest = catalog.newest_timelines();
     for &timeline in catalog.known_timelines().difference(continued) {
@@ -240,7 +240,7 @@ mod tests {
     use mainstay_engine::{Chain, ClusterId, Epoch};
 
     use super::*;
-    use crate::repository::documents::{Cause, FORMAT, PositionDoc, RepoDoc, TimelineDoc};
+    use crate::repository::documents::{FORMAT, PositionDoc, RepoDoc, TimelineCause, TimelineDoc};
 
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
 
@@ -269,7 +269,7 @@ mod tests {
                 fork_chain: None,
                 start_lsn: Lsn(day * 10 + 1),
                 created_us: day * DAY_US,
-                cause: Cause::Restore,
+                cause: TimelineCause::Restore,
             };
             (TimelineId(id), doc)
         };
@@ -336,10 +336,10 @@ mod tests {
             ("19998y", "30 daily"),
             ("1mo, 2d", "only one"),
         ] {
-            let error = text.parse::<Policy>().unwrap_err();
+            let error = text.parse::<RetentionPolicy>().unwrap_err();
             assert!(error.contains(says), "{text}: {error}");
         }
-        assert_eq!("7d, 30 daily".parse::<Policy>().unwrap().to_string(), "7d, 30 daily");
+        assert_eq!("7d, 30 daily".parse::<RetentionPolicy>().unwrap().to_string(), "7d, 30 daily");
     }
 
     #[test]
@@ -352,7 +352,7 @@ mod tests {
             ("1y 1mo 1w 1d", 405, "1w 398d"),
             ("1 monthly, 1 month,2 yearly", 31, "1 monthly, 31d,2 yearly"),
         ] {
-            let policy: Policy = text.parse().unwrap();
+            let policy: RetentionPolicy = text.parse().unwrap();
             assert_eq!((policy.any_moment.as_secs(), policy.to_string().as_str()), (days * 86_400, printed), "{text}");
             assert_eq!(printed.parse(), Ok(policy));
         }
@@ -360,8 +360,8 @@ mod tests {
 
     #[test]
     fn a_bare_m_means_minutes_and_gets_a_warning() {
-        assert_eq!("6m".parse::<Policy>().unwrap().any_moment, Duration::from_secs(360));
-        let warning = |text: &str| text.parse::<Policy>().unwrap().warning;
+        assert_eq!("6m".parse::<RetentionPolicy>().unwrap().any_moment, Duration::from_secs(360));
+        let warning = |text: &str| text.parse::<RetentionPolicy>().unwrap().warning;
         for text in ["6m", "6 m", "3 daily, 6m", "1y6m", "1mo 6m", "6m30s"] {
             assert!(warning(text).unwrap().contains(r#""6 minutes" or "6 months""#), "{text}");
         }

@@ -18,15 +18,15 @@ use serde::Serialize;
 
 use crate::catalog::base::parallel_reads;
 use crate::catalog::end::archived_lsn;
-use crate::catalog::owners::{OwnerDoc, Owners};
+use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::catalog::{NAMES_AHEAD, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{ContentHash, Listing, ObjectName, UnknownNames, WalName};
-use crate::repository::access::Access;
+use crate::names::{ContentHash, ListingScope, ObjectName, UnknownNames, WalName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, BaseSummary, Document, EpochDoc, GapDoc, TimelineDoc};
-use crate::repository::listing::Listed;
+use crate::repository::listing::ListedObject;
 use crate::repository::pin::has_unfinished_prune;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::{number, text};
 use crate::repository::wal_object::is_possible_size;
 use crate::repository::{Repository, read_document};
@@ -34,7 +34,7 @@ use crate::restore::plan::{RestorePlan, Target, plan_with_versions};
 use crate::timers::scaled;
 use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
-use content::{Content, Progress, contents};
+use content::{BlobToVerify, ProgressCallback, contents};
 pub use latest::verify_latest;
 use log_ranges::LogRanges;
 
@@ -73,7 +73,7 @@ pub struct AcceptedGap {
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Verified {
+pub struct VerifyResult {
     /// Number of base backups.
     pub bases: u64,
     /// Number of log objects, tables and manifests.
@@ -91,7 +91,7 @@ pub struct Verified {
     pub unchecked: Option<String>,
 }
 
-impl Verified {
+impl VerifyResult {
     /// Returns the result if damage prevents all other checks.
     fn of_damage(object: String, what: &str) -> Self {
         Self { findings: vec![Finding { object, problem: format!("is damaged: {what}") }], ..Self::default() }
@@ -109,13 +109,13 @@ pub async fn verify(
     repository: &Repository,
     share: f64,
     progress: impl Fn(u64, u64) + Send + Sync,
-) -> Result<Verified> {
+) -> Result<VerifyResult> {
     let access = match repository.access().await {
         // Nothing can be read without the data keys.
-        Err(Error::Damaged { object, what }) => return Ok(Verified::of_damage(object, &what)),
+        Err(Error::Damaged { object, what }) => return Ok(VerifyResult::of_damage(object, &what)),
         access => access?,
     };
-    let (timelines, _) = access.list(Listing::Timelines).await?;
+    let (timelines, _) = access.list(ListingScope::Timelines).await?;
     let mut verifier = Verifier::new(repository, access, share);
     match repository.verify_owner(None).await {
         Ok(repo) => verifier.cluster = repo.cluster,
@@ -154,12 +154,13 @@ pub async fn missing_end(repository: &Repository, timeline: TimelineId, archived
         // `verify` reports that.
         Err(_) => return Ok(None),
     };
-    let is_accepted = |l: &Listed| matches!(l.name, ObjectName::Gap(t, _, last) if t == timeline && last >= archived);
-    if first > archived || access.list(Listing::Gaps).await?.0.iter().any(is_accepted) {
+    let is_accepted =
+        |l: &ListedObject| matches!(l.name, ObjectName::Gap(t, _, last) if t == timeline && last >= archived);
+    if first > archived || access.list(ListingScope::Gaps).await?.0.iter().any(is_accepted) {
         return Ok(None);
     }
     let problem = format!("lacks its end: the cluster has archived LSN {first}-{archived}, which cannot be restored");
-    Ok(Some(Finding { object: Listing::Log(timeline).path().to_string(), problem }))
+    Ok(Some(Finding { object: ListingScope::Log(timeline).path().to_string(), problem }))
 }
 
 /// Chooses the objects to read. Another seed chooses other objects.
@@ -189,9 +190,9 @@ struct Names {
 
 struct Verifier {
     now: CommitTs,
-    access: Access,
+    access: ObjectAccess,
     cluster: ClusterId,
-    out: Verified,
+    out: VerifyResult,
     /// The objects that have a finding.
     reported: HashSet<String>,
     sample: Sample,
@@ -200,12 +201,12 @@ struct Verifier {
 }
 
 impl Verifier {
-    fn new(repository: &Repository, access: Access, share: f64) -> Self {
+    fn new(repository: &Repository, access: ObjectAccess, share: f64) -> Self {
         Self {
             now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
             access,
             cluster: ClusterId(0),
-            out: Verified::default(),
+            out: VerifyResult::default(),
             reported: HashSet::new(),
             sample: Sample { share, seed: repository.env().rng.next_u64() },
             sample_bytes: 0,
@@ -255,19 +256,22 @@ impl Verifier {
     /// Checks that no document and no log object is missing, and counts the objects.
     async fn check_names(&mut self) -> Result<Names> {
         (self.out, self.reported, self.sample_bytes) = Default::default();
-        let timelines: Vec<TimelineDoc> =
-            self.documents(Listing::Timelines, |d: &TimelineDoc| (d.cluster, ObjectName::Timeline(d.timeline))).await?;
-        let epochs: Vec<EpochDoc> =
-            self.documents(Listing::Epochs, |d: &EpochDoc| (d.cluster, ObjectName::Epoch(d.timeline, d.epoch))).await?;
-        let (mut bases, mut seen, listed) = (Vec::new(), HashSet::new(), self.list(Listing::Bases).await?);
+        let timelines: Vec<TimelineDoc> = self
+            .documents(ListingScope::Timelines, |d: &TimelineDoc| (d.cluster, ObjectName::Timeline(d.timeline)))
+            .await?;
+        let epochs: Vec<EpochDoc> = self
+            .documents(ListingScope::Epochs, |d: &EpochDoc| (d.cluster, ObjectName::Epoch(d.timeline, d.epoch)))
+            .await?;
+        let (mut bases, mut seen, listed) = (Vec::new(), HashSet::new(), self.list(ListingScope::Bases).await?);
         let count = |this: &mut Self, base: BaseDoc| {
             contents(&base, &mut seen).for_each(|c| this.count(c.bytes, this.sample.contains(&c.name)));
             bases.push(BaseSummary::from(&base));
         };
         self.read_documents(listed, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id)), count).await?;
         let gap = |d: &GapDoc| (d.cluster, ObjectName::Gap(d.timeline, d.first_lsn, d.last_lsn));
-        let accepted: Vec<GapDoc> = self.documents(Listing::Gaps, gap).await?;
-        let Owners { owner, damage, .. } = Owners::read(&self.access, self.cluster, &Remembered::default()).await?;
+        let accepted: Vec<GapDoc> = self.documents(ListingScope::Gaps, gap).await?;
+        let OwnershipState { owner, damage, .. } =
+            OwnershipState::read(&self.access, self.cluster, &DocumentCache::default()).await?;
         if let Some((name, why)) = damage {
             self.report(name, format!("cannot be read, so the order of the timelines is inferred: {why}"));
         }
@@ -317,7 +321,7 @@ impl Verifier {
     /// Lists and counts the log objects of a timeline.
     async fn list_log(&mut self, timeline: TimelineId, archive: &TimelineArchive) -> Result<LogRanges> {
         let (access, mut log) = (self.access.clone(), LogRanges::default());
-        let mut parts = access.list_in_parts(Listing::Log(timeline));
+        let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while !log.is_full()
             && let Some((listed, unknown)) = parts.try_next().await?
         {
@@ -329,8 +333,8 @@ impl Verifier {
         Ok(log)
     }
 
-    fn count_log(&mut self, listed: &[Listed]) {
-        for Listed { name, bytes, .. } in listed {
+    fn count_log(&mut self, listed: &[ListedObject]) {
+        for ListedObject { name, bytes, .. } in listed {
             self.count(*bytes, self.sample.contains(name));
             if !is_possible_size(*bytes) {
                 self.report(name, format!("is damaged: no log object has {bytes} bytes"));
@@ -344,7 +348,7 @@ impl Verifier {
         let (logs, unknown) = self.access.list_logs().await?;
         let mut found = Vec::new();
         for timeline in logs.into_iter().filter(|timeline| !documents.contains_key(timeline)) {
-            found.extend(self.access.has_objects(&Listing::Log(timeline).path()).await?.then_some(timeline));
+            found.extend(self.access.has_objects(&ListingScope::Log(timeline).path()).await?.then_some(timeline));
         }
         self.report_unknown(&unknown);
         Ok(found)
@@ -372,9 +376,14 @@ impl Verifier {
     }
 
     /// Reads the sample of a timeline's log, up to the record `last`.
-    async fn read_sample_of_log(&mut self, timeline: TimelineId, last: Lsn, progress: Progress<'_>) -> Result<()> {
+    async fn read_sample_of_log(
+        &mut self,
+        timeline: TimelineId,
+        last: Lsn,
+        progress: ProgressCallback<'_>,
+    ) -> Result<()> {
         let (access, sample, mut before) = (self.access.clone(), self.sample, None);
-        let mut parts = access.list_in_parts(Listing::Log(timeline));
+        let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while let Some((listed, _)) = parts.try_next().await? {
             let objects = listed.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
             self.read_log(objects.filter(|(name, _)| name.last <= last).collect(), &mut before, progress).await?;
@@ -383,10 +392,10 @@ impl Verifier {
     }
 
     /// Checks each table and manifest of these base backups once.
-    async fn check_bases(&mut self, bases: Vec<BaseSummary>, progress: Progress<'_>) -> Result<()> {
+    async fn check_bases(&mut self, bases: Vec<BaseSummary>, progress: ProgressCallback<'_>) -> Result<()> {
         let (mut bases, mut seen, sample) = (bases.into_iter(), HashSet::new(), self.sample);
         while bases.len() > 0 {
-            let mut next: Vec<Content> = Vec::new();
+            let mut next: Vec<BlobToVerify> = Vec::new();
             while next.len() < NAMES_AHEAD
                 && let Some(base) = bases.next()
             {
@@ -402,7 +411,7 @@ impl Verifier {
         Ok(())
     }
 
-    async fn list(&mut self, what: Listing) -> Result<Vec<Listed>> {
+    async fn list(&mut self, what: ListingScope) -> Result<Vec<ListedObject>> {
         let (listed, unknown) = self.access.list(what).await?;
         self.report_unknown(&unknown);
         Ok(listed)
@@ -411,7 +420,7 @@ impl Verifier {
     /// Returns the documents of a group. `owner` returns the cluster and the name that belong to a document.
     async fn documents<D: Document>(
         &mut self,
-        what: Listing,
+        what: ListingScope,
         owner: impl Fn(&D) -> (ClusterId, ObjectName),
     ) -> Result<Vec<D>> {
         let (listed, mut docs) = (self.list(what).await?, Vec::new());
@@ -422,12 +431,12 @@ impl Verifier {
     /// Passes the intact documents to `take`, and reports the others.
     async fn read_documents<D: Document>(
         &mut self,
-        listed: Vec<Listed>,
+        listed: Vec<ListedObject>,
         owner: impl Fn(&D) -> (ClusterId, ObjectName),
         mut take: impl FnMut(&mut Self, D),
     ) -> Result<()> {
         let (access, parallel) = (self.access.clone(), parallel_reads(listed.iter().map(|l| l.bytes)));
-        let read = |l: Listed| {
+        let read = |l: ListedObject| {
             let access = &access;
             async move { (l.name, read_document::<D>(access, &l.name).await) }
         };

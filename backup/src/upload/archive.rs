@@ -25,21 +25,21 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog::end::{Tail, archived_lsn};
+use crate::catalog::end::{EpochTailReader, archived_lsn};
 use crate::catalog::log_transfer::upload;
-use crate::catalog::owners::Earlier;
-use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
+use crate::catalog::owners::EarlierTimeline;
+use crate::catalog::timeline::{TimelineOrigin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::owner::{Fence, compare};
 use crate::repository::Repository;
-use crate::repository::access::Access;
-use crate::repository::documents::{Cause, TimelineDoc};
-use crate::repository::remembered::Remembered;
+use crate::repository::access::ObjectAccess;
+use crate::repository::documents::{TimelineCause, TimelineDoc};
+use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{WalHeader, WriterId};
-use crate::sim::{Rule, omits};
+use crate::sim::{OmittedRule, omits};
 use crate::timers::scaled;
 use crate::window::Missing;
 use object::{PendingObject, read_object};
@@ -72,7 +72,7 @@ pub struct ArchiverOptions {
     /// Maximum time to archive the remaining records when the archiver is asked to stop.
     pub stop_timeout: Duration,
     /// How the timeline began. If `None`, the archiver looks for its first record in the log.
-    pub origin: Option<Origin>,
+    pub origin: Option<TimelineOrigin>,
     /// The position before this epoch's `EpochStart` record. With it, the archiver writes the epoch's document as soon as
     /// that record is committed, even if older records are not archived yet.
     pub epoch_start: Option<Position>,
@@ -82,14 +82,14 @@ pub struct ArchiverOptions {
     /// The fence of the owner. Without one, the caller must not confirm what is uploaded.
     pub fence: Option<Arc<Fence>>,
     /// Learns of each upload before it counts as archived. Only an archiver with a fence tells it.
-    pub observer: Option<Observer>,
+    pub observer: Option<UploadObserver>,
     /// Notified when a caller waits for an upload. That ends the `interval`, but not the pause after an error.
     pub hurry: Arc<Notify>,
 }
 
 /// An upload that counts, with commit timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Upload {
+pub struct UploadTimes {
     /// The record before it. `None` if it begins the archive of its timeline.
     pub prev: Option<CommitTs>,
     /// Its first record.
@@ -104,16 +104,16 @@ pub struct Upload {
 
 /// Is told about each upload that counts.
 #[derive(Clone)]
-pub struct Observer {
+pub struct UploadObserver {
     /// Whether a client has written a record.
     pub is_client_write: fn(&Record<'_>) -> bool,
     /// Must not block.
-    pub confirmed: Arc<dyn Fn(Upload) + Send + Sync>,
+    pub confirmed: Arc<dyn Fn(UploadTimes) + Send + Sync>,
 }
 
-impl std::fmt::Debug for Observer {
+impl std::fmt::Debug for UploadObserver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Observer").finish_non_exhaustive()
+        f.debug_struct("UploadObserver").finish_non_exhaustive()
     }
 }
 
@@ -187,7 +187,7 @@ impl ArchiverHandle {
 
 /// The result of [`Archiver::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum StepResult {
     /// An object was uploaded.
     Archived(WalHeader),
     /// Everything committed is archived.
@@ -195,8 +195,8 @@ pub enum Step {
 }
 
 /// State of an archiver that has found the end of the archive.
-struct Running {
-    access: Access,
+struct ArchiveSession {
+    access: ObjectAccess,
     /// The end of the archive.
     end: Position,
     /// Whether the archive of this timeline has no object yet.
@@ -221,7 +221,7 @@ pub struct Archiver {
     archived: Watermark,
     options: ArchiverOptions,
     handle: ArchiverHandle,
-    running: Option<Running>,
+    session: Option<ArchiveSession>,
 }
 
 impl std::fmt::Debug for Archiver {
@@ -245,7 +245,7 @@ impl Archiver {
         options: ArchiverOptions,
     ) -> Self {
         let handle = ArchiverHandle::default();
-        Self { repository, writer, source, committed, archived, options, handle, running: None }
+        Self { repository, writer, source, committed, archived, options, handle, session: None }
     }
 
     /// Continues the status of an archiver that has failed, so that its error stays until this one succeeds.
@@ -292,11 +292,11 @@ impl Archiver {
 
     /// Uploads until `shutdown` is canceled, and then once more.
     async fn upload_rounds(&mut self, shutdown: &CancellationToken) -> Result<()> {
-        let longest = if omits(Rule::UploadInterval) { Duration::MAX } else { scaled(HEARTBEAT_INTERVAL) };
+        let longest = if omits(OmittedRule::UploadInterval) { Duration::MAX } else { scaled(HEARTBEAT_INTERVAL) };
         let interval = self.options.interval.min(longest);
         let (mut pause, mut reported) = (interval, String::new());
         loop {
-            let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
+            let next = self.session.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
             let reached =
                 shutdown.run_until_cancelled(tokio::time::timeout(IDLE_CHECK, self.committed.reached(next))).await;
             let is_last = matches!(reached, None | Some(Ok(Err(_))));
@@ -331,8 +331,8 @@ impl Archiver {
     /// Uploads the records up to `end`, and continues while the objects are full. Under steady writes, the archive never
     /// catches up, and each further object would cost several requests for a few records.
     async fn upload_round(&mut self, end: Lsn) -> Result<()> {
-        while let Step::Archived(header) = self.step().await? {
-            let has_backlog = self.running.as_ref().is_some_and(|running| running.pending.is_some());
+        while let StepResult::Archived(header) = self.step().await? {
+            let has_backlog = self.session.as_ref().is_some_and(|session| session.pending.is_some());
             if header.name.last >= end && !has_backlog {
                 self.handle.lock().oldest_unarchived_ts = None;
                 break;
@@ -345,7 +345,7 @@ impl Archiver {
     ///
     /// # Errors
     /// As [`Archiver::run`], and errors of the store. After one of the store, the next call retries.
-    pub async fn step(&mut self) -> Result<Step> {
+    pub async fn step(&mut self) -> Result<StepResult> {
         let result = self.try_step().await;
         let mut status = self.handle.lock();
         match &result {
@@ -364,88 +364,88 @@ impl Archiver {
         result
     }
 
-    async fn try_step(&mut self) -> Result<Step> {
-        let mut running = match self.running.take() {
-            Some(running) => running,
+    async fn try_step(&mut self) -> Result<StepResult> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
             None => match self.find_end().await? {
-                Some(running) => running,
-                None => return Ok(Step::CaughtUp),
+                Some(session) => session,
+                None => return Ok(StepResult::CaughtUp),
             },
         };
-        let result = self.upload_next(&mut running).await;
-        self.handle.lock().archived_ts = running.end.ts;
+        let result = self.upload_next(&mut session).await;
+        self.handle.lock().archived_ts = session.end.ts;
         // A repository that comes back may be an older copy, so look for its end again.
-        self.running = if matches!(result, Err(Error::RepositoryGone(_))) { None } else { Some(running) };
+        self.session = if matches!(result, Err(Error::RepositoryGone(_))) { None } else { Some(session) };
         result
     }
 
-    async fn upload_next(&self, running: &mut Running) -> Result<Step> {
+    async fn upload_next(&self, session: &mut ArchiveSession) -> Result<StepResult> {
         let now = self.repository.env().clock.monotonic();
-        if self.committed.get() > running.end.lsn || self.options.fence.is_none() {
-            self.check_epochs(running).await?;
-            running.next_idle_check = now + IDLE_CHECK / 2;
-        } else if now >= running.next_idle_check {
+        if self.committed.get() > session.end.lsn || self.options.fence.is_none() {
+            self.check_epochs(session).await?;
+            session.next_idle_check = now + IDLE_CHECK / 2;
+        } else if now >= session.next_idle_check {
             self.check_owner().await?;
-            running.next_idle_check = now + IDLE_CHECK / 2;
+            session.next_idle_check = now + IDLE_CHECK / 2;
         }
-        if running.pending.is_none() {
-            running.pending = self.prepare(running).await?;
+        if session.pending.is_none() {
+            session.pending = self.prepare(session).await?;
         }
-        let Some(pending) = &running.pending else {
+        let Some(pending) = &session.pending else {
             self.handle.lock().oldest_unarchived_ts = None;
-            return Ok(Step::CaughtUp);
+            return Ok(StepResult::CaughtUp);
         };
         let header = pending.header;
         self.handle.lock().oldest_unarchived_ts = Some(header.min_ts);
-        if !running.documented.contains(&header.name.epoch) {
+        if !session.documented.contains(&header.name.epoch) {
             let now = self.repository.env().clock.wall();
-            ensure_epoch(&running.access, &self.writer, header.name.epoch, pending.prev, header.name.first, now)
+            ensure_epoch(&session.access, &self.writer, header.name.epoch, pending.prev, header.name.first, now)
                 .await?;
-            running.documented.insert(header.name.epoch);
+            session.documented.insert(header.name.epoch);
         }
         // While the archive is behind, compress the next object during the upload. `prepare` finds its errors again.
         let next = async {
             if !pending.is_full {
                 return None;
             }
-            self.read_object(header.end(), self.committed.get(), running.object_bytes).await.ok().flatten()
+            self.read_object(header.end(), self.committed.get(), session.object_bytes).await.ok().flatten()
         };
-        let (took, next) = futures::join!(self.upload(running, pending), next);
+        let (took, next) = futures::join!(self.upload(session, pending), next);
         let bytes = match took? {
-            took if took > UPLOAD_TIME * 2 => running.object_bytes / 2,
-            took if took < UPLOAD_TIME && pending.is_full => running.object_bytes.saturating_mul(2),
-            _ => running.object_bytes,
+            took if took > UPLOAD_TIME * 2 => session.object_bytes / 2,
+            took if took < UPLOAD_TIME && pending.is_full => session.object_bytes.saturating_mul(2),
+            _ => session.object_bytes,
         };
         let most =
-            if running.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
-        running.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
-        (running.end, running.is_empty) = (header.end(), false);
-        running.pending = next;
-        running.gap = None;
-        Ok(Step::Archived(header))
+            if session.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
+        session.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
+        (session.end, session.is_empty) = (header.end(), false);
+        session.pending = next;
+        session.gap = None;
+        Ok(StepResult::Archived(header))
     }
 
     /// Adds an object to the archive. Returns how long that took.
-    async fn upload(&self, running: &Running, pending: &PendingObject) -> Result<Duration> {
+    async fn upload(&self, session: &ArchiveSession, pending: &PendingObject) -> Result<Duration> {
         let clock = &self.repository.env().clock;
         let start = clock.monotonic();
         // Without the first check, this object could start a new repository in the place of an unmounted disk, or be the
         // heartbeat of a fenced writer. The second one decides whether the object counts.
         self.check_owner().await?;
-        self.repository.state_format(&running.access).await?;
-        upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
+        self.repository.state_format(&session.access).await?;
+        upload(&session.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
-        if let Some((first, last)) = running.gap {
-            self.record_gap(&running.access, self.writer.timeline, first, last).await?;
+        if let Some((first, last)) = session.gap {
+            self.record_gap(&session.access, self.writer.timeline, first, last).await?;
         }
         let stored_at = clock.monotonic();
-        if !omits(Rule::CheckAfterUpload) {
+        if !omits(OmittedRule::CheckAfterUpload) {
             self.check_owner().await?;
         }
         if let Some(observer) = self.options.observer.as_ref().filter(|_| self.options.fence.is_some()) {
             let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
-            let prev = (!running.is_empty).then_some(pending.prev.ts);
-            (observer.confirmed)(Upload { prev, first, last, first_write: pending.first_write, stored_at });
+            let prev = (!session.is_empty).then_some(pending.prev.ts);
+            (observer.confirmed)(UploadTimes { prev, first, last, first_write: pending.first_write, stored_at });
         }
         let mut status = self.handle.lock();
         status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);
@@ -463,31 +463,31 @@ impl Archiver {
 
     /// Fails if the repository has disappeared. Also fails if this timeline has a newer epoch, which an older release begins
     /// without a fence.
-    async fn check_epochs(&self, running: &mut Running) -> Result<()> {
+    async fn check_epochs(&self, session: &mut ArchiveSession) -> Result<()> {
         let now = self.repository.env().clock.monotonic();
-        if now < running.next_epoch_check {
+        if now < session.next_epoch_check {
             return Ok(());
         }
         self.repository.check_present(self.writer.cluster).await?;
-        for l in running.access.list_epochs_from(self.writer.timeline, running.end.epoch).await? {
+        for l in session.access.list_epochs_from(self.writer.timeline, session.end.epoch).await? {
             if let ObjectName::Epoch(_, epoch) = l.name {
                 self.writer.check_epoch(epoch)?;
-                running.documented.insert(epoch);
+                session.documented.insert(epoch);
             }
         }
-        running.next_epoch_check = now.saturating_add(self.options.epoch_check);
+        session.next_epoch_check = now.saturating_add(self.options.epoch_check);
         Ok(())
     }
 
     /// Creates the next object. Returns `None` if everything committed is archived.
-    async fn prepare(&self, running: &mut Running) -> Result<Option<PendingObject>> {
+    async fn prepare(&self, session: &mut ArchiveSession) -> Result<Option<PendingObject>> {
         let committed = if planted(Bug::ArchiveAboveCommit) { Lsn::MAX } else { self.committed.get() };
-        if committed <= running.end.lsn {
+        if committed <= session.end.lsn {
             return Ok(None);
         }
-        match self.read_object(running.end, committed, running.object_bytes).await {
+        match self.read_object(session.end, committed, session.object_bytes).await {
             Err(Error::LogGap { timeline, archived, oldest }) => match self.options.accept_gap {
-                Some(after) if after.lsn > archived => self.continue_after_gap(running, after, committed).await,
+                Some(after) if after.lsn > archived => self.continue_after_gap(session, after, committed).await,
                 _ => Err(self.stop_at_gap(timeline, archived, oldest)),
             },
             other => other,
@@ -497,29 +497,29 @@ impl Archiver {
     /// Creates the first object after an accepted gap.
     async fn continue_after_gap(
         &self,
-        running: &mut Running,
+        session: &mut ArchiveSession,
         after: Position,
         committed: Lsn,
     ) -> Result<Option<PendingObject>> {
-        let archived = running.end.lsn;
-        match self.read_object(after, committed, running.object_bytes).await {
+        let archived = session.end.lsn;
+        match self.read_object(after, committed, session.object_bytes).await {
             // The log has released more records since the gap was accepted, so the gap is now larger than accepted.
             Err(Error::LogGap { timeline, oldest, .. }) => Err(self.stop_at_gap(timeline, archived, oldest)),
             Err(e) => Err(e),
             Ok(pending) => {
                 let first = archived.next();
                 let last = after.lsn;
-                running.gap = Some((first, last));
+                session.gap = Some((first, last));
                 tracing::warn!(%first, %last, "archiving continues after an accepted gap");
                 self.handle.lock().gap = Some((first, last));
-                running.end = after;
+                session.end = after;
                 Ok(pending)
             }
         }
     }
 
     /// Records in the repository that a gap was accepted, so that `verify` can tell it from lost objects.
-    async fn record_gap(&self, access: &Access, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
+    async fn record_gap(&self, access: &ObjectAccess, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
         record_gap(&self.repository, access, &self.writer, Missing { timeline, first, last }).await
     }
 
@@ -538,7 +538,7 @@ impl Archiver {
 
     /// Prepares the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
     /// Returns `None` if the log has no committed record yet that shows how the timeline began.
-    async fn find_end(&self) -> Result<Option<Running>> {
+    async fn find_end(&self) -> Result<Option<ArchiveSession>> {
         self.repository.prepare_for(self.writer.cluster).await?;
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
@@ -570,7 +570,7 @@ impl Archiver {
             }
             (None, _) => start,
         };
-        Ok(Some(Running {
+        Ok(Some(ArchiveSession {
             access,
             end,
             is_empty,
@@ -584,14 +584,15 @@ impl Archiver {
     }
 
     /// Returns the end of the archive, after checking that the log continues it.
-    async fn compare(&self, access: &Access) -> Result<Option<Position>> {
+    async fn compare(&self, access: &ObjectAccess) -> Result<Option<Position>> {
         let fence = self.options.fence.as_deref();
         if let Some(end) = fence.and_then(Fence::take_end) {
             return Ok(Some(end));
         }
-        let (owner, documents) = (fence.map(|fence| fence.record().clone()), Remembered::default());
+        let (owner, documents) = (fence.map(|fence| fence.record().clone()), DocumentCache::default());
         let mut tail =
-            Tail::open(access, self.writer.cluster, self.writer.timeline, owner.as_ref(), &documents).await?;
+            EpochTailReader::open(access, self.writer.cluster, self.writer.timeline, owner.as_ref(), &documents)
+                .await?;
         if let Some(newest) = tail.newest_epoch() {
             self.writer.check_epoch(newest.epoch)?;
         }
@@ -603,7 +604,7 @@ impl Archiver {
     }
 
     /// Returns the timeline's document, and creates it if it does not exist.
-    async fn write_timeline(&self, access: &Access) -> Result<Option<TimelineDoc>> {
+    async fn write_timeline(&self, access: &ObjectAccess) -> Result<Option<TimelineDoc>> {
         match read_timeline(access, self.writer.cluster, self.writer.timeline).await {
             Ok(doc) => return Ok(Some(doc)),
             Err(e) if e.is_not_found() => {}
@@ -628,8 +629,8 @@ impl Archiver {
     /// This comes before the document of the timeline, so that readers find its history whole.
     fn complete_parent<'a>(
         &'a self,
-        access: &'a Access,
-        Origin { parent, fork_lsn, .. }: Origin,
+        access: &'a ObjectAccess,
+        TimelineOrigin { parent, fork_lsn, .. }: TimelineOrigin,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let end = match archived_lsn(&self.repository, self.writer.cluster, parent, fork_lsn).await {
@@ -639,7 +640,7 @@ impl Archiver {
                 _ => return Ok(()),
             };
             // Late uploads to a timeline that no fence has ended would make restores ambiguous.
-            let is_fenced = |earlier: &Earlier| earlier.timeline == parent && earlier.epoch > Epoch(0);
+            let is_fenced = |earlier: &EarlierTimeline| earlier.timeline == parent && earlier.epoch > Epoch(0);
             let may_upload =
                 self.options.fence.as_ref().is_some_and(|fence| fence.record().earlier.iter().any(is_fenced));
             let mut archiver = Self::new(
@@ -653,9 +654,9 @@ impl Archiver {
             while may_upload && end.get() < fork_lsn {
                 self.check_owner().await?;
                 match archiver.step().await {
-                    Ok(Step::Archived(_)) => {}
+                    Ok(StepResult::Archived(_)) => {}
                     Err(e @ (Error::Store { .. } | Error::RepositoryGone(_))) if !e.is_unusable() => return Err(e),
-                    Ok(Step::CaughtUp) | Err(_) => break,
+                    Ok(StepResult::CaughtUp) | Err(_) => break,
                 }
             }
             if end.get() < fork_lsn {
@@ -677,7 +678,7 @@ fn can_pass(e: &Error) -> bool {
 ///
 /// This looks for the record that starts the timeline, and reads the whole log if that record is gone. Returns `None`
 /// while no record is committed: the timeline's document can never be changed, so it must not contain a guess.
-fn origin_from_log(source: &dyn RecordSource, writer: &WriterId, committed: Lsn) -> Result<Option<Origin>> {
+fn origin_from_log(source: &dyn RecordSource, writer: &WriterId, committed: Lsn) -> Result<Option<TimelineOrigin>> {
     let begin = source.start()?;
     let mut prev = begin;
     while let Some(chunk) = source.read(prev.lsn.next(), committed, SCAN_BYTES)? {
@@ -686,20 +687,29 @@ fn origin_from_log(source: &dyn RecordSource, writer: &WriterId, committed: Lsn)
             if record.header.kind == Kind::TimelineStart {
                 let start = TimelineStart::decode(record.body).map_err(mainstay_engine::Error::from)?;
                 if start.timeline == writer.timeline {
-                    return Ok(Some(Origin {
+                    return Ok(Some(TimelineOrigin {
                         parent: start.parent,
                         fork_lsn: start.fork,
                         fork_chain: (start.fork == prev.lsn).then_some(prev.chain),
                         start_lsn: record.header.lsn,
-                        cause: if start.parent == TimelineId(0) { Cause::Created } else { Cause::Forked },
+                        cause: if start.parent == TimelineId(0) {
+                            TimelineCause::Created
+                        } else {
+                            TimelineCause::Forked
+                        },
                     }));
                 }
             }
             prev = record.position();
         }
     }
-    let cause = if begin.lsn == Lsn::ZERO { Cause::Created } else { Cause::Attached };
-    let attached =
-        Origin { parent: TimelineId(0), fork_lsn: Lsn::ZERO, fork_chain: None, start_lsn: begin.lsn.next(), cause };
+    let cause = if begin.lsn == Lsn::ZERO { TimelineCause::Created } else { TimelineCause::Attached };
+    let attached = TimelineOrigin {
+        parent: TimelineId(0),
+        fork_lsn: Lsn::ZERO,
+        fork_chain: None,
+        start_lsn: begin.lsn.next(),
+        cause,
+    };
     Ok((prev != begin).then_some(attached))
 }

@@ -17,7 +17,7 @@ use mainstay_engine::{ClusterId, Position};
 use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ContentHash, ObjectName};
-use crate::repository::access::Found;
+use crate::repository::access::ObjectState;
 use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableRef};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, upload_table};
@@ -142,10 +142,10 @@ pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
 ) -> Result<bool> {
     let is_damaged = repository.damaged().lock().contains(name);
     let unusable = match repository.access().await?.look_at(name).await? {
-        Found::Readable(size) if size == bytes && !is_damaged => return Ok(false),
-        Found::Readable(_) => Some(("is damaged", "delete it")),
-        Found::Frozen => Some(("is in cold storage", "thaw it")),
-        Found::Missing => None,
+        ObjectState::Readable(size) if size == bytes && !is_damaged => return Ok(false),
+        ObjectState::Readable(_) => Some(("is damaged", "delete it")),
+        ObjectState::Frozen => Some(("is in cold storage", "thaw it")),
+        ObjectState::Missing => None,
     };
     repository.check_present(cluster).await?;
     match (send(unusable.is_some()).await, unusable) {

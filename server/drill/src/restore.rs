@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_backup::owner::succession::IDLE_MAX;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Error, Key, Repository, Target, plan};
 use mainstay_client::{Client, RecordDrillRequest, Scan};
 use mainstay_status::format::time::now_us;
@@ -175,7 +175,9 @@ async fn is_fault_of(repository: &Repository, error: &anyhow::Error) -> bool {
 async fn record(options: &Options, repository: &Repository, result: &mut RestoreReport) -> Option<()> {
     let client = options.cluster.as_ref()?;
     let (addr, status) = primary(client).await?;
-    let is_first = status.archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address()));
+    let is_first = status
+        .archive
+        .is_some_and(|own| RepositoryLocation::of(&own.address) == RepositoryLocation::of(repository.address()));
     let is_own = result.timeline.as_ref().map_or(is_first, |timeline| *timeline == status.timeline);
     result.is_only_listed |= !is_first;
     let ms = |s: f64| (s * 1e3).ceil() as u64;

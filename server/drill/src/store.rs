@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use mainstay_backup::repository::scratch::Scratch;
+use mainstay_backup::repository::scratch::ScratchPrefix;
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
@@ -11,7 +11,7 @@ use super::Scenario;
 /// A new prefix in the store, with one repository for each run.
 #[derive(Debug)]
 pub struct ScratchStore {
-    pub(super) prefix: Scratch,
+    pub(super) prefix: ScratchPrefix,
     runs: AtomicU32,
 }
 
@@ -34,7 +34,7 @@ impl ScratchStore {
     pub const SCENARIOS: [Scenario; 3] = [Scenario::FatFinger, Scenario::RegionLoss, Scenario::InstantRestore];
 
     pub fn new(url: &str) -> anyhow::Result<Self> {
-        Ok(Self { prefix: Scratch::below(url)?, runs: AtomicU32::new(0) })
+        Ok(Self { prefix: ScratchPrefix::below(url)?, runs: AtomicU32::new(0) })
     }
 
     /// Returns the name of a repository that no other run has.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mainstay_backup::upkeep::copy::{Copied, Copier, CopyProgress, Scope};
+use mainstay_backup::upkeep::copy::{Copier, CopyProgress, CopyScope, CopyStats};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::TimelineId;
 use mainstay_node::codes::Exit;
@@ -56,7 +56,7 @@ struct Report {
     repository: String,
     to: String,
     #[serde(flatten)]
-    copied: Copied,
+    copied: CopyStats,
     /// The last record that the copy can restore.
     lsn: u64,
     seconds: f64,
@@ -68,7 +68,7 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
     let to = super::with_warnings(Repository::open_copy(&args.to, key)?);
     let state = CopyProgress::default();
     let copying = async {
-        let scope = if args.latest { Scope::Latest } else { Scope::All };
+        let scope = if args.latest { CopyScope::Latest } else { CopyScope::All };
         let copier = Copier::start(&from, &to, args.timeline, scope, state.clone()).await?;
         copier.copy_log().await?;
         copier.copy_bases().await?;
@@ -94,7 +94,7 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
 }
 
 fn text(Report { repository, to, copied, lsn, seconds }: &Report) -> String {
-    let Copied { bases, records, bytes, gaps } = copied;
+    let CopyStats { bases, records, bytes, gaps } = copied;
     let bytes = size::bytes(*bytes);
     let mut out =
         format!("copied {bytes} from {repository} in {seconds:.1} s (base backups: {bases}, log records: {records})\n");

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use mainstay_backup::names::ObjectName;
-use mainstay_backup::repository::versions::Loss;
+use mainstay_backup::repository::versions::ObjectLoss;
 use mainstay_backup::restore::plan::last_intact;
 use mainstay_backup::{Error, Repository, Target};
 use mainstay_engine::{CommitTs, TimelineId};
@@ -90,7 +90,7 @@ impl<'a> Attempt<'a> {
             ),
             (Error::NoRepository(_), None, None) => error.into(),
             (_, None, None) => with_runbook(error, "objects were deleted or overwritten"),
-            _ => Advised { next: self.better_time(loss.and_then(Loss::time).or(as_of)).await, error }.into(),
+            _ => Advised { next: self.better_time(loss.and_then(ObjectLoss::time).or(as_of)).await, error }.into(),
         }
     }
 

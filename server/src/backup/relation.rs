@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_backup::Repository;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::StatusResponse;
 
@@ -35,7 +35,7 @@ fn is_same_place(a: &str, b: &str) -> bool {
     let directory = |url: &str| {
         url::Url::parse(url).ok().filter(|url| url.scheme() == "file")?.to_file_path().ok()?.canonicalize().ok()
     };
-    Place::of(a) == Place::of(b) || directory(a).is_some_and(|a| Some(a) == directory(b))
+    RepositoryLocation::of(a) == RepositoryLocation::of(b) || directory(a).is_some_and(|a| Some(a) == directory(b))
 }
 
 /// Returns what the settings of a node say.

@@ -13,9 +13,9 @@ use clap::{ArgGroup, Args};
 use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
 use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::{FailureTime, Recovery};
-use mainstay_backup::restore::Phase;
-use mainstay_backup::restore::plan::{Answer, plan_with_versions};
-use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan, plan_keys};
+use mainstay_backup::restore::RestorePhase;
+use mainstay_backup::restore::plan::{TargetMatch, plan_with_versions};
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoreResult, Target, plan, plan_keys};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
@@ -315,7 +315,7 @@ async fn open_and_restore(
     if !args.instant {
         repository = repository.with_older_keys(|_| ());
     }
-    let repository = args.rate.limit(repository).with_patience(stop.clone(), |error, left| {
+    let repository = args.rate.limit(repository).with_retries(stop.clone(), |error, left| {
         output::eprint(format!(
             "waiting for the repository, for up to {} more min: {error}",
             left.as_secs().div_ceil(60)
@@ -410,7 +410,7 @@ fn newest_settings(
     in_data: Option<StoredSettings>,
 ) -> (Option<StoredSettings>, Option<&'static str>) {
     let recorded = plan.settings.clone().map(StoredSettings::from);
-    if plan.answer == Answer::EndOfArchive && plan.newer_timeline.is_none() {
+    if plan.answer == TargetMatch::EndOfArchive && plan.newer_timeline.is_none() {
         // A successor that has failed at once may still have had those of the moment to which it was restored.
         let is_own = in_data.as_ref().is_some_and(|settings| settings.timeline == plan.timeline.0);
         return (if is_own { in_data } else { recorded.or(in_data) }, None);
@@ -486,8 +486,8 @@ fn new_cluster() -> ClusterId {
     ClusterId(u128::from(env.rng.next_u64()) << 64 | u128::from(env.rng.next_u64()))
 }
 
-fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
-    let shown: Mutex<Option<(Phase, Progress)>> = Mutex::new(None);
+fn show_progress() -> Arc<dyn Fn(RestorePhase, u64, u64) + Send + Sync> {
+    let shown: Mutex<Option<(RestorePhase, Progress)>> = Mutex::new(None);
     Arc::new(move |phase, done, total| {
         let mut shown = shown.lock();
         if shown.as_ref().is_none_or(|(p, _)| *p != phase) {
@@ -495,9 +495,9 @@ fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
                 old.clear();
             }
             let progress = match phase {
-                Phase::Fetch => Progress::bytes("fetch", total),
-                Phase::Replay => Progress::records("replay", total),
-                Phase::Finish => return,
+                RestorePhase::Fetch => Progress::bytes("fetch", total),
+                RestorePhase::Replay => Progress::records("replay", total),
+                RestorePhase::Finish => return,
             };
             *shown = Some((phase, progress));
         }
@@ -512,7 +512,7 @@ fn summarize(
     data: &Path,
     repository: &Repository,
     locate: Duration,
-    r: &Restored,
+    r: &RestoreResult,
     settings: Option<&StoredSettings>,
     doubt: Option<&str>,
 ) -> Summary {

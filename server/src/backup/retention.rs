@@ -2,8 +2,8 @@
 
 use clap::Args;
 use mainstay_backup::Repository;
-use mainstay_backup::upkeep::prune::{Pruned, prune as run_prune};
-use mainstay_backup::upkeep::retention::Policy;
+use mainstay_backup::upkeep::prune::{PruneResult, prune as run_prune};
+use mainstay_backup::upkeep::retention::RetentionPolicy;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::{COPY_KEEP, KEEP};
 use mainstay_status::format::plural::counted;
@@ -60,7 +60,7 @@ pub struct PruneArgs {
     dry_run: bool,
     /// What to keep: a window for point-in-time restore, and a number of hourly, daily, weekly, monthly or yearly backups
     #[arg(long, value_name = "POLICY", env = "MAINSTAY__BACKUP__KEEP")]
-    pub(super) keep: Option<Policy>,
+    pub(super) keep: Option<RetentionPolicy>,
     /// The repository.
     #[command(flatten)]
     pub(super) repository: ClusterRepositoryArgs,
@@ -96,7 +96,7 @@ struct Report {
     policy: String,
     dry_run: bool,
     #[serde(flatten)]
-    pruned: Pruned,
+    pruned: PruneResult,
 }
 
 pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Exit> {
@@ -121,7 +121,7 @@ pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Ex
 }
 
 /// Asks the primary for its own retention policy for a repository.
-async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::Result<Policy> {
+async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::Result<RetentionPolicy> {
     let missing = |what: &str| Hint {
         what: what.to_owned(),
         next: "say what to keep, for example --keep '7d, 30 daily, 12 monthly'".to_owned(),

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use mainstay_backup::upkeep::verify::{AcceptedGap, missing_end};
-use mainstay_backup::{Finding, Repository, Verified, verify, verify_latest};
+use mainstay_backup::{Finding, Repository, VerifyResult, verify, verify_latest};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
@@ -62,7 +62,7 @@ fn parse_share(text: &str) -> Result<f64, String> {
 struct VerifyReport<'a> {
     repository: &'a str,
     #[serde(flatten)]
-    verified: &'a Verified,
+    verified: &'a VerifyResult,
     seconds: f64,
     #[serde(skip)]
     is_past: bool,
@@ -116,7 +116,7 @@ async fn archived_by_cluster(
 }
 
 fn text(o: &VerifyReport<'_>) -> String {
-    let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps, .. } = o.verified;
+    let VerifyResult { bases, objects, objects_read, bytes_read, findings, accepted_gaps, .. } = o.verified;
     let mut out = format!(
         "{}: {}{}, {}; read {objects_read} of them, {}, in {:.1} s\n",
         o.repository,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
-use mainstay_backup::repository::Rights;
-use mainstay_backup::repository::versions::{Protection, Versioning};
+use mainstay_backup::repository::StorePermissions;
+use mainstay_backup::repository::versions::{BucketProtection, Versioning};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::fs::{File, OpenMode};
 use mainstay_engine::{Env, Error};
@@ -388,7 +388,10 @@ async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
 }
 
 /// Returns the result of the test, or how long it has waited in vain. `timeout` applies to the first answer.
-async fn test(repository: &Repository, timeout: Duration) -> Result<mainstay_backup::Result<Rights>, Duration> {
+async fn test(
+    repository: &Repository,
+    timeout: Duration,
+) -> Result<mainstay_backup::Result<StorePermissions>, Duration> {
     match tokio::time::timeout(timeout, repository.verify_owner(None)).await.map_err(|_| timeout)? {
         Err(e) if e.is_transient() => Ok(Err(e)),
         // The test finds any other error again.
@@ -417,7 +420,7 @@ async fn repository(
             "it works, but these credentials may not delete, so this node cannot prune it",
             "remove the setting `keep`, and run `mainstay backup prune` elsewhere, with other credentials",
         ),
-        Ok(Ok(Rights { delete, overwrite, parts })) => {
+        Ok(Ok(StorePermissions { delete, overwrite, parts })) => {
             let may = |right| if right { "may" } else { "may not" };
             let rights = format!("these credentials {} delete and {} overwrite", may(delete), may(overwrite));
             let parts =
@@ -446,7 +449,7 @@ async fn repository(
 }
 
 /// Says whether deleted backups can be brought back. That is no judgment, because a copy may protect them instead.
-fn protection(Protection { versioning, lock_end }: Protection, now_us: u64) -> String {
+fn protection(BucketProtection { versioning, lock_end }: BucketProtection, now_us: u64) -> String {
     let unknown = |what: &str, right: &str, e: mainstay_backup::Error| match e.is_denied() {
         true => format!("{what} is unknown without the right {right}"),
         false => format!("{what} is unknown, because the store does not tell"),

@@ -1,6 +1,6 @@
 //! Describes what a recovery has cost. Events, commands, the console and the report all use these words.
 
-use mainstay_backup::evidence::recovery::{Achieved, Method, Recovery};
+use mainstay_backup::evidence::recovery::{AchievedObjective, Recovery, RecoveryMethod};
 use mainstay_proto::v1::DiagnoseResponse;
 use serde::Serialize;
 
@@ -14,9 +14,9 @@ pub struct Described {
     #[serde(flatten)]
     pub record: Recovery,
     /// The achieved RPO.
-    pub rpo: Achieved,
+    pub rpo: AchievedObjective,
     /// The achieved RTO.
-    pub rto: Achieved,
+    pub rto: AchievedObjective,
     /// A lower bound for the lost writes of clients. `None` if there is none, which does not mean that nothing was lost \[I16\].
     pub lost_writes_at_least: Option<u64>,
     /// All of it in a few sentences.
@@ -34,8 +34,8 @@ pub fn collect<'a>(mut all: Vec<Recovery>, nodes: impl IntoIterator<Item = &'a D
 
 /// Returns an achieved RPO or RTO in words.
 #[must_use]
-pub fn figure(achieved: Achieved) -> String {
-    let Achieved { ms, is_upper_bound, at_least_ms, is_met, .. } = achieved;
+pub fn figure(achieved: AchievedObjective) -> String {
+    let AchievedObjective { ms, is_upper_bound, at_least_ms, is_met, .. } = achieved;
     match ms {
         Some(ms) if is_upper_bound && is_met == Some(false) => format!("{} to {}", millis(at_least_ms), millis_up(ms)),
         Some(ms) if is_upper_bound => format!("at most {}", millis_up(ms)),
@@ -47,7 +47,7 @@ pub fn figure(achieved: Achieved) -> String {
 
 /// Returns the same with its objective.
 #[must_use]
-pub fn judged(achieved: Achieved) -> String {
+pub fn judged(achieved: AchievedObjective) -> String {
     let Some(objective) = achieved.objective_ms.map(millis) else {
         return format!("{}, no objective", figure(achieved));
     };
@@ -88,9 +88,9 @@ impl Described {
         let Recovery { method, source, target, successor_us, .. } = &self.record;
         let state = if successor_us.is_none() { " (not the successor so far)" } else { "" };
         match method {
-            Method::Restore => format!("restored from {source} to {target}{state}"),
-            Method::Standby => format!("promoted a standby of {source}{state}"),
-            Method::Promotion => format!("promoted {source} with --accept-loss{state}"),
+            RecoveryMethod::Restore => format!("restored from {source} to {target}{state}"),
+            RecoveryMethod::Standby => format!("promoted a standby of {source}{state}"),
+            RecoveryMethod::Promotion => format!("promoted {source} with --accept-loss{state}"),
         }
     }
 
@@ -108,7 +108,7 @@ impl Described {
         let later = precision_ms.map(|ms| format!(" or up to {} later", millis(ms))).unwrap_or_default();
         let typed = |us| format!("{}{later}, as an operator has typed it with --failed-at", utc_seconds(us));
         let tries = r.tries.as_ref().map_or(0, |tries| tries.timelines.len());
-        let (began, ended) = if r.method == Method::Restore {
+        let (began, ended) = if r.method == RecoveryMethod::Restore {
             (if tries > 0 { "first restore began" } else { "restore began" }, Some(r.ended_us))
         } else {
             (if tries > 0 { "first try began" } else { "promotion began" }, None)

@@ -6,7 +6,7 @@ use super::intervals::{Interval, State};
 
 /// The sums for one objective. The rest of the time is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Track {
+pub struct ObjectiveTotals {
     /// The objective in milliseconds, if there was one.
     pub objective_ms: Option<u64>,
     /// The highest value in milliseconds, if there was one.
@@ -21,7 +21,7 @@ pub struct Track {
     pub unrestorable_us: u64,
 }
 
-impl Track {
+impl ObjectiveTotals {
     /// Sums up intervals that are in order and do not overlap.
     pub fn of(intervals: impl IntoIterator<Item = Interval>) -> Self {
         intervals.into_iter().fold(Self::default(), |sum, interval| {
@@ -40,24 +40,24 @@ impl Track {
 
 /// The sums for both objectives between two times, which are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct SpanTotals {
     /// The start.
     pub from_us: u64,
     /// The end.
     pub to_us: u64,
     /// The exposure.
-    pub rpo: Track,
+    pub rpo: ObjectiveTotals,
     /// The predicted time of a restore.
-    pub rto: Track,
+    pub rto: ObjectiveTotals,
 }
 
-impl Span {
+impl SpanTotals {
     /// Returns what one of its tracks proves. It does not say which part of its time was bad, so then none counts as good.
-    pub(super) fn interval(&self, track: &Track) -> Option<Interval> {
+    pub(super) fn interval(&self, track: &ObjectiveTotals) -> Option<Interval> {
         let (state, length_us) = match *track {
-            Track { unrestorable_us: us @ 1.., .. } => (State::Unrestorable, us.max(track.missed_us)),
-            Track { missed_us: us @ 1.., .. } => (State::Missed, us),
-            Track { measured_us, .. } if measured_us == self.to_us.checked_sub(self.from_us)? => {
+            ObjectiveTotals { unrestorable_us: us @ 1.., .. } => (State::Unrestorable, us.max(track.missed_us)),
+            ObjectiveTotals { missed_us: us @ 1.., .. } => (State::Missed, us),
+            ObjectiveTotals { measured_us, .. } if measured_us == self.to_us.checked_sub(self.from_us)? => {
                 (State::Measured, measured_us)
             }
             _ => return None,

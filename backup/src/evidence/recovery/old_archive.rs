@@ -5,14 +5,14 @@ use mainstay_engine::record::Record;
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_tasks::blocking;
 
-use super::{Lost, OldEnd, Recovery};
+use super::{LostWrites, OldArchiveEnd, Recovery};
 use crate::catalog::end::{archived_lsn, is_wrong_time, last_upload};
 use crate::catalog::history::history;
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::{Catalog, Piece, apart};
+use crate::catalog::{Catalog, LogSlice, split_object_error};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 
 /// A restore can go back by months. The count is a lower bound, so it may end after this much of the log.
 const OBJECTS_MAX: usize = 10_000;
@@ -42,23 +42,23 @@ impl Recovery {
             if !self.has_try(record) {
                 // Its record may have been lost before it learned of a write.
                 let own = history(&catalog, old)?.pop().map(|range| (range.timeline, range.from, range.to));
-                if count(access.clone(), pieces(&mut catalog, &access, own).await?, is_write).await?.is_some() {
+                if count(access.clone(), slices(&mut catalog, &access, own).await?, is_write).await?.is_some() {
                     break old;
                 }
                 self.add_try(record);
             }
         };
-        if let Ok(Some((end, written_us))) = apart(last_upload(&access, self.cluster, old).await)? {
+        if let Ok(Some((end, written_us))) = split_object_error(last_upload(&access, self.cluster, old).await)? {
             let ahead_us = end.ts.0.saturating_sub(written_us);
             self.ahead_us = self.ahead_us.max(if is_wrong_time(ahead_us.cast_signed()) { ahead_us } else { 0 });
             self.add_sign(end.ts.0);
-            self.old_end = self.old_end.max(Some(OldEnd { lsn: end.lsn, timeline: old }));
+            self.old_end = self.old_end.max(Some(OldArchiveEnd { lsn: end.lsn, timeline: old }));
         }
         let not_kept = history(&catalog, old)?.into_iter().map(|range| {
             let shared = kept.iter().find(|own| own.timeline == range.timeline).map(|own| own.to.min(self.kept_lsn));
             (range.timeline, shared.map_or(range.from, |last| last.next().max(range.from)), range.to)
         });
-        let pieces = pieces(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
+        let pieces = slices(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
         self.lost = self.lost.max(count(access, pieces, is_write).await?);
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Recovery {
     /// # Errors
     /// Those of [`Recovery::read_old_archive`].
     pub async fn count_again(&mut self, repository: &Repository, is_write: fn(&Record<'_>) -> bool) -> Result<()> {
-        let Some(OldEnd { lsn, timeline }) = self.old_end else { return Ok(()) };
+        let Some(OldArchiveEnd { lsn, timeline }) = self.old_end else { return Ok(()) };
         if archived_lsn(repository, self.cluster, timeline, lsn).await? > Some(lsn) {
             self.read_old_archive(repository, is_write).await?;
         }
@@ -77,11 +77,11 @@ impl Recovery {
 }
 
 /// Lists the log of some timelines, each from a first to a last record.
-async fn pieces(
+async fn slices(
     catalog: &mut Catalog,
-    access: &Access,
+    access: &ObjectAccess,
     ranges: impl IntoIterator<Item = (TimelineId, Lsn, Lsn)>,
-) -> Result<Vec<Piece>> {
+) -> Result<Vec<LogSlice>> {
     let mut pieces = Vec::new();
     for (timeline, from, to) in ranges {
         if from <= to && pieces.len() < OBJECTS_MAX {
@@ -93,20 +93,24 @@ async fn pieces(
     Ok(pieces)
 }
 
-async fn count(access: Access, pieces: Vec<Piece>, is_write: fn(&Record<'_>) -> bool) -> Result<Option<Lost>> {
+async fn count(
+    access: ObjectAccess,
+    pieces: Vec<LogSlice>,
+    is_write: fn(&Record<'_>) -> bool,
+) -> Result<Option<LostWrites>> {
     let mut bytes = 0;
-    let has_room = |piece: &Piece| {
-        bytes += piece.bytes;
+    let has_room = |slice: &LogSlice| {
+        bytes += slice.bytes;
         bytes <= BYTES_MAX
     };
     let mut objects = fetch_ahead(access, pieces.into_iter().take(OBJECTS_MAX).take_while(has_room).collect());
     let mut lost = None;
     while let Some(fetched) = objects.next().await {
-        let Ok((piece, object)) = apart(fetched)? else { continue };
+        let Ok((slice, object)) = split_object_error(fetched)? else { continue };
         let counted = blocking(move || {
             object.each::<Error>(|record| {
-                if (piece.from..=piece.to).contains(&record.header.lsn) && is_write(record) {
-                    Lost::add(&mut lost, record.header.ts);
+                if (slice.from..=slice.to).contains(&record.header.lsn) && is_write(record) {
+                    LostWrites::add(&mut lost, record.header.ts);
                 }
                 Ok(())
             })?;

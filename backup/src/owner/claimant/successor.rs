@@ -8,18 +8,18 @@ use std::time::Duration;
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
 
-use super::{Claimant, Look, Writer};
+use super::{Claimant, RepositoryObservation, WriterState};
 use crate::catalog::owners::FenceDoc;
 use crate::error::Result;
 use crate::owner::machine::RECORD_TIMEOUT;
 use crate::owner::silence::last_sign;
-use crate::owner::succession::Decision;
+use crate::owner::succession::OperatorDecision;
 use crate::repository::documents::FORMAT;
 use crate::timers::scaled;
 
 /// Whether a new timeline may fence the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum FenceTiming {
     /// It may create the fence with this number.
     Now(u64),
     /// Another writer has been silent only for `quiet`. The wait ends after `left`, unless that writes again.
@@ -28,37 +28,40 @@ pub(crate) enum Turn {
 
 impl Claimant {
     /// Finds out whether the owner has closed or is silent. Changes nothing.
-    pub(crate) async fn turn(&mut self, cluster: ClusterId, decision: Decision) -> Result<Turn> {
-        self.look_for_turn(cluster, decision).await.inspect_err(|_| self.silence.interrupt())
+    pub(crate) async fn fence_timing(&mut self, cluster: ClusterId, decision: OperatorDecision) -> Result<FenceTiming> {
+        self.observe_fence_timing(cluster, decision).await.inspect_err(|_| self.silence.interrupt())
     }
 
-    async fn look_for_turn(&mut self, cluster: ClusterId, decision: Decision) -> Result<Turn> {
+    async fn observe_fence_timing(&mut self, cluster: ClusterId, decision: OperatorDecision) -> Result<FenceTiming> {
         let access = self.repository.access().await?;
-        let mut look = Look { began: self.repository.env().clock.monotonic(), ..Look::default() };
-        self.read_owners(&access, cluster, &mut look).await?;
-        let fenced_us = self.unrecorded(&access, &look).await?.map(|(_, written_us)| written_us);
-        if let Some(written_us) = fenced_us.filter(|_| !look.owners.is_withdrawn) {
-            let quiet = self.silence.age(&self.repository, written_us, look.began).await?;
+        let mut observation = RepositoryObservation {
+            began: self.repository.env().clock.monotonic(),
+            ..RepositoryObservation::default()
+        };
+        self.read_owners(&access, cluster, &mut observation).await?;
+        let fenced_us = self.unrecorded(&access, &observation).await?.map(|(_, written_us)| written_us);
+        if let Some(written_us) = fenced_us.filter(|_| !observation.owners.is_withdrawn) {
+            let quiet = self.silence.age(&self.repository, written_us, observation.began).await?;
             if let Some(left) = scaled(RECORD_TIMEOUT).checked_sub(quiet) {
-                return Ok(Turn::Later { quiet, left });
+                return Ok(FenceTiming::Later { quiet, left });
             }
         }
-        if let Some(&timeline) = look.order.last().filter(|_| decision == Decision::None)
+        if let Some(&timeline) = observation.order.last().filter(|_| decision == OperatorDecision::None)
             && let Some((written_us, epoch)) =
-                last_sign(&access, cluster, timeline, &look.owners, &self.documents).await?
-            && !look.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
+                last_sign(&access, cluster, timeline, &observation.owners, &self.documents).await?
+            && !observation.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
         {
             // A fence counts as a write, because its time is lost to the owner.
             let written_us = fenced_us.unwrap_or(0).max(written_us);
-            let left = self.silence.time_left(&self.repository, written_us, look.began).await?;
+            let left = self.silence.time_left(&self.repository, written_us, observation.began).await?;
             if !left.is_zero() {
-                return Ok(Turn::Later {
-                    quiet: self.silence.age(&self.repository, written_us, look.began).await?,
+                return Ok(FenceTiming::Later {
+                    quiet: self.silence.age(&self.repository, written_us, observation.began).await?,
                     left,
                 });
             }
         }
-        Ok(Turn::Now(look.owners.newest.saturating_add(1)))
+        Ok(FenceTiming::Now(observation.owners.newest.saturating_add(1)))
     }
 
     /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.
@@ -77,7 +80,7 @@ impl Claimant {
     }
 
     /// Lets the next claim continue with the early fence. From now on, a new timeline takes over with that one or not at all.
-    pub(crate) async fn continue_early(&mut self, writer: &Writer) {
+    pub(crate) async fn continue_early(&mut self, writer: &WriterState) {
         let mut fence = None;
         // A fence whose record cannot be written is as good as none.
         if self.created.number > 0

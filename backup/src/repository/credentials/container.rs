@@ -24,7 +24,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-pub(super) struct Container {
+pub(super) struct ContainerCredentialProvider {
     url: String,
     token_file: String,
     client: HttpClient,
@@ -41,7 +41,7 @@ struct Answer {
     expiration: String,
 }
 
-impl Container {
+impl ContainerCredentialProvider {
     pub(super) fn new(url: String, token_file: String, options: ClientOptions) -> object_store::Result<Self> {
         let client = ReqwestConnector::default().connect(&options.with_allow_http(true))?;
         Ok(Self { url, token_file, client, current: Mutex::default() })
@@ -84,7 +84,7 @@ impl Container {
 }
 
 #[async_trait]
-impl CredentialProvider for Container {
+impl CredentialProvider for ContainerCredentialProvider {
     type Credential = AwsCredential;
 
     /// The timeout of the request that needs the credentials also limits this.

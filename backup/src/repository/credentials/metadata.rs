@@ -13,9 +13,9 @@ use object_store::client::{
 use super::{BYTES_MAX, Cause, check_header, check_url, read_body};
 
 #[derive(Debug)]
-pub(super) struct Connector;
+pub(super) struct MetadataConnector;
 
-impl HttpConnector for Connector {
+impl HttpConnector for MetadataConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(Client(ReqwestConnector::default().connect(options)?)))
     }

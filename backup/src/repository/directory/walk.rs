@@ -14,7 +14,7 @@ use object_store::path::Path as ObjectPath;
 const NAMES_PER_PASS: usize = 128_000;
 
 /// The files below a prefix, in order.
-pub(super) struct Walk {
+pub(super) struct DirectoryWalk {
     root: PathBuf,
     /// Only later names are wanted.
     after: String,
@@ -33,7 +33,7 @@ struct Level {
     resume_after: Option<String>,
 }
 
-impl Walk {
+impl DirectoryWalk {
     /// Reads nothing yet. A prefix that does not exist has no files.
     pub(super) fn new(root: &Path, prefix: Option<&ObjectPath>, after: Option<&ObjectPath>) -> Self {
         let prefix = prefix.filter(|prefix| !prefix.as_ref().is_empty()).map(|prefix| format!("{prefix}/"));
@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    fn names(mut walk: Walk) -> Vec<String> {
+    fn names(mut walk: DirectoryWalk) -> Vec<String> {
         std::iter::from_fn(|| walk.next_file().unwrap()).map(|file| file.location.to_string()).collect()
     }
 
@@ -166,7 +166,7 @@ mod tests {
                 prefix.as_ref().is_none_or(|prefix| name.starts_with(&format!("{prefix}/"))) && Some(name) > after.as_ref()
             };
             let [from, offset] = [&prefix, &after].map(|path| path.as_deref().map(ObjectPath::from));
-            let walk = Walk { names_per_pass, ..Walk::new(dir.path(), from.as_ref(), offset.as_ref()) };
+            let walk = DirectoryWalk { names_per_pass, ..DirectoryWalk::new(dir.path(), from.as_ref(), offset.as_ref()) };
             prop_assert_eq!(names(walk), files.into_iter().filter(is_wanted).collect::<Vec<_>>());
         }
     }
@@ -177,7 +177,7 @@ mod tests {
         create(dir.path(), "2").unwrap();
         // A lookup of these fails.
         ["1", "3"].iter().for_each(|name| std::os::unix::fs::symlink(name, dir.path().join(name)).unwrap());
-        let mut walk = Walk::new(dir.path(), None, Some(&"1".into()));
+        let mut walk = DirectoryWalk::new(dir.path(), None, Some(&"1".into()));
         assert_eq!(walk.next_file().unwrap().unwrap().location.as_ref(), "2");
         assert!(walk.next_file().unwrap_err().to_string().contains("/3: "));
     }
@@ -189,6 +189,6 @@ mod tests {
         for (target, link) in [("elsewhere", "in/linked"), ("nowhere", "in/broken")] {
             std::os::unix::fs::symlink(dir.path().join(target), dir.path().join(link)).unwrap();
         }
-        assert_eq!(names(Walk::new(dir.path(), Some(&"in".into()), None)), ["in/2", "in/3#b", "in/linked/1"]);
+        assert_eq!(names(DirectoryWalk::new(dir.path(), Some(&"in".into()), None)), ["in/2", "in/3#b", "in/linked/1"]);
     }
 }

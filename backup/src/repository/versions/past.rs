@@ -24,11 +24,11 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::{Loss, Page, Query, Version, Versions};
+use super::{ObjectLoss, ObjectVersion, VersionApi, VersionPage, VersionQuery};
 use crate::error::StoreKind;
 use crate::repository::access::{RetryPolicy, in_time};
 use crate::repository::failure::kind_of;
-use crate::sim::{Rule, omits};
+use crate::sim::{OmittedRule, omits};
 use crate::window::utc_seconds;
 
 /// Maximum number of names whose versions are remembered. That is more than a week of log objects, in about 250 MB.
@@ -38,11 +38,11 @@ const PAGE_BYTES: u64 = 512 << 10;
 
 /// What a name stood for at the time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum PastObjectState {
     Present {
-        version: Version,
+        version: ObjectVersion,
         /// What has happened to the version before it, if there was one.
-        replaced: Option<Loss>,
+        replaced: Option<ObjectLoss>,
     },
     /// It was deleted at this earlier time.
     Deleted(CommitTs),
@@ -55,7 +55,7 @@ pub(crate) enum State {
 struct History {
     name: String,
     /// The two newest from before the time.
-    before: Vec<Version>,
+    before: Vec<ObjectVersion>,
     /// When the oldest one was written, and whether it is a delete marker.
     oldest: (CommitTs, bool),
 }
@@ -66,37 +66,37 @@ impl History {
     }
 
     /// Versions of the same second keep the order of the listing.
-    fn add(&mut self, version: Version, time: CommitTs) {
+    fn add(&mut self, version: ObjectVersion, time: CommitTs) {
         if version.written <= self.oldest.0 {
             self.oldest = (version.written, version.bytes.is_none());
         }
-        if version.written < time && (version.bytes.is_some() || !omits(Rule::DeleteMarkers)) {
+        if version.written < time && (version.bytes.is_some() || !omits(OmittedRule::DeleteMarkers)) {
             self.before.insert(self.before.partition_point(|newer| newer.written >= version.written), version);
             self.before.truncate(2);
         }
     }
 
-    fn finish(self) -> (String, State) {
+    fn finish(self) -> (String, PastObjectState) {
         let mut before = self.before.into_iter();
         let state = match before.next() {
-            Some(marker) if marker.bytes.is_none() => State::Deleted(marker.written),
+            Some(marker) if marker.bytes.is_none() => PastObjectState::Deleted(marker.written),
             Some(version) => {
-                let loss = |older: Version| match older.bytes {
-                    Some(_) => Loss::Overwritten(version.written),
-                    None => Loss::Deleted(Some(older.written)),
+                let loss = |older: ObjectVersion| match older.bytes {
+                    Some(_) => ObjectLoss::Overwritten(version.written),
+                    None => ObjectLoss::Deleted(Some(older.written)),
                 };
-                State::Present { replaced: before.next().map(loss), version }
+                PastObjectState::Present { replaced: before.next().map(loss), version }
             }
-            None if self.oldest.1 => State::Expired,
-            None => State::Unwritten,
+            None if self.oldest.1 => PastObjectState::Expired,
+            None => PastObjectState::Unwritten,
         };
         (self.name, state)
     }
 }
 
 /// What a page has shown. Its last name is left for the next page, which may have more versions of it.
-struct Resolved {
-    names: Vec<(String, State)>,
+struct ResolvedPage {
+    names: Vec<(String, PastObjectState)>,
     directories: Vec<String>,
 }
 
@@ -105,18 +105,18 @@ type Lookup = Arc<OnceCell<std::result::Result<Box<str>, Box<str>>>>;
 
 /// A bucket at an earlier time. Clones share what they have learned.
 #[derive(Clone)]
-pub(crate) struct Past {
+pub(crate) struct PastBucket {
     present: Arc<dyn ObjectStore>,
-    versions: Arc<dyn Versions>,
+    versions: Arc<dyn VersionApi>,
     time: CommitTs,
     policy: RetryPolicy,
     remembered: Arc<Mutex<HashMap<Path, Lookup>>>,
 }
 
-impl Past {
+impl PastBucket {
     pub(super) fn new(
         present: Arc<dyn ObjectStore>,
-        versions: Arc<dyn Versions>,
+        versions: Arc<dyn VersionApi>,
         time: CommitTs,
         policy: RetryPolicy,
     ) -> Self {
@@ -132,10 +132,10 @@ impl Past {
     }
 
     /// Returns what a name stood for.
-    pub(crate) async fn state(&self, path: &Path) -> Result<State> {
+    pub(crate) async fn state(&self, path: &Path) -> Result<PastObjectState> {
         // The name sorts before all others that start with it.
-        let first = self.names(Query { prefix: path.to_string(), ..Query::default() }).try_next().await?;
-        Ok(first.filter(|(name, _)| name == path.as_ref()).map_or(State::Unwritten, |(_, state)| state))
+        let first = self.names(VersionQuery { prefix: path.to_string(), ..VersionQuery::default() }).try_next().await?;
+        Ok(first.filter(|(name, _)| name == path.as_ref()).map_or(PastObjectState::Unwritten, |(_, state)| state))
     }
 
     /// Lists the names in a directory that have any version, also those that did not exist at the time.
@@ -143,36 +143,36 @@ impl Past {
         &self,
         dir: Option<&Path>,
         after: Option<&Path>,
-    ) -> BoxStream<'static, Result<(String, State)>> {
+    ) -> BoxStream<'static, Result<(String, PastObjectState)>> {
         let after = after.map(|name| (name.to_string(), None));
-        self.names(Query { prefix: prefix_of(dir), by_directory: false, after })
+        self.names(VersionQuery { prefix: prefix_of(dir), by_directory: false, after })
     }
 
-    fn names(&self, query: Query) -> BoxStream<'static, Result<(String, State)>> {
+    fn names(&self, query: VersionQuery) -> BoxStream<'static, Result<(String, PastObjectState)>> {
         self.pages(query).map_ok(|page| stream::iter(page.names).map(Ok)).try_flatten().boxed()
     }
 
-    fn pages(&self, first: Query) -> BoxStream<'static, Result<Resolved>> {
+    fn pages(&self, first: VersionQuery) -> BoxStream<'static, Result<ResolvedPage>> {
         let start = (self.clone(), Some(first), None::<History>, true);
         let pages = stream::try_unfold(start, |(this, query, mut open, is_first)| async move {
             let Some(query) = query else { return Ok(None) };
-            let Page { versions, directories, next } = this.page(&query, is_first).await?;
+            let VersionPage { versions, directories, next } = this.page(&query, is_first).await?;
             let mut names = Vec::new();
             for version in versions {
                 names.extend(open.take_if(|history| history.name != version.name).map(History::finish));
                 open.get_or_insert_with(|| History::of(&version.name)).add(version, this.time);
             }
-            if next.is_none() || omits(Rule::NameAcrossPages) {
+            if next.is_none() || omits(OmittedRule::NameAcrossPages) {
                 names.extend(open.take().map(History::finish));
             }
-            let query = next.map(|after| Query { after: Some(after), ..query });
-            Ok(Some((Resolved { names, directories }, (this, query, open, false))))
+            let query = next.map(|after| VersionQuery { after: Some(after), ..query });
+            Ok(Some((ResolvedPage { names, directories }, (this, query, open, false))))
         });
         pages.boxed()
     }
 
     /// The caller retries a listing from its start. That is too slow after thousands of pages, so later pages are retried here.
-    async fn page(&self, query: &Query, is_first: bool) -> Result<Page> {
+    async fn page(&self, query: &VersionQuery, is_first: bool) -> Result<VersionPage> {
         let once = || in_time(PAGE_BYTES, self.versions.page(query));
         let page = once.retry(self.policy.pauses()).when(|e| !is_first && kind_of(e) == StoreKind::Transient).await?;
         if page.next.is_some() && page.next == query.after {
@@ -190,8 +190,10 @@ impl Past {
     }
 
     /// Returns the entry of a name in a listing, if the object existed. Remembers its version.
-    fn show(&self, (name, state): (String, State)) -> Option<ObjectMeta> {
-        let State::Present { version: Version { id, written, bytes, .. }, .. } = state else { return None };
+    fn show(&self, (name, state): (String, PastObjectState)) -> Option<ObjectMeta> {
+        let PastObjectState::Present { version: ObjectVersion { id, written, bytes, .. }, .. } = state else {
+            return None;
+        };
         // Only another program can have written such a name.
         let location = Path::parse(name).ok()?;
         // Another listing may have found it already.
@@ -214,27 +216,29 @@ fn read_only() -> Error {
     Error::NotSupported { source: "an earlier state of a repository cannot be changed".into() }
 }
 
-impl fmt::Debug for Past {
+impl fmt::Debug for PastBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl fmt::Display for Past {
+impl fmt::Display for PastBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} as of {}", self.present, utc_seconds(self.time))
     }
 }
 
 #[async_trait]
-impl ObjectStore for Past {
+impl ObjectStore for PastBucket {
     async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
         let look_up = || async {
             Ok::<_, Error>(match self.state(at).await? {
-                State::Present { version, .. } => Ok(version.id.into()),
-                State::Deleted(time) => Err(format!("it was deleted at {}", utc_seconds(time)).into()),
-                State::Expired => Err("its old versions have expired".into()),
-                State::Unwritten => Err(format!("it has no version from before {}", utc_seconds(self.time)).into()),
+                PastObjectState::Present { version, .. } => Ok(version.id.into()),
+                PastObjectState::Deleted(time) => Err(format!("it was deleted at {}", utc_seconds(time)).into()),
+                PastObjectState::Expired => Err("its old versions have expired".into()),
+                PastObjectState::Unwritten => {
+                    Err(format!("it has no version from before {}", utc_seconds(self.time)).into())
+                }
             })
         };
         match self.lookup(at).get_or_try_init(look_up).await? {
@@ -254,8 +258,8 @@ impl ObjectStore for Past {
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let mut listed =
             ListResult { common_prefixes: Vec::new(), objects: Vec::new(), extensions: Default::default() };
-        let mut pages = self.pages(Query { prefix: prefix_of(prefix), by_directory: true, after: None });
-        while let Some(Resolved { names, directories }) = pages.try_next().await? {
+        let mut pages = self.pages(VersionQuery { prefix: prefix_of(prefix), by_directory: true, after: None });
+        while let Some(ResolvedPage { names, directories }) = pages.try_next().await? {
             // A directory that somebody has added since must not cause an error, whatever its name is.
             listed.common_prefixes.extend(directories.iter().filter_map(|name| Path::parse(name).ok()));
             for name in names {

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-use super::{Page, Query, Version, Versioning, Versions};
+use super::{ObjectVersion, VersionApi, VersionPage, VersionQuery, Versioning};
 use crate::names::ObjectName;
 use crate::repository::credentials::read_body;
 
@@ -120,16 +120,17 @@ struct Retention {
 
 impl Listing {
     /// Returns the page, with names that are relative to `root`.
-    fn into_page(self, root: &str) -> Result<Page> {
+    fn into_page(self, root: &str) -> Result<VersionPage> {
         let relative = |key: &str| {
             let name = key.strip_prefix(root).map(str::to_owned);
             name.ok_or_else(|| failed(format!("a listing of versions has {key:?}, which is not in the repository")))
         };
         let version = |entry: Entry, bytes| {
             let (name, written) = (relative(&entry.key)?, parse_time(&entry.last_modified)?);
-            Ok::<_, Error>(Version { name, id: entry.version_id, written, bytes })
+            Ok::<_, Error>(ObjectVersion { name, id: entry.version_id, written, bytes })
         };
-        let (mut page, mut is_truncated, mut next_key, mut next_id) = (Page::default(), None, String::new(), None);
+        let (mut page, mut is_truncated, mut next_key, mut next_id) =
+            (VersionPage::default(), None, String::new(), None);
         for item in self.items {
             match item {
                 Item::Version(entry @ Entry { size, .. }) => page.versions.push(version(entry, Some(size))?),
@@ -145,7 +146,9 @@ impl Listing {
         page.versions.sort_by(|a, b| a.name.cmp(&b.name));
         match is_truncated {
             Some(false) => Ok(page),
-            Some(true) if !next_key.is_empty() => Ok(Page { next: Some((relative(&next_key)?, next_id)), ..page }),
+            Some(true) if !next_key.is_empty() => {
+                Ok(VersionPage { next: Some((relative(&next_key)?, next_id)), ..page })
+            }
             _ => Err(failed("a listing of versions does not say whether or where it continues")),
         }
     }
@@ -193,8 +196,8 @@ impl S3Versions {
 }
 
 #[async_trait]
-impl Versions for S3Versions {
-    async fn page(&self, Query { prefix, by_directory, after }: &Query) -> Result<Page> {
+impl VersionApi for S3Versions {
+    async fn page(&self, VersionQuery { prefix, by_directory, after }: &VersionQuery) -> Result<VersionPage> {
         let prefix = format!("{}{prefix}", self.root);
         let key = after.as_ref().map(|(name, _)| format!("{}{name}", self.root));
         let mut query = vec![("versions", ""), ("prefix", prefix.as_str())];
@@ -235,7 +238,7 @@ impl Versions for S3Versions {
 mod tests {
     use super::*;
 
-    fn page(items: &str) -> Result<Page> {
+    fn page(items: &str) -> Result<VersionPage> {
         let xml = format!("<?xml version=\"1.0\"?>\n<ListVersionsResult xmlns=\"x\">{items}</ListVersionsResult>");
         parse::<Listing>(&xml)?.into_page("prod/")
     }
@@ -269,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_page_that_may_be_incomplete_is_an_error() {
-        assert_eq!(page("<IsTruncated>false</IsTruncated>").unwrap(), Page::default());
+        assert_eq!(page("<IsTruncated>false</IsTruncated>").unwrap(), VersionPage::default());
         for items in
             ["", "<h1>Welcome</h1>", "<IsTruncated>true</IsTruncated>", "<IsTruncated>false</IsTruncated><Version>"]
         {

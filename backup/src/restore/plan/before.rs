@@ -5,12 +5,12 @@ use mainstay_engine::batch::{Op, ops};
 use mainstay_engine::record::Record;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
-use super::change::{Change, Search, What};
-use super::planner::{History, Landing, Path, Planner};
-use super::removals::{Removal, Removals};
+use super::change::{ChangeKind, ChangeSearch, KeyChange};
+use super::planner::{LogCoverage, Planner, ResolvedTarget, TimelineHistory};
+use super::removals::{Removal, RemovalSearch};
 use super::target::answered;
 use crate::author::Author;
-use crate::catalog::Piece;
+use crate::catalog::LogSlice;
 use crate::catalog::inference::choices;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
@@ -24,7 +24,7 @@ const FURTHER_BYTES: u64 = 1 << 20;
 const OBJECT_BYTES_MIN: u64 = 8 << 10;
 
 /// The write before which to restore.
-struct Found {
+struct FoundWrite {
     lsn: Lsn,
     ts: CommitTs,
     /// The words between "the" and the key.
@@ -33,17 +33,17 @@ struct Found {
     notes: Vec<String>,
 }
 
-impl Found {
+impl FoundWrite {
     const fn new(lsn: Lsn, ts: CommitTs, what: &'static str) -> Self {
         Self { lsn, ts, what, warnings: Vec::new(), notes: Vec::new() }
     }
 
-    const fn of_key(Change { lsn, ts, what }: Change) -> Self {
-        Self::new(lsn, ts, if matches!(what, What::Put) { "change of" } else { "delete of" })
+    const fn of_key(KeyChange { lsn, ts, kind }: KeyChange) -> Self {
+        Self::new(lsn, ts, if matches!(kind, ChangeKind::Put) { "change of" } else { "delete of" })
     }
 
     /// `is_complete` says whether the search has reached the beginning of the archive.
-    fn of_prefix(search: &Search, is_complete: bool) -> Option<Self> {
+    fn of_prefix(search: &ChangeSearch, is_complete: bool) -> Option<Self> {
         let removals = search.removals()?;
         let chosen = removals.of_client().or_else(|| removals.of_link())?;
         let mut found = Self::new(chosen.deletes.lsn, chosen.deletes.ts, "delete of keys under");
@@ -72,7 +72,7 @@ impl Found {
         found.notes.extend(match removals.of_range() {
             _ if search.changed().is_some_and(|change| change.lsn == found.lsn) => None,
             _ if search.has_existed() => Some(match search.changed() {
-                Some(Change { lsn, ts, .. }) => {
+                Some(KeyChange { lsn, ts, .. }) => {
                     format!("release 0.5.0 would choose the change of that very key at LSN {lsn} ({})", utc(ts))
                 }
                 None => "release 0.5.0 would choose the last change of that very key".to_owned(),
@@ -88,11 +88,16 @@ impl Found {
 
 impl Planner {
     /// Finds the record before the last change of a key. With `has_choice`, also looks at what other histories did later.
-    pub(super) async fn find_before(&mut self, history: &History, key: &str, has_choice: bool) -> Result<Landing> {
+    pub(super) async fn find_before(
+        &mut self,
+        history: &TimelineHistory,
+        key: &str,
+        has_choice: bool,
+    ) -> Result<ResolvedTarget> {
         let found = self.last_change(history, key, Lsn::ZERO).await?;
         let chosen = found.as_ref().map(|found| found.lsn);
         let others = if has_choice { self.later_changes(history, key, chosen).await? } else { Vec::new() };
-        let Some(Found { lsn, ts, what, mut warnings, notes }) = found else {
+        let Some(FoundWrite { lsn, ts, what, mut warnings, notes }) = found else {
             return Err(if others.is_empty() {
                 Error::UnknownTarget(format!(
                     "key {key} has not changed in the archive, and no write has deleted a range or several keys under it"
@@ -110,11 +115,16 @@ impl Planner {
             ));
         }
         let target = format!("before the {what} {key} at LSN {lsn} ({})", utc(ts));
-        Ok(Landing { target, warnings, notes, ..self.find_lsn(history, lsn.prev()).await? })
+        Ok(ResolvedTarget { target, warnings, notes, ..self.find_lsn(history, lsn.prev()).await? })
     }
 
     /// Returns the timelines that have the `chosen` write, and that changed the key again after they parted from `history`.
-    async fn later_changes(&mut self, history: &History, key: &str, chosen: Option<Lsn>) -> Result<Vec<TimelineId>> {
+    async fn later_changes(
+        &mut self,
+        history: &TimelineHistory,
+        key: &str,
+        chosen: Option<Lsn>,
+    ) -> Result<Vec<TimelineId>> {
         let mut found = Vec::new();
         for timeline in self.catalog.known_timelines() {
             let Ok(other) = self.history(timeline) else { continue };
@@ -135,25 +145,25 @@ impl Planner {
 
     /// Returns the last change after the record `after`. The search ends at the oldest base backup, or at a gap. If the text is
     /// also the wanted prefix, nobody needs to know whether it was a key long ago, so the search ends at its answer.
-    async fn last_change(&mut self, history: &History, key: &str, after: Lsn) -> Result<Option<Found>> {
+    async fn last_change(&mut self, history: &TimelineHistory, key: &str, after: Lsn) -> Result<Option<FoundWrite>> {
         let is_prefix = self.prefix.as_deref() == Some(key);
         // Some programs mark a directory with a key of the same name.
-        let mut search = Search::new(key.as_bytes(), is_prefix && key.ends_with(['/', ':']));
+        let mut search = ChangeSearch::new(key.as_bytes(), is_prefix && key.ends_with(['/', ':']));
         let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
         let (mut doubt, mut is_complete) = (None, true);
         while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             self.forget_log();
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
-            let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
+            let LogCoverage { mut pieces, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
             let after_gap = pieces.split_off(pieces.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
             let mut objects = fetch_ahead(self.access.clone(), after_gap.into_iter().rev().collect());
             while !search.has_ended()
-                && let Some((piece, object)) = objects.try_next().await?
+                && let Some((slice, object)) = objects.try_next().await?
             {
-                each_write(&piece, &object, |lsn, ts, author, ops| search.see_write(lsn, ts, author, ops))?;
+                each_write(&slice, &object, |lsn, ts, author, ops| search.see_write(lsn, ts, author, ops))?;
             }
             if !missing.is_empty() {
-                let error = self.lack(missing);
+                let error = self.missing_records_error(missing);
                 // A prune leaves no log before its gap.
                 if !pieces.is_empty() || matches!(error, Error::Lost { .. }) {
                     doubt = Some(format!("{key} is taken as a prefix, but it may have been a key earlier: {error}"));
@@ -162,7 +172,7 @@ impl Planner {
                 break;
             }
             if search.needs_state() {
-                search = self.see_base(history, &base, search, Search::see_base).await?;
+                search = self.see_base(history, &base, search, ChangeSearch::see_base).await?;
             }
             (upto, unread) = (base.at.lsn, self.lost_with(&base).filter(|_| search.needs_state()));
             if is_prefix && !search.needs_state() && search.removals().is_some_and(|r| r.of_client().is_some()) {
@@ -174,9 +184,9 @@ impl Planner {
         if removals.is_some_and(|removals| removals.has_failed() && removals.of_client().is_none()) {
             return Err(Error::SeveralTargets(format!("{key} is no key, and too many deletes concern that prefix")));
         }
-        let mut removed = Found::of_prefix(&search, is_complete);
+        let mut removed = FoundWrite::of_prefix(&search, is_complete);
         removed.iter_mut().for_each(|found| found.warnings.extend(doubt.take()));
-        match (removed.or(search.changed().map(Found::of_key)), unread) {
+        match (removed.or(search.changed().map(FoundWrite::of_key)), unread) {
             (None, Some(error)) => Err(error),
             (found, _) => Ok(found.filter(|found| found.lsn > after)),
         }
@@ -185,7 +195,7 @@ impl Planner {
     /// Shows a search the data at the LSN of a base backup, if that can be read.
     async fn see_base<S: Send + 'static>(
         &mut self,
-        history: &History,
+        history: &TimelineHistory,
         base: &BaseSummary,
         mut search: S,
         see: fn(&mut S, Option<&mainstay_engine::tree::View>) -> mainstay_engine::Result<()>,
@@ -202,19 +212,24 @@ impl Planner {
 
     /// Reads a little of the log before a base backup, for what is to be said about the answer: where its series of deletes has
     /// begun, and which range delete was the last one. Returns whether nothing older is left.
-    async fn look_further(&mut self, history: &History, removals: &mut Removals, from: &BaseSummary) -> Result<bool> {
+    async fn look_further(
+        &mut self,
+        history: &TimelineHistory,
+        removals: &mut RemovalSearch,
+        from: &BaseSummary,
+    ) -> Result<bool> {
         let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(false) };
         let is_series_open =
-            |removals: &Removals, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
-        let is_open = |removals: &Removals, at| removals.of_range().is_none() || is_series_open(removals, at);
+            |removals: &RemovalSearch, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
+        let is_open = |removals: &RemovalSearch, at| removals.of_range().is_none() || is_series_open(removals, at);
         let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
         while upto > Lsn::ZERO && is_open(removals, at) {
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
-            let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
-            pieces.retain(|piece| missing.iter().all(|gap| piece.to >= gap.first));
+            let LogCoverage { mut pieces, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
+            pieces.retain(|slice| missing.iter().all(|gap| slice.to >= gap.first));
             while !pieces.is_empty() && is_open(removals, at) {
-                let fits = |piece: &&Piece| {
-                    budget = budget.saturating_sub(piece.bytes.max(OBJECT_BYTES_MIN));
+                let fits = |slice: &&LogSlice| {
+                    budget = budget.saturating_sub(slice.bytes.max(OBJECT_BYTES_MIN));
                     budget > 0
                 };
                 // A series that is known to be one is followed to its beginning.
@@ -225,8 +240,8 @@ impl Planner {
                 }
                 let next = pieces.split_off(pieces.len() - count).into_iter().rev().collect();
                 let mut objects = fetch_ahead(self.access.clone(), next);
-                while let Some((piece, object)) = objects.try_next().await? {
-                    each_write(&piece, &object, |lsn, ts, author, ops| removals.see_write(lsn, ts, author, ops))?;
+                while let Some((slice, object)) = objects.try_next().await? {
+                    each_write(&slice, &object, |lsn, ts, author, ops| removals.see_write(lsn, ts, author, ops))?;
                     at = object.header.min_ts;
                 }
             }
@@ -234,7 +249,7 @@ impl Planner {
                 break;
             }
             if removals.needs_state() {
-                *removals = self.see_base(history, &base, std::mem::take(removals), Removals::see_base).await?;
+                *removals = self.see_base(history, &base, std::mem::take(removals), RemovalSearch::see_base).await?;
             }
             upto = base.at.lsn;
         }
@@ -244,7 +259,7 @@ impl Planner {
 
 /// Calls `see` for the writes in a piece, newest first.
 fn each_write(
-    piece: &Piece,
+    slice: &LogSlice,
     object: &WalObject,
     mut see: impl FnMut(Lsn, CommitTs, Author, &[Op<'_>]) -> mainstay_engine::Result<()>,
 ) -> Result<()> {
@@ -255,10 +270,10 @@ fn each_write(
         rest = rest.get(record.bytes.len()..).unwrap_or_default();
         records.push(record);
     }
-    for record in records.iter().rev().filter(|record| (piece.from..=piece.to).contains(&record.header.lsn)) {
+    for record in records.iter().rev().filter(|record| (slice.from..=slice.to).contains(&record.header.lsn)) {
         let Some(author) = Author::of(record) else { continue };
         let ops = ops(record.body).collect::<std::result::Result<Vec<_>, _>>();
-        see(record.header.lsn, record.header.ts, author, &ops.map_err(|e| Error::damaged(piece.name, e))?)?;
+        see(record.header.lsn, record.header.ts, author, &ops.map_err(|e| Error::damaged(slice.name, e))?)?;
     }
     Ok(())
 }

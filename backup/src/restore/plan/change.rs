@@ -7,19 +7,19 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Lsn, Result};
 
-use super::removals::Removals;
+use super::removals::RemovalSearch;
 use crate::author::Author;
 
 /// A write that has changed something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Change {
+pub(super) struct KeyChange {
     pub(super) lsn: Lsn,
     pub(super) ts: CommitTs,
-    pub(super) what: What,
+    pub(super) kind: ChangeKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum What {
+pub(super) enum ChangeKind {
     Put,
     Delete,
 }
@@ -33,29 +33,33 @@ fn state(envelope: Option<&[u8]>) -> Result<State> {
 
 /// A search for one text, as a key and as a prefix.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Search {
+pub(super) struct ChangeSearch {
     key: Vec<u8>,
     /// The state of the key after all that is still to be seen. `None` until a write or a base backup has shown it.
     state: Option<State>,
     /// The write that has set this state, unless it is known to have changed nothing.
-    write: Option<Change>,
+    write: Option<KeyChange>,
     has_existed: bool,
     /// Whether a removal under the prefix goes before a change of the key.
     prefers_prefix: bool,
-    changed: Option<Change>,
-    pub(super) prefix: Removals,
+    changed: Option<KeyChange>,
+    pub(super) prefix: RemovalSearch,
 }
 
-impl Search {
+impl ChangeSearch {
     pub(super) fn new(key: &[u8], prefers_prefix: bool) -> Self {
-        Self { key: key.to_vec(), prefers_prefix, prefix: Removals::new(key), ..Self::default() }
+        Self { key: key.to_vec(), prefers_prefix, prefix: RemovalSearch::new(key), ..Self::default() }
     }
 
     /// Looks at the next older write.
     pub(super) fn see_write(&mut self, lsn: Lsn, ts: CommitTs, author: Author, ops: &[Op<'_>]) -> Result<()> {
         if let Some(envelope) = ops.iter().rev().find_map(|op| op.change_of(Keyspace::USER, &self.key)) {
             self.see_state(state(envelope)?);
-            self.write = Some(Change { lsn, ts, what: if envelope.is_some() { What::Put } else { What::Delete } });
+            self.write = Some(KeyChange {
+                lsn,
+                ts,
+                kind: if envelope.is_some() { ChangeKind::Put } else { ChangeKind::Delete },
+            });
         }
         if self.is_key() { Ok(()) } else { self.prefix.see_write(lsn, ts, author, ops) }
     }
@@ -94,12 +98,12 @@ impl Search {
     }
 
     /// Returns the last change of the key, as soon as that is certain.
-    pub(super) const fn changed(&self) -> Option<Change> {
+    pub(super) const fn changed(&self) -> Option<KeyChange> {
         self.changed
     }
 
     /// Returns what was removed under the prefix, unless the text counts as a key.
-    pub(super) fn removals(&self) -> Option<&Removals> {
+    pub(super) fn removals(&self) -> Option<&RemovalSearch> {
         (!self.is_key()).then_some(&self.prefix)
     }
 }

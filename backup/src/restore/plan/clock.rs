@@ -6,7 +6,7 @@
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::Planner;
-use super::{Answer, RestorePlan};
+use super::{RestorePlan, TargetMatch};
 use crate::catalog::end::{AHEAD_US, LATE_US, is_wrong_time};
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::wal_object;
@@ -23,7 +23,7 @@ impl Planner {
     pub(super) async fn wrong_time(&mut self, plan: &RestorePlan) -> Result<Option<i64>> {
         let (timeline, base) = (plan.landing_timeline, &plan.base);
         // A next record whose time is ahead may have been written before the target.
-        if let Answer::Idle { next_ts } = plan.answer {
+        if let TargetMatch::Idle { next_ts } = plan.answer {
             let ranges = self.history(plan.timeline)?.ranges;
             let next = ranges.iter().find(|range| range.to > plan.landing_lsn);
             let next = next.map(|range| (range.timeline, range.from.max(plan.landing_lsn.next())));
@@ -34,7 +34,7 @@ impl Planner {
                 return Ok(Some(offset(next_ts, written_us)));
             }
         }
-        let epoch = plan.pieces.last().map_or(base.at.epoch, |piece| piece.name.epoch);
+        let epoch = plan.pieces.last().map_or(base.at.epoch, |slice| slice.name.epoch);
         let own = self.first_upload(timeline, plan.landing_lsn).await?.map(|(_, us)| offset(plan.landing_ts, us));
         let written = |name| self.catalog.written.get(&name).copied();
         let of_base =

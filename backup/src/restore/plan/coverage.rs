@@ -6,24 +6,24 @@ use futures::future::BoxFuture;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
-use super::planner::{History, Path, Planner};
+use super::planner::{LogCoverage, Planner, TimelineHistory};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::latest::choose_timeline;
-use crate::catalog::{Catalog, NAMES_AHEAD, apart};
+use crate::catalog::{Catalog, NAMES_AHEAD, split_object_error};
 use crate::error::Result;
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::repository::documents::BaseSummary;
-use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
+use crate::repository::listing::ListedObject;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::number;
 
 const DAY_US: u64 = 24 * 3_600_000_000;
 
 /// What can be restored from a timeline of a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Coverage {
+pub struct RestoreCoverage {
     /// The base backups, oldest first.
     pub bases: Vec<BaseInfo>,
     /// Commit timestamps of the first and the last record that can be restored. `None` if nothing can be restored.
@@ -70,20 +70,23 @@ pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId)
 ///
 /// # Errors
 /// As [`coverage_of`], and `Ambiguous` if an older timeline was still written after the newest one began.
-pub fn coverage(repository: &Repository, since: CommitTs) -> BoxFuture<'_, Result<Coverage>> {
+pub fn coverage(repository: &Repository, since: CommitTs) -> BoxFuture<'_, Result<RestoreCoverage>> {
     Box::pin(async move {
-        let (documents, is_early) = (Remembered::default(), |base: &BaseSummary| base.at.ts <= since);
+        let (documents, is_early) = (DocumentCache::default(), |base: &BaseSummary| base.at.ts <= since);
         if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
             && !catalog.unread_bases().is_empty()
         {
             let mut planner = Planner::with(repository, catalog).await?;
             let timeline = choose_timeline(&planner.access, &planner.catalog, None).await?;
             if planner.history(timeline)?.bases.first().is_some_and(is_early)
-                && let Ok(oldest) = apart(Catalog::load_oldest(repository, timeline).await)?
+                && let Ok(oldest) = split_object_error(Catalog::load_oldest(repository, timeline).await)?
                 && let Some(oldest) = bases(&oldest, &history(&oldest, timeline)?).first()
             {
                 let covered = planner.cover_around_damage(timeline, since).await?;
-                return Ok(Coverage { window_us: covered.window_us.map(|(_, to)| (oldest.at.ts.0, to)), ..covered });
+                return Ok(RestoreCoverage {
+                    window_us: covered.window_us.map(|(_, to)| (oldest.at.ts.0, to)),
+                    ..covered
+                });
             }
         }
         coverage_of(repository, None, since, &documents).await
@@ -99,8 +102,8 @@ pub fn coverage_of<'a>(
     repository: &'a Repository,
     timeline: Option<TimelineId>,
     since: CommitTs,
-    documents: &'a Remembered,
-) -> BoxFuture<'a, Result<Coverage>> {
+    documents: &'a DocumentCache,
+) -> BoxFuture<'a, Result<RestoreCoverage>> {
     Box::pin(async move {
         let mut planner = Planner::new(repository, documents).await?;
         let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
@@ -109,7 +112,7 @@ pub fn coverage_of<'a>(
 }
 
 impl Planner {
-    async fn cover_around_damage(&mut self, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
+    async fn cover_around_damage(&mut self, timeline: TimelineId, since: CommitTs) -> Result<RestoreCoverage> {
         loop {
             match self.cover(timeline, since).await {
                 Err(e) if self.avoid(&e) => {}
@@ -120,11 +123,11 @@ impl Planner {
 
     /// A busy year has 31 million log objects. So this lists only the start of the period, where a rule that deletes by age takes effect,
     /// and the last day. In between, it finds the gaps that the cluster has recorded.
-    async fn cover(&mut self, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
+    async fn cover(&mut self, timeline: TimelineId, since: CommitTs) -> Result<RestoreCoverage> {
         let history = self.history(timeline)?;
         let all = &history.bases;
         let (Some(oldest), Some(newest)) = (all.first(), all.last()) else {
-            return Ok(Coverage { gaps_since_us: since.0, ..Coverage::default() });
+            return Ok(RestoreCoverage { gaps_since_us: since.0, ..RestoreCoverage::default() });
         };
         let last_before = |ts| all.iter().rfind(|base| base.at.ts <= ts).unwrap_or(oldest).at;
         let (_, last_ts) = self.last_usable(&history).await?;
@@ -134,63 +137,69 @@ impl Planner {
                 continue;
             }
             self.forget_log();
-            let (path, listed) = self.path_ahead(&history, start.lsn, end.lsn).await?;
-            self.add_gaps(&history, start.ts, path, &mut gaps).await?;
+            let (coverage, listed) = self.path_ahead(&history, start.lsn, end.lsn).await?;
+            self.add_gaps(&history, start.ts, coverage, &mut gaps).await?;
             if listed < end.lsn {
                 gaps_since_us = gaps_since_us.max(end.ts.0);
                 for (first, last) in self.recorded_gaps(&history, listed, end.lsn).await? {
                     self.forget_log();
-                    let path = self.path(&history, first.prev().prev().max(listed.prev()), last).await?;
-                    self.add_gaps(&history, start.ts, path, &mut gaps).await?;
+                    let coverage = self.log_coverage(&history, first.prev().prev().max(listed.prev()), last).await?;
+                    self.add_gaps(&history, start.ts, coverage, &mut gaps).await?;
                 }
             }
             start = end;
         }
         let bases = all.iter().map(BaseInfo::from).collect();
-        Ok(Coverage { bases, window_us: Some((oldest.at.ts.0, last_ts.0)), gaps, gaps_since_us })
+        Ok(RestoreCoverage { bases, window_us: Some((oldest.at.ts.0, last_ts.0)), gaps, gaps_since_us })
     }
 
     /// As [`Planner::path`], but ends after about [`NAMES_AHEAD`] objects. Also returns the last record for which it stands.
-    async fn path_ahead(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<(Path, Lsn)> {
-        let mut path = Path::default();
+    async fn path_ahead(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<(LogCoverage, Lsn)> {
+        let mut coverage = LogCoverage::default();
         for &TimelineRange { timeline, from, to } in &history.ranges {
             let (from, to) = (from.max(after.next()), to.min(upto));
             if from > to {
                 continue;
             }
-            let Some(left) = NAMES_AHEAD.checked_sub(path.pieces.len()) else { return Ok((path, from.prev())) };
+            let Some(left) = NAMES_AHEAD.checked_sub(coverage.pieces.len()) else { return Ok((coverage, from.prev())) };
             let archive = self.catalog.archives.entry(timeline).or_default();
             let listed = archive.list_ahead(&self.access, timeline, from..=to, left.max(1)).await?;
             let (pieces, missing) = archive.cover(timeline, from, listed);
-            path.pieces.extend(pieces);
-            path.missing.extend(missing);
+            coverage.pieces.extend(pieces);
+            coverage.missing.extend(missing);
             if listed < to {
-                return Ok((path, listed));
+                return Ok((coverage, listed));
             }
         }
-        Ok((path, upto))
+        Ok((coverage, upto))
     }
 
     /// Returns the parts of the accepted gaps of a history in `after.next()..=upto`, in order.
-    async fn recorded_gaps(&self, history: &History, after: Lsn, upto: Lsn) -> Result<BTreeSet<(Lsn, Lsn)>> {
-        let part = |listed: &Listed| {
+    async fn recorded_gaps(&self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<BTreeSet<(Lsn, Lsn)>> {
+        let part = |listed: &ListedObject| {
             let ObjectName::Gap(timeline, first, last) = listed.name else { return None };
             let range = history.ranges.iter().find(|range| range.timeline == timeline)?;
             Some((first.max(after.next()), last.min(range.to).min(upto))).filter(|(first, last)| first <= last)
         };
-        Ok(self.access.list(Listing::Gaps).await?.0.iter().filter_map(part).collect())
+        Ok(self.access.list(ListingScope::Gaps).await?.0.iter().filter_map(part).collect())
     }
 
     /// Adds the gaps in a path to earlier ones. `start` is a time before that path.
-    async fn add_gaps(&self, history: &History, start: CommitTs, path: Path, gaps: &mut Vec<Gap>) -> Result<()> {
-        for missing in path.missing {
+    async fn add_gaps(
+        &self,
+        history: &TimelineHistory,
+        start: CommitTs,
+        coverage: LogCoverage,
+        gaps: &mut Vec<Gap>,
+    ) -> Result<()> {
+        for missing in coverage.missing {
             let Some(next) = history.bases.iter().find(|base| base.at.lsn >= missing.last) else { continue };
             if let Some(last) = gaps.last_mut().filter(|last| last.last.next() >= missing.first) {
                 (last.last, last.to) = (last.last.max(missing.last), last.to.max(next.at.ts));
                 continue;
             }
-            let from = match path.pieces.iter().rfind(|piece| piece.to < missing.first) {
-                Some(piece) => self.end_of(piece).await?.ts,
+            let from = match coverage.pieces.iter().rfind(|slice| slice.to < missing.first) {
+                Some(slice) => self.end_of(slice).await?.ts,
                 None => start,
             };
             gaps.push(Gap { first: missing.first, last: missing.last, from, to: next.at.ts });

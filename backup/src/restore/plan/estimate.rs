@@ -12,16 +12,16 @@ use crate::evidence::speed::ROUND_TRIPS;
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::documents::TableRef;
-use crate::repository::in_flight::{BYTES_MAX, InFlight, REQUESTS_MAX, ranges};
+use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TransferLimiter, ranges};
 use crate::repository::probe::latency;
-use crate::restore::selection::Selection;
+use crate::restore::selection::BaseSelection;
 
 /// If the first, small sample takes longer, the line is the limit, and a large sample would only take more time.
 const SLOW: Duration = Duration::from_secs(2);
 
 /// The predicted duration of a download.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Estimate {
+pub struct DownloadEstimate {
     /// The duration in seconds.
     pub seconds: f64,
     /// The measured download rate in bytes per second.
@@ -35,7 +35,7 @@ impl RestorePlan {
     ///
     /// # Errors
     /// `Lost`, or an error of the store.
-    pub async fn rehearse(mut self, repository: &Repository) -> Result<(Self, Estimate)> {
+    pub async fn rehearse(mut self, repository: &Repository) -> Result<(Self, DownloadEstimate)> {
         let mut unusable = Vec::new();
         loop {
             match self.estimate(repository).await {
@@ -50,14 +50,14 @@ impl RestorePlan {
     ///
     /// # Errors
     /// An error of the store.
-    pub fn estimate<'a>(&'a self, repository: &'a Repository) -> BoxFuture<'a, Result<Estimate>> {
+    pub fn estimate<'a>(&'a self, repository: &'a Repository) -> BoxFuture<'a, Result<DownloadEstimate>> {
         Box::pin(async move {
             let access = repository.access().await?;
             let clock = &repository.env().clock;
             let latency = latency(&access, repository.env()).await?;
-            let limits = InFlight::new(&access);
+            let limits = TransferLimiter::new(&access);
             let tables = match &self.prefix {
-                Some(prefix) => Selection::of(&access, &self.base, prefix).await?.sizes().collect(),
+                Some(prefix) => BaseSelection::of(&access, &self.base, prefix).await?.sizes().collect(),
                 None => self.base.tables.clone(),
             };
             let mut download_rate = 1.0;
@@ -85,7 +85,11 @@ impl RestorePlan {
             // A table needs two requests, and half as many tables are in progress as log objects.
             let tables = time(table_bytes, (4 * tables.len()).max(self.base.tables.len()));
             let log = time(self.fetch_bytes().saturating_sub(self.bytes_of(|_| true)), self.pieces.len());
-            Ok(Estimate { seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log, download_rate, latency })
+            Ok(DownloadEstimate {
+                seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log,
+                download_rate,
+                latency,
+            })
         })
     }
 

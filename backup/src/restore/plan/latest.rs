@@ -3,21 +3,21 @@
 use mainstay_engine::{Lsn, Position, TimelineId};
 
 use super::planner::Planner;
-use super::recent::Query;
+use super::recent::PlanRequest;
 use super::{RestorePlan, Target};
 use crate::catalog::Catalog;
 use crate::catalog::latest::choose_timeline;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::documents::BaseSummary;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 
 /// Plans a restore to the latest state. If `earlier` was replayed already, the plan has only the log after it.
 ///
 /// # Errors
 /// Those of [`plan`](super::plan); `Diverged` if the latest history does not continue `earlier`.
 pub async fn plan_latest(repository: &Repository, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
-    Ok(Query { target: Target::Latest, timeline: None, prefix: None, earlier }.answer(repository).await?.0)
+    Ok(PlanRequest { target: Target::Latest, timeline: None, prefix: None, earlier }.answer(repository).await?.0)
 }
 
 /// Whether a chain hash proves that the latest history has a record of a local log \[I14\]. `own` returns the positions of that log.
@@ -30,7 +30,7 @@ pub(crate) async fn is_in_latest(
     record: Position,
     own: impl Fn(Lsn) -> Option<Position>,
 ) -> Result<bool> {
-    let (documents, is_early) = (Remembered::default(), |base: &BaseSummary| base.at.lsn <= record.lsn);
+    let (documents, is_early) = (DocumentCache::default(), |base: &BaseSummary| base.at.lsn <= record.lsn);
     if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
         && let Ok(true) = Planner::with(repository, catalog).await?.has(record, &own).await
     {
@@ -50,8 +50,8 @@ impl Planner {
         if known.any(|(lsn, chain)| lsn >= record.lsn && own(lsn).is_some_and(|own| own.chain == chain)) {
             return Ok(true);
         }
-        match self.path(&history, record.lsn.prev(), record.lsn).await?.pieces.last() {
-            Some(piece) => Ok(self.end_of(piece).await?.chain == record.chain),
+        match self.log_coverage(&history, record.lsn.prev(), record.lsn).await?.pieces.last() {
+            Some(slice) => Ok(self.end_of(slice).await?.chain == record.chain),
             None => Ok(false),
         }
     }
@@ -65,8 +65,8 @@ impl Planner {
             let what = format!("timeline {} has taken over with other data", plan.timeline);
             return Err(Error::Diverged { timeline: landing_timeline, after: landing_lsn, what });
         }
-        plan.pieces = self.pieces(&history, landing_lsn, plan.landing_lsn).await?;
-        plan.records = plan.pieces.iter().map(|piece| piece.to.0 - piece.from.0 + 1).sum();
+        plan.pieces = self.slices(&history, landing_lsn, plan.landing_lsn).await?;
+        plan.records = plan.pieces.iter().map(|slice| slice.to.0 - slice.from.0 + 1).sum();
         Ok(())
     }
 }

@@ -4,33 +4,33 @@ use std::collections::BTreeSet;
 
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
-use super::planner::{History, Landing, Planner};
-use super::{Answer, Target};
+use super::planner::{Planner, ResolvedTarget, TimelineHistory};
+use super::{Target, TargetMatch};
 use crate::catalog::history::TimelineRange;
 use crate::catalog::log_transfer::{fetch_header, fetch_positions};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::documents::BaseSummary;
 use crate::window::{Missing, Window};
 
 impl Planner {
-    async fn last_base(&mut self, history: &History) -> Result<BaseSummary> {
+    async fn last_base(&mut self, history: &TimelineHistory) -> Result<BaseSummary> {
         self.newest_base(history, |_| true).await?.ok_or(Error::NoBase { timeline: history.timeline })
     }
 
     /// Returns the last record that a usable object has, even if others are missing before it.
-    pub(super) async fn last_usable(&mut self, history: &History) -> Result<(Lsn, CommitTs)> {
+    pub(super) async fn last_usable(&mut self, history: &TimelineHistory) -> Result<(Lsn, CommitTs)> {
         let base = self.last_base(history).await?.at;
-        let end = match self.path(history, base.lsn, Lsn::MAX).await?.pieces.last() {
-            Some(piece) => self.end_of(piece).await?,
+        let end = match self.log_coverage(history, base.lsn, Lsn::MAX).await?.pieces.last() {
+            Some(slice) => self.end_of(slice).await?,
             None => base.into(),
         };
         Ok((end.lsn, end.ts))
     }
 
     /// Returns the oldest record that can be restored: the first one of the cluster, or that of the oldest base backup.
-    pub(super) async fn first_usable(&mut self, history: &History) -> Result<Option<(Lsn, CommitTs)>> {
-        Ok(match self.path(history, Lsn::ZERO, Lsn(1)).await?.pieces.first() {
+    pub(super) async fn first_usable(&mut self, history: &TimelineHistory) -> Result<Option<(Lsn, CommitTs)>> {
+        Ok(match self.log_coverage(history, Lsn::ZERO, Lsn(1)).await?.pieces.first() {
             Some(first) => {
                 Some((Lsn(1), fetch_header(&self.access, self.catalog.repo.cluster, &first.name).await?.min_ts))
             }
@@ -38,26 +38,26 @@ impl Planner {
         })
     }
 
-    async fn window(&mut self, history: &History) -> Result<Window> {
+    async fn window(&mut self, history: &TimelineHistory) -> Result<Window> {
         let to = self.last_usable(history).await?;
         Ok(Window { from: self.first_usable(history).await?.unwrap_or(to), to })
     }
 
-    async fn too_early<T>(&mut self, history: &History, target: Target<'_>) -> Result<T> {
+    async fn too_early<T>(&mut self, history: &TimelineHistory, target: Target<'_>) -> Result<T> {
         Err(Error::BeforeWindow { target: target.to_string(), window: self.window(history).await? })
     }
 
-    async fn too_late<T>(&mut self, history: &History, target: Target<'_>) -> Result<T> {
+    async fn too_late<T>(&mut self, history: &TimelineHistory, target: Target<'_>) -> Result<T> {
         Err(Error::AfterArchive { target: target.to_string(), window: self.window(history).await? })
     }
 
     /// Finds the end of the archive. Warns if a document shows that the cluster had written more.
-    pub(super) async fn find_latest(&mut self, history: &History) -> Result<Landing> {
+    pub(super) async fn find_latest(&mut self, history: &TimelineHistory) -> Result<ResolvedTarget> {
         let timeline = history.timeline;
         let base = self.last_base(history).await?;
         let access = self.access.clone();
         let (_, (gaps, _)) =
-            futures::try_join!(self.pieces(history, base.at.lsn, Lsn::MAX), access.list(Listing::Gaps))?;
+            futures::try_join!(self.slices(history, base.at.lsn, Lsn::MAX), access.list(ListingScope::Gaps))?;
         let (lsn, ts) = self.last_usable(history).await?;
         let epochs = self.catalog.archive(timeline).epochs.values().map(|epoch| epoch.start_lsn);
         let forks = self.catalog.timelines.values().filter(|doc| doc.parent == timeline).map(|doc| doc.fork_lsn);
@@ -77,81 +77,84 @@ impl Planner {
             format!("the archive ends at LSN {lsn}, but the cluster had written at least up to LSN {written}")
         };
         let warnings = lacking.map(warning).into_iter().collect();
-        Ok(Landing { answer: Answer::EndOfArchive, warnings, ..Landing::exact(timeline, lsn, ts) })
+        Ok(ResolvedTarget { answer: TargetMatch::EndOfArchive, warnings, ..ResolvedTarget::exact(timeline, lsn, ts) })
     }
 
-    pub(super) async fn find_lsn(&mut self, history: &History, lsn: Lsn) -> Result<Landing> {
+    pub(super) async fn find_lsn(&mut self, history: &TimelineHistory, lsn: Lsn) -> Result<ResolvedTarget> {
         let target = Target::Lsn(lsn);
         if let Some(error) = skipped_lsn(&history.ranges, lsn) {
             return Err(error);
         }
         let base = self.newest_base(history, |base| base.at.lsn <= lsn).await?;
         let Some(base) = base.filter(|_| lsn > Lsn::ZERO) else { return self.too_early(history, target).await };
-        let path = self.path(history, base.at.lsn, lsn).await?;
-        let ts = match (path.pieces.last(), path.missing.last()) {
+        let coverage = self.log_coverage(history, base.at.lsn, lsn).await?;
+        let ts = match (coverage.pieces.last(), coverage.missing.last()) {
             (None, None) => base.at.ts,
-            (Some(piece), None) => self.end_of(piece).await?.ts,
+            (Some(slice), None) => self.end_of(slice).await?.ts,
             (_, Some(&last)) => {
                 let is_at_end = last.last == lsn && history.bases.last().is_none_or(|base| base.at.lsn < lsn);
                 if is_at_end && last.timeline == history.timeline && self.ends_before(last.timeline, lsn).await? {
                     return self.too_late(history, target).await;
                 }
-                return self.fail_for(history, target, path.missing).await;
+                return self.fail_for(history, target, coverage.missing).await;
             }
         };
-        Ok(Landing::exact(history.timeline, lsn, ts))
+        Ok(ResolvedTarget::exact(history.timeline, lsn, ts))
     }
 
     /// Finds the last record committed at or before `ts`. Only the next record proves that it is the last one.
-    pub(super) async fn find_time(&mut self, history: &History, ts: CommitTs) -> Result<Landing> {
+    pub(super) async fn find_time(&mut self, history: &TimelineHistory, ts: CommitTs) -> Result<ResolvedTarget> {
         let target = Target::Time(ts);
         let Some(base) = self.newest_base(history, |base| base.at.ts <= ts).await? else {
             return self.too_early(history, target).await;
         };
         let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
-        let path = self.path(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
+        let coverage = self.log_coverage(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
         // Timestamps increase along a history, so a binary search finds the first piece that ends after `ts`.
-        let (mut low, mut high, mut last) = (0, path.pieces.len(), base.at.into());
-        while let Some(piece) = path.pieces.get(low + (high - low) / 2).filter(|_| low < high) {
-            match self.end_of(piece).await? {
+        let (mut low, mut high, mut last) = (0, coverage.pieces.len(), base.at.into());
+        while let Some(slice) = coverage.pieces.get(low + (high - low) / 2).filter(|_| low < high) {
+            match self.end_of(slice).await? {
                 end if end.ts <= ts => (low, last) = (low + (high - low) / 2 + 1, end),
                 _ => high = low + (high - low) / 2,
             }
         }
         let mut next = next_base.map(Into::into);
-        if let Some(piece) = path.pieces.get(low).filter(|_| last.ts < ts) {
-            let positions = fetch_positions(&self.access, piece).await?;
+        if let Some(slice) = coverage.pieces.get(low).filter(|_| last.ts < ts) {
+            let positions = fetch_positions(&self.access, slice).await?;
             last = positions.iter().rfind(|at| at.ts <= ts).copied().unwrap_or(last);
             next = positions.into_iter().find(|at| at.ts > ts);
         }
-        let landing = Landing::exact(history.timeline, last.lsn, last.ts);
-        let unproved: Vec<_> = path.missing.into_iter().filter(|m| next.is_none_or(|at| m.first < at.lsn)).collect();
+        let resolved = ResolvedTarget::exact(history.timeline, last.lsn, last.ts);
+        let unproved: Vec<_> =
+            coverage.missing.into_iter().filter(|m| next.is_none_or(|at| m.first < at.lsn)).collect();
         match next {
-            _ if last.ts == ts && last.lsn > Lsn::ZERO => Ok(landing),
+            _ if last.ts == ts && last.lsn > Lsn::ZERO => Ok(resolved),
             None if unproved.iter().all(|gap| gap.last < last.lsn) => self.too_late(history, target).await,
             Some(_) if unproved.is_empty() && last.lsn == Lsn::ZERO => self.too_early(history, target).await,
-            Some(next) if unproved.is_empty() => Ok(Landing { answer: Answer::Idle { next_ts: next.ts }, ..landing }),
+            Some(next) if unproved.is_empty() => {
+                Ok(ResolvedTarget { answer: TargetMatch::Idle { next_ts: next.ts }, ..resolved })
+            }
             _ => self.fail_for(history, target, unproved).await,
         }
     }
 
     /// Fails for missing records, which may only not be archived yet.
-    async fn fail_for<T>(&mut self, history: &History, target: Target<'_>, missing: Vec<Missing>) -> Result<T> {
+    async fn fail_for<T>(&mut self, history: &TimelineHistory, target: Target<'_>, missing: Vec<Missing>) -> Result<T> {
         if let [Missing { timeline, first, .. }] = missing[..]
             && timeline == history.timeline
             && self.ends_before(timeline, first).await?
         {
             let is_accepted = |name| matches!(name, ObjectName::Gap(own, _, last) if own == timeline && last >= first);
-            if !self.access.list(Listing::Gaps).await?.0.iter().any(|gap| is_accepted(gap.name)) {
+            if !self.access.list(ListingScope::Gaps).await?.0.iter().any(|gap| is_accepted(gap.name)) {
                 return Err(Error::NotArchived { target: target.to_string(), next: first });
             }
         }
-        Err(self.lack(missing))
+        Err(self.missing_records_error(missing))
     }
 
     /// Whether a timeline has no log object with this record or a later one.
     pub(super) async fn ends_before(&mut self, timeline: TimelineId, lsn: Lsn) -> Result<bool> {
-        let has_later = |this: &Self| this.catalog.archive(timeline).named().any(|piece| piece.to >= lsn);
+        let has_later = |this: &Self| this.catalog.archive(timeline).named().any(|slice| slice.to >= lsn);
         // After a gap, months of log may follow.
         if !has_later(self) {
             self.list(TimelineRange { timeline, from: lsn, to: Lsn::MAX }).await?;

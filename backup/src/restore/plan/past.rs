@@ -12,14 +12,14 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use tokio::time::{Instant, timeout_at};
 
 use super::planner::Planner;
-use super::{Answer, RestorePlan, Target, plan};
+use super::{RestorePlan, Target, TargetMatch, plan};
 use crate::catalog::{Catalog, PARALLEL_READS};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName, WalName};
+use crate::names::{ListingScope, ObjectName, WalName};
 use crate::repository::Repository;
-use crate::repository::access::Access;
-use crate::repository::versions::{HINT_TIMEOUT, State};
-use crate::sim::{Rule, omits};
+use crate::repository::access::ObjectAccess;
+use crate::repository::versions::{HINT_TIMEOUT, PastObjectState};
+use crate::sim::{OmittedRule, omits};
 use crate::window::utc_seconds;
 
 const SECOND_US: u64 = 1_000_000;
@@ -31,7 +31,7 @@ impl Planner {
     /// Fails if the repository is one of an earlier time, and may have had log objects after the end of a plan. With `is_named`, the
     /// user has chosen the timeline, so newer ones do not count.
     pub(super) async fn check_end(&self, plan: &RestorePlan, is_named: bool) -> Result<()> {
-        let Some(time) = self.repository.as_of().filter(|_| !omits(Rule::BeyondTheEnd)) else { return Ok(()) };
+        let Some(time) = self.repository.as_of().filter(|_| !omits(OmittedRule::BeyondTheEnd)) else { return Ok(()) };
         let Some((object, state)) = self.beyond(&self.access, plan, is_named).await? else { return Ok(()) };
         let what = format!(
             "as of {}, {}. To do without the later writes, run `mainstay restore` with --to-lsn {}",
@@ -39,14 +39,14 @@ impl Planner {
             describe(plan, object, &state),
             plan.landing_lsn
         );
-        Err(Error::LogCut { what, object, has_expired: state == State::Expired })
+        Err(Error::LogCut { what, object, has_expired: state == PastObjectState::Expired })
     }
 
     /// Adds to a plan what the versions in the bucket say against it. A restore needs no right for them, so an error is only a warning.
     pub(super) async fn ask_versions(&self, plan: &mut RestorePlan, is_named: bool) {
         let Some(access) = self.repository.versions().await else { return };
         let deadline = Instant::now() + HINT_TIMEOUT;
-        if self.repository.as_of().is_none() && plan.answer == Answer::EndOfArchive {
+        if self.repository.as_of().is_none() && plan.answer == TargetMatch::EndOfArchive {
             let why = match timeout_at(deadline, self.beyond(&access, plan, is_named)).await {
                 Ok(Ok(found)) => {
                     let advise = |(object, state)| {
@@ -66,7 +66,7 @@ impl Planner {
             }
         }
         // Scripts empty prefixes on purpose, so this is no problem.
-        if let Ok(Ok(Some(State::Present { replaced: Some(loss), .. }))) =
+        if let Ok(Ok(Some(PastObjectState::Present { replaced: Some(loss), .. }))) =
             timeout_at(deadline, access.state(ObjectName::Repo)).await
         {
             plan.notes.push(format!(
@@ -76,7 +76,12 @@ impl Planner {
     }
 
     /// Returns a log object that follows a plan, on its timeline or a newer one. `versions` is a store of an earlier time.
-    async fn beyond(&self, versions: &Access, plan: &RestorePlan, is_named: bool) -> Result<Option<(WalName, State)>> {
+    async fn beyond(
+        &self,
+        versions: &ObjectAccess,
+        plan: &RestorePlan,
+        is_named: bool,
+    ) -> Result<Option<(WalName, PastObjectState)>> {
         let mut timelines = vec![plan.timeline];
         if !is_named {
             let history = self.history(plan.timeline)?;
@@ -96,15 +101,15 @@ impl Planner {
     /// Returns the first log object of a timeline that follows a plan, and may have been written before the time of the repository.
     async fn first_beyond(
         &self,
-        versions: &Access,
+        versions: &ObjectAccess,
         plan: &RestorePlan,
         timeline: TimelineId,
-    ) -> Result<Option<(WalName, State)>> {
+    ) -> Result<Option<(WalName, PastObjectState)>> {
         // A new timeline has higher epochs than all that were before it.
-        let epoch = plan.pieces.last().map_or(plan.base.at.epoch, |piece| piece.name.epoch);
+        let epoch = plan.pieces.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
         let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
         // Objects are written in order, so those of the time come first. Weeks of later ones may follow.
-        let states = versions.states(Listing::Log(timeline), Some(end)).await?;
+        let states = versions.states(ListingScope::Log(timeline), Some(end)).await?;
         // What was deleted before the repository was created belongs to an earlier one at the same place.
         let created = match self.catalog.known_timelines().contains(&timeline) || states.is_empty() {
             true => CommitTs(0),
@@ -115,22 +120,22 @@ impl Planner {
             // A deposed primary may have uploaded records that the next epoch has replaced.
             let first = if name.epoch == epoch { name.first.max(plan.landing_lsn.next()) } else { name.first };
             let counts = match state {
-                State::Deleted(at) => at > created,
+                PastObjectState::Deleted(at) => at > created,
                 // A running cluster may have added it since the plan was made.
-                State::Present { .. } => self.repository.as_of().is_some(),
-                State::Expired => true,
-                State::Unwritten => false,
+                PastObjectState::Present { .. } => self.repository.as_of().is_some(),
+                PastObjectState::Expired => true,
+                PastObjectState::Unwritten => false,
             };
             (counts && first < self.catalog.archive(timeline).epoch_end(name.epoch)).then_some((name, state))
         }))
     }
 }
 
-fn describe(plan: &RestorePlan, object: WalName, state: &State) -> String {
+fn describe(plan: &RestorePlan, object: WalName, state: &PastObjectState) -> String {
     let what = match state {
-        State::Deleted(at) => format!("was deleted at {}", utc_seconds(*at)),
-        State::Present { .. } => "lacks the document of its epoch or timeline".to_owned(),
-        State::Expired | State::Unwritten => "has only its delete marker left".to_owned(),
+        PastObjectState::Deleted(at) => format!("was deleted at {}", utc_seconds(*at)),
+        PastObjectState::Present { .. } => "lacks the document of its epoch or timeline".to_owned(),
+        PastObjectState::Expired | PastObjectState::Unwritten => "has only its delete marker left".to_owned(),
     };
     format!("the log in {} ends at LSN {}, but the later object {object} {what}", plan.url, plan.landing_lsn)
 }
@@ -178,7 +183,7 @@ pub fn last_intact<'a>(
             }
             // The accident may have begun before that second, with objects that this plan does not need.
             let (time, plan) = found.as_ref().filter(|_| target == Target::Latest)?;
-            let last = plan.pieces.last().map_or(ObjectName::Base(plan.base.id), |piece| ObjectName::Wal(piece.name));
+            let last = plan.pieces.last().map_or(ObjectName::Base(plan.base.id), |slice| ObjectName::Wal(slice.name));
             let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()??;
             let past = repository.at(CommitTs(written.0 + SECOND_US)).ok()?;
             let earlier = plan_intact(&past, target, timeline).await.ok()?;
@@ -194,8 +199,8 @@ pub fn last_intact<'a>(
 async fn is_too_early(past: &Repository) -> Result<bool> {
     let access = past.stored(false).await?;
     let (logs, _) = access.list_logs().await?;
-    for what in [Listing::Bases].into_iter().chain(logs.into_iter().map(Listing::Log)).collect::<Vec<_>>() {
-        if access.states(what, None).await?.iter().any(|(_, state)| *state != State::Unwritten) {
+    for what in [ListingScope::Bases].into_iter().chain(logs.into_iter().map(ListingScope::Log)).collect::<Vec<_>>() {
+        if access.states(what, None).await?.iter().any(|(_, state)| *state != PastObjectState::Unwritten) {
             return Ok(false);
         }
     }

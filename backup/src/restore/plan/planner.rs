@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 use ulid::Ulid;
 
-use super::{Answer, RestorePlan};
+use super::{RestorePlan, TargetMatch};
 use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::log_transfer::fetch_end;
-use crate::catalog::{Catalog, Piece};
+use crate::catalog::{Catalog, LogSlice};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, BaseSummary};
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::window::Missing;
 
 /// Maximum number of objects to do without. A lifecycle rule can move millions to cold storage.
@@ -23,7 +23,7 @@ const UNUSABLE_MAX: usize = 100;
 const NAMES_KEPT: usize = 10_000;
 
 /// The history of a timeline.
-pub(super) struct History {
+pub(super) struct TimelineHistory {
     pub(super) timeline: TimelineId,
     pub(super) ranges: Vec<TimelineRange>,
     /// Its base backups, oldest first. Their objects may be unusable.
@@ -32,32 +32,32 @@ pub(super) struct History {
 
 /// The log objects of a history in order, and the gaps between them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Path {
-    pub(super) pieces: Vec<Piece>,
+pub(super) struct LogCoverage {
+    pub(super) pieces: Vec<LogSlice>,
     pub(super) missing: Vec<Missing>,
 }
 
 /// The last record to restore.
 #[derive(Clone, Debug)]
-pub(super) struct Landing {
+pub(super) struct ResolvedTarget {
     /// The timeline whose history contains it.
     pub(super) timeline: TimelineId,
     pub(super) lsn: Lsn,
     pub(super) ts: CommitTs,
-    pub(super) answer: Answer,
+    pub(super) answer: TargetMatch,
     /// The target, written for users.
     pub(super) target: String,
     pub(super) warnings: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
-impl Landing {
+impl ResolvedTarget {
     pub(super) const fn exact(timeline: TimelineId, lsn: Lsn, ts: CommitTs) -> Self {
         Self {
             timeline,
             lsn,
             ts,
-            answer: Answer::Exact,
+            answer: TargetMatch::Exact,
             target: String::new(),
             warnings: Vec::new(),
             notes: Vec::new(),
@@ -68,7 +68,7 @@ impl Landing {
 /// What is known about a repository while a restore is planned.
 pub(super) struct Planner {
     pub(super) repository: Repository,
-    pub(super) access: Access,
+    pub(super) access: ObjectAccess,
     pub(super) catalog: Catalog,
     /// See [`RestorePlan::prefix`].
     pub(super) prefix: Option<String>,
@@ -82,7 +82,7 @@ pub(super) struct Planner {
 
 impl Planner {
     /// Reads the whole catalog.
-    pub(super) async fn new(repository: &Repository, documents: &Remembered) -> Result<Self> {
+    pub(super) async fn new(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
         Self::with(repository, Catalog::salvage(repository, documents).await?).await
     }
 
@@ -120,7 +120,7 @@ impl Planner {
     /// Returns the document of the newest base backup of a history that `is_wanted`, and needs no object that is known to be unusable.
     pub(super) async fn usable_base(
         &mut self,
-        history: &History,
+        history: &TimelineHistory,
         is_wanted: impl Fn(&BaseSummary) -> bool,
     ) -> Result<Option<BaseDoc>> {
         for base in history.bases.iter().rev() {
@@ -137,9 +137,9 @@ impl Planner {
         Ok(None)
     }
 
-    pub(super) fn history(&self, timeline: TimelineId) -> Result<History> {
+    pub(super) fn history(&self, timeline: TimelineId) -> Result<TimelineHistory> {
         let ranges = history(&self.catalog, timeline)?;
-        Ok(History { timeline, bases: bases(&self.catalog, &ranges), ranges })
+        Ok(TimelineHistory { timeline, bases: bases(&self.catalog, &ranges), ranges })
     }
 
     /// Lists the log objects of a timeline with records in a range, unless that was done before.
@@ -161,26 +161,31 @@ impl Planner {
     }
 
     /// Returns the usable log of a history with records in `after.next()..=upto`.
-    pub(super) async fn path(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<Path> {
-        let mut path = Path::default();
+    pub(super) async fn log_coverage(
+        &mut self,
+        history: &TimelineHistory,
+        after: Lsn,
+        upto: Lsn,
+    ) -> Result<LogCoverage> {
+        let mut coverage = LogCoverage::default();
         for range in &history.ranges {
             let range = TimelineRange { from: range.from.max(after.next()), to: range.to.min(upto), ..*range };
             if range.from <= range.to {
                 self.list(range).await?;
                 let (pieces, missing) =
                     self.catalog.archive(range.timeline).cover(range.timeline, range.from, range.to);
-                path.pieces.extend(pieces);
-                path.missing.extend(missing);
+                coverage.pieces.extend(pieces);
+                coverage.missing.extend(missing);
             }
         }
-        Ok(path)
+        Ok(coverage)
     }
 
     /// Returns the error for records that no usable object has: `Lost` if an unusable one has them, or else `Gap`.
-    pub(super) fn lack(&self, missing: Vec<Missing>) -> Error {
+    pub(super) fn missing_records_error(&self, missing: Vec<Missing>) -> Error {
         let lost = missing.iter().find_map(|&gap| {
             let mut named = self.catalog.archive(gap.timeline).named();
-            let Piece { name, bytes, .. } = named.find(|piece| piece.from <= gap.last && gap.first <= piece.to)?;
+            let LogSlice { name, bytes, .. } = named.find(|slice| slice.from <= gap.last && gap.first <= slice.to)?;
             let wrong_size = || format!("{name} is damaged: no log object has {bytes} bytes");
             let object = ObjectName::Wal(name);
             let why = self.unusable.get(&object).cloned().unwrap_or_else(wrong_size);
@@ -190,27 +195,27 @@ impl Planner {
     }
 
     /// As [`Planner::path`], but fails if any record is missing.
-    pub(super) async fn pieces(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<Vec<Piece>> {
-        let Path { pieces, missing } = self.path(history, after, upto).await?;
-        if missing.is_empty() { Ok(pieces) } else { Err(self.lack(missing)) }
+    pub(super) async fn slices(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<Vec<LogSlice>> {
+        let LogCoverage { pieces, missing } = self.log_coverage(history, after, upto).await?;
+        if missing.is_empty() { Ok(pieces) } else { Err(self.missing_records_error(missing)) }
     }
 
     /// Returns the empty state before a history, if the archive still begins with the first record of the cluster. A base backup
     /// that the catalog has left out would be a better start.
-    pub(super) async fn empty_base(&mut self, history: &History) -> Result<Option<BaseDoc>> {
+    pub(super) async fn empty_base(&mut self, history: &TimelineHistory) -> Result<Option<BaseDoc>> {
         let is_whole = self.catalog.unread.is_none();
         let Some(first) = history.ranges.first().filter(|range| is_whole && range.from == Lsn(1)) else {
             return Ok(None);
         };
         self.list(TimelineRange { to: Lsn(1), ..*first }).await?;
-        let has_first = self.catalog.archive(first.timeline).named().any(|piece| piece.from == Lsn(1));
+        let has_first = self.catalog.archive(first.timeline).named().any(|slice| slice.from == Lsn(1));
         Ok(has_first.then(|| BaseDoc::empty(self.catalog.repo.cluster, first.timeline)))
     }
 
     /// Returns the newest base backup of a history that `is_wanted`, or else the empty state if there is one.
     pub(super) async fn newest_base(
         &mut self,
-        history: &History,
+        history: &TimelineHistory,
         is_wanted: impl Fn(&BaseSummary) -> bool,
     ) -> Result<Option<BaseSummary>> {
         match history.bases.iter().rfind(|base| is_wanted(base)) {
@@ -220,20 +225,20 @@ impl Planner {
     }
 
     /// Returns the position of the last record in a piece.
-    pub(super) async fn end_of(&self, piece: &Piece) -> Result<Position> {
-        fetch_end(&self.access, self.catalog.repo.cluster, piece).await
+    pub(super) async fn end_of(&self, slice: &LogSlice) -> Result<Position> {
+        fetch_end(&self.access, self.catalog.repo.cluster, slice).await
     }
 
     /// Chooses the objects that lead to a record.
-    pub(super) async fn route(&mut self, landing: &Landing) -> Result<RestorePlan> {
-        let Landing { timeline, lsn, .. } = *landing;
+    pub(super) async fn route(&mut self, resolved: &ResolvedTarget) -> Result<RestorePlan> {
+        let ResolvedTarget { timeline, lsn, .. } = *resolved;
         let history = self.history(timeline)?;
         let (base, pieces) = self.objects_for(&history, lsn).await?;
         self.check_forks(&history.ranges, &base, &pieces).await?;
         let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
         let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
         let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
-        let mut problems = landing.warnings.clone();
+        let mut problems = resolved.warnings.clone();
         let ignored = self.access.key_warning().into_iter().chain(self.catalog.problems.iter().cloned());
         for problem in ignored.chain(unknown).chain(avoided) {
             if !problems.contains(&problem) {
@@ -244,13 +249,13 @@ impl Planner {
         Ok(RestorePlan {
             url: self.catalog.url.clone(),
             cluster: self.catalog.repo.cluster,
-            target: landing.target.clone(),
+            target: resolved.target.clone(),
             target_kind: Default::default(),
             timeline,
             landing_timeline: pieces.last().map_or(base.timeline, |p| p.name.timeline),
             landing_lsn: lsn,
-            landing_ts: landing.ts,
-            answer: landing.answer,
+            landing_ts: resolved.ts,
+            answer: resolved.answer,
             base,
             records: pieces.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
             pieces,
@@ -262,7 +267,7 @@ impl Planner {
             time_offset_us: None,
             lost_end: None,
             unchecked_end: None,
-            notes: landing.notes.clone(),
+            notes: resolved.notes.clone(),
             prefix: self.prefix.clone(),
             closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
             settings: owner.and_then(|owner| serde_json::from_str(owner.settings.as_ref()?).ok()),
@@ -270,14 +275,14 @@ impl Planner {
     }
 
     /// Returns the newest usable base backup before a record, and the log between the two.
-    async fn objects_for(&mut self, history: &History, lsn: Lsn) -> Result<(BaseDoc, Vec<Piece>)> {
+    async fn objects_for(&mut self, history: &TimelineHistory, lsn: Lsn) -> Result<(BaseDoc, Vec<LogSlice>)> {
         let newest = history.bases.iter().rfind(|base| base.at.lsn <= lsn);
         let base = match self.usable_base(history, |base| base.at.lsn <= lsn).await? {
             None => self.empty_base(history).await?,
             base => base,
         };
         let found = match base {
-            Some(base) => self.pieces(history, base.at.lsn, lsn).await.map(|pieces| (base, pieces)),
+            Some(base) => self.slices(history, base.at.lsn, lsn).await.map(|pieces| (base, pieces)),
             None => Err(Error::NoBase { timeline: history.timeline }),
         };
         match (found, newest.and_then(|base| self.lost_with(base))) {
@@ -295,13 +300,13 @@ impl Planner {
 
     /// Checks that each timeline continues the records that the archive has at its fork. After a forced failover, the
     /// archive may have others: those of a primary whose data was given up.
-    async fn check_forks(&self, ranges: &[TimelineRange], base: &BaseDoc, pieces: &[Piece]) -> Result<()> {
+    async fn check_forks(&self, ranges: &[TimelineRange], base: &BaseDoc, pieces: &[LogSlice]) -> Result<()> {
         for pair in ranges.windows(2) {
             let [older, younger] = pair else { continue };
             let doc = self.catalog.timelines.get(&younger.timeline).filter(|doc| doc.fork_lsn == older.to);
             let Some(expected) = doc.and_then(|doc| doc.fork_chain) else { continue };
             let found = match pieces.iter().find(|p| p.name.timeline == older.timeline && p.to == older.to) {
-                Some(piece) => self.end_of(piece).await?.chain,
+                Some(slice) => self.end_of(slice).await?.chain,
                 None if base.at.lsn == older.to => base.at.chain,
                 // The plan starts after the fork, or ends before it.
                 None => continue,

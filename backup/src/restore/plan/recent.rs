@@ -10,18 +10,18 @@ use super::coverage::oldest_record;
 use super::planner::Planner;
 use super::{RestorePlan, Target};
 use crate::catalog::restore_point::bases_named;
-use crate::catalog::{Catalog, apart};
+use crate::catalog::{Catalog, split_object_error};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::documents::BaseSummary;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 
 /// How many further base backups each attempt reads. The last one before the target may come from a fenced owner.
 const SPARE_BASES: [usize; 2] = [0, 3];
 
 /// What to plan.
 #[derive(Clone, Copy)]
-pub(super) struct Query<'a> {
+pub(super) struct PlanRequest<'a> {
     pub(super) target: Target<'a>,
     pub(super) timeline: Option<TimelineId>,
     /// See [`RestorePlan::prefix`].
@@ -30,11 +30,11 @@ pub(super) struct Query<'a> {
     pub(super) earlier: Option<&'a RestorePlan>,
 }
 
-impl<'a> Query<'a> {
+impl<'a> PlanRequest<'a> {
     /// Returns the plan, and the planner that has made it.
     pub(super) fn answer(self, repository: &'a Repository) -> BoxFuture<'a, Result<(RestorePlan, Planner)>> {
         Box::pin(async move {
-            let documents = Remembered::default();
+            let documents = DocumentCache::default();
             match self.answer_from_recent(repository, &documents).await {
                 Ok(Some(answer)) => return Ok(answer),
                 // Only the whole catalog can tell a lost `repo.json` from an empty place.
@@ -50,7 +50,7 @@ impl<'a> Query<'a> {
     async fn answer_from_recent(
         self,
         repository: &Repository,
-        documents: &Remembered,
+        documents: &DocumentCache,
     ) -> Result<Option<(RestorePlan, Planner)>> {
         let point = match self.target {
             // Its search may go back to the beginning.
@@ -118,5 +118,5 @@ impl<'a> Query<'a> {
 /// Returns `None` if there is no usable restore point with this name. The planner says why.
 async fn oldest_base_of_point(repository: &Repository, name: &str) -> Result<Option<Ulid>> {
     let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
-    Ok(apart(bases_named(&access, cluster, name).await)?.unwrap_or_default().pop_first())
+    Ok(split_object_error(bases_named(&access, cluster, name).await)?.unwrap_or_default().pop_first())
 }

@@ -10,8 +10,8 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Lsn, Result};
 
 use crate::author::Author;
-use crate::key_map::{Edge, KeyMap};
-use crate::restore::series::{Deletes, MANY, Series};
+use crate::key_map::{KeyBound, KeyMap};
+use crate::restore::series::{DeleteSeries, DeleteSummary, MANY};
 
 /// Maximum memory for deletes, and what each costs besides its key. After half of it, the keys of older writes are not followed.
 const BYTES_MAX: usize = 256 << 20;
@@ -21,7 +21,7 @@ const REMOVALS_MAX: usize = 1 << 20;
 /// A write that may have removed keys under the prefix.
 #[derive(Clone, Debug)]
 pub(super) struct Removal {
-    pub(super) deletes: Deletes,
+    pub(super) deletes: DeleteSummary,
     is_from_link: bool,
     /// Number of single keys that it is known to have removed there.
     single_keys: u64,
@@ -52,7 +52,7 @@ struct Remover {
 
 /// The search for one prefix.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Removals {
+pub(super) struct RemovalSearch {
     prefix: Vec<u8>,
     /// Newest first.
     all: Vec<Removal>,
@@ -67,7 +67,7 @@ pub(super) struct Removals {
     bytes: usize,
 }
 
-impl Removals {
+impl RemovalSearch {
     pub(super) fn new(prefix: &[u8]) -> Self {
         Self { prefix: prefix.to_vec(), ..Self::default() }
     }
@@ -90,19 +90,19 @@ impl Removals {
         };
         let has_range = ops.iter().any(|op| self.range_of(op).is_some());
         let deletes = (author != Author::Expiry && (has_range || keys().any(|key| key.starts_with(&self.prefix))))
-            .then(|| Deletes::new(lsn, ts, keys(), has_range));
-        let deletes = deletes.filter(Deletes::is_bulk);
+            .then(|| DeleteSummary::new(lsn, ts, keys(), has_range));
+        let deletes = deletes.filter(DeleteSummary::is_bulk);
         let is_other = deletes.is_none() && author != Author::Expiry;
         let index = deletes.and_then(|deletes| self.add(deletes, author));
         for op in ops.iter().rev() {
-            match (*op, self.range_of(op).map(|(start, end)| Edge::between(start, end))) {
+            match (*op, self.range_of(op).map(|(start, end)| KeyBound::between(start, end))) {
                 (Op::Put { keyspace: Keyspace::USER, key, envelope }, _) if key.starts_with(&self.prefix) => {
                     self.see_put(index, key, envelope)?;
                 }
                 (Op::Delete { keyspace: Keyspace::USER, key }, _) if key.starts_with(&self.prefix) => {
                     // A range delete of the same write goes first.
                     if self.remover_of(key).is_none_or(|remover| Some(remover.index) != index) {
-                        self.set(Edge::only(key), index.map(|index| Remover { index, is_range: false }));
+                        self.set(KeyBound::only(key), index.map(|index| Remover { index, is_range: false }));
                     }
                 }
                 (_, Some(range)) => self.set(range, index.map(|index| Remover { index, is_range: true })),
@@ -114,7 +114,7 @@ impl Removals {
     }
 
     /// Returns the index of the new removal, if its keys are to be followed.
-    fn add(&mut self, deletes: Deletes, author: Author) -> Option<usize> {
+    fn add(&mut self, deletes: DeleteSummary, author: Author) -> Option<usize> {
         let index = self.all.len();
         if index == REMOVALS_MAX {
             return None;
@@ -128,7 +128,7 @@ impl Removals {
     }
 
     fn remover_of(&self, key: &[u8]) -> Option<Remover> {
-        self.removers.get(&Edge::Key(key.to_vec())).copied()
+        self.removers.get(&KeyBound::Key(key.to_vec())).copied()
     }
 
     fn see_put(&mut self, index: Option<usize>, key: &[u8], envelope: &[u8]) -> Result<()> {
@@ -137,7 +137,7 @@ impl Removals {
             && self.count(remover, envelope)?
         {
             // An older value of the key must not count again.
-            self.set(Edge::only(key), None);
+            self.set(KeyBound::only(key), None);
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Removals {
         Ok(*count < enough)
     }
 
-    fn set(&mut self, range: Range<Edge>, remover: Option<Remover>) {
+    fn set(&mut self, range: Range<KeyBound>, remover: Option<Remover>) {
         let (before, bytes) = (self.removers.len(), DELETE_BYTES + 2 * range.start.bytes().len());
         match remover {
             Some(remover) => self.removers.insert(range, remover),
@@ -183,7 +183,7 @@ impl Removals {
     }
 
     /// Counts the keys of a base backup. Each look costs requests, so it stops as soon as more keys would change no answer.
-    fn count_in(&mut self, view: &View, mut open: Vec<(Range<Edge>, Remover)>) -> Result<()> {
+    fn count_in(&mut self, view: &View, mut open: Vec<(Range<KeyBound>, Remover)>) -> Result<()> {
         open.sort_by_key(|(_, remover)| *remover);
         let (mut chosen, mut has_range, mut is_series, mut seen) = (false, false, false, 0);
         for (range, remover) in open {
@@ -237,9 +237,9 @@ impl Removals {
     }
 
     /// Returns as much as was seen of the series that ends with a removal.
-    pub(super) fn series(&self, last: &Deletes) -> Series {
-        let mut series = Series::ending_with(last.clone());
-        let other = Deletes::default();
+    pub(super) fn series(&self, last: &DeleteSummary) -> DeleteSeries {
+        let mut series = DeleteSeries::ending_with(last.clone());
+        let other = DeleteSummary::default();
         for removal in self.all.iter().skip_while(|removal| removal.deletes.lsn >= last.lsn) {
             if series.open_since().is_none_or(|since| removal.deletes.ts < since) {
                 return series;

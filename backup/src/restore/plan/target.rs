@@ -5,8 +5,8 @@
 
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
-use super::planner::{History, Landing, Planner};
-use super::{Answer, RestorePlan, Target, TargetKind};
+use super::planner::{Planner, ResolvedTarget, TimelineHistory};
+use super::{RestorePlan, Target, TargetKind, TargetMatch};
 use crate::catalog::history::TimelineRange;
 use crate::catalog::inference::choices;
 use crate::catalog::latest::choose_timeline;
@@ -39,7 +39,7 @@ impl Planner {
         if matches!(target, Target::Before(_)) && self.repository.as_of().is_some() {
             Box::pin(self.plan(Target::Latest, wanted)).await?;
         }
-        let mut landing = if let Target::Point(name) = target {
+        let mut resolved = if let Target::Point(name) = target {
             self.find_point(name).await?
         } else {
             let history = self.history(choose_timeline(&self.access, &self.catalog, wanted).await?)?;
@@ -53,19 +53,20 @@ impl Planner {
                 Target::Latest | Target::Point(_) => self.find_latest(&history).await?,
             }
         };
-        if landing.target.is_empty() {
-            landing.target = target.to_string();
+        if resolved.target.is_empty() {
+            resolved.target = target.to_string();
         }
         if let Some(owner) = self.catalog.owner.as_ref().filter(|_| target == Target::Latest && wanted.is_none()) {
             let now = self.repository.env().clock.wall();
-            let left = owner.left_behind.iter().filter(|left| left.is_recent(now) && left.timeline != landing.timeline);
-            landing.warnings.extend(left.map(|left| left.describe(&self.repository)));
+            let left =
+                owner.left_behind.iter().filter(|left| left.is_recent(now) && left.timeline != resolved.timeline);
+            resolved.warnings.extend(left.map(|left| left.describe(&self.repository)));
         }
         if let Some(time) = self.repository.as_of() {
-            landing.target = format!("{} (in the repository as of {})", landing.target, utc_seconds(time));
+            resolved.target = format!("{} (in the repository as of {})", resolved.target, utc_seconds(time));
         }
-        let mut plan = self.route(&landing).await?;
-        if landing.answer == Answer::EndOfArchive {
+        let mut plan = self.route(&resolved).await?;
+        if resolved.answer == TargetMatch::EndOfArchive {
             Box::pin(self.check_end(&plan, wanted.is_some() || target != Target::Latest)).await?;
         }
         match target {
@@ -77,13 +78,13 @@ impl Planner {
         Ok(plan)
     }
 
-    async fn find_point(&self, name: &str) -> Result<Landing> {
+    async fn find_point(&self, name: &str) -> Result<ResolvedTarget> {
         let ids = bases_named(&self.access, self.catalog.repo.cluster, name).await?;
         let found: Vec<_> =
             ids.iter().map(|id| self.catalog.bases.iter().find(|base| base.id == *id).ok_or(id)).collect();
         match *found.as_slice() {
             [] => Err(Error::UnknownTarget(format!("there is no restore point {name}"))),
-            [Ok(base)] => Ok(Landing::exact(base.timeline, base.at.lsn, base.at.ts)),
+            [Ok(base)] => Ok(ResolvedTarget::exact(base.timeline, base.at.lsn, base.at.ts)),
             [Err(id)] => Err(Error::Point(format!("base backup {id} of restore point {name} is missing or damaged"))),
             _ => {
                 let choices = found.iter().map(|found| match found {
@@ -96,7 +97,7 @@ impl Planner {
         }
     }
 
-    async fn find(&mut self, history: &History, moment: Moment) -> Result<Result<Landing>> {
+    async fn find(&mut self, history: &TimelineHistory, moment: Moment) -> Result<Result<ResolvedTarget>> {
         let found = match moment {
             Moment::Time(ts) => self.find_time(history, ts).await,
             Moment::Lsn(lsn) => self.find_lsn(history, lsn).await,
@@ -105,7 +106,7 @@ impl Planner {
     }
 
     /// Looks for a moment in the newest history, and in that of the timeline which was last written before it.
-    async fn find_in_all(&mut self, newest: &History, moment: Moment) -> Result<Landing> {
+    async fn find_in_all(&mut self, newest: &TimelineHistory, moment: Moment) -> Result<ResolvedTarget> {
         let in_newest = self.find(newest, moment).await?;
         let Some(span) = self.last_written_before(moment).await?.filter(|span| span.timeline != newest.timeline) else {
             return in_newest;
@@ -119,18 +120,18 @@ impl Planner {
         };
         match (in_newest, in_other) {
             (Ok(this), Ok(that)) if (this.lsn, this.ts) == (that.lsn, that.ts) => {
-                Ok(Landing { warnings: that.warnings, ..this })
+                Ok(ResolvedTarget { warnings: that.warnings, ..this })
             }
-            (in_newest, Ok(mut landing)) => {
+            (in_newest, Ok(mut resolved)) => {
                 let instead = match in_newest {
                     Ok(this) => format!("--timeline {} gives LSN {} ({})", this.timeline, this.lsn, utc(this.ts)),
                     Err(_) => format!("--timeline {} does not have it", newest.timeline),
                 };
-                landing.warnings.push(format!(
+                resolved.warnings.push(format!(
                     "an older timeline was last written before this moment, so this restores --timeline {}; {instead}",
                     span.timeline
                 ));
-                Ok(landing)
+                Ok(resolved)
             }
             (Ok(this), Err(why)) => Err(Error::Ambiguous(format!(
                 "timeline {} was last written before this moment, but: {why}. The newest history gives LSN {} ({}). Choose {both}",
@@ -176,16 +177,16 @@ impl Planner {
         let has_log = !self.ends_before(timeline, from).await?;
         let archive = self.catalog.archive(timeline);
         if !is_time {
-            let last = archive.named().map(|piece| piece.to).fold(from, Lsn::max).0;
+            let last = archive.named().map(|slice| slice.to).fold(from, Lsn::max).0;
             return Ok(Some(Span { timeline, first: doc.start_lsn.0, last, has_log }));
         }
         let mut times: Vec<_> = known.iter().map(|at| at.ts).collect();
-        if let Some(piece) = archive.last() {
-            times.push(self.end_of(&piece).await?.ts);
+        if let Some(slice) = archive.last() {
+            times.push(self.end_of(&slice).await?.ts);
         }
         self.list(TimelineRange { timeline, from: doc.start_lsn, to: doc.start_lsn }).await?;
         let first = match self.catalog.archive(timeline).cover(timeline, doc.start_lsn, doc.start_lsn).0.first() {
-            Some(piece) => fetch_header(&self.access, doc.cluster, &piece.name).await?.min_ts,
+            Some(slice) => fetch_header(&self.access, doc.cluster, &slice.name).await?.min_ts,
             // The node wrote the document soon after that record, but its clock may have been wrong.
             None => {
                 times.iter().copied().fold(CommitTs(doc.created_us), CommitTs::min).max(fork_ts.unwrap_or_default())

@@ -12,14 +12,14 @@ use mainstay_engine::{Env, Error as EngineError, Options};
 use mainstay_tasks::blocking;
 
 use super::RemoteTables;
-use super::list::{Entry, RemoteList, TableEnd};
+use super::list::{RemoteTableEntry, RemoteTableList, TableEnd};
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::{BaseDoc, TableRef};
-use crate::repository::in_flight::InFlight;
+use crate::repository::in_flight::TransferLimiter;
 use crate::repository::table_copy::read_range;
 
 /// Number of bytes to read at the end of each table. This is usually enough to open it.
@@ -52,7 +52,7 @@ pub(super) async fn write_list(
     repository: &Repository,
     env: &Env,
     dir: &Path,
-    entries: Vec<Entry>,
+    entries: Vec<RemoteTableEntry>,
     restore_point: &str,
 ) -> Result<RemoteTables> {
     let repository = repository.clone();
@@ -63,7 +63,7 @@ pub(super) async fn write_list(
         let remote = RemoteTables::new(&env, &dir, repository.clone(), entries.clone())?;
         let fs: Arc<dyn Fs> = Arc::new(remote);
         let entries = entries.into_iter().map(|e| with_needed_end(&fs, &dir, e)).collect::<Result<Vec<_>>>()?;
-        RemoteList::new(repository.address().to_owned(), point, entries.clone())
+        RemoteTableList::new(repository.address().to_owned(), point, entries.clone())
             .write(&*env.fs, &dir.join("tables"))?;
         RemoteTables::new(&env, &dir, repository, entries)
     })
@@ -102,18 +102,18 @@ pub(crate) fn naming_table(error: Error, tables: &[TableRef]) -> Error {
     }
 }
 
-pub(super) fn read_ends(access: &Access, tables: &[TableRef]) -> BoxStream<'static, Result<Entry>> {
+pub(super) fn read_ends(access: &ObjectAccess, tables: &[TableRef]) -> BoxStream<'static, Result<RemoteTableEntry>> {
     let ends: Vec<_> = tables.iter().map(|t| (END_BYTES, read_end(access.clone(), *t))).collect();
-    InFlight::new(access).in_order(ends.into_iter()).boxed()
+    TransferLimiter::new(access).in_order(ends.into_iter()).boxed()
 }
 
-async fn read_end(access: Access, table: TableRef) -> Result<Entry> {
+async fn read_end(access: ObjectAccess, table: TableRef) -> Result<RemoteTableEntry> {
     let end = read_range(&access, &table, table.bytes.saturating_sub(END_BYTES)..table.bytes).await?;
-    Ok(Entry { table, end: TableEnd(end.to_vec()) })
+    Ok(RemoteTableEntry { table, end: TableEnd(end.to_vec()) })
 }
 
 /// Returns the entry with all that the engine reads when it opens the table, and not more.
-fn with_needed_end(fs: &Arc<dyn Fs>, dir: &Path, entry: Entry) -> Result<Entry> {
+fn with_needed_end(fs: &Arc<dyn Fs>, dir: &Path, entry: RemoteTableEntry) -> Result<RemoteTableEntry> {
     let path = table_path(dir, entry.table.id.0);
     let sections = TableView::open(fs, &path)?.properties().sections;
     let needed = sections.iter().filter(|s| s.bytes > 0 && OPENED.contains(&s.name)).map(|s| s.offset);
@@ -121,5 +121,5 @@ fn with_needed_end(fs: &Arc<dyn Fs>, dir: &Path, entry: Entry) -> Result<Entry> 
     let mut end = vec![0; usize::try_from(entry.table.bytes.saturating_sub(from)).unwrap_or_default()];
     let file = fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?;
     read_exact_at(&*file, &mut end, from).map_err(Error::io("read", &path))?;
-    Ok(Entry { table: entry.table, end: TableEnd(end) })
+    Ok(RemoteTableEntry { table: entry.table, end: TableEnd(end) })
 }

@@ -10,13 +10,13 @@ use futures::{StreamExt, stream};
 use mainstay_engine::fs::OpenMode;
 use mainstay_tasks::{blocking, spawn_blocking};
 
-use super::list::{NAME, RemoteList};
+use super::list::{NAME, RemoteTableList};
 use super::table::RemoteTable;
-use super::{NodePoint, RemoteTables, UNFINISHED, final_if_not_synced};
+use super::{NodeRestorePoint, RemoteTables, UNFINISHED, final_if_not_synced};
 use crate::error::{Error, Result};
-use crate::repository::access::Access;
+use crate::repository::access::ObjectAccess;
 use crate::repository::in_flight::TABLES_MAX;
-use crate::repository::table_copy::{Syncs, download_table};
+use crate::repository::table_copy::{SyncPolicy, download_table};
 
 /// Pauses after a failed attempt. They grow with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -26,9 +26,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetches tables until it is dropped.
 #[derive(Debug)]
-pub struct Fetching(Option<tokio::task::JoinHandle<()>>);
+pub struct FetchTask(Option<tokio::task::JoinHandle<()>>);
 
-impl Drop for Fetching {
+impl Drop for FetchTask {
     fn drop(&mut self) {
         if let Some(task) = &self.0 {
             task.abort();
@@ -39,10 +39,10 @@ impl Drop for Fetching {
 impl RemoteTables {
     /// Starts to fetch all tables. Those that are read most come first.
     #[must_use]
-    pub fn fetch(&self) -> Fetching {
+    pub fn fetch(&self) -> FetchTask {
         let this = self.clone();
         self.inner.progress.lock().started = self.inner.env.clock.monotonic();
-        Fetching(self.inner.requests.spawn(async move {
+        FetchTask(self.inner.requests.spawn(async move {
             tokio::select! {
                 () = this.fetch_tables() => {}
                 never = this.probe() => match never {},
@@ -51,7 +51,7 @@ impl RemoteTables {
                 Ok(point) => {
                     tracing::info!("fetched all tables; this node no longer needs the repository for its data");
                     if let Some(name) = point {
-                        NodePoint { repository: this.inner.requests.repository.clone(), name }.remove().await;
+                        NodeRestorePoint { repository: this.inner.requests.repository.clone(), name }.remove().await;
                     }
                 }
                 // The next start repeats this.
@@ -129,7 +129,7 @@ impl RemoteTables {
     }
 
     /// Downloads a table under a temporary name, verifies its hash, and gives it its name.
-    async fn fetch_table(&self, access: &Access, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
+    async fn fetch_table(&self, access: &ObjectAccess, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
         let env = &self.inner.env;
         let temporary = path.with_extension(UNFINISHED);
         let advance = |bytes| {
@@ -143,7 +143,7 @@ impl RemoteTables {
         let hash = table.table.blake3;
         let bytes = table.table.bytes;
         let downloaded =
-            download_table(access, Arc::clone(&env.fs), (&temporary, Syncs::Often), hash, bytes, &advance).await;
+            download_table(access, Arc::clone(&env.fs), (&temporary, SyncPolicy::Often), hash, bytes, &advance).await;
         let this = self.clone();
         let path = path.to_owned();
         let table = Arc::clone(table);
@@ -177,7 +177,7 @@ impl RemoteTables {
         let this = self.clone();
         blocking(move || {
             let (fs, dir) = (this.fs(), &this.inner.dir);
-            let Some(list) = RemoteList::read(fs, dir)? else { return Ok(None) };
+            let Some(list) = RemoteTableList::read(fs, dir)? else { return Ok(None) };
             let failed = |e| final_if_not_synced(&this.inner.env, dir, Error::not_synced(dir)(e));
             let (path, sync) = (dir.join(NAME), || fs.sync_dir(dir).map_err(failed));
             sync()?;

@@ -22,20 +22,20 @@ const BYTES_MAX: u64 = 1 << 30;
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RemoteList {
+pub(super) struct RemoteTableList {
     format: u32,
     /// URL of the repository, with its options.
     pub(super) repository: String,
     /// The restore point that keeps the tables in the repository.
     pub(super) restore_point: String,
     /// The tables.
-    pub(super) tables: Vec<Entry>,
+    pub(super) tables: Vec<RemoteTableEntry>,
 }
 
 /// A table in a repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Entry {
+pub(super) struct RemoteTableEntry {
     pub(super) table: TableRef,
     /// The last bytes of the table: what the engine reads when it opens it. So a node can start without the repository.
     #[serde(with = "text")]
@@ -60,8 +60,8 @@ impl TextForm for TableEnd {
     }
 }
 
-impl RemoteList {
-    pub(super) const fn new(repository: String, restore_point: String, tables: Vec<Entry>) -> Self {
+impl RemoteTableList {
+    pub(super) const fn new(repository: String, restore_point: String, tables: Vec<RemoteTableEntry>) -> Self {
         Self { format: FORMAT, repository, restore_point, tables }
     }
 
@@ -105,15 +105,15 @@ mod tests {
     fn a_list_is_read_as_it_was_written() {
         let dir = tempfile::tempdir().unwrap();
         let fs = Env::real().fs;
-        assert_eq!(RemoteList::read(&*fs, dir.path()).unwrap(), None);
+        assert_eq!(RemoteTableList::read(&*fs, dir.path()).unwrap(), None);
         let table = TableRef { id: TableId(1), bytes: 2, blake3: ContentHash([3; 32]), entries: 4 };
-        let tables = vec![Entry { table, end: TableEnd(vec![0, 0xa5, 0xff]) }];
-        let list = RemoteList::new("s3://b/p?region=x".into(), "instant-1".into(), tables);
+        let tables = vec![RemoteTableEntry { table, end: TableEnd(vec![0, 0xa5, 0xff]) }];
+        let list = RemoteTableList::new("s3://b/p?region=x".into(), "instant-1".into(), tables);
         list.write(&*fs, dir.path()).unwrap();
-        assert_eq!(RemoteList::read(&*fs, dir.path()).unwrap(), Some(list));
+        assert_eq!(RemoteTableList::read(&*fs, dir.path()).unwrap(), Some(list));
         for (text, says) in [("{\"format\": 2}", "format 2"), ("{\"format\": 1}", "damaged"), ("", "damaged")] {
             write_atomic(&*fs, dir.path(), NAME, text.as_bytes()).unwrap();
-            let error = RemoteList::read(&*fs, dir.path()).unwrap_err().to_string();
+            let error = RemoteTableList::read(&*fs, dir.path()).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }

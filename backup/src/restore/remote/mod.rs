@@ -29,12 +29,12 @@ use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::{Key, Repository};
 pub(crate) use create::{END_BYTES, create, look_into, naming_table};
-pub use fetch::Fetching;
-use list::{Entry, RemoteList};
+pub use fetch::FetchTask;
+use list::{RemoteTableEntry, RemoteTableList};
 pub use offered::OfferedBase;
-pub use point::NodePoint;
+pub use point::NodeRestorePoint;
 pub(crate) use point::{INSTANT_POINT, point_name};
-use requests::Requests;
+use requests::BlockingReader;
 use table::RemoteTable;
 
 /// Ends the name of a table that is being fetched.
@@ -46,7 +46,7 @@ const ESTIMATE_BYTES: u64 = 16 << 20;
 
 /// What a node still has to fetch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remaining {
+pub struct RemainingFetch {
     /// URL of the repository, without credentials.
     pub repository: String,
     /// Number of tables.
@@ -71,7 +71,7 @@ struct Inner {
     env: Env,
     /// The directory of the tables.
     dir: PathBuf,
-    requests: Arc<Requests>,
+    requests: Arc<BlockingReader>,
     /// The tables that are not local, and their links in checkpoints.
     tables: Mutex<BTreeMap<PathBuf, Arc<RemoteTable>>>,
     progress: Mutex<Progress>,
@@ -103,7 +103,7 @@ impl RemoteTables {
         connect: impl FnOnce(&str) -> Result<Repository>,
     ) -> Result<Option<Self>> {
         let tables = dir.join("tables");
-        let Some(list) = RemoteList::read(&*env.fs, &tables)? else { return Ok(None) };
+        let Some(list) = RemoteTableList::read(&*env.fs, &tables)? else { return Ok(None) };
         for name in env.fs.list(&tables).map_err(Error::io("list", &tables))? {
             if Path::new(&name).extension().is_some_and(|e| e == UNFINISHED) {
                 let path = tables.join(name);
@@ -113,8 +113,8 @@ impl RemoteTables {
         Self::new(env, dir, connect(&list.repository)?, list.tables).map(Some)
     }
 
-    fn new(env: &Env, dir: &Path, repository: Repository, entries: Vec<Entry>) -> Result<Self> {
-        let requests = Arc::new(Requests::new(repository)?);
+    fn new(env: &Env, dir: &Path, repository: Repository, entries: Vec<RemoteTableEntry>) -> Result<Self> {
+        let requests = Arc::new(BlockingReader::new(repository)?);
         let mut tables = BTreeMap::new();
         for entry in entries {
             let path = table_path(dir, entry.table.id.0);
@@ -130,7 +130,7 @@ impl RemoteTables {
 
     /// Returns what is not fetched yet, or `None` if all tables are local.
     #[must_use]
-    pub fn remaining(&self) -> Option<Remaining> {
+    pub fn remaining(&self) -> Option<RemainingFetch> {
         let (tables, bytes) = self.left();
         if tables == 0 {
             return None;
@@ -140,7 +140,7 @@ impl RemoteTables {
         let elapsed = self.inner.env.clock.monotonic().saturating_sub(progress.started).as_secs_f64();
         let seconds = bytes as f64 * elapsed / progress.bytes as f64;
         let is_known = progress.bytes >= bytes.clamp(1, ESTIMATE_BYTES) && error.is_none();
-        Some(Remaining {
+        Some(RemainingFetch {
             repository: self.inner.requests.repository.url().to_owned(),
             tables,
             bytes,

@@ -12,8 +12,8 @@ use mainstay_engine::{ClusterId, Env};
 use ulid::Ulid;
 
 use super::create::{read_ends, write_list};
-use super::list::Entry;
-use super::point::{NodePoint, point_name};
+use super::list::RemoteTableEntry;
+use super::point::{NodeRestorePoint, point_name};
 use super::{RemoteTables, final_if_not_synced};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -34,19 +34,19 @@ type StepResult<T> = std::result::Result<T, String>;
 pub struct OfferedBase {
     cluster: ClusterId,
     id: Ulid,
-    point: NodePoint,
+    point: NodeRestorePoint,
 }
 
 impl OfferedBase {
     /// Describes the base backup `id` in this node's own repository. Each attempt of the node with this `disk` has the same restore point.
     #[must_use]
     pub fn new(repository: Repository, cluster: ClusterId, id: u128, disk: u64) -> Self {
-        Self { cluster, id: Ulid(id), point: NodePoint { repository, name: point_name(disk ^ id as u64) } }
+        Self { cluster, id: Ulid(id), point: NodeRestorePoint { repository, name: point_name(disk ^ id as u64) } }
     }
 
     /// The restore point that [`OfferedBase::link`] creates. It may also exist after an error.
     #[must_use]
-    pub fn into_point(self) -> NodePoint {
+    pub fn into_point(self) -> NodeRestorePoint {
         self.point
     }
 
@@ -77,13 +77,13 @@ impl OfferedBase {
         let tables: Vec<_> = tables.iter().map(TableRef::from).collect();
         // Neither cancels the other, so that the pin is released.
         let (kept, entries) = tokio::join!(self.step(self.create_point()), self.ends(&tables));
-        let NodePoint { repository, name } = &self.point;
+        let NodeRestorePoint { repository, name } = &self.point;
         let written = write_list(repository, env, dir, kept.and(entries)?, name).await;
         written.map_err(|e| final_if_not_synced(env, &dir.join("tables"), e).to_string())
     }
 
     async fn create_point(&self) -> Result<()> {
-        let NodePoint { repository, name } = &self.point;
+        let NodeRestorePoint { repository, name } = &self.point;
         let pin = repository.pin_at_once("a node creates its restore point").await?;
         let create = async {
             for _ in 0..PRUNE_CHECKS {
@@ -99,7 +99,7 @@ impl OfferedBase {
         created
     }
 
-    async fn ends(&self, tables: &[TableRef]) -> StepResult<Vec<Entry>> {
+    async fn ends(&self, tables: &[TableRef]) -> StepResult<Vec<RemoteTableEntry>> {
         let access = self.step(self.point.repository.access()).await?;
         let (mut ends, mut entries) = (read_ends(&access, tables), Vec::new());
         while let Some(entry) = self.step(ends.try_next()).await? {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use mainstay_engine::Env;
 
-use super::list::RemoteList;
+use super::list::RemoteTableList;
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::{Key, Repository};
 
 /// Start of the name of such a restore point.
@@ -24,18 +24,18 @@ pub(crate) fn point_name(number: u64) -> String {
 
 /// The restore point of a node.
 #[derive(Clone, Debug)]
-pub struct NodePoint {
+pub struct NodeRestorePoint {
     pub(super) repository: Repository,
     pub(super) name: String,
 }
 
-impl NodePoint {
+impl NodeRestorePoint {
     /// Returns the restore point of the data directory `dir`, or `None` if all its tables are local.
     ///
     /// # Errors
     /// As [`RemoteTables::open`](super::RemoteTables::open).
     pub fn of(env: &Env, dir: &Path, key: Option<Key>) -> Result<Option<Self>> {
-        let Some(list) = RemoteList::read(&*env.fs, &dir.join("tables"))? else { return Ok(None) };
+        let Some(list) = RemoteTableList::read(&*env.fs, &dir.join("tables"))? else { return Ok(None) };
         Ok(Some(Self { repository: Repository::open_with(&list.repository, key)?, name: list.restore_point }))
     }
 
@@ -62,7 +62,7 @@ impl Repository {
     /// # Errors
     /// An error of the store.
     pub async fn node_points(&self) -> Result<Vec<String>> {
-        let (listed, _) = self.access().await?.list(Listing::Points).await?;
+        let (listed, _) = self.access().await?.list(ListingScope::Points).await?;
         let name = |name| if let ObjectName::Point(point) = name { Some(point.to_string()) } else { None };
         Ok(listed.iter().filter_map(|l| name(l.name)).filter(|name| name.starts_with(INSTANT_POINT)).collect())
     }

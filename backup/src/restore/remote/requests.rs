@@ -26,7 +26,7 @@ const WAITING_MAX: usize = 128;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// Reads objects of a repository.
-pub(super) struct Requests {
+pub(super) struct BlockingReader {
     pub(super) repository: Repository,
     /// `None` only while this is dropped.
     runtime: Option<Runtime>,
@@ -35,13 +35,13 @@ pub(super) struct Requests {
     silent: Mutex<Option<(Duration, String)>>,
 }
 
-impl fmt::Debug for Requests {
+impl fmt::Debug for BlockingReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Requests").field("repository", &self.repository.url()).finish_non_exhaustive()
+        f.debug_struct("BlockingReader").field("repository", &self.repository.url()).finish_non_exhaustive()
     }
 }
 
-impl Drop for Requests {
+impl Drop for BlockingReader {
     fn drop(&mut self) {
         // A runtime must not be dropped in async code.
         if let Some(runtime) = self.runtime.take() {
@@ -51,15 +51,15 @@ impl Drop for Requests {
 }
 
 /// Counts a thread that waits.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Requests {
+impl BlockingReader {
     pub(super) fn new(repository: Repository) -> Result<Self> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let builder = builder.worker_threads(2).max_blocking_threads(32).thread_name("repository").enable_all();
@@ -82,7 +82,7 @@ impl Requests {
             io::Error::new(io::ErrorKind::NotConnected, text)
         };
         let waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&self.waiting);
+        let _waiting = WaiterGuard(&self.waiting);
         if waiting >= WAITING_MAX {
             return Err(failed("too many reads are waiting for it"));
         }

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use mainstay_engine::fs::File;
 
-use super::list::Entry;
-use super::requests::Requests;
+use super::list::RemoteTableEntry;
+use super::requests::BlockingReader;
 use crate::names::ObjectName;
 use crate::repository::documents::TableRef;
 
@@ -16,7 +16,7 @@ use crate::repository::documents::TableRef;
 pub(super) struct RemoteTable {
     pub(super) table: TableRef,
     end: Vec<u8>,
-    requests: Arc<Requests>,
+    requests: Arc<BlockingReader>,
     /// The complete and verified file.
     local: OnceLock<Arc<dyn File>>,
     /// Number of reads from the repository. Tables that are read often are fetched first.
@@ -28,7 +28,7 @@ pub(super) struct RemoteTable {
 }
 
 impl RemoteTable {
-    pub(super) fn new(entry: Entry, requests: &Arc<Requests>) -> Self {
+    pub(super) fn new(entry: RemoteTableEntry, requests: &Arc<BlockingReader>) -> Self {
         Self {
             table: entry.table,
             end: entry.end.0,

@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::old_log::timestamp;
-use super::old_repository::{OldRepository, SECOND_US, Shape};
+use super::old_repository::{HistorySize, OldRepository, SECOND_US};
 use super::{Cost, costs_of_a_failover, costs_of_restores, now_us};
 
 /// A cluster with 100 GiB, and a log object each second.
-const YEAR: Shape = Shape { days: 365, seconds_per_object: 1, tables: 3200 };
+const YEAR: HistorySize = HistorySize { days: 365, seconds_per_object: 1, tables: 3200 };
 
 fn print(days: u64, task: &str, Cost { listings, others, bytes }: Cost, more: &str) {
     println!(
@@ -42,7 +42,7 @@ fn run(old: &OldRepository, words: &str) -> Option<u64> {
 #[ignore = "a measurement that takes a quarter of an hour"]
 async fn what_the_commands_cost_after_a_year() {
     for days in [YEAR.days / 10, YEAR.days] {
-        let old = OldRepository::new(Shape { days, ..YEAR }, now_us());
+        let old = OldRepository::new(HistorySize { days, ..YEAR }, now_us());
         let to_time = format!("restore --data restored --to-time {}", timestamp(old.base_us + 5 * SECOND_US));
         for words in [
             "restore --data restored --to-latest",
@@ -70,7 +70,7 @@ async fn what_the_commands_cost_after_a_year() {
 #[ignore = "a measurement that takes several minutes"]
 async fn what_the_tasks_cost_after_a_year() {
     for days in [YEAR.days / 10, YEAR.days] {
-        let [old, copy] = [now_us(); 2].map(|now_us| OldRepository::new(Shape { days, ..YEAR }, now_us));
+        let [old, copy] = [now_us(); 2].map(|now_us| OldRepository::new(HistorySize { days, ..YEAR }, now_us));
         let mut costs = Box::pin(costs_of_a_failover(&old, &copy.into_copy())).await;
         costs.extend(Box::pin(costs_of_restores(&OldRepository::new(old.shape, now_us()))).await);
         costs.into_iter().for_each(|(task, cost)| print(days, task, cost, ""));

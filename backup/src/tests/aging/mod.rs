@@ -12,23 +12,23 @@ use mainstay_engine::clock::SimClock;
 use mainstay_engine::{CommitTs, Db, Env, Options};
 
 use crate::catalog::base::BaseInfo;
-use crate::owner::succession::Decision;
-use crate::owner::{Claimant, Lineage, Role, Verdict, Writer};
+use crate::owner::succession::OperatorDecision;
+use crate::owner::{Claimant, Verdict, WriterLineage, WriterRole, WriterState};
 use crate::restore::follow::{ArchiveTail, plan_seed};
 use crate::testing::{CLUSTER, MemoryLog, WRITER};
 use crate::upkeep::audit::Auditor;
-use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use crate::upkeep::prune::prune;
 use crate::{
-    Backups, Error, Merged, Merger, Remembered, Repository, RestoreOptions, Target, WriterId, coverage, coverage_of,
-    oldest_moment, plan, restore, verify, verify_latest,
+    Backups, DocumentCache, Error, MergeStats, Merger, Repository, RestoreOptions, Target, WriterId, coverage,
+    coverage_of, oldest_moment, plan, restore, verify, verify_latest,
 };
 use old_log::PREFIX;
-use old_repository::{DAY_US, OldRepository, SECOND_US, Shape, TAIL};
+use old_repository::{DAY_US, HistorySize, OldRepository, SECOND_US, TAIL};
 
 /// A debug build lists about 20,000 names a second, so these have fewer log objects than the measurement.
-const YOUNG: Shape = Shape { days: 10, seconds_per_object: 60, tables: 200 };
-const OLD: Shape = Shape { days: 100, ..YOUNG };
+const YOUNG: HistorySize = HistorySize { days: 10, seconds_per_object: 60, tables: 200 };
+const OLD: HistorySize = HistorySize { days: 100, ..YOUNG };
 
 /// The requests to some buckets, and the bytes of their responses.
 #[derive(Clone, Copy, Debug, Default)]
@@ -121,12 +121,12 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
 }
 
 /// Returns a node that has the whole log, and has begun the next epoch.
-fn next_primary(old: &OldRepository) -> Writer {
+fn next_primary(old: &OldRepository) -> WriterState {
     let (epoch, end) = old.end();
     let id = WriterId { timeline: epoch.timeline, epoch: end.epoch.next(), ..WRITER };
-    let (log, lineage) = (MemoryLog::new(&old.log_of_node().epoch(id.epoch.0, 1)), Some(Lineage::default()));
-    let (role, decision) = (Role::Primary, Decision::None);
-    Writer { id, role, log, lineage, decision, copy: None, is_embedded: false, is_client_write: |_| true }
+    let (log, lineage) = (MemoryLog::new(&old.log_of_node().epoch(id.epoch.0, 1)), Some(WriterLineage::default()));
+    let (role, decision) = (WriterRole::Primary, OperatorDecision::None);
+    WriterState { id, role, log, lineage, decision, copy: None, is_embedded: false, is_client_write: |_| true }
 }
 
 /// Returns the cost of each task that a new primary begins.
@@ -143,7 +143,7 @@ async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(
         auditor.begin_at((&base).into());
         assert_eq!(auditor.run(end.lsn, &[]).await.unwrap().damage, None);
     };
-    let merge = async { assert_eq!(Merger::new(repository.clone(), id).run().await.unwrap(), Merged::default()) };
+    let merge = async { assert_eq!(Merger::new(repository.clone(), id).run().await.unwrap(), MergeStats::default()) };
     let oldest = async {
         assert_eq!(oldest_moment(repository, id.timeline).await.unwrap(), Some(CommitTs(old.log.epochs[0].first_us)));
     };
@@ -155,12 +155,12 @@ async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(
     let copying = async {
         let (to, progress) = (copy.open(), CopyProgress::default());
         let copier =
-            Copier::start(repository, &to, Some(id.timeline), Scope::Continue, progress.clone()).await.unwrap();
+            Copier::start(repository, &to, Some(id.timeline), CopyScope::Continue, progress.clone()).await.unwrap();
         copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await).unwrap();
         assert_eq!((progress.end(id.timeline), progress.copied().bytes), (Some(end), 0));
     };
     let from_copy = async { assert_eq!(plan(&copy.open(), Target::Latest, None).await.unwrap().records, TAIL) };
-    let (since, documents) = (CommitTs(end.ts.0 - DAY_US), Remembered::default());
+    let (since, documents) = (CommitTs(end.ts.0 - DAY_US), DocumentCache::default());
     let console = async || {
         let covered = coverage_of(repository, Some(id.timeline), since, &documents).await.unwrap();
         assert_eq!(
@@ -216,7 +216,7 @@ async fn a_node_that_starts_and_then_leads_lists_the_log_once_for_each_claim() {
     let (primary, env) = (next_primary(&old), Env { clock: SimClock::new(CommitTs(now_us())), ..Env::real() });
     let store = Arc::clone(old.open().access().await.unwrap().store());
     let mut claimant = Claimant::new(Repository::in_store(store, "s3://bucket/p", env, Default::default(), None), 7);
-    for writer in [Writer { role: Role::Starting, ..primary.clone() }, primary] {
+    for writer in [WriterState { role: WriterRole::Starting, ..primary.clone() }, primary] {
         assert_eq!(claimant.claim(&writer).await.unwrap(), Verdict::Current);
     }
     let lists_log = |request: &Request| request.parameter("prefix").is_some_and(|prefix| prefix.contains("/wal/"));
@@ -227,7 +227,7 @@ async fn a_node_that_starts_and_then_leads_lists_the_log_once_for_each_claim() {
 /// This also calibrates the generator and the counts.
 #[tokio::test]
 async fn commands_for_the_whole_history_see_all_of_it_and_read_each_document_at_most_twice() {
-    let shape = Shape { days: 25, seconds_per_object: 15, tables: 20 };
+    let shape = HistorySize { days: 25, seconds_per_object: 15, tables: 20 };
     let old = OldRepository::new(shape, now_us());
     let (buckets, repository, bases) = (&[&old.bucket], &old.open(), shape.days + 1);
     let list = Cost::of(buckets, async { assert_eq!(repository.bases().await.unwrap().len() as u64, bases) }).await;
@@ -257,7 +257,7 @@ async fn commands_for_the_whole_history_see_all_of_it_and_read_each_document_at_
 
 #[tokio::test]
 async fn a_report_lists_the_ends_of_a_long_period_and_what_no_record_covers() {
-    let old = OldRepository::new(Shape { days: 12, seconds_per_object: 4, tables: 10 }, now_us());
+    let old = OldRepository::new(HistorySize { days: 12, seconds_per_object: 4, tables: 10 }, now_us());
     let (buckets, repository, began_us) = (&[&old.bucket], &old.open(), old.log.epochs[0].first_us);
     let covering = async {
         let covered = coverage(repository, CommitTs(began_us)).await.unwrap();

@@ -16,14 +16,14 @@ use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 use ulid::Ulid;
 
 use super::old_log::{EpochLog, OldLog, PREFIX, UPLOAD_US, timestamp};
-use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, OwnerDoc};
+use crate::catalog::owners::{BaseRef, EarlierTimeline, FenceDoc, OwnerDoc};
 use crate::evidence::objectives::intervals::{Interval, State};
-use crate::evidence::objectives::{History as Objectives, ObjectivesDoc, Summary};
-use crate::evidence::speed::Speed;
+use crate::evidence::objectives::{NodeSummary, ObjectiveHistory as Objectives, ObjectivesDoc};
+use crate::evidence::speed::RestoreSpeed;
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::Repository;
 use crate::repository::documents::{
-    BaseDoc, BlobRef, Cause, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineDoc,
+    BaseDoc, BlobRef, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineCause, TimelineDoc,
 };
 use crate::testing::{CLUSTER, History, T1, WRITER};
 use crate::tests::in_bucket;
@@ -39,7 +39,7 @@ const TABLE_BYTES: usize = 32 << 20;
 
 /// The size of a history.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
+pub(super) struct HistorySize {
     pub(super) days: u64,
     pub(super) seconds_per_object: u64,
     /// Number of tables in a base backup. A tenth of them is new each day.
@@ -49,14 +49,14 @@ pub(super) struct Shape {
 pub(super) struct OldRepository {
     pub(super) bucket: Bucket,
     pub(super) log: Arc<OldLog>,
-    pub(super) shape: Shape,
+    pub(super) shape: HistorySize,
     /// The time of the newest base backup.
     pub(super) base_us: u64,
 }
 
 impl OldRepository {
     /// Generates a history whose last record is from `now_us`.
-    pub(super) fn new(shape: Shape, now_us: u64) -> Self {
+    pub(super) fn new(shape: HistorySize, now_us: u64) -> Self {
         let step_us = shape.seconds_per_object * SECOND_US;
         let base_us = now_us - TAIL * step_us;
         let this = Self { bucket: Bucket::start(), log: Arc::new(log(shape, base_us)), shape, base_us };
@@ -105,7 +105,7 @@ impl OldRepository {
     }
 
     fn add_bases(&self) -> Vec<(TimelineId, BaseRef)> {
-        let (Shape { days, tables, .. }, content) = (self.shape, Bytes::from(vec![0; TABLE_BYTES]));
+        let (HistorySize { days, tables, .. }, content) = (self.shape, Bytes::from(vec![0; TABLE_BYTES]));
         let manifest = empty_manifest(self.log.at(self.base_us).1);
         let blob = BlobRef { blake3: ContentHash::of(&manifest), bytes: manifest.len() as u64 };
         self.put(ObjectName::Manifest(blob.blake3), manifest.into(), self.base_us);
@@ -142,7 +142,8 @@ impl OldRepository {
             let EpochLog { timeline, parent, epoch, prev, first: start_lsn, first_us: created_us, last } = *log;
             let (format, cluster, node) = (FORMAT, CLUSTER, WRITER.node);
             if parent.is_some() || number == 1 {
-                let (fork_chain, cause) = parent.map_or((None, Cause::Created), |_| (Some(prev.chain), Cause::Restore));
+                let (fork_chain, cause) =
+                    parent.map_or((None, TimelineCause::Created), |_| (Some(prev.chain), TimelineCause::Restore));
                 let (parent, fork_lsn) = (parent.unwrap_or_default(), prev.lsn);
                 let doc = TimelineDoc {
                     format,
@@ -159,7 +160,7 @@ impl OldRepository {
             }
             if let Some(timeline) = parent {
                 let end = self.log.at(created_us - 1).1;
-                earlier.push(Earlier { timeline, epoch: end.epoch, end: Some(end.into()) });
+                earlier.push(EarlierTimeline { timeline, epoch: end.epoch, end: Some(end.into()) });
             }
             let doc = EpochDoc {
                 format,
@@ -196,13 +197,13 @@ impl OldRepository {
         const LENGTH_US: u64 = HOUR_US / 12;
         let (rpo_ms, rto_ms) = (Some(self.shape.seconds_per_object * 5000), Some(3_600_000));
         let second = std::time::Duration::from_secs(1);
-        let speed = Speed {
+        let speed = RestoreSpeed {
             table_bytes: 1 << 30,
             tables: second,
             log_bytes: 1 << 30,
             log: second,
             objects: 1000,
-            ..Speed::default()
+            ..RestoreSpeed::default()
         };
         let failovers: Vec<_> =
             self.log.epochs.iter().skip(1).filter(|e| e.parent.is_none()).map(|e| e.first_us).collect();
@@ -215,13 +216,13 @@ impl OldRepository {
                 let kept = all.filter(|interval| !failovers.contains(&interval.to_us));
                 kept.map(|interval| Interval { worst_ms: Some(1200), ..interval }).collect()
             };
-            let summary = Summary {
+            let summary = NodeSummary {
                 time_us,
                 rpo_ms,
                 rto_ms,
                 speed: Some(speed),
                 archived_us: Some(time_us),
-                ..Summary::default()
+                ..NodeSummary::default()
             };
             let (exposure, restore) = (intervals(rpo_ms), intervals(rto_ms));
             let history = Objectives { exposure, restore, summaries: vec![summary], ..Objectives::default() };
@@ -230,7 +231,7 @@ impl OldRepository {
     }
 }
 
-fn log(shape: Shape, base_us: u64) -> OldLog {
+fn log(shape: HistorySize, base_us: u64) -> OldLog {
     let step_us = shape.seconds_per_object * SECOND_US;
     let (began_us, end_us) = (base_us - shape.days * DAY_US, base_us + TAIL * step_us);
     // The start of each epoch, and whether it is a restore.

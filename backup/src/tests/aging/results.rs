@@ -7,7 +7,7 @@ use mainstay_engine::{CommitTs, Epoch, Lsn};
 use ulid::Ulid;
 
 use super::old_log::PREFIX;
-use super::old_repository::{DAY_US, HOUR_US, OldRepository, SECOND_US, Shape, TAIL};
+use super::old_repository::{DAY_US, HOUR_US, HistorySize, OldRepository, SECOND_US, TAIL};
 use super::{Cost, now_us};
 use crate::names::ObjectName;
 use crate::repository::documents::{BaseDoc, Document, EpochDoc, FORMAT, GapDoc};
@@ -17,7 +17,7 @@ use crate::upkeep::prune::prune;
 use crate::{Error, Target, coverage, plan, verify, verify_latest};
 
 /// It has three timelines.
-const SPARSE: Shape = Shape { days: 70, seconds_per_object: 600, tables: 10 };
+const SPARSE: HistorySize = HistorySize { days: 70, seconds_per_object: 600, tables: 10 };
 
 fn base_names(old: &OldRepository) -> Vec<String> {
     old.bucket.names(&format!("{PREFIX}base/"))
@@ -145,7 +145,7 @@ async fn the_daily_test_reads_its_share_of_the_newest_restore_and_finds_what_tha
 
 #[tokio::test]
 async fn a_standby_that_is_days_behind_lists_a_part_of_the_log_and_knows_where_it_ends() {
-    let old = OldRepository::new(Shape { days: 4, seconds_per_object: 1, tables: 10 }, now_us());
+    let old = OldRepository::new(HistorySize { days: 4, seconds_per_object: 1, tables: 10 }, now_us());
     let mut tail = ArchiveTail::new(old.open(), CLUSTER, T1);
     let cost = Cost::of(&[&old.bucket], async { assert!(!tail.next(Lsn(7)).await.unwrap().is_empty()) }).await;
     assert!(cost.listings < 120 && old.log.objects() > 340_000, "{cost:?}");
@@ -155,7 +155,7 @@ async fn a_standby_that_is_days_behind_lists_a_part_of_the_log_and_knows_where_i
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_report_finds_recorded_gaps_and_those_at_the_ends_of_a_long_log_and_verify_finds_all() {
-    let old = OldRepository::new(Shape { days: 7, seconds_per_object: 4, tables: 10 }, now_us());
+    let old = OldRepository::new(HistorySize { days: 7, seconds_per_object: 4, tables: 10 }, now_us());
     let after = |hours: u64| old.log.at(old.base_us - 7 * DAY_US + hours * HOUR_US).1.lsn;
     let [expired, recorded, unknown, recent] =
         [(0, 3), (130, 131), (135, 136), (160, 161)].map(|(a, b)| after(a).next()..=after(b));

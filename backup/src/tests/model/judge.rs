@@ -2,14 +2,14 @@
 
 use mainstay_engine::{CommitTs, Position};
 
-use super::remains::{Remains, State};
-use super::world::{HOUR, Line, Moment, SECOND, World};
+use super::remains::{RemainingObjects, State};
+use super::world::{HOUR, ModelTimeline, Moment, SECOND, World};
 use crate::names::ObjectName;
 use crate::{RestorePlan, Target};
 
 /// What is expected of one restore.
 #[derive(Debug, Default)]
-pub(super) struct Expected {
+pub(super) struct ExpectedRestore {
     /// The records at which it may end. If there are none, it must fail.
     pub(super) right: Vec<Position>,
     pub(super) must_succeed: bool,
@@ -18,7 +18,7 @@ pub(super) struct Expected {
 
 pub(super) struct Judge<'a> {
     pub(super) world: &'a World,
-    pub(super) remains: &'a Remains,
+    pub(super) remains: &'a RemainingObjects,
     pub(super) is_copy: bool,
     /// Only these keys are restored.
     pub(super) prefix: Option<&'a str>,
@@ -34,7 +34,7 @@ enum Newest {
 }
 
 impl Judge<'_> {
-    fn lines(&self) -> &[Line] {
+    fn lines(&self) -> &[ModelTimeline] {
         &self.world.lines
     }
 
@@ -46,17 +46,17 @@ impl Judge<'_> {
         (0..self.lines().len()).filter(|line| self.remains.knows(self.lines(), *line))
     }
 
-    fn at(&self, line: usize, index: usize) -> Expected {
+    fn at(&self, line: usize, index: usize) -> ExpectedRestore {
         let must_succeed = self.remains.suffice(self.lines(), line, index);
-        Expected { right: vec![self.moments(line)[index].at], must_succeed, must_warn: false }
+        ExpectedRestore { right: vec![self.moments(line)[index].at], must_succeed, must_warn: false }
     }
 
     /// Returns what is expected, or `None` if the newest timeline may be any.
-    pub(super) fn expect(&self, target: Target<'_>, line: Option<usize>) -> Option<Expected> {
+    pub(super) fn expect(&self, target: Target<'_>, line: Option<usize>) -> Option<ExpectedRestore> {
         let newest = match (target, line.map_or_else(|| self.newest(), Newest::Is)) {
             (Target::Point(name), _) => return Some(self.point(name)),
             (_, Newest::Is(line)) => line,
-            (_, Newest::Ambiguous) => return Some(Expected::default()),
+            (_, Newest::Ambiguous) => return Some(ExpectedRestore::default()),
             (_, Newest::Either) => return None,
         };
         Some(match target {
@@ -70,10 +70,10 @@ impl Judge<'_> {
                     None => self.known().filter_map(find).filter(own).collect(),
                 };
                 match found[..] {
-                    [] => Expected::default(),
+                    [] => ExpectedRestore::default(),
                     [(line, index)] => self.at(line, index),
                     _ if found.iter().all(|(l, i)| self.remains.names(self.lines(), &self.moments(*l)[*i])) => {
-                        Expected::default()
+                        ExpectedRestore::default()
                     }
                     _ => return None,
                 }
@@ -85,13 +85,13 @@ impl Judge<'_> {
 
     fn newest(&self) -> Newest {
         let Some(newest) = self.known().next_back() else { return Newest::Ambiguous };
-        let Line { moments, first, twin, clock_us, id, .. } = &self.lines()[newest];
+        let ModelTimeline { moments, first, twin, clock_us, id, .. } = &self.lines()[newest];
         let older = || self.known().filter(|line| *line != newest).map(|line| &self.lines()[line]);
         let overlaps = !self.is_copy && older().any(|line| line.written_us > moments[*first].true_us);
         let is_tie = twin.is_some_and(|twin| self.remains.knows(self.lines(), twin));
         let seems_copied = !self.is_copy && *clock_us < -HOUR && older().any(|line| line.clock_us < -HOUR);
         // A copy may begin a timeline in a later epoch. Without any document or record, a damaged name has no place in the order.
-        let has_no_place = |line: &Line| {
+        let has_no_place = |line: &ModelTimeline| {
             self.remains.objects.get(&ObjectName::Timeline(line.id)) == Some(&State::Damaged)
                 && !line.moments[line.first..].iter().any(|moment| self.remains.names(self.lines(), moment))
         };
@@ -108,14 +108,14 @@ impl Judge<'_> {
 
     /// Returns the last moment that the repository names, or the fork if it names none of this timeline.
     fn end(&self, line: usize) -> Option<usize> {
-        let Line { moments, first, .. } = &self.lines()[line];
+        let ModelTimeline { moments, first, .. } = &self.lines()[line];
         let named = moments[*first..].iter().rposition(|moment| self.remains.names(self.lines(), moment));
         named.map(|index| first + index).or(first.checked_sub(1))
     }
 
     /// Returns the moments of a timeline with which an epoch begins that has a document.
     fn epoch_starts(&self, line: usize) -> impl DoubleEndedIterator<Item = usize> {
-        let Line { id, moments, first, .. } = &self.lines()[line];
+        let ModelTimeline { id, moments, first, .. } = &self.lines()[line];
         (*first..moments.len()).filter(move |&index| {
             let epoch = moments[index].at.epoch;
             (index == *first || moments[index - 1].at.epoch < epoch)
@@ -123,25 +123,27 @@ impl Judge<'_> {
         })
     }
 
-    fn latest(&self, line: usize) -> Expected {
-        let Some(end) = self.end(line) else { return Expected::default() };
+    fn latest(&self, line: usize) -> ExpectedRestore {
+        let Some(end) = self.end(line) else { return ExpectedRestore::default() };
         let must_warn = end < self.lines()[line].first || self.epoch_starts(line).any(|start| start > end);
-        Expected { must_warn, ..self.at(line, end) }
+        ExpectedRestore { must_warn, ..self.at(line, end) }
     }
 
-    fn time(&self, line: usize, ts: CommitTs) -> Expected {
+    fn time(&self, line: usize, ts: CommitTs) -> ExpectedRestore {
         let moments = self.moments(line);
-        let Some(index) = moments.iter().rposition(|moment| moment.at.ts <= ts) else { return Expected::default() };
+        let Some(index) = moments.iter().rposition(|moment| moment.at.ts <= ts) else {
+            return ExpectedRestore::default();
+        };
         let is_proved = moments[index].at.ts == ts
             || moments.get(index + 1).is_some_and(|next| self.remains.shows(self.lines(), next));
         let expected = self.at(line, index);
-        Expected { must_succeed: expected.must_succeed && is_proved, ..expected }
+        ExpectedRestore { must_succeed: expected.must_succeed && is_proved, ..expected }
     }
 
-    fn time_in_all(&self, newest: usize, ts: CommitTs) -> Option<Expected> {
+    fn time_in_all(&self, newest: usize, ts: CommitTs) -> Option<ExpectedRestore> {
         let mut spans = Vec::new();
         for line in self.known() {
-            let Line { moments, first, clock_us, .. } = &self.lines()[line];
+            let ModelTimeline { moments, first, clock_us, .. } = &self.lines()[line];
             let shown = (*first..moments.len()).rfind(|index| self.remains.shows(self.lines(), &moments[*index]));
             let before_epoch = self.epoch_starts(line).next_back().filter(|start| start > first).map(|start| start - 1);
             let last = shown.max(before_epoch).unwrap_or(*first);
@@ -157,7 +159,7 @@ impl Judge<'_> {
             spans.extend((moments[*first].at.ts <= ts).then_some((moments[last].at.ts, line, last)));
         }
         if spans.iter().filter(|(last, ..)| ts <= *last).count() > 1 {
-            return Some(Expected::default());
+            return Some(ExpectedRestore::default());
         }
         let in_newest = self.time(newest, ts);
         let Some(&(last_ts, line, last)) = spans.iter().max().filter(|(_, line, _)| *line != newest) else {
@@ -168,7 +170,7 @@ impl Judge<'_> {
             expected.must_succeed &=
                 in_newest.must_succeed && self.remains.has_record(self.lines(), &self.moments(line)[last]);
         }
-        Some(Expected { must_warn: expected.right != in_newest.right, ..expected })
+        Some(ExpectedRestore { must_warn: expected.right != in_newest.right, ..expected })
     }
 
     /// Whether a plan for a true time ends at about that time, or says that the time was wrong.
@@ -180,8 +182,8 @@ impl Judge<'_> {
         is_right || plan.time_offset_us.is_some()
     }
 
-    fn point(&self, name: &str) -> Expected {
-        let Some(all) = self.world.points.get(name) else { return Expected::default() };
+    fn point(&self, name: &str) -> ExpectedRestore {
+        let Some(all) = self.world.points.get(name) else { return ExpectedRestore::default() };
         let is_point = |name: &ObjectName| matches!(name, ObjectName::Point(_));
         let has_all = self.remains.objects.iter().all(|(name, state)| !is_point(name) || *state == State::Intact);
         let meant = if self.is_copy { self.world.copied_points.get(name) } else { all.last() };
@@ -192,11 +194,11 @@ impl Judge<'_> {
             meant.filter(|_| has_all && (!self.is_copy || all.len() == 1)).is_some_and(|&(line, index)| {
                 self.remains.bases_at(&self.moments(line)[index]).next().is_some() && self.at(line, index).must_succeed
             });
-        Expected { right: all[from.unwrap_or(0)..].iter().map(at).collect(), must_succeed, must_warn: false }
+        ExpectedRestore { right: all[from.unwrap_or(0)..].iter().map(at).collect(), must_succeed, must_warn: false }
     }
 
-    fn before(&self, line: usize, key: &str, has_choice: bool) -> Expected {
-        let Some(end) = self.end(line) else { return Expected::default() };
+    fn before(&self, line: usize, key: &str, has_choice: bool) -> ExpectedRestore {
+        let Some(end) = self.end(line) else { return ExpectedRestore::default() };
         let moments = &self.moments(line)[..=end];
         let last_change =
             |moments: &[Moment]| moments.windows(2).rposition(|m| m[0].data.get(key) != m[1].data.get(key));
@@ -205,7 +207,7 @@ impl Judge<'_> {
             moment.removed.iter().any(|k| is_under(&k)) || moment.deleted.iter().filter(is_under).count() > 1
         });
         let reach = self.remains.reach(self.lines(), line, end);
-        let Some(before) = last_change(moments).or(removal) else { return Expected::default() };
+        let Some(before) = last_change(moments).or(removal) else { return ExpectedRestore::default() };
         let mut expected = self.at(line, before);
         expected.must_succeed &= reach.is_none_or(|reach| reach <= before);
         // A key of which nothing can be restored counts as a prefix.

@@ -19,11 +19,11 @@ use mainstay_engine::{CommitTs, Env, Options, Position};
 
 use super::prefixes::data_of;
 use super::proof::{DIR, content};
-use crate::restore::plan::Answer;
+use crate::restore::plan::TargetMatch;
 use crate::testing::repository_with;
 use crate::{RestoreOptions, RestorePlan, Result, Target, plan_keys, restore, restore_keys};
 use judge::Judge;
-use remains::Remains;
+use remains::RemainingObjects;
 use world::{Data, KEYS, POINTS, World};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
@@ -47,7 +47,7 @@ async fn a_restore_is_exact_or_says_why_not() {
         println!("MAINSTAY_SEED={seed}");
         let mut world = World::play(seed).await;
         for side in 0..2 {
-            let mut remains = Remains::read(&world.stores[side]).await;
+            let mut remains = RemainingObjects::read(&world.stores[side]).await;
             for _ in 0..world.pick(&[0, 1, 1, 2, 4]) {
                 remains.harm(&mut world, side).await;
             }
@@ -110,7 +110,7 @@ async fn try_target(judge: &Judge<'_>, tally: &mut Tally) {
             // Whichever timeline it has chosen, it must be right there.
             let in_chosen = || judge.expect(target, Some(line)).unwrap();
             let expected_there = expected.is_none().then(in_chosen);
-            let is_at_end = expected.is_none() && plan.answer == Answer::EndOfArchive;
+            let is_at_end = expected.is_none() && plan.answer == TargetMatch::EndOfArchive;
             let expected = expected.as_ref().or(expected_there.as_ref()).unwrap();
             assert!(is_at_end || expected.right.iter().any(is_landing), "{}", report("it ends at another record"));
             assert!(!expected.must_warn || !plan.problems.is_empty(), "{}", report("it should warn"));

@@ -15,10 +15,10 @@ use mainstay_engine::tree::{CheckpointFiles, Tree};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 
-use super::remains::Remains;
+use super::remains::RemainingObjects;
 use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, WRITER, repository_with};
 use crate::tests::{drain, options};
-use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use crate::upkeep::prune::prune;
 use crate::{Archiver, ArchiverOptions, BaseSource, Merger, Repository, Target, WriterId, create_base, plan};
 
@@ -60,7 +60,7 @@ pub(super) struct Moment {
 
 /// A timeline with its whole history.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct ModelTimeline {
     pub(super) id: TimelineId,
     pub(super) parent: Option<usize>,
     pub(super) moments: Vec<Moment>,
@@ -92,7 +92,7 @@ pub(super) type Point = (usize, usize);
 
 pub(super) struct World {
     pub(super) rng: SeededRng,
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Vec<ModelTimeline>,
     /// The first repository and its copy.
     pub(super) stores: [Arc<FaultStore>; 2],
     /// All that each name has stood for, oldest first.
@@ -190,7 +190,7 @@ impl World {
         self.clock.set_wall(CommitTs((self.now_us + self.cluster.clock_us).cast_unsigned()));
     }
 
-    fn line(&self) -> &Line {
+    fn line(&self) -> &ModelTimeline {
         &self.lines[self.cluster.line]
     }
 
@@ -337,13 +337,13 @@ impl World {
     async fn prune(&mut self) {
         let (side, (policy, window_us)) = (self.below(2), self.pick(&[("1h", HOUR), ("3d, 2 daily", 3 * DAY)]));
         self.note(format!("prune of repository {side} to {policy}"));
-        let before = Remains::read(&self.stores[side]).await;
+        let before = RemainingObjects::read(&self.stores[side]).await;
         let own = Identity { cluster: CLUSTER, timeline: self.line().id };
         match prune(&self.repositories[side], Some(own), &policy.parse().unwrap(), false).await {
             Err(crate::Error::NoRepository(_)) => return,
             pruned => _ = pruned.unwrap(),
         }
-        let (after, line) = (Remains::read(&self.stores[side]).await, self.cluster.line);
+        let (after, line) = (RemainingObjects::read(&self.stores[side]).await, self.cluster.line);
         for (index, moment) in self.line().moments.iter().enumerate() {
             let is_promised = moment.true_us >= self.now_us - window_us && before.suffice(&self.lines, line, index);
             let is_kept = after.suffice(&self.lines, line, index);
@@ -354,13 +354,22 @@ impl World {
     /// Begins a timeline after a moment, on a machine whose clock is ahead by `clock_us`.
     async fn begin(&mut self, fork: Option<Point>, epoch: Epoch, used: Lsn, clock_us: i64) -> Cluster {
         let (moments, log) = fork.map_or_else(Default::default, |(parent, index)| {
-            let Line { moments, log, .. } = &self.lines[parent];
+            let ModelTimeline { moments, log, .. } = &self.lines[parent];
             (moments[..=index].to_vec(), log.cut(moments[index].at.lsn.0))
         });
         let end: Position = log.end();
         // The order of the IDs says nothing.
         let (id, parent) = (TimelineId(self.rng.next_u64() | 1), fork.map(|(parent, _)| parent));
-        self.lines.push(Line { id, parent, first: moments.len(), moments, twin: None, clock_us, written_us: 0, log });
+        self.lines.push(ModelTimeline {
+            id,
+            parent,
+            first: moments.len(),
+            moments,
+            twin: None,
+            clock_us,
+            written_us: 0,
+            log,
+        });
         let time_us = clock_us.max(end.ts.0.cast_signed() - self.now_us);
         let old =
             std::mem::replace(&mut self.cluster, Cluster::new(&self.env, self.lines.len() - 1, time_us, clock_us));
@@ -419,7 +428,8 @@ impl World {
     }
 
     async fn copy(&mut self) {
-        let ([from, to], scope) = (&self.repositories, self.pick(&[Scope::All, Scope::All, Scope::Continue]));
+        let ([from, to], scope) =
+            (&self.repositories, self.pick(&[CopyScope::All, CopyScope::All, CopyScope::Continue]));
         let copied = async {
             let copier = Copier::start(from, to, Some(self.line().id), scope, CopyProgress::default()).await?;
             copier.copy_log().await?;

@@ -21,16 +21,16 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::log_transfer::fetch_object;
-use crate::catalog::owners::{OwnerDoc, Owners};
+use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::error::{Error, Result};
-use crate::owner::succession::{Decision, QUIET_TIME};
-use crate::owner::{Claimant, Fork, Keeps, Lineage, Role, Writer};
+use crate::owner::succession::{OperatorDecision, QUIET_TIME};
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterLineage, WriterRole, WriterState};
 use crate::repository::Repository;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 use crate::restore::plan::{RestorePlan, Target, plan};
-use crate::sim::{OMITTED, Rule};
+use crate::sim::{OMITTED, OmittedRule};
 use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, names, remove};
-use network::{Network, Time};
+use network::{Network, PausedClock};
 use process::{Disk, Ledger, Process, connect};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
@@ -69,15 +69,19 @@ struct World {
 impl World {
     async fn new(seed: u64) -> Self {
         let (store, rng) = (FaultStore::new(seed), Arc::new(SeededRng::new(seed)));
-        let network =
-            Network { store: Arc::clone(&store), time: Time(Instant::now()), rng, has_faults: Arc::new(true.into()) };
+        let network = Network {
+            store: Arc::clone(&store),
+            time: PausedClock(Instant::now()),
+            rng,
+            has_faults: Arc::new(true.into()),
+        };
         let direct = connect(&network, store);
         direct.prepare_for(CLUSTER).await.unwrap();
         let disk = Disk {
             log: MemoryLog::new(&History::new()),
             timeline: T1,
-            lineage: Lineage::default(),
-            decision: Decision::None,
+            lineage: WriterLineage::default(),
+            decision: OperatorDecision::None,
         };
         Self { network, direct, ledger: Arc::default(), disks: vec![disk], runs: Vec::new(), started: BTreeMap::new() }
     }
@@ -108,34 +112,34 @@ impl World {
 
     async fn owner(&self) -> OwnerDoc {
         let access = self.direct.access().await.unwrap();
-        Owners::read(&access, CLUSTER, &Remembered::default()).await.unwrap().owner.unwrap_or_default()
+        OwnershipState::read(&access, CLUSTER, &DocumentCache::default()).await.unwrap().owner.unwrap_or_default()
     }
 
     /// Returns the records that a restore to the latest state gets.
     async fn read(&self, timeline: Option<TimelineId>) -> Result<(RestorePlan, History)> {
         let (plan, access) = (plan(&self.direct, Target::Latest, timeline).await?, self.direct.access().await?);
         let mut history = self.ledger.lock().bases.get(&plan.base.id).cloned().unwrap_or_default();
-        for piece in &plan.pieces {
-            fetch_object(&access, &piece.name).await?.each(|record| {
-                let fits = !(piece.from..=piece.to).contains(&record.header.lsn) || history.replay(record);
-                fits.then_some(()).ok_or_else(|| Error::damaged(piece.name, "it belongs to another history"))
+        for slice in &plan.pieces {
+            fetch_object(&access, &slice.name).await?.each(|record| {
+                let fits = !(slice.from..=slice.to).contains(&record.header.lsn) || history.replay(record);
+                fits.then_some(()).ok_or_else(|| Error::damaged(slice.name, "it belongs to another history"))
             })?;
         }
         Ok((plan, history))
     }
 
     /// Restores to a new disk, and returns that.
-    async fn restore(&mut self, decision: Decision, keeps: Keeps) -> Option<usize> {
+    async fn restore(&mut self, decision: OperatorDecision, keeps: ExpectedWrites) -> Option<usize> {
         let (plan, mut history) = self.read(None).await.ok()?;
-        if keeps == Keeps::Target {
+        if keeps == ExpectedWrites::Target {
             history = history.cut(plan.pieces.last()?.from.0);
         }
         let (parent, lsn, timeline) =
             (plan.landing_timeline, history.end().lsn, TimelineId(self.network.rng.next_u64()));
         let history =
             history.timeline(plan.next_epoch.0, timeline, parent, first_lsn_of_timeline(lsn, plan.used_lsn).0);
-        let (began_us, forks) = (self.network.time.wall().0, vec![Fork { parent, lsn, keeps }]);
-        let lineage = Lineage { parent, began_us, is_promoted: false, closed_fence: plan.closed_fence, forks };
+        let (began_us, forks) = (self.network.time.wall().0, vec![ForkPoint { parent, lsn, keeps }]);
+        let lineage = WriterLineage { parent, began_us, is_promoted: false, closed_fence: plan.closed_fence, forks };
         self.disks.push(Disk { log: MemoryLog::new(&history), timeline, lineage, decision });
         Some(self.disks.len() - 1)
     }
@@ -151,9 +155,13 @@ impl World {
                 self.disks.push(Disk { log: MemoryLog::new(&self.disks[disk].log.get()), ..self.disks[disk].clone() });
                 Some(self.disks.len() - 1)
             }
-            (4, _) => self.restore(Decision::None, Keeps::All).await,
+            (4, _) => self.restore(OperatorDecision::None, ExpectedWrites::All).await,
             (5 | 6, _) => {
-                self.restore(Decision::TakeOver, if self.below(5) == 0 { Keeps::Target } else { Keeps::All }).await
+                self.restore(
+                    OperatorDecision::TakeOver,
+                    if self.below(5) == 0 { ExpectedWrites::Target } else { ExpectedWrites::All },
+                )
+                .await
             }
             (7, Some(_)) => return drop(self.runs.remove(run)),
             (8, Some(run)) => return run.process.closing.cancel(),
@@ -175,8 +183,11 @@ impl World {
     /// Checks that each confirmed write is restored, or reported, or was dropped on purpose.
     async fn check_writes(&self) -> Checked {
         let (owner, mut missing) = (self.owner().await, self.ledger.lock().confirmed.clone());
-        let is_rollback =
-            |t| self.disks.iter().any(|d| d.timeline == t && d.lineage.forks.iter().any(|f| f.keeps == Keeps::Target));
+        let is_rollback = |t| {
+            self.disks
+                .iter()
+                .any(|d| d.timeline == t && d.lineage.forks.iter().any(|f| f.keeps == ExpectedWrites::Target))
+        };
         let dropped: Vec<_> = owner.order().rev().skip_while(|timeline| !is_rollback(*timeline)).skip(1).collect();
         missing.retain(|_, timeline| !dropped.contains(timeline));
         for timeline in [None].into_iter().chain(owner.left_behind.iter().map(|left| Some(left.timeline))) {
@@ -194,8 +205,10 @@ impl World {
     async fn check_trials(&self) -> Checked {
         let order: Vec<_> = self.owner().await.order().collect();
         let Ledger { confirmed, written, owned, .. } = &*self.ledger.lock();
-        for trial in
-            self.disks.iter().filter(|disk| disk.decision == Decision::None && disk.lineage.closed_fence.is_none())
+        for trial in self
+            .disks
+            .iter()
+            .filter(|disk| disk.decision == OperatorDecision::None && disk.lineage.closed_fence.is_none())
         {
             let previous = order.iter().take_while(|timeline| **timeline != trial.timeline).last();
             let last =
@@ -218,7 +231,8 @@ impl World {
             sleep(31 * SECOND).await;
         }
         if self.runs.is_empty() {
-            let restored = if self.below(3) == 0 { self.restore(Decision::None, Keeps::All).await } else { None };
+            let restored =
+                if self.below(3) == 0 { self.restore(OperatorDecision::None, ExpectedWrites::All).await } else { None };
             self.start(restored.or(self.started.get(&owner).copied()).unwrap_or(0));
         }
         let key = self.runs[0].process.write();
@@ -254,7 +268,7 @@ impl World {
         for _ in 0..4 {
             sleep(SECOND * self.below(100) as u32).await;
             self.write();
-            if let Some(trial) = self.restore(Decision::None, Keeps::All).await {
+            if let Some(trial) = self.restore(OperatorDecision::None, ExpectedWrites::All).await {
                 self.start(trial);
             }
         }
@@ -313,7 +327,7 @@ fn a_takeover_reports_writes_that_only_a_base_backup_has() {
         world.start(0);
         world.write();
         sleep(30 * SECOND).await;
-        let successor = world.restore(Decision::TakeOver, Keeps::All).await.unwrap();
+        let successor = world.restore(OperatorDecision::TakeOver, ExpectedWrites::All).await.unwrap();
         let shared = names(&world.network.store, "wal").await;
         world.write();
         sleep(30 * SECOND).await;
@@ -343,7 +357,7 @@ async fn a_former_primary_may_upload_until_the_next_one_has_fenced_it() {
     let (mut old, writer) = start();
     old.claim(&writer).await.unwrap();
     let fence = old.fence().unwrap();
-    old.claim(&Writer { role: Role::Replica, ..writer }).await.unwrap();
+    old.claim(&WriterState { role: WriterRole::Replica, ..writer }).await.unwrap();
     assert!(old.fence().is_none() && fence.check().await.is_ok());
     let (mut new, writer) = start();
     new.claim(&writer).await.unwrap();
@@ -353,12 +367,12 @@ async fn a_former_primary_may_upload_until_the_next_one_has_fenced_it() {
 #[test]
 fn the_model_notices_each_rule_that_is_left_out() {
     for (rule, known, says) in [
-        (Rule::ReadAfterFence, 5, "confirmed writes are missing"),
-        (Rule::CheckAfterUpload, 8, "confirmed writes are missing"),
-        (Rule::ReportLeftBehind, 67, "confirmed writes are missing"),
-        (Rule::OrderByFences, 6, "a restore is ambiguous"),
-        (Rule::FenceTimeout, 1, "a lone healthy writer"),
-        (Rule::UploadInterval, 0, "a trial has ousted"),
+        (OmittedRule::ReadAfterFence, 5, "confirmed writes are missing"),
+        (OmittedRule::CheckAfterUpload, 8, "confirmed writes are missing"),
+        (OmittedRule::ReportLeftBehind, 67, "confirmed writes are missing"),
+        (OmittedRule::OrderByFences, 6, "a restore is ambiguous"),
+        (OmittedRule::FenceTimeout, 1, "a lone healthy writer"),
+        (OmittedRule::UploadInterval, 0, "a trial has ousted"),
     ] {
         OMITTED.set(Some(rule));
         // After a change of the model, the known seed may pass.

@@ -21,9 +21,9 @@ use crate::testing::{FaultStore, unavailable};
 
 /// The paused clock of the runtime. Like that of the store, it starts one second after 1970.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Time(pub(super) Instant);
+pub(super) struct PausedClock(pub(super) Instant);
 
-impl Clock for Time {
+impl Clock for PausedClock {
     fn wall(&self) -> CommitTs {
         CommitTs(1_000_000 + self.monotonic().as_micros() as u64)
     }
@@ -36,7 +36,7 @@ impl Clock for Time {
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     pub(super) store: Arc<FaultStore>,
-    pub(super) time: Time,
+    pub(super) time: PausedClock,
     pub(super) rng: Arc<SeededRng>,
     pub(super) has_faults: Arc<AtomicBool>,
 }

@@ -20,8 +20,8 @@ use super::network::Network;
 use crate::catalog::base::BaseInfo;
 use crate::error::Result;
 use crate::names::ObjectName;
-use crate::owner::succession::{Decision, HEARTBEAT_INTERVAL};
-use crate::owner::{Claimant, Fence, Lineage, Role, Verdict, Writer};
+use crate::owner::succession::{HEARTBEAT_INTERVAL, OperatorDecision};
+use crate::owner::{Claimant, Fence, Verdict, WriterLineage, WriterRole, WriterState};
 use crate::repository::access::RetryPolicy;
 use crate::repository::documents::BaseDoc;
 use crate::repository::wal_object::WriterId;
@@ -34,8 +34,8 @@ use crate::upload::archive::{Archiver, ArchiverOptions};
 pub(super) struct Disk {
     pub(super) log: Arc<MemoryLog>,
     pub(super) timeline: TimelineId,
-    pub(super) lineage: Lineage,
-    pub(super) decision: Decision,
+    pub(super) lineage: WriterLineage,
+    pub(super) decision: OperatorDecision,
 }
 
 /// What has really happened.
@@ -54,7 +54,7 @@ pub(super) struct Ledger {
 pub(super) struct Process {
     pub(super) id: u128,
     disk: Disk,
-    pub(super) writer: Writer,
+    pub(super) writer: WriterState,
     epoch_start: Position,
     network: Network,
     repository: Repository,
@@ -78,9 +78,9 @@ impl Process {
             disk.log.get().pause(Duration::from_micros(network.rng.below(2))).epoch(epoch_start.epoch.0 + 1, 1);
         disk.log.set(&history);
         let Position { epoch, lsn, ts, .. } = history.end();
-        let writer = Writer {
+        let writer = WriterState {
             id: WriterId { timeline: disk.timeline, epoch, incarnation: ts.0, ..WRITER },
-            role: Role::Primary,
+            role: WriterRole::Primary,
             log: Arc::clone(&disk.log) as _,
             lineage: Some(disk.lineage.clone()),
             decision: disk.decision,

@@ -22,7 +22,7 @@ use object_store::{ObjectMeta, ObjectStoreExt};
 
 use crate::names::{ObjectName, WalName};
 use crate::restore::plan::{last_intact, plan_with_versions};
-use crate::sim::{OMITTED, Rule};
+use crate::sim::{OMITTED, OmittedRule};
 use crate::testing::names;
 use crate::{Error, Target, verify};
 use store::Copy;
@@ -222,9 +222,9 @@ fn a_repository_can_be_restored_as_of_each_second() {
 #[test]
 fn the_model_notices_each_rule_that_is_left_out() {
     for (rule, says) in [
-        (Rule::DeleteMarkers, "an object differs"),
-        (Rule::NameAcrossPages, "an object differs"),
-        (Rule::BeyondTheEnd, "confirmed writes are missing"),
+        (OmittedRule::DeleteMarkers, "an object differs"),
+        (OmittedRule::NameAcrossPages, "an object differs"),
+        (OmittedRule::BeyondTheEnd, "confirmed writes are missing"),
     ] {
         OMITTED.set(Some(rule));
         let seed = (0..100).find(|seed| play(*seed, &mut Tally::default()).is_err_and(|what| what.starts_with(says)));

@@ -12,10 +12,10 @@ use super::store::SECOND;
 use super::world::{World, restored_keys};
 use crate::names::{ObjectName, WalName};
 use crate::repository::access::RetryPolicy;
-use crate::repository::versions::Loss;
+use crate::repository::versions::ObjectLoss;
 use crate::restore::plan::{last_intact, plan_with_versions};
 use crate::testing::{FaultStore, T1, contents, names, range_of};
-use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use crate::{Error, Repository, RestoreOptions, Result, Target, execute, plan, verify};
 
 /// Returns a cluster with a base backup, and `objects` log objects both before and after it.
@@ -53,7 +53,7 @@ async fn add_deleted_log(world: &World, last: u64) {
 }
 
 async fn copy(from: &Repository, to: &Repository) -> Result<()> {
-    let copier = Copier::start(from, to, None, Scope::All, CopyProgress::default()).await?;
+    let copier = Copier::start(from, to, None, CopyScope::All, CopyProgress::default()).await?;
     copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await)
 }
 
@@ -140,7 +140,7 @@ async fn the_search_passes_times_at_which_a_table_was_missing() {
     let deleted = world.store.pass(77).await;
     delete(&world, ["repo.json"]).await;
     world.store.pass(1000).await;
-    assert_eq!(world.open().loss_of(ObjectName::Repo).await, Some(Loss::Deleted(Some(deleted))));
+    assert_eq!(world.open().loss_of(ObjectName::Repo).await, Some(ObjectLoss::Deleted(Some(deleted))));
     assert_eq!(last_intact(&world.open(), deleted, Target::Latest, None).await.unwrap().0, began);
     assert!(last_intact(&world.open(), CommitTs(began.0 - SECOND), Target::Latest, None).await.is_none());
 }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::names::ObjectName;
 use crate::repository::listing::LIST_PAGE;
-use crate::repository::versions::{Page, Query, Version, Versioning, Versions};
+use crate::repository::versions::{ObjectVersion, VersionApi, VersionPage, VersionQuery, Versioning};
 use crate::testing::{FaultStore, contents, unavailable};
 
 pub(super) const SECOND: u64 = 1_000_000;
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     pub(super) current: Arc<FaultStore>,
     pub(super) clock: Arc<SimClock>,
     /// The versions of each name, oldest first. `contents` has their bytes.
-    pub(super) versions: Mutex<BTreeMap<String, Vec<Version>>>,
+    pub(super) versions: Mutex<BTreeMap<String, Vec<ObjectVersion>>>,
     contents: InMemory,
     last_id: AtomicU64,
     rng: SeededRng,
@@ -111,7 +111,7 @@ impl VersionedStore {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed).to_string();
         let size = bytes.as_ref().map(|bytes| bytes.len() as u64);
         self.contents.put(&Path::from(id.as_str()), bytes.unwrap_or_default().into()).await.unwrap();
-        let version = Version { name: name.to_owned(), id, written: self.now(), bytes: size };
+        let version = ObjectVersion { name: name.to_owned(), id, written: self.now(), bytes: size };
         self.versions.lock().entry(name.to_owned()).or_default().push(version);
     }
 
@@ -133,8 +133,8 @@ impl VersionedStore {
 }
 
 #[async_trait]
-impl Versions for VersionedStore {
-    async fn page(&self, Query { prefix, by_directory, after }: &Query) -> Result<Page> {
+impl VersionApi for VersionedStore {
+    async fn page(&self, VersionQuery { prefix, by_directory, after }: &VersionQuery) -> Result<VersionPage> {
         self.count();
         let time = *self.page_time.lock();
         if !time.is_zero() {
@@ -144,7 +144,7 @@ impl Versions for VersionedStore {
             return Err(unavailable());
         }
         let mut left = if self.is_rough { 1 + self.rng.below(3) as usize } else { LIST_PAGE };
-        let (mut page, mut last, all) = (Page::default(), after.clone(), self.versions.lock());
+        let (mut page, mut last, all) = (VersionPage::default(), after.clone(), self.versions.lock());
         let from = after.as_ref().map_or(prefix, |(name, _)| name.max(prefix));
         for (name, versions) in all.range(from.clone()..).take_while(|(name, _)| name.starts_with(prefix)) {
             let directory =
@@ -160,7 +160,7 @@ impl Versions for VersionedStore {
             }
             for version in newest_first {
                 if left == 0 {
-                    return Ok(Page { next: last, ..page });
+                    return Ok(VersionPage { next: last, ..page });
                 }
                 left -= 1;
                 last = Some(directory.map_or((name.clone(), Some(version.id.clone())), |dir| (dir.to_owned(), None)));

@@ -15,8 +15,8 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Options, Position, TimelineId};
 
 use super::store::VersionedStore;
-use crate::owner::succession::Decision;
-use crate::owner::{Claimant, Fork, Keeps, Lineage, Role, Writer};
+use crate::owner::succession::OperatorDecision;
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterLineage, WriterRole, WriterState};
 use crate::repository::access::RetryPolicy;
 use crate::testing::{CLUSTER, History, MemoryLog, T1, WRITER};
 use crate::tests::proof::{DIR, content};
@@ -42,7 +42,7 @@ pub(super) struct World {
     pub(super) story: Vec<String>,
     env: Env,
     timeline: TimelineId,
-    lineage: Lineage,
+    lineage: WriterLineage,
     pub(super) history: History,
     /// The running primary: its log, its commit LSN, and its archiver.
     primary: Option<(Arc<MemoryLog>, Watermark, Archiver)>,
@@ -74,7 +74,7 @@ impl World {
             early: BTreeSet::new(),
             story: Vec::new(),
             timeline: T1,
-            lineage: Lineage::default(),
+            lineage: WriterLineage::default(),
             history: History::new(),
             primary: None,
         };
@@ -140,12 +140,12 @@ impl World {
     /// Starts a primary in the epoch of the last record, which fences the owner.
     async fn start(&mut self, epoch_start: Option<Position>) {
         let (repository, log, id) = (self.open(), MemoryLog::new(&self.history), self.writer());
-        let writer = Writer {
+        let writer = WriterState {
             id,
-            role: Role::Primary,
+            role: WriterRole::Primary,
             log: Arc::clone(&log) as _,
             lineage: Some(self.lineage.clone()),
-            decision: if self.timeline == T1 { Decision::None } else { Decision::TakeOver },
+            decision: if self.timeline == T1 { OperatorDecision::None } else { OperatorDecision::TakeOver },
             copy: None,
             is_embedded: false,
             is_client_write: |record| record.body.ends_with(b"value"),
@@ -178,8 +178,8 @@ impl World {
         (self.timeline, self.history) = (timeline, self.history.cut(lsn.0));
         let first = first_lsn_of_timeline(lsn, plan.used_lsn).0;
         self.append(|history| history.timeline(plan.next_epoch.0, timeline, parent, first));
-        let forks = vec![Fork { parent, lsn, keeps: Keeps::All }];
-        self.lineage = Lineage { parent, began_us: self.store.now().0, forks, ..Lineage::default() };
+        let forks = vec![ForkPoint { parent, lsn, keeps: ExpectedWrites::All }];
+        self.lineage = WriterLineage { parent, began_us: self.store.now().0, forks, ..WriterLineage::default() };
         self.start(None).await;
     }
 

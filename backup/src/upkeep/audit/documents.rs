@@ -8,10 +8,10 @@ use bytes::Bytes;
 use mainstay_engine::{Epoch, Lsn};
 
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
-use crate::repository::access::Access;
+use crate::names::{ListingScope, ObjectName};
+use crate::repository::access::ObjectAccess;
 use crate::repository::documents::DOCUMENT_BYTES_MAX;
-use crate::repository::listing::{LIST_PAGE, Listed};
+use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::wal_object::WriterId;
 use crate::repository::{NEWEST_DATA_FORMAT, Repository};
 
@@ -20,9 +20,9 @@ const OLDER_PER_RUN: usize = 8;
 
 /// The documents as they are stored, so that encrypted ones stay encrypted.
 #[derive(Debug, Default)]
-pub(super) struct Documents(BTreeMap<ObjectName, Bytes>);
+pub(super) struct RawDocuments(BTreeMap<ObjectName, Bytes>);
 
-impl Documents {
+impl RawDocuments {
     /// Writes the missing documents again, and remembers new ones. Returns the names of those that were written. The epochs
     /// from `first_epoch` on are those after the newest base backup, if that is known.
     pub(super) async fn keep(
@@ -86,9 +86,9 @@ impl Documents {
 
 /// Returns the names of the documents that exist, except `repo.json`. The epochs of other timelines are left out: written again, they
 /// would look as if those timelines were still in use.
-async fn list(stored: &Access, writer: &WriterId) -> Result<Vec<ObjectName>> {
+async fn list(stored: &ObjectAccess, writer: &WriterId) -> Result<Vec<ObjectName>> {
     let mut names = Vec::new();
-    for what in [Listing::Keys, Listing::Timelines, Listing::EpochsOf(writer.timeline)] {
+    for what in [ListingScope::Keys, ListingScope::Timelines, ListingScope::EpochsOf(writer.timeline)] {
         names.extend(stored.list(what).await?.0.iter().map(|listed| listed.name));
     }
     for name in (2..=NEWEST_DATA_FORMAT).map(ObjectName::DataFormat) {
@@ -98,7 +98,7 @@ async fn list(stored: &Access, writer: &WriterId) -> Result<Vec<ObjectName>> {
 }
 
 /// Whether the store has records that count as archived. The archiver counts them only if they went into the repository.
-async fn has_log(stored: &Access, writer: &WriterId, archived: Lsn) -> Result<bool> {
-    let is_counted = |l: &Listed| Some(matches!(l.name, ObjectName::Wal(name) if name.last <= archived));
-    Ok(!stored.find(Listing::Log(writer.timeline), LIST_PAGE, is_counted).await?.is_empty())
+async fn has_log(stored: &ObjectAccess, writer: &WriterId, archived: Lsn) -> Result<bool> {
+    let is_counted = |l: &ListedObject| Some(matches!(l.name, ObjectName::Wal(name) if name.last <= archived));
+    Ok(!stored.find(ListingScope::Log(writer.timeline), LIST_PAGE, is_counted).await?.is_empty())
 }

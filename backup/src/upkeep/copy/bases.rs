@@ -4,10 +4,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::Lsn;
 
 use super::catalogs::{bases_of, load_source};
-use super::{Copier, Scope};
-use crate::catalog::apart;
+use super::{Copier, CopyScope};
 use crate::catalog::base::fetch_manifest;
 use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
+use crate::catalog::split_object_error;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
@@ -27,18 +27,18 @@ impl Copier {
             points.filter_map(|p| p.map_err(|e| skip(no_point(self.from.url()), e)).ok()).collect();
         // Nobody would remove those of instant restores from the copy.
         points.retain(|point| !point.name.to_string().starts_with(INSTANT_POINT));
-        if self.scope == Scope::Latest {
+        if self.scope == CopyScope::Latest {
             let held = self.to.restore_points().await?;
             points.retain(|point| held.contains_key(&point.name.to_string()));
         }
         let newest = self.progress.base(doc.timeline).map(|at| at.lsn);
-        let since = if self.scope == Scope::Latest { Lsn::MAX } else { newest.unwrap_or(doc.start_lsn) };
+        let since = if self.scope == CopyScope::Latest { Lsn::MAX } else { newest.unwrap_or(doc.start_lsn) };
         let mut source = load_source(&self.from, &self.documents, doc.timeline, since).await?;
         source.add_bases(&self.source, &self.documents, |id| points.iter().any(|point| point.base == id)).await?;
         for base in bases_of(&source, doc.timeline)? {
             let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
             let is_wanted =
-                (self.scope != Scope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();
+                (self.scope != CopyScope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();
             if is_wanted && self.target.size(&ObjectName::Base(base.id)).await?.is_none() {
                 match self.copy_base(doc, &base).await {
                     Err(e) if e.is_unusable() => {
@@ -52,7 +52,7 @@ impl Copier {
             }
             for point in own {
                 let name = point.name.to_string();
-                match apart(bases_named(&self.target, doc.cluster, &name).await)? {
+                match split_object_error(bases_named(&self.target, doc.cluster, &name).await)? {
                     Ok(held) if held.contains(&base.id) => {}
                     Ok(held) if held.is_empty() => self.to.create_restore_point(&name, base.id).await?,
                     Ok(_) => self.to.create_restore_point(&namesake(&name, base.id), base.id).await?,
@@ -84,8 +84,8 @@ impl Copier {
             return Err(self.target.conflict(&name));
         }
         self.to.check_present(doc.cluster).await?;
-        self.progress.update(doc.timeline, |has, copied| {
-            has.base = has.base.into_iter().chain([base.at.into()]).max_by_key(|at| at.lsn);
+        self.progress.update(doc.timeline, |progress, copied| {
+            progress.base = progress.base.into_iter().chain([base.at.into()]).max_by_key(|at| at.lsn);
             copied.bases += 1;
         });
         Ok(())

@@ -8,7 +8,7 @@ use crate::catalog::history::{bases, history};
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::documents::BaseSummary;
-use crate::repository::remembered::Remembered;
+use crate::repository::remembered::DocumentCache;
 
 /// The base backups of a timeline itself, oldest first.
 pub(super) fn bases_of(catalog: &Catalog, timeline: TimelineId) -> Result<Vec<BaseSummary>> {
@@ -20,7 +20,7 @@ pub(super) fn bases_of(catalog: &Catalog, timeline: TimelineId) -> Result<Vec<Ba
 /// Reads the source back to the newest base backup of a timeline, and to one at or before the record `since`.
 pub(super) async fn load_source(
     from: &Repository,
-    documents: &Remembered,
+    documents: &DocumentCache,
     timeline: TimelineId,
     since: Lsn,
 ) -> Result<Catalog> {

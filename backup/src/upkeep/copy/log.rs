@@ -9,7 +9,7 @@ use mainstay_tasks::blocking;
 
 use super::{Copier, writer};
 use crate::catalog::log_transfer::{fetch_ahead, upload};
-use crate::catalog::{NAMES_AHEAD, Piece, TimelineArchive};
+use crate::catalog::{LogSlice, NAMES_AHEAD, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
@@ -28,14 +28,14 @@ struct Packer {
 }
 
 impl Packer {
-    fn add(&mut self, piece: &Piece, object: &WalObject) -> Result<()> {
+    fn add(&mut self, slice: &LogSlice, object: &WalObject) -> Result<()> {
         let mut prev = Position { lsn: object.header.prev_lsn, chain: object.header.prev_chain, ..Position::default() };
         object.each::<Error>(|record| {
             let before = std::mem::replace(&mut prev, record.position());
-            if !(piece.from..=piece.to).contains(&record.header.lsn) {
+            if !(slice.from..=slice.to).contains(&record.header.lsn) {
                 return Ok(());
             }
-            let (timeline, after) = (piece.name.timeline, before.lsn);
+            let (timeline, after) = (slice.name.timeline, before.lsn);
             let diverged = |what: String| Error::Diverged { timeline, after, what };
             // A history is identified by its hash [I14].
             if self.next.is_none() && self.after.ts.0 > 0 && before.chain != self.after.chain {
@@ -58,8 +58,8 @@ impl Copier {
             let mut archive = self.source_epochs(timeline, after.lsn.next()).await?;
             let listed = archive.list_ahead(&self.source, timeline, after.lsn.next()..=Lsn::MAX, NAMES_AHEAD).await?;
             let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), listed);
-            pieces.retain(|piece| missing.first().is_none_or(|gap| piece.to < gap.first));
-            let (beyond, error) = match (self.copy_pieces(doc, &archive, after, pieces).await, missing.first()) {
+            pieces.retain(|slice| missing.first().is_none_or(|gap| slice.to < gap.first));
+            let (beyond, error) = match (self.copy_slices(doc, &archive, after, pieces).await, missing.first()) {
                 (Err(e), _) if e.is_unusable() => {
                     let what = format!("cannot copy the log from {} to {}", self.from.url(), self.to.url());
                     (
@@ -79,12 +79,12 @@ impl Copier {
         }
     }
 
-    async fn copy_pieces(
+    async fn copy_slices(
         &self,
         doc: &TimelineDoc,
         archive: &TimelineArchive,
         after: Position,
-        pieces: Vec<Piece>,
+        pieces: Vec<LogSlice>,
     ) -> Result<()> {
         if pieces.is_empty() {
             return Ok(());
@@ -93,13 +93,13 @@ impl Copier {
         let mut packer = Packer { after, next: None, full: Vec::new() };
         let mut objects = fetch_ahead(self.source.clone(), pieces);
         let read = loop {
-            let (piece, object) = match objects.try_next().await {
-                Ok(Some((piece, object))) if object.header.cluster == doc.cluster => (piece, object),
-                Ok(Some((piece, _))) => break Err(Error::damaged(piece.name, "it belongs to another cluster")),
+            let (slice, object) = match objects.try_next().await {
+                Ok(Some((slice, object))) if object.header.cluster == doc.cluster => (slice, object),
+                Ok(Some((slice, _))) => break Err(Error::damaged(slice.name, "it belongs to another cluster")),
                 // Everything before an unusable object is worth copying.
                 end => break end.map(drop),
             };
-            packer = blocking(move || packer.add(&piece, &object).map(|()| packer)).await?;
+            packer = blocking(move || packer.add(&slice, &object).map(|()| packer)).await?;
             for full in std::mem::take(&mut packer.full) {
                 self.append(doc, archive, full).await?;
             }
@@ -130,9 +130,9 @@ impl Copier {
         let size = bytes.len() as u64;
         upload(&self.target, &header.name, bytes).await?;
         self.to.check_present(doc.cluster).await?;
-        self.progress.update(timeline, |has, copied| {
-            has.log = Some(header.end());
-            has.epochs.insert(epoch);
+        self.progress.update(timeline, |progress, copied| {
+            progress.log = Some(header.end());
+            progress.epochs.insert(epoch);
             copied.records += header.records;
             copied.bytes += size;
         });

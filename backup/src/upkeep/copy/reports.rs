@@ -1,10 +1,10 @@
 //! Copies what a report needs: the records of recoveries, and the history of the objectives.
 
 use super::Copier;
-use crate::catalog::apart;
+use crate::catalog::split_object_error;
 use crate::error::Result;
 use crate::evidence::objectives::list_history;
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::documents::DOCUMENT_BYTES_MAX;
 
 /// Two nodes may upload their history in another order than that of its names, by up to this time.
@@ -13,9 +13,9 @@ const OVERLAP_US: u64 = 3_600_000_000;
 impl Copier {
     /// Copies all records that the copy lacks, and the newest part of the history.
     pub(super) async fn copy_reports(&self) -> Result<()> {
-        let (mut wanted, _) = self.source.list(Listing::Recoveries).await?;
+        let (mut wanted, _) = self.source.list(ListingScope::Recoveries).await?;
         if !wanted.is_empty() {
-            let (held, _) = self.target.list(Listing::Recoveries).await?;
+            let (held, _) = self.target.list(ListingScope::Recoveries).await?;
             wanted.retain(|listed| held.iter().all(|own| own.name != listed.name));
         }
         let known = self.newest_history.lock().clone();
@@ -26,11 +26,13 @@ impl Copier {
                 newest(list_history(&self.target, since_us, 2).await?.iter().map(|listed| listed.name).collect())
             }
         };
-        let mut history = self.source.list_after(Listing::Objectives, overlap_start(&held)).await?;
+        let mut history = self.source.list_after(ListingScope::Objectives, overlap_start(&held)).await?;
         history.retain(|listed| !held.contains(&listed.name));
         for listed in wanted.iter().chain(&history) {
             // A report from the copy then has a gap, as one from the source has.
-            let Ok(bytes) = apart(self.source.get(&listed.name, DOCUMENT_BYTES_MAX as u64).await)? else { continue };
+            let Ok(bytes) = split_object_error(self.source.get(&listed.name, DOCUMENT_BYTES_MAX as u64).await)? else {
+                continue;
+            };
             self.to.check_present(self.timeline.cluster).await?;
             self.target.create(&listed.name, bytes).await?;
         }

@@ -8,20 +8,20 @@ use ulid::Ulid;
 
 use super::{FROZEN, Verifier};
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::{PARALLEL_READS, Piece};
+use crate::catalog::{LogSlice, PARALLEL_READS};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName, WalName};
-use crate::repository::access::Found;
+use crate::repository::access::ObjectState;
 use crate::repository::documents::BaseDoc;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::table_copy::{check_size, read_content};
 use crate::repository::wal_object::WalObject;
 
 /// Gets the number of bytes that were read so far.
-pub(super) type Progress<'a> = &'a (dyn Fn(u64) + Send + Sync);
+pub(super) type ProgressCallback<'a> = &'a (dyn Fn(u64) + Send + Sync);
 
 /// A table or a manifest to check, and the base backup that needs it.
-pub(super) struct Content {
+pub(super) struct BlobToVerify {
     pub(super) name: ObjectName,
     blake3: ContentHash,
     pub(super) bytes: u64,
@@ -29,11 +29,11 @@ pub(super) struct Content {
 }
 
 /// Returns the tables and the manifest of a base backup, except those whose [hashes](ContentHash::start) were `seen` before.
-pub(super) fn contents(base: &BaseDoc, seen: &mut HashSet<u64>) -> impl Iterator<Item = Content> {
+pub(super) fn contents(base: &BaseDoc, seen: &mut HashSet<u64>) -> impl Iterator<Item = BlobToVerify> {
     let tables = base.tables.iter().map(|table| (ObjectName::Table(table.blake3), table.blake3, table.bytes));
     let all = tables.chain([(ObjectName::Manifest(base.manifest.blake3), base.manifest.blake3, base.manifest.bytes)]);
     let new = all.filter(|(_, blake3, _)| seen.insert(blake3.start()));
-    new.map(|(name, blake3, bytes)| Content { name, blake3, bytes, base: base.id })
+    new.map(|(name, blake3, bytes)| BlobToVerify { name, blake3, bytes, base: base.id })
 }
 
 impl Verifier {
@@ -42,9 +42,9 @@ impl Verifier {
         &mut self,
         objects: Vec<(WalName, u64)>,
         before: &mut Option<(TimelineId, Position)>,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<()> {
-        let whole = |&(name, bytes): &(WalName, u64)| Piece { name, bytes, from: name.first, to: name.last };
+        let whole = |&(name, bytes): &(WalName, u64)| LogSlice { name, bytes, from: name.first, to: name.last };
         let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
         while let Some((result, (name, bytes))) = read.next().await {
             self.out.bytes_read += bytes;
@@ -65,9 +65,9 @@ impl Verifier {
         Ok(())
     }
 
-    pub(super) async fn read_contents(&mut self, all: Vec<Content>, progress: Progress<'_>) -> Result<()> {
+    pub(super) async fn read_contents(&mut self, all: Vec<BlobToVerify>, progress: ProgressCallback<'_>) -> Result<()> {
         let access = self.access.clone();
-        let read = |c: Content| {
+        let read = |c: BlobToVerify| {
             let access = &access;
             async move {
                 let result = match check_size(access, &c.name, c.bytes).await {
@@ -93,14 +93,14 @@ impl Verifier {
     }
 
     /// Checks that objects exist with the right size, and are not in cold storage.
-    pub(super) async fn look_up(&mut self, all: Vec<Content>) -> Result<()> {
+    pub(super) async fn look_up(&mut self, all: Vec<BlobToVerify>) -> Result<()> {
         let access = self.access.clone();
-        let look_up = |c: Content| {
+        let look_up = |c: BlobToVerify| {
             let access = &access;
             async move {
                 let result = match access.look_at(&c.name).await {
-                    Ok(Found::Readable(size)) if size == c.bytes => Ok(false),
-                    Ok(Found::Frozen) => Ok(true),
+                    Ok(ObjectState::Readable(size)) if size == c.bytes => Ok(false),
+                    Ok(ObjectState::Frozen) => Ok(true),
                     _ => check_size(access, &c.name, c.bytes).await.map(|()| false),
                 };
                 (c, result)
@@ -118,7 +118,7 @@ impl Verifier {
     }
 
     /// Reports a table or a manifest, unless its base backup was deleted meanwhile.
-    async fn report_content(&mut self, c: &Content, what: &str) -> Result<()> {
+    async fn report_content(&mut self, c: &BlobToVerify, what: &str) -> Result<()> {
         if self.access.size(&ObjectName::Base(c.base)).await?.is_some() {
             self.report(c.name, format!("is damaged: {what}; the base backup {} needs it", c.base));
         }

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use mainstay_engine::TimelineId;
 
 use super::content::contents;
-use super::{Sample, Verified, Verifier};
+use super::{Sample, Verifier, VerifyResult};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::restore::plan::{RestorePlan, Target, plan_with_versions};
 use crate::window::Missing;
@@ -22,10 +22,10 @@ pub async fn verify_latest(
     timeline: Option<TimelineId>,
     share: f64,
     progress: impl Fn(u64, u64) + Send + Sync,
-) -> Result<Verified> {
+) -> Result<VerifyResult> {
     let planned = match plan_with_versions(repository, Target::Latest, timeline, None).await {
         // Nothing can be read without `repo.json` and the data keys.
-        Err(Error::Damaged { object, what }) => return Ok(Verified::of_damage(object, &what)),
+        Err(Error::Damaged { object, what }) => return Ok(VerifyResult::of_damage(object, &what)),
         planned => planned,
     };
     let mut verifier = Verifier::new(repository, repository.access().await?, share);
@@ -34,7 +34,7 @@ pub async fn verify_latest(
         Err(Error::Gap { missing }) => {
             for Missing { timeline, first, last } in missing {
                 let problem = format!("lacks LSN {first}-{last}, so nothing from there on can be restored");
-                verifier.report(Listing::Log(timeline).path(), problem);
+                verifier.report(ListingScope::Log(timeline).path(), problem);
             }
         }
         Err(Error::Lost { object, why, .. }) => verifier.report_unusable(&object.to_string(), &why),
@@ -83,7 +83,7 @@ impl Verifier {
         }
         self.out.bases = u64::from(!plan.base.is_empty());
         let contents: Vec<_> = contents(&plan.base, &mut HashSet::new()).filter(|_| !plan.base.is_empty()).collect();
-        let mut log: Vec<_> = plan.pieces.iter().map(|piece| (piece.name, piece.bytes)).collect();
+        let mut log: Vec<_> = plan.pieces.iter().map(|slice| (slice.name, slice.bytes)).collect();
         let all = log.iter().map(|&(name, bytes)| (ObjectName::Wal(name), bytes));
         let all: Vec<_> = all.chain(contents.iter().map(|content| (content.name, content.bytes))).collect();
         let chosen = self.sample.choose(all.clone());

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use mainstay_engine::{Epoch, Lsn};
 use rangemap::RangeInclusiveSet;
 
-use crate::catalog::{Piece, TimelineArchive, wal_object};
+use crate::catalog::{LogSlice, TimelineArchive, wal_object};
 use crate::error::Result;
 use crate::names::ObjectName;
-use crate::repository::access::Access;
-use crate::repository::listing::Listed;
+use crate::repository::access::ObjectAccess;
+use crate::repository::listing::ListedObject;
 use crate::repository::wal_object::is_possible_size;
 
 /// Number of ranges after which a listing ends \[I12\]. There is a gap after each.
@@ -22,21 +22,21 @@ const DOUBTFUL_GAPS: usize = 100;
 pub(super) struct LogRanges {
     records: RangeInclusiveSet<u64>,
     /// The longest piece with the first of them.
-    first: Option<Piece>,
+    first: Option<LogSlice>,
     /// The last record in the names of each epoch, also without its document.
     named: BTreeMap<Epoch, Lsn>,
 }
 
 impl LogRanges {
     /// Adds objects. `archive` has the epochs.
-    pub(super) fn add(&mut self, archive: &TimelineArchive, listed: &[Listed]) {
+    pub(super) fn add(&mut self, archive: &TimelineArchive, listed: &[ListedObject]) {
         for (name, _) in listed.iter().filter_map(wal_object) {
             let last = self.named.entry(name.epoch).or_default();
             *last = name.last.max(*last);
         }
-        for piece in archive.pieces_of(listed.iter().filter_map(wal_object)).filter(|piece| archive.is_usable(piece)) {
-            self.records.insert(piece.from.0..=piece.to.0);
-            self.first = self.first.into_iter().chain([piece]).min_by_key(|p| (p.from, std::cmp::Reverse(p.to)));
+        for slice in archive.slices_of(listed.iter().filter_map(wal_object)).filter(|slice| archive.is_usable(slice)) {
+            self.records.insert(slice.from.0..=slice.to.0);
+            self.first = self.first.into_iter().chain([slice]).min_by_key(|p| (p.from, std::cmp::Reverse(p.to)));
         }
     }
 
@@ -56,7 +56,7 @@ impl LogRanges {
     }
 
     /// Returns the first piece and the last record.
-    pub(super) fn ends(&self) -> Option<(Piece, Lsn)> {
+    pub(super) fn ends(&self) -> Option<(LogSlice, Lsn)> {
         self.first.zip(self.records.last().map(|range| Lsn(*range.end())))
     }
 
@@ -67,7 +67,11 @@ impl LogRanges {
     }
 
     /// Adds and returns the objects that the listing has missed. A listing is not atomic, so a gap counts only if a second one confirms it.
-    pub(super) async fn list_gaps_again(&mut self, access: &Access, archive: &TimelineArchive) -> Result<Vec<Listed>> {
+    pub(super) async fn list_gaps_again(
+        &mut self,
+        access: &ObjectAccess,
+        archive: &TimelineArchive,
+    ) -> Result<Vec<ListedObject>> {
         let mut doubtful = Vec::new();
         for (epoch, doc) in archive.epochs.iter().rev() {
             let last = self.named.get(epoch).map_or(Lsn::ZERO, |last| archive.epoch_end(*epoch).prev().min(*last));
@@ -77,7 +81,7 @@ impl LogRanges {
         let mut missed = Vec::new();
         for (epoch, (first, last)) in doubtful {
             // Later objects are left out, because they could have new gaps.
-            let is_later = |listed: &Listed| matches!(listed.name, ObjectName::Wal(name) if name.first > last);
+            let is_later = |listed: &ListedObject| matches!(listed.name, ObjectName::Wal(name) if name.first > last);
             let (mut listed, _) = access.list_log(epoch, first, |listed| listed.last().is_some_and(is_later)).await?;
             listed.retain(|listed| !is_later(listed) && is_possible_size(listed.bytes));
             self.add(archive, &listed);

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_backup::evidence::recovery::{FailureTime, Method, Recovery};
-use mainstay_backup::owner::Keeps;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::evidence::recovery::{FailureTime, Recovery, RecoveryMethod};
+use mainstay_backup::owner::ExpectedWrites;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;
@@ -275,8 +275,12 @@ impl Node {
         let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
         let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
         Recovery {
-            method: Method::Promotion,
-            keeps: Some(if self.archive.ownership.other_cluster().is_empty() { Keeps::All } else { Keeps::Parent }),
+            method: RecoveryMethod::Promotion,
+            keeps: Some(if self.archive.ownership.other_cluster().is_empty() {
+                ExpectedWrites::All
+            } else {
+                ExpectedWrites::Parent
+            }),
             source: format!("node {}", self.driver.me()),
             kept_until_us: followed_us,
             last_sign_us: followed_us,
@@ -290,8 +294,11 @@ impl Node {
     pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
         let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms, only_listed } = *drill;
         // Release 0.5.0 does not say whether it has restored the first repository.
-        let is_first =
-            self.archive.settings.repository().is_some_and(|own| Place::of(own.url()) == Place::of(repository));
+        let is_first = self
+            .archive
+            .settings
+            .repository()
+            .is_some_and(|own| RepositoryLocation::of(own.url()) == RepositoryLocation::of(repository));
         let is_only_listed = only_listed || !is_first;
         let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
         let (kind, text) = match failed {

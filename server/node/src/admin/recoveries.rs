@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{Recovery, RecoveryMethod};
 use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
@@ -206,7 +206,7 @@ impl Node {
         {
             let own = self.archive.settings.objectives();
             self.recoveries.learn(Recovery {
-                ended_us: if left.method == Method::Restore { left.ended_us } else { serving_us },
+                ended_us: if left.method == RecoveryMethod::Restore { left.ended_us } else { serving_us },
                 epoch,
                 first_lsn: store.tree().first_lsn_after(left.kept_lsn),
                 serving_us,

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use mainstay_backup::supervisor::{self, Listener, News};
-use mainstay_backup::upkeep::prune::Pruned;
+use mainstay_backup::supervisor::{self, AuditEvent, AuditListener};
+use mainstay_backup::upkeep::prune::PruneResult;
 use mainstay_backup::{BaseInfo, Error};
 use mainstay_engine::Lsn;
 use mainstay_engine::limits::records_between;
@@ -82,12 +82,12 @@ impl Primary<'_> {
     }
 }
 
-impl supervisor::Host for Primary<'_> {
+impl supervisor::SupervisorHost for Primary<'_> {
     fn base_taken(&self, result: Result<&BaseInfo, &Error>) {
         self.base_backups.report(result);
     }
 
-    fn pruned(&self, result: Result<Pruned, Error>) {
+    fn pruned(&self, result: Result<PruneResult, Error>) {
         report_prune(result, &mut self.prune_fails.lock(), &self.host.events);
         self.term.pruned.notify_one();
     }
@@ -115,17 +115,17 @@ impl supervisor::Host for Primary<'_> {
     }
 }
 
-impl Listener for Events {
-    fn tell(&self, news: News) {
-        match news {
-            News::Damaged(text) => self.emit(Kind::RepositoryDamaged, text),
-            News::Repaired(text) => self.emit(Kind::RepositoryRepaired, text),
+impl AuditListener for Events {
+    fn tell(&self, event: AuditEvent) {
+        match event {
+            AuditEvent::Damaged(text) => self.emit(Kind::RepositoryDamaged, text),
+            AuditEvent::Repaired(text) => self.emit(Kind::RepositoryRepaired, text),
         }
     }
 }
 
 /// Emits an event if backups were deleted. Of several failures in a row, only the first is an event.
-pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool, events: &Events) {
+pub(super) fn report_prune(pruned: Result<PruneResult, Error>, fails: &mut bool, events: &Events) {
     let was_failing = std::mem::replace(fails, pruned.is_err());
     match pruned {
         Ok(pruned) => {

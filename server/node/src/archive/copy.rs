@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::supervisor::Duty;
-use mainstay_backup::supervisor::known_repository::{Known, recall, remember};
-use mainstay_backup::supervisor::{Audits, Checked};
+use mainstay_backup::supervisor::known_repository::{RepositoryRole, recall, remember};
+use mainstay_backup::supervisor::{AuditScheduler, AuditStatus};
 use mainstay_backup::timers::scaled;
-use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
+use mainstay_backup::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use mainstay_backup::upkeep::due::{CHECK_INTERVAL, pause_after_prune};
 use mainstay_backup::upkeep::merge::merge_regularly;
 use mainstay_backup::upkeep::prune::prune;
-use mainstay_backup::upkeep::retention::Policy;
+use mainstay_backup::upkeep::retention::RetentionPolicy;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position};
@@ -48,7 +48,7 @@ pub struct CopyStatus {
     /// The last range of records that it has missed.
     pub gap: Option<(Lsn, Lsn)>,
     /// What its audits have found.
-    pub checked: Checked,
+    pub checked: AuditStatus,
     /// Its last test restore.
     pub tested: Option<Tested>,
 }
@@ -58,7 +58,7 @@ pub struct CopyStatus {
 pub(super) struct Copying {
     writer: WriterId,
     progress: CopyProgress,
-    pub(super) audits: Arc<Audits>,
+    pub(super) audits: Arc<AuditScheduler>,
     pub(super) tested: Mutex<Option<Tested>>,
     /// The last errors for the log and for base backups, each with whether the copy has disappeared.
     errors: Mutex<[Option<(String, bool)>; 2]>,
@@ -82,7 +82,7 @@ struct Repair {
 
 impl Copying {
     pub(super) fn new(copy: &Repository, writer: WriterId, events: Events) -> Self {
-        let audits = Arc::new(Audits::new(copy, writer, None, Arc::new(events)));
+        let audits = Arc::new(AuditScheduler::new(copy, writer, None, Arc::new(events)));
         Self { writer, progress: CopyProgress::default(), audits, tested: Mutex::default(), errors: Mutex::default() }
     }
 
@@ -116,7 +116,7 @@ pub(super) struct CopyTask {
     /// Minimum time between two copies of the log.
     pub(super) interval: Duration,
     /// The retention policy of the copy.
-    pub(super) keep: Option<Policy>,
+    pub(super) keep: Option<RetentionPolicy>,
 }
 
 impl CopyTask {
@@ -125,8 +125,8 @@ impl CopyTask {
         let Some(copying) = self.term.copying.clone() else { return };
         let first = &self.term.supervisor.audits().repository;
         let (copy, writer) = (&copying.audits.repository, copying.writer);
-        recall(&store, Known::Copy(copy)).await;
-        let remembering = remember(&store, writer.epoch, Known::Copy(copy));
+        recall(&store, RepositoryRole::Copy(copy)).await;
+        let remembering = remember(&store, writer.epoch, RepositoryRole::Copy(copy));
         let merging =
             merge_regularly(copy.clone(), writer, None, |error| self.note_in_copy(&copying, Duty::MergeCopy, error));
         tokio::join!(remembering, merging, self.copy_forever(&driver, &store, first, &copying));
@@ -146,7 +146,7 @@ impl CopyTask {
         let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);
         let mut repair = Repair::default();
         loop {
-            match Copier::start(first, copy, Some(timeline), Scope::Continue, copying.progress.clone()).await {
+            match Copier::start(first, copy, Some(timeline), CopyScope::Continue, copying.progress.clone()).await {
                 Ok(copier) => loop {
                     let interruption = tokio::select! {
                         gone = self.copy_log(&copier, copying) => gone,

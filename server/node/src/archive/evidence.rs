@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::Repository;
-use mainstay_backup::evidence::objectives::History;
-use mainstay_backup::evidence::recorder::{Backups, Confirmed, Observation, Recorder};
-use mainstay_backup::evidence::recovery::Method;
-use mainstay_backup::evidence::speed::Speed;
+use mainstay_backup::evidence::objectives::ObjectiveHistory;
+use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder, Restorability};
+use mainstay_backup::evidence::recovery::RecoveryMethod;
+use mainstay_backup::evidence::speed::RestoreSpeed;
 use mainstay_backup::owner::Fence;
 use mainstay_backup::owner::log_source::find_record;
 use mainstay_backup::supervisor::LossTimes;
-use mainstay_backup::supervisor::{Duty, Source, of_store};
+use mainstay_backup::supervisor::{ArchiveSource, Duty, of_store};
 use mainstay_backup::timers::scaled;
-use mainstay_backup::upload::archive::{ArchiverState, Observer, Upload};
+use mainstay_backup::upload::archive::{ArchiverState, UploadObserver, UploadTimes};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::settings::Stored;
 use super::term::Terms;
-use super::{Bases, Exposed};
+use super::{BaseBackupState, Exposed};
 use crate::events::Events;
 use crate::service::system_keys::{SystemKey, delete, read_json};
 use crate::service::{AckHistory, is_client_write};
@@ -58,14 +58,14 @@ struct Recorded {
     /// The last loss that is recorded.
     loss: Option<LossTimes>,
     /// How fast this node restored a part of a backup.
-    speed: Option<Speed>,
+    speed: Option<RestoreSpeed>,
 }
 
 /// The record of release 0.5.0.
 #[derive(Deserialize)]
 struct OldRecord {
     cluster: String,
-    history: History,
+    history: ObjectiveHistory,
 }
 
 /// The history of the objectives that the repository lacks.
@@ -81,11 +81,11 @@ impl Evidence {
         Self { terms, events, recorded: Mutex::default() }
     }
 
-    pub(super) fn speed(&self) -> Option<Speed> {
+    pub(super) fn speed(&self) -> Option<RestoreSpeed> {
         self.recorded.lock().speed
     }
 
-    pub(super) fn set_speed(&self, speed: Speed) {
+    pub(super) fn set_speed(&self, speed: RestoreSpeed) {
         self.recorded.lock().speed = Some(speed);
         self.recorder().set_speed(speed);
     }
@@ -97,7 +97,7 @@ impl Evidence {
     }
 
     /// Tells the recorder what has come before a term: a move to this repository, or the end of another timeline.
-    pub(super) async fn begin_term(&self, Source { store, log, repository, .. }: &Source, fence: &Fence) {
+    pub(super) async fn begin_term(&self, ArchiveSource { store, log, repository, .. }: &ArchiveSource, fence: &Fence) {
         // Restored data has no earlier repository: its own writes are exposed from the start.
         let stored = Stored::of(store).await.filter(|stored| stored.timeline == store.identity().timeline.0);
         let moved_us = stored.and_then(|stored| stored.moved_to(repository.address(), store));
@@ -106,7 +106,7 @@ impl Evidence {
         let (store, log) = (Arc::clone(store), Arc::clone(log));
         let find = move || {
             let own = of_store::recoveries(&store).into_iter().find(|r| r.timeline == store.identity().timeline)?;
-            let is_survivor = (own.method, own.parent) == (Method::Promotion, previous);
+            let is_survivor = (own.method, own.parent) == (RecoveryMethod::Promotion, previous);
             store.log().position_at(end.lsn).ok()?.filter(|at| is_survivor && at.chain == end.chain)?;
             let write = find_record(&*log, end.lsn, own.kept_lsn, is_client_write).ok()?;
             Some((write.map(|write| write.ts.0), own.kept_until_us))
@@ -146,18 +146,18 @@ impl Evidence {
     }
 
     /// Returns what records the uploads of an archiver.
-    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> Observer {
+    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> UploadObserver {
         let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
-        let confirmed = move |Upload { prev, first, last, first_write, stored_at }| {
+        let confirmed = move |UploadTimes { prev, first, last, first_write, stored_at }| {
             let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
-            this.recorder().confirm(Confirmed { prev, first, last, first_write }, cluster_us(&store, stored_at));
+            this.recorder().confirm(ConfirmedUpload { prev, first, last, first_write }, cluster_us(&store, stored_at));
         };
-        Observer { is_client_write, confirmed: Arc::new(confirmed) }
+        UploadObserver { is_client_write, confirmed: Arc::new(confirmed) }
     }
 
     /// Returns the records that the repository lacks, up to this moment.
     #[must_use]
-    pub fn unsent_records(&self, driver: &Driver, store: &Store) -> History {
+    pub fn unsent_records(&self, driver: &Driver, store: &Store) -> ObjectiveHistory {
         let (now_us, led_us) = (store.time().0, cluster_us(store, driver.led_until()));
         let exposed = self.terms.exposed(store, false);
         self.observe(driver, store, exposed);
@@ -186,10 +186,10 @@ impl Evidence {
         }
         let checked = self.terms.checked().unwrap_or_default();
         let backups = match self.terms.bases() {
-            _ if is_gone || checked.damage.is_some() => Backups::Unrestorable,
-            Bases::Newest(base) | Bases::Inherited(base) => Backups::Since(base.created_us),
-            _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Backups::AwaitsOwn,
-            _ => Backups::AwaitsFirst,
+            _ if is_gone || checked.damage.is_some() => Restorability::Unrestorable,
+            BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Restorability::Since(base.created_us),
+            _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Restorability::AwaitsOwn,
+            _ => Restorability::AwaitsFirst,
         };
         let exposed_us = if let Some(Exposed::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
         let led_us = cluster_us(store, driver.led_until());
@@ -205,7 +205,10 @@ impl Evidence {
         }
         let events = self.events.since(*events_from_us);
         *events_from_us = events.iter().map(|event| event.time_us + 1).fold(*events_from_us, u64::max);
-        recorder.add(History { entries: events.iter().filter_map(period::entry).collect(), ..History::default() });
+        recorder.add(ObjectiveHistory {
+            entries: events.iter().filter_map(period::entry).collect(),
+            ..ObjectiveHistory::default()
+        });
     }
 
     /// Observes and uploads until the future is dropped.

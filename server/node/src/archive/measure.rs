@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::evidence::speed::Size;
+use mainstay_backup::evidence::speed::RestoreSize;
 use mainstay_backup::restore::speed::measure;
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{Repository, oldest_moment};
@@ -35,7 +35,7 @@ pub(super) async fn repeat(term: Arc<Term>, evidence: Arc<Evidence>, store: Arc<
         let now = store.env().clock.monotonic();
         let size = term.supervisor.size().unwrap_or_default();
         let is_outgrown = evidence.speed().is_none_or(|speed| speed.is_outgrown(size));
-        let is_due = measured.is_none_or(|(at, before): (Duration, Size)| match is_outgrown {
+        let is_due = measured.is_none_or(|(at, before): (Duration, RestoreSize)| match is_outgrown {
             true => {
                 now >= at + MEASURE_RETRY_PAUSE
                     || size.base_bytes > before.base_bytes * 2

@@ -27,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
-use mainstay_backup::restore::remote::{Fetching, Remaining};
+use mainstay_backup::restore::remote::{FetchTask, RemainingFetch};
 use mainstay_backup::{ArchiveStatus, ArchiverOptions, WriterId};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::{Identity, Store};
@@ -46,8 +46,8 @@ pub use base_backups::BaseBackups;
 pub use copy::CopyStatus;
 pub use evidence::Evidence;
 pub use exposure::Exposed;
-pub use mainstay_backup::supervisor::Checked;
-pub use mainstay_backup::upkeep::due::Bases;
+pub use mainstay_backup::supervisor::AuditStatus;
+pub use mainstay_backup::upkeep::due::BaseBackupState;
 pub use ownership::Ownership;
 pub(crate) use ownership::{ANSWER_TIMEOUT, leave_record, unstored_record};
 pub use retention::Retention;
@@ -174,9 +174,10 @@ impl Archive {
         &self,
         config: &Config,
         accepts_offer: bool,
-    ) -> anyhow::Result<(Arc<RepositoryTables>, Option<Fetching>)> {
-        let (tables, fetching) = RepositoryTables::open(config, &self.host, Arc::clone(&self.settings), accepts_offer)?;
-        Ok((Arc::clone(self.tables.get_or_init(|| Arc::new(tables))), fetching))
+    ) -> anyhow::Result<(Arc<RepositoryTables>, Option<FetchTask>)> {
+        let (tables, fetch_task) =
+            RepositoryTables::open(config, &self.host, Arc::clone(&self.settings), accepts_offer)?;
+        Ok((Arc::clone(self.tables.get_or_init(|| Arc::new(tables))), fetch_task))
     }
 
     /// Prepares the data directory if this node is a standby.
@@ -198,7 +199,7 @@ impl Archive {
 
     /// What this node still has to fetch after an instant restore.
     #[must_use]
-    pub fn remaining(&self) -> Option<Remaining> {
+    pub fn remaining(&self) -> Option<RemainingFetch> {
         self.tables.get()?.remaining()
     }
 }

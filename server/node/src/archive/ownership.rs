@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mainstay_backup::ArchiveStatus;
 use mainstay_backup::owner::Verdict;
-use mainstay_backup::owner::succession::Wait;
+use mainstay_backup::owner::succession::WaitReason;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::TimelineId;
 use mainstay_replication::core::Claim;
@@ -51,7 +51,7 @@ pub(super) struct Found {
 impl Found {
     /// Whether the repository has said what this node is.
     const fn is_decided(&self) -> bool {
-        !matches!(self.verdict, None | Some(Verdict::Unreadable(_) | Verdict::Waiting(Wait::Answer)))
+        !matches!(self.verdict, None | Some(Verdict::Unreadable(_) | Verdict::Waiting(WaitReason::Answer)))
     }
 
     /// Whether clients should use this cluster, if that is known. A fenced one goes on until an operator decides.

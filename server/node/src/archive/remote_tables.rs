@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mainstay_backup::restore::remote::{Fetching, NodePoint, OfferedBase, Remaining};
+use mainstay_backup::restore::remote::{FetchTask, NodeRestorePoint, OfferedBase, RemainingFetch};
 use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_backup::{Key, RemoteTables};
 use mainstay_engine::Env;
@@ -45,18 +45,21 @@ impl RepositoryTables {
         host: &Host,
         settings: Arc<BackupSettings>,
         accepts_offer: bool,
-    ) -> anyhow::Result<(Self, Option<Fetching>)> {
+    ) -> anyhow::Result<(Self, Option<FetchTask>)> {
         let (env, dir) = (&host.env, &config.data);
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         // A transfer replaces the list of the tables, so it does not matter if the old one is damaged.
-        let old_point = NodePoint::of(env, dir, key.clone()).ok().flatten();
+        let old_point = NodeRestorePoint::of(env, dir, key.clone()).ok().flatten();
         let is_replaced = install_transfer(env, dir)?;
         let remote = RemoteTables::open(env, dir, key)?;
         if let Some(point) = old_point.filter(|_| is_replaced && remote.is_none()) {
             spawn(point.remove());
         }
-        let fetching = remote.as_ref().map(RemoteTables::fetch);
-        Ok((Self { host: host.clone(), settings, remote, accepts_offer: accepts_offer.into(), is_replaced }, fetching))
+        let fetch_task = remote.as_ref().map(RemoteTables::fetch);
+        Ok((
+            Self { host: host.clone(), settings, remote, accepts_offer: accepts_offer.into(), is_replaced },
+            fetch_task,
+        ))
     }
 
     /// Returns the environment in which the store can read all tables.
@@ -68,7 +71,7 @@ impl RepositoryTables {
         }
     }
 
-    pub(super) fn remaining(&self) -> Option<Remaining> {
+    pub(super) fn remaining(&self) -> Option<RemainingFetch> {
         self.remote.as_ref()?.remaining()
     }
 

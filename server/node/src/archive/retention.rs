@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::catalog::end::archived_lsn_with;
-use mainstay_backup::supervisor::Retained;
+use mainstay_backup::supervisor::ArchiveRetention;
 use mainstay_backup::timers::scaled;
-use mainstay_backup::{Remembered, Repository};
+use mainstay_backup::{DocumentCache, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
@@ -24,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct Retention {
     /// An archiver moves it, too.
-    pub(super) retained: Retained,
+    pub(super) retention: ArchiveRetention,
     is_started: watch::Sender<bool>,
     unreachable: Mutex<Option<String>>,
 }
@@ -33,7 +33,7 @@ impl Retention {
     /// Retains the whole log until it is known whether the cluster has a repository, and where its archive ends. Call this before the
     /// store's workers start, because they delete old log.
     pub fn retain_log(&self, store: &Store) {
-        self.retained.reset(store, Lsn::ZERO);
+        self.retention.reset(store, Lsn::ZERO);
         self.is_started.send_replace(true);
     }
 
@@ -58,9 +58,9 @@ impl Retention {
         repository: &Repository,
         archived: &Watermark,
     ) {
-        let (mut at, mut has_failed, documents) = (Lsn::ZERO, false, Remembered::default());
+        let (mut at, mut has_failed, documents) = (Lsn::ZERO, false, DocumentCache::default());
         // The slot may be at the end of another repository's archive.
-        self.retained.reset(store, at);
+        self.retention.reset(store, at);
         loop {
             let (own, leads) = (store.identity(), driver.role().borrow().role == RoleName::Primary);
             // A node that starts may be about to lead, and then its claim lists the log.
@@ -85,7 +85,7 @@ impl Retention {
             // The primary of a new cluster may be about to create the repository.
             let has_failed_before = std::mem::replace(&mut has_failed, error.is_some());
             *self.unreachable.lock() = error.filter(|_| has_failed_before);
-            self.retained.advance(store, at);
+            self.retention.advance(store, at);
             tokio::time::sleep(if has_failed || is_starting { RETRY_PAUSE } else { scaled(LIST_INTERVAL) }).await;
         }
     }

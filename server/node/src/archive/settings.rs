@@ -12,9 +12,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::catalog::settings::{KEY, Settings};
+use mainstay_backup::catalog::settings::{KEY, SettingsRecord};
 use mainstay_backup::evidence::recovery::Recovery;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::restore::Builder;
@@ -36,18 +36,18 @@ const POLICIES: [(&str, &str); 2] = [(KEEP, REPOSITORY), (COPY_KEEP, COPY)];
 /// The record in the system keyspace, as a node understands it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Stored(Settings);
+pub struct Stored(SettingsRecord);
 
 impl Deref for Stored {
-    type Target = Settings;
+    type Target = SettingsRecord;
 
-    fn deref(&self) -> &Settings {
+    fn deref(&self) -> &SettingsRecord {
         &self.0
     }
 }
 
-impl From<Settings> for Stored {
-    fn from(settings: Settings) -> Self {
+impl From<SettingsRecord> for Stored {
+    fn from(settings: SettingsRecord) -> Self {
         Self(settings)
     }
 }
@@ -73,7 +73,7 @@ impl Stored {
 
     /// Whether the setting `path` names the same repository as `url`.
     fn is_at(&self, path: &str, url: &str) -> bool {
-        Place::of(self.text(path)) == Place::of(url)
+        RepositoryLocation::of(self.text(path)) == RepositoryLocation::of(url)
     }
 
     /// Returns when the cluster has moved to the repository `url`, if it had another one before. That is now, unless it is stored.
@@ -330,7 +330,7 @@ mod tests {
 
     pub(super) fn stored(values: &[(&str, &str)]) -> Stored {
         let values = values.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
-        Stored(Settings { values, ..Settings::default() })
+        Stored(SettingsRecord { values, ..SettingsRecord::default() })
     }
 
     #[test]

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use mainstay_backup::evidence::recovery::{FailureTime, Method, Recovery};
-use mainstay_backup::owner::Keeps;
+use mainstay_backup::evidence::recovery::{FailureTime, Recovery, RecoveryMethod};
+use mainstay_backup::owner::ExpectedWrites;
 use mainstay_backup::owner::succession::QUIET_TIME;
-use mainstay_backup::restore::Phase;
+use mainstay_backup::restore::RestorePhase;
 use mainstay_backup::restore::destination::is_unfinished;
 use mainstay_backup::restore::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
 use mainstay_backup::timers::scaled;
@@ -406,8 +406,8 @@ impl Standby {
             leave_record(
                 &store,
                 Recovery {
-                    method: Method::Standby,
-                    keeps: Some(Keeps::All),
+                    method: RecoveryMethod::Standby,
+                    keeps: Some(ExpectedWrites::All),
                     source,
                     began_us,
                     ..Recovery::default().with_failure(failed_at)
@@ -523,8 +523,8 @@ async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<Str
     let plan = plan_seed(repository, whole).await?;
     step.send_replace("restoring the newest base backup".to_owned());
     let step = step.clone();
-    let progress = Arc::new(move |phase: Phase, done: u64, total: u64| {
-        if phase == Phase::Replay {
+    let progress = Arc::new(move |phase: RestorePhase, done: u64, total: u64| {
+        if phase == RestorePhase::Replay {
             step.send_replace(format!(
                 "replaying the log of earlier timelines: {done} of {}",
                 counted(total, "record")

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use mainstay_backup::ArchiveStatus;
-use mainstay_backup::supervisor::{Checked, Supervisor};
-use mainstay_backup::upkeep::due::Bases;
+use mainstay_backup::supervisor::{AuditStatus, Supervisor};
+use mainstay_backup::upkeep::due::BaseBackupState;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
@@ -40,7 +40,7 @@ pub(super) struct Term {
 }
 
 impl Term {
-    pub(super) fn bases(&self) -> Bases {
+    pub(super) fn bases(&self) -> BaseBackupState {
         self.supervisor.bases().borrow().clone()
     }
 }
@@ -109,13 +109,13 @@ impl Terms {
 
     /// What is known about the base backups. Only a node that archives knows anything.
     #[must_use]
-    pub fn bases(&self) -> Bases {
-        self.current().map_or(Bases::Unknown, |term| term.bases())
+    pub fn bases(&self) -> BaseBackupState {
+        self.current().map_or(BaseBackupState::Unknown, |term| term.bases())
     }
 
     /// What the audits of the repository have found. `None` unless this node archives.
     #[must_use]
-    pub fn checked(&self) -> Option<Checked> {
+    pub fn checked(&self) -> Option<AuditStatus> {
         Some(self.current()?.supervisor.audits().checked())
     }
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::copy_variables;
-use mainstay_backup::supervisor::Audits;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::AuditScheduler;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{Target, plan};
@@ -95,7 +95,8 @@ impl Tested {
 
     /// Whether this result says anything about a timeline in a repository \[I13\].
     fn is_about(&self, repository: &str, timeline: TimelineId) -> bool {
-        Place::of(&self.repository) == Place::of(repository) && self.timeline == timeline.to_string()
+        RepositoryLocation::of(&self.repository) == RepositoryLocation::of(repository)
+            && self.timeline == timeline.to_string()
     }
 }
 
@@ -134,7 +135,7 @@ struct PrintedFinding {
 struct TestRestore {
     shared: TestRestores,
     term: Arc<Term>,
-    audits: Arc<Audits>,
+    audits: Arc<AuditScheduler>,
     /// Set if it is the copy.
     copying: Option<Arc<Copying>>,
     store: Arc<Store>,

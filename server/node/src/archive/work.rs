@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::owner::Fence;
-use mainstay_backup::supervisor::known_repository::{Known, remember};
-use mainstay_backup::supervisor::{Source, StoreLog, Supervisor, Upkeep};
+use mainstay_backup::supervisor::known_repository::{RepositoryRole, remember};
+use mainstay_backup::supervisor::{ArchiveSource, StoreLog, Supervisor, UpkeepOptions};
 use mainstay_backup::{ArchiverOptions, Repository};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
@@ -66,7 +66,7 @@ pub(crate) async fn run(
             work.repeat(&stop)
         );
     }
-    archive.retention.retained.clear();
+    archive.retention.retention.clear();
     ended
 }
 
@@ -115,7 +115,7 @@ impl Work<'_> {
                     return ended;
                 }
             } else {
-                retention.retained.clear();
+                retention.retention.clear();
                 ownership.lead_without_repository(driver);
                 changed.await;
                 if stop.is_cancelled() {
@@ -166,7 +166,7 @@ impl Work<'_> {
         last
     }
 
-    fn source(&self, repository: &Repository, epoch: Epoch) -> Source {
+    fn source(&self, repository: &Repository, epoch: Epoch) -> ArchiveSource {
         let Self { archive, driver, store, .. } = *self;
         let interval_max =
             if archive.settings.active().backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
@@ -175,11 +175,11 @@ impl Work<'_> {
             let cluster = members.cluster();
             cluster.configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.part.has_data()).count() == 1
         };
-        Source {
+        ArchiveSource {
             store: Arc::clone(store),
             log: StoreLog::new(store, is_only_copy),
             committed: store.committed().clone(),
-            retained: archive.retention.retained.clone(),
+            retention: archive.retention.retention.clone(),
             repository: repository.clone(),
             writer: writer_id(driver, store, epoch),
             options: ArchiverOptions {
@@ -191,7 +191,7 @@ impl Work<'_> {
     }
 
     /// Uploads what is permitted until `end` is canceled.
-    async fn upload(&self, source: Source, permit: Permit, end: &CancellationToken) -> ArchiveEnd {
+    async fn upload(&self, source: ArchiveSource, permit: Permit, end: &CancellationToken) -> ArchiveEnd {
         let epoch = source.writer.epoch;
         match permit {
             // The base backups are now the duty of the other cluster.
@@ -207,14 +207,14 @@ impl Work<'_> {
     }
 
     /// Does the work of the owner until `end` is canceled, or this node is fenced.
-    async fn own(&self, mut source: Source, fence: Arc<Fence>, end: &CancellationToken) {
+    async fn own(&self, mut source: ArchiveSource, fence: Arc<Fence>, end: &CancellationToken) {
         let Self { archive, driver, store, service, .. } = *self;
         let Parts { host, settings, terms, evidence, base_backups, .. } = archive;
         evidence.begin_term(&source, &fence).await;
         source.options.hurry = service.upload_now();
         let (repository, writer) = (source.repository.clone(), source.writer);
         let Backups { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
-        let upkeep = Upkeep { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
+        let upkeep = UpkeepOptions { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
         let copying = settings.copy().map(|copy| Arc::new(Copying::new(&copy, writer, host.events.clone())));
         let term = terms.begin(
             Supervisor::new(source, fence, terms.archived().clone(), upkeep),
@@ -237,7 +237,7 @@ impl Work<'_> {
             spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&term))),
             spawn(unused_points::repeat(Arc::clone(&term), Arc::clone(driver), repository.clone())),
             spawn(copy.run(Arc::clone(driver), Arc::clone(store))),
-            spawn(async move { remember(&own, writer.epoch, Known::First(&repository)).await }),
+            spawn(async move { remember(&own, writer.epoch, RepositoryRole::First(&repository)).await }),
         ]
         .map(AbortOnDropHandle::new);
         let first_base = async {

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_backup::upkeep::retention::Policy;
+use mainstay_backup::upkeep::retention::RetentionPolicy;
 use mainstay_backup::upkeep::schedule::Schedule;
 use mainstay_engine::TimelineId;
 use mainstay_engine::limits::{BATCH_BYTES_MAX, Options, SEGMENT_BYTES_MAX};
@@ -174,7 +174,7 @@ settings! {
     /// when the cluster takes a base backup: "every 6h", or a cron expression in UTC such as "0 3 * * *"
     "backup.schedule" = "every 24h" => backups.schedule: Schedule = plain();
     /// backups to keep, such as "7d, 30 daily, 12 monthly"; by default, and with "all", nothing is ever deleted
-    "backup.keep" => backups.keep: Option<Policy> = unless("all", plain());
+    "backup.keep" => backups.keep: Option<RetentionPolicy> = unless("all", plain());
     /// maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit
     "backup.upload_rate" = "0" => backups.upload_rate: u64 = transfer_rate();
 
@@ -183,7 +183,7 @@ settings! {
     /// file with the key of the copy; default: archive.key_file
     "copy.key_file" => config.copy_key_file: Option<PathBuf> = optional(path());
     /// backups to keep in the copy, written like backup.keep; by default, and with "all", nothing is ever deleted
-    "copy.keep" => backups.copy_keep: Option<Policy> = unless("all", plain());
+    "copy.keep" => backups.copy_keep: Option<RetentionPolicy> = unless("all", plain());
 
     /// objective: maximum age of writes that the loss of all nodes may lose, such as 10s
     "recovery.rpo" => backups.rpo: Option<Duration> = unless("none", duration());

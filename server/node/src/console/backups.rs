@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_backup::{Coverage, Remembered};
+use mainstay_backup::{DocumentCache, RestoreCoverage};
 use mainstay_engine::CommitTs;
 use serde::Serialize;
 use tokio::sync::Mutex;
@@ -31,7 +31,7 @@ pub(super) struct Backups {
     /// The URL with its options, for commands.
     address: Option<String>,
     #[serde(flatten)]
-    coverage: Coverage,
+    coverage: RestoreCoverage,
     /// The ID of the base backup of each restore point. `None` if they cannot be read.
     restore_points: Option<BTreeMap<String, String>>,
 }
@@ -49,7 +49,7 @@ struct Last {
 pub(super) struct Listing {
     last: Arc<Mutex<Option<Last>>>,
     is_outdated: AtomicBool,
-    documents: Arc<Remembered>,
+    documents: Arc<DocumentCache>,
 }
 
 impl Listing {
@@ -89,7 +89,7 @@ fn failed(why: impl ToString) -> Failure {
     Failure::new(Code::Archive, Class::NotExecuted, why.to_string())
 }
 
-async fn list(node: &Node, documents: &Remembered) -> Listed {
+async fn list(node: &Node, documents: &DocumentCache) -> Listed {
     let (mut backups, since) = (Backups::default(), CommitTs(node.host.now_us().saturating_sub(DAY_US)));
     backups.coverage.gaps_since_us = since.0;
     let Some(r) = node.archive.settings.repository() else { return Ok(Arc::new(backups)) };

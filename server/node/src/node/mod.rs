@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use mainstay_backup::restore::remote::Fetching;
+use mainstay_backup::restore::remote::FetchTask;
 use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Store, Workers};
 use mainstay_replication::core::CoreOptions;
@@ -114,7 +114,7 @@ pub(crate) struct Running<'a> {
     handed_over: Result<(), u64>,
     /// The result of the last uploads.
     archived: anyhow::Result<()>,
-    _fetching: Option<Fetching>,
+    _fetching: Option<FetchTask>,
 }
 
 impl Drop for Running<'_> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::Pace;
+use mainstay_backup::RateLimiter;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
 use mainstay_replication::driver::{CheckpointPart, Driver};
@@ -22,7 +22,7 @@ pub struct PeerApi {
     /// Receives the messages.
     pub driver: Arc<Driver>,
     /// The limit for all transfers of the data together.
-    pub pace: Pace,
+    pub rate_limiter: RateLimiter,
     /// Canceled when the node stops.
     pub end: CancellationToken,
 }
@@ -120,12 +120,12 @@ impl Peer for PeerApi {
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
         let request = wire::checkpoint_request(request.get_ref()).map_err(malformed)?;
         let parts = self.driver.serve_checkpoint(request).await.map_err(Status::failed_precondition)?;
-        let pace = self.pace.clone();
+        let rate_limiter = self.rate_limiter.clone();
         let stream = ReceiverStream::new(parts).then(move |part| {
-            let pace = pace.clone();
+            let rate_limiter = rate_limiter.clone();
             async move {
                 if let Ok(CheckpointPart::Data(data)) = &part {
-                    pace.wait(data.len() as u64).await;
+                    rate_limiter.wait(data.len() as u64).await;
                     // Otherwise, the records and acknowledgements on this thread would wait until megabytes were sent.
                     tokio::task::yield_now().await;
                 }

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::middleware::from_fn_with_state;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use mainstay_backup::Pace;
+use mainstay_backup::RateLimiter;
 use mainstay_proto::v1::admin_server::AdminServer;
 use mainstay_proto::v1::kv_server::KvServer;
 use mainstay_proto::v1::links_server::LinksServer;
@@ -165,8 +165,8 @@ impl Servers {
     }
 
     pub(super) fn peers(&self, listener: Listener) -> Serving {
-        let pace = Pace::new(self.transfer_limit);
-        let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), pace, end: self.end.clone() })
+        let rate_limiter = RateLimiter::new(self.transfer_limit);
+        let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), rate_limiter, end: self.end.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own())?;

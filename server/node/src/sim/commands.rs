@@ -8,9 +8,9 @@ use std::sync::Arc;
 use futures::future::join_all;
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::names::ObjectName;
-use mainstay_backup::upkeep::copy::{Copier, Scope};
-use mainstay_backup::upkeep::prune::{Pruned, prune};
-use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Target, Verified, plan, restore, verify};
+use mainstay_backup::upkeep::copy::{Copier, CopyScope};
+use mainstay_backup::upkeep::prune::{PruneResult, prune};
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Target, VerifyResult, plan, restore, verify};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::{ClusterId, TimelineId};
 use mainstay_proto::v1;
@@ -48,7 +48,7 @@ pub(super) struct Restored {
     pub(super) plan: RestorePlan,
     /// The numbers of the writes that it has.
     pub(super) writes: BTreeSet<usize>,
-    summary: mainstay_backup::Restored,
+    summary: mainstay_backup::RestoreResult,
 }
 
 pub(super) fn has(status: &Overview, kind: Kind) -> bool {
@@ -163,7 +163,7 @@ impl World {
         self.tell(format!("restore {} to {} on {n}{flags}", args.url, args.target));
         let (fs, began_us) = (new_disk(), now_us());
         self.replace_disk(n, Arc::clone(&fs));
-        let repository = self.repository(args.url, Some(n), env(&fs)).with_patience(Default::default(), |_, _| ());
+        let repository = self.repository(args.url, Some(n), env(&fs)).with_retries(Default::default(), |_, _| ());
         let restored =
             self.checked_restore(&repository, args).await.unwrap_or_else(|why| panic!("false alarm: restore: {why}"));
         restored.plan.problems.iter().for_each(|problem| self.tell(format!("it warns: {problem}")));
@@ -242,7 +242,8 @@ impl World {
     pub(super) async fn copy(self: &Arc<Self>, from: &str, to: &str) -> Result<(), String> {
         self.tell(format!("copy {from} to {to}"));
         let copying = async {
-            let copier = Copier::start(&self.open(from), &self.open(to), None, Scope::All, Default::default()).await?;
+            let copier =
+                Copier::start(&self.open(from), &self.open(to), None, CopyScope::All, Default::default()).await?;
             copier.copy_log().await?;
             copier.copy_bases().await?;
             copier.check().await
@@ -250,14 +251,14 @@ impl World {
         ends("backup copy", copying).await
     }
 
-    pub(super) async fn prune(self: &Arc<Self>, url: &str, keep: &str) -> Result<Pruned, String> {
+    pub(super) async fn prune(self: &Arc<Self>, url: &str, keep: &str) -> Result<PruneResult, String> {
         let pruned = ends("backup prune", prune(&self.open(url), None, &keep.parse().unwrap(), false)).await?;
         self.tell(format!("a prune of {url} has deleted {} log objects", pruned.log.objects));
         Ok(pruned)
     }
 
     /// An intact repository must pass, and one that passes must be restorable.
-    pub(super) async fn verify(self: &Arc<Self>, url: &str) -> Verified {
+    pub(super) async fn verify(self: &Arc<Self>, url: &str) -> VerifyResult {
         let verified = ends("backup verify", verify(&self.open(url), 1.0, |_, _| ())).await;
         let verified = verified.unwrap_or_else(|why| panic!("false alarm: verify {url}: {why}"));
         let is_damaged = self.ledger.lock().is_damaged;

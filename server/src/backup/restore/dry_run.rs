@@ -4,7 +4,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use mainstay_backup::restore::plan::Estimate;
+use mainstay_backup::restore::plan::DownloadEstimate;
 use mainstay_backup::restore::speed;
 use mainstay_backup::{Repository, RestorePlan};
 use mainstay_engine::Env;
@@ -48,7 +48,7 @@ impl Drop for Scratch {
 async fn predict(
     repository: &Repository,
     plan: &RestorePlan,
-    reading: Estimate,
+    reading: DownloadEstimate,
     data: &Path,
 ) -> anyhow::Result<(f64, f64)> {
     let scratch = Scratch::near(data)?;

@@ -19,7 +19,7 @@ use clap::Args;
 use foldhash::HashSet;
 use futures::StreamExt;
 use futures::stream::{BoxStream, FuturesUnordered};
-use mainstay_backup::Pace;
+use mainstay_backup::RateLimiter;
 use mainstay_client::{Error, Write, Written};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
@@ -163,8 +163,8 @@ async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent
 }
 
 pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
-    let pace = Pace::new(args.max_rate.unwrap_or(0));
-    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, pace)).await };
+    let rate_limiter = RateLimiter::new(args.max_rate.unwrap_or(0));
+    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, rate_limiter)).await };
     let bulk = Bulk::new(connect::client(global)?, args.ack);
     let consumed = Arc::new(AtomicU64::new(0));
     let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
@@ -174,9 +174,9 @@ pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exi
     spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
     let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
-        let pace = pace.clone();
+        let rate_limiter = rate_limiter.clone();
         async move {
-            pace.wait(batch.as_ref().map_or(0, |batch| batch.bytes)).await;
+            rate_limiter.wait(batch.as_ref().map_or(0, |batch| batch.bytes)).await;
             batch
         }
     });

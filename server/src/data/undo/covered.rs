@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use mainstay_backup::key_map::{Edge, KeyMap};
+use mainstay_backup::key_map::{KeyBound, KeyMap};
 use mainstay_client::{Change, Client, Operation};
 
 use super::differences::Difference;
@@ -50,7 +50,7 @@ impl Covered {
         let common = if next_part_key.is_some() { selected } else { common };
         Self {
             reverted: writes.iter().map(|write| write.new).collect(),
-            wanted: ranges().map(|(start, end)| (Edge::between(start, end), ())).collect(),
+            wanted: ranges().map(|(start, end)| (KeyBound::between(start, end), ())).collect(),
             prefix: if common.starts_with(selected) { common } else { selected }.to_vec(),
             next_part_key: next_part_key.clone(),
             last_part: None,
@@ -90,8 +90,8 @@ impl Covered {
         for operation in operations.iter().skip(usize::from(is_part)) {
             let (range, commit_ts_us) = match operation {
                 Operation::Put { .. } => continue,
-                Operation::Delete { key } => (Edge::only(key), *commit_ts_us),
-                Operation::DeleteRange { start, end } => (Edge::between(start, end), 0),
+                Operation::Delete { key } => (KeyBound::only(key), *commit_ts_us),
+                Operation::DeleteRange { start, end } => (KeyBound::between(start, end), 0),
             };
             if range.start < range.end && self.wanted.overlaps(&range) {
                 let before = self.deletes.get(&range.start).map(|delete| delete.lsn);
@@ -103,7 +103,7 @@ impl Covered {
 
     /// Whether anything but the expiry of the new value has deleted a key after its write.
     pub(super) fn has(&self, difference: &Difference) -> bool {
-        let found = self.deletes.get(&Edge::Key(difference.key.clone())).filter(|last| last.lsn > difference.lsn);
+        let found = self.deletes.get(&KeyBound::Key(difference.key.clone())).filter(|last| last.lsn > difference.lsn);
         found.is_some_and(|last| last.previous > difference.lsn || !difference.has_expired_at(last.commit_ts_us))
     }
 }

@@ -1,6 +1,6 @@
 //! Follows a series of deletes back through the log; [`mainstay_backup::restore::series`] decides what belongs to it.
 
-use mainstay_backup::restore::series::{Deletes, MANY, Series};
+use mainstay_backup::restore::series::{DeleteSeries, DeleteSummary, MANY};
 use mainstay_client::{Change, Client, Consistency, Operation, ReadOptions, Result, Scan};
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_node::service::prefix_end;
@@ -21,14 +21,14 @@ pub(super) struct Earlier<'a> {
     selected: &'a [u8],
     /// Where the series begins according to the user.
     first: Option<u64>,
-    series: Series,
+    series: DeleteSeries,
     /// The prefix under which the oldest known write has deleted.
     scope: Vec<u8>,
 }
 
 impl<'a> Earlier<'a> {
     pub(super) fn than(client: &'a Client, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
-        Self { client, selected, first, series: Series::ending_with(deletes(last)), scope: scope(last, selected) }
+        Self { client, selected, first, series: DeleteSeries::ending_with(deletes(last)), scope: scope(last, selected) }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Change>> {
@@ -79,7 +79,7 @@ impl<'a> Earlier<'a> {
     }
 
     /// Returns the writes to the scope, each with the ranges that it deletes.
-    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(Deletes, Vec<Range>)>> {
+    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(DeleteSummary, Vec<Range>)>> {
         let mut changes = self.client.watch(from, &self.scope[..], upto).await?;
         let mut writes = Vec::new();
         while let Some(change) = changes.next().await? {
@@ -110,13 +110,13 @@ impl<'a> Earlier<'a> {
     }
 }
 
-pub(super) fn deletes(write: &Change) -> Deletes {
+pub(super) fn deletes(write: &Change) -> DeleteSummary {
     let keys = write.operations.iter().filter_map(|operation| match operation {
         Operation::Delete { key } => Some(&key[..]),
         Operation::Put { .. } | Operation::DeleteRange { .. } => None,
     });
     let has_range = write.operations.iter().any(|operation| matches!(operation, Operation::DeleteRange { .. }));
-    Deletes::new(Lsn(write.lsn), CommitTs(write.commit_ts_us), keys, has_range)
+    DeleteSummary::new(Lsn(write.lsn), CommitTs(write.commit_ts_us), keys, has_range)
 }
 
 /// Returns the selected prefix, or else the one that a write has deleted. Single keys give their common start up to a separator:

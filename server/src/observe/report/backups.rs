@@ -1,7 +1,7 @@
 //! Describes the backups as they are when the report is made.
 
 use mainstay_backup::catalog::settings::KEEP;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Catalog, Repository, coverage};
 use mainstay_engine::CommitTs;
 use mainstay_node::config::{COPY, default_text};
@@ -50,7 +50,7 @@ impl Backups {
             keep: value(KEEP).map(str::to_owned),
             is_encrypted,
             has_open_split,
-            copy: value(COPY).map(|url| Place::of(url).path.to_owned()),
+            copy: value(COPY).map(|url| RepositoryLocation::of(url).path.to_owned()),
         }
     }
 }

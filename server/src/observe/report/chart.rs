@@ -1,7 +1,7 @@
 //! Draws one objective over the period.
 
 use jiff::Timestamp;
-use mainstay_backup::evidence::objectives::spans::{Span, Track};
+use mainstay_backup::evidence::objectives::spans::{ObjectiveTotals, SpanTotals};
 use mainstay_drill::page::chart::{Area, BLUE, FONT, GRAY, GRID, PINK, RED, in_two_widths};
 use mainstay_status::period::Period;
 use maud::Markup;
@@ -24,7 +24,11 @@ fn unit(length_us: u64) -> (u64, &'static str, &'static str) {
 pub(super) type Point = (u64, u64, bool);
 
 /// Draws the highest value of each step, and the objective. Behind them, the height of a color is its share of the step.
-pub(super) fn draw(period: &Period, track: fn(&Span) -> &Track, points: &[Point]) -> anyhow::Result<Markup> {
+pub(super) fn draw(
+    period: &Period,
+    track: fn(&SpanTotals) -> &ObjectiveTotals,
+    points: &[Point],
+) -> anyhow::Result<Markup> {
     let (x_unit_us, _, format) = unit(period.to_us - period.from_us);
     // Round numbers on the axis are then round times.
     let origin_us = period.from_us - period.from_us % (x_unit_us * 60).min(86_400_000_000);
@@ -39,9 +43,10 @@ pub(super) fn draw(period: &Period, track: fn(&Span) -> &Track, points: &[Point]
     let y = |ms: u64| ms as f64 * 1000.0 / y_unit_us as f64;
     let top = y(top_ms) * 1.15;
     // A line ends where a step has no value.
-    let lines = |value: fn(&Track) -> Option<u64>| {
+    let lines = |value: fn(&ObjectiveTotals) -> Option<u64>| {
         let stretches = period.steps.split(move |step| value(track(step)).is_none());
-        let ends = move |step: &Span| [step.from_us, step.to_us].map(|us| (x(us), y(value(track(step)).unwrap_or(0))));
+        let ends =
+            move |step: &SpanTotals| [step.from_us, step.to_us].map(|us| (x(us), y(value(track(step)).unwrap_or(0))));
         stretches.filter(|steps| !steps.is_empty()).map(move |steps| steps.iter().flat_map(ends).collect::<Vec<_>>())
     };
     in_two_widths(210, |area: &Area<'_>, labels| {
@@ -49,12 +54,13 @@ pub(super) fn draw(period: &Period, track: fn(&Span) -> &Track, points: &[Point]
         chart.margin(10).margin_right(30).x_label_area_size(40).y_label_area_size(56);
         let mut chart = chart.build_cartesian_2d(x(period.from_us)..x(period.to_us), 0.0..top)?;
         // However short it was, a time that was missed or unknown must be visible.
-        let height = |step: &Span, us: u64| {
+        let height = |step: &SpanTotals, us: u64| {
             if us == 0 { 0.0 } else { top * (us as f64 / length_us(step) as f64).clamp(0.04, 1.0) }
         };
-        let unknown = |step: &Span| (top - height(step, length_us(step).saturating_sub(track(step).measured_us)), top);
-        let missed = |step: &Span| (0.0, height(step, track(step).missed_us.max(track(step).unrestorable_us)));
-        for (range, color) in [(&unknown as &dyn Fn(&Span) -> (f64, f64), GRAY), (&missed, PINK)] {
+        let unknown =
+            |step: &SpanTotals| (top - height(step, length_us(step).saturating_sub(track(step).measured_us)), top);
+        let missed = |step: &SpanTotals| (0.0, height(step, track(step).missed_us.max(track(step).unrestorable_us)));
+        for (range, color) in [(&unknown as &dyn Fn(&SpanTotals) -> (f64, f64), GRAY), (&missed, PINK)] {
             chart.draw_series(period.steps.chunk_by(|a, b| range(a) == range(b)).filter_map(|steps| {
                 let (first, last, (low, high)) = (steps.first()?, steps.last()?, range(steps.first()?));
                 (low < high).then(|| Rectangle::new([(x(first.from_us), low), (x(last.to_us), high)], color.filled()))
@@ -73,6 +79,6 @@ pub(super) fn draw(period: &Period, track: fn(&Span) -> &Track, points: &[Point]
     })
 }
 
-const fn length_us(step: &Span) -> u64 {
+const fn length_us(step: &SpanTotals) -> u64 {
     step.to_us - step.from_us
 }

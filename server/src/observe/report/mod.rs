@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mainstay_backup::Repository;
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;
@@ -97,7 +97,8 @@ async fn ask_nodes(global: &Global, cluster: &str, repository: &Repository) -> V
 /// Whether the repository is on the disk of a node's data. Only running nodes know that about a directory.
 fn shares_disk(nodes: &[DiagnoseResponse], repository: &Repository) -> Option<bool> {
     let archives = nodes.iter().filter_map(|node| node.status.as_ref()?.archive.as_ref());
-    let own = archives.filter(|archive| Place::of(&archive.address) == Place::of(repository.address()));
+    let own = archives
+        .filter(|archive| RepositoryLocation::of(&archive.address) == RepositoryLocation::of(repository.address()));
     if repository.url().starts_with("file:") { own.map(|archive| archive.on_own_disk).max() } else { Some(false) }
 }
 

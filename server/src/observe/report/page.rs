@@ -1,7 +1,7 @@
 //! The report as a page, and its verdict as text.
 
-use mainstay_backup::evidence::objectives::Entry;
-use mainstay_backup::evidence::recovery::Achieved;
+use mainstay_backup::evidence::objectives::ReportEvent;
+use mainstay_backup::evidence::recovery::AchievedObjective;
 use mainstay_drill::page::chart::{BLUE, GRAY, PINK, RED, legend};
 use mainstay_drill::page::{Table, card, met, page, with_code};
 use mainstay_status::events::Kind;
@@ -116,15 +116,19 @@ fn outcome_card(title: &str, o: &Outcome, worst: &str, monitored: &str) -> Marku
 }
 
 /// Returns a table of events, if there are any. `figure` gives the cell between the time and the text.
-fn events(head: &'static [&'static str], entries: &[Entry], figure: impl Fn(&Entry) -> String) -> Option<Markup> {
+fn events(
+    head: &'static [&'static str],
+    entries: &[ReportEvent],
+    figure: impl Fn(&ReportEvent) -> String,
+) -> Option<Markup> {
     let rows = entries.iter().map(|e| vec![utc_seconds(e.time_us), figure(e), e.text.clone()]).collect();
     (!entries.is_empty()).then(|| Table { head, rows, remarks: Vec::new() }.html())
 }
 
 /// Returns a section for each kind of event that is recorded, and one sentence for all other kinds.
 fn history(p: &Period) -> Markup {
-    let pause = |e: &Entry| e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)));
-    let result = |e: &Entry| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
+    let pause = |e: &ReportEvent| e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)));
+    let result = |e: &ReportEvent| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
         _ if e.is_only_listed => "does not count".to_owned(),
         true => "fail".to_owned(),
         false => "pass".to_owned(),
@@ -158,7 +162,11 @@ fn list<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
     html! { dl { @for (name, value) in lines { dt { (name) } dd { (with_code(&value)) } } } }
 }
 
-fn points(period: &Period, tested: fn(&Entry) -> Option<u64>, achieved: fn(&Described) -> Achieved) -> Vec<Point> {
+fn points(
+    period: &Period,
+    tested: fn(&ReportEvent) -> Option<u64>,
+    achieved: fn(&Described) -> AchievedObjective,
+) -> Vec<Point> {
     let tests = period
         .tests
         .iter()
@@ -326,7 +334,7 @@ pub(super) fn text(report: &Report) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_backup::evidence::objectives::History;
+    use mainstay_backup::evidence::objectives::ObjectiveHistory;
 
     use super::*;
 
@@ -335,7 +343,7 @@ mod tests {
     /// Returns a period without evidence, for which 30 days were requested.
     fn month(created_us: u64) -> (Period, Request) {
         let request = Request { from_us: 0, to_us: 30 * DAY_US, ends_now: false, created_us };
-        (Period::new(request, History::default(), Vec::new()), request)
+        (Period::new(request, ObjectiveHistory::default(), Vec::new()), request)
     }
 
     #[test]
@@ -357,7 +365,7 @@ mod tests {
     #[test]
     fn one_sentence_names_all_that_is_not_recorded() {
         let (mut period, _) = month(0);
-        period.failed_backups.push(Entry { text: "<b>".to_owned(), ..Entry::default() });
+        period.failed_backups.push(ReportEvent { text: "<b>".to_owned(), ..ReportEvent::default() });
         let page = history(&period).into_string();
         assert!(page.starts_with("<h2>Failed backups</h2>") && page.contains("&lt;b&gt;"), "{page}");
         assert!(page.contains("no record of: recoveries; failovers") && !page.contains("failed backups"), "{page}");

@@ -7,7 +7,7 @@ mod cause;
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
-use mainstay_backup::evidence::recovery::Method;
+use mainstay_backup::evidence::recovery::RecoveryMethod;
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
@@ -121,7 +121,7 @@ impl Report {
         // Before its first primary, a cluster had no clients to interrupt.
         let outages = unmeasured.iter().filter(|e| e.details.epoch != Some(1));
         let doubtful_us: Vec<_> = outages.map(|e| (last_known_primary_us(&facts, e), e.time_us)).collect();
-        let replaced = facts.recoveries.iter().filter(|r| r.record.method != Method::Promotion);
+        let replaced = facts.recoveries.iter().filter(|r| r.record.method != RecoveryMethod::Promotion);
         let forgotten_until_us =
             replaced.filter_map(|r| r.record.outage_from_us()).max().filter(|us| *us > facts.from_us);
         let measured = || interruptions.iter().map(|i| (i.from_us, i.to_us));

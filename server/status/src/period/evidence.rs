@@ -1,8 +1,8 @@
 //! Collects the evidence about a period: from a repository, from its archived log, and from the nodes.
 
 use mainstay_backup::author::is_client_write;
-use mainstay_backup::evidence::objectives::{History, Stored};
-use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::evidence::objectives::{ObjectiveHistory, StoredHistory};
+use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Error, Repository};
 use mainstay_proto::v1::DiagnoseResponse;
 
@@ -31,7 +31,7 @@ impl Period {
                 counted => problems.extend(counted.err()),
             }
         }
-        let Stored { mut history, unusable, .. } = repository.history(from_us, &recoveries).await?;
+        let StoredHistory { mut history, unusable, .. } = repository.history(from_us, &recoveries).await?;
         problems.extend(unusable);
         nodes.iter().for_each(|node| history.extend(records_of(node, repository).while_owner(&recoveries)));
         match repository.prove_from_log(&history, from_us.max(created_us), to_us).await {
@@ -44,10 +44,12 @@ impl Period {
 }
 
 /// Returns the newest records of a node. What it has proved is true only for the repository that it uploads to.
-fn records_of(node: &DiagnoseResponse, repository: &Repository) -> History {
+fn records_of(node: &DiagnoseResponse, repository: &Repository) -> ObjectiveHistory {
     let archive = node.status.as_ref().and_then(|status| status.archive.as_ref());
-    let is_own = archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address()));
-    let mut history: History = serde_json::from_str(&node.objectives).ok().filter(|_| is_own).unwrap_or_default();
+    let is_own =
+        archive.is_some_and(|own| RepositoryLocation::of(&own.address) == RepositoryLocation::of(repository.address()));
+    let mut history: ObjectiveHistory =
+        serde_json::from_str(&node.objectives).ok().filter(|_| is_own).unwrap_or_default();
     history.entries.extend(node.events.iter().filter_map(|json| entry(&Event::parse(json.as_bytes())?)));
     history
 }

@@ -11,10 +11,10 @@ mod model;
 use std::collections::BTreeSet;
 
 use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten, gaps};
-use mainstay_backup::evidence::objectives::spans::{Span, Track};
-use mainstay_backup::evidence::objectives::{Entry, History};
+use mainstay_backup::evidence::objectives::spans::{ObjectiveTotals, SpanTotals};
+use mainstay_backup::evidence::objectives::{ObjectiveHistory, ReportEvent};
 use mainstay_backup::evidence::recorder::FIRST_BASE_US;
-use mainstay_backup::evidence::recovery::Achieved;
+use mainstay_backup::evidence::recovery::AchievedObjective;
 use serde::Serialize;
 
 use super::recovery::Described;
@@ -34,7 +34,7 @@ const DAMAGE: [Kind; 2] = [Kind::RepositoryDamaged, Kind::RepositoryRepaired];
 
 /// Returns the entry of an event, if it belongs in the history.
 #[must_use]
-pub fn entry(event: &Event) -> Option<Entry> {
+pub fn entry(event: &Event) -> Option<ReportEvent> {
     let Event { time_us, node, details, .. } = *event;
     let mut kinds = FAILOVERS.iter().chain(&TESTS).chain(&DAMAGE).chain(&[Kind::BackupFailed]);
     let text = match kinds.find(|kind| kind.as_str() == event.event)? {
@@ -44,12 +44,12 @@ pub fn entry(event: &Event) -> Option<Entry> {
     };
     let (rpo_ms, rto_ms) = (details.loss_ms, details.took_ms.or(details.interrupted_ms));
     let (epoch, is_only_listed) = (details.epoch, details.is_only_listed);
-    Some(Entry { time_us, node, event: event.event.clone(), text, epoch, rpo_ms, rto_ms, is_only_listed })
+    Some(ReportEvent { time_us, node, event: event.event.clone(), text, epoch, rpo_ms, rto_ms, is_only_listed })
 }
 
 /// Whether an entry is of one of these kinds.
 #[must_use]
-pub fn is(entry: &Entry, kinds: &[Kind]) -> bool {
+pub fn is(entry: &ReportEvent, kinds: &[Kind]) -> bool {
     kinds.iter().any(|kind| kind.as_str() == entry.event)
 }
 
@@ -113,21 +113,21 @@ pub struct Period {
     /// The recoveries that have replaced a cluster.
     pub recoveries: Vec<Described>,
     /// The other changes of the primary.
-    pub failovers: Vec<Entry>,
+    pub failovers: Vec<ReportEvent>,
     /// The test restores, and the drills of the backups.
-    pub tests: Vec<Entry>,
+    pub tests: Vec<ReportEvent>,
     /// The first of each series of failed base backups.
-    pub failed_backups: Vec<Entry>,
+    pub failed_backups: Vec<ReportEvent>,
     /// What the repositories have lost, and when that was repaired.
-    pub losses_of_objects: Vec<Entry>,
+    pub losses_of_objects: Vec<ReportEvent>,
     /// The evidence in steps of equal length.
-    pub steps: Vec<Span>,
+    pub steps: Vec<SpanTotals>,
 }
 
 /// Where the figures of one objective are.
 struct Figures {
-    drilled: fn(&Entry) -> Option<u64>,
-    achieved: fn(&Described) -> Achieved,
+    drilled: fn(&ReportEvent) -> Option<u64>,
+    achieved: fn(&Described) -> AchievedObjective,
     /// Since when a recovery that has met the objective proves it.
     proved_from_us: fn(&Described) -> u64,
     /// What it means if the evidence misses the objective.
@@ -150,7 +150,7 @@ const RTO: Figures = Figures {
 impl Period {
     /// Judges a period. `recoveries` are in order.
     #[must_use]
-    pub fn new(request: Request, history: History, mut recoveries: Vec<Described>) -> Self {
+    pub fn new(request: Request, history: ObjectiveHistory, mut recoveries: Vec<Described>) -> Self {
         let explained: Vec<_> = recoveries.iter().map(|r| r.record.epoch.0).collect();
         recoveries.retain(|r| r.record.successor_us.is_some());
         let ends = outage_ends(&recoveries, request.to_us);
@@ -258,12 +258,12 @@ fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<Stri
 /// A value in milliseconds, whether it is only an upper bound, and where it comes from.
 type Value = (u64, bool, &'static str);
 
-fn of_recovery(achieved: &Achieved) -> Value {
+fn of_recovery(achieved: &AchievedObjective) -> Value {
     (achieved.ms.unwrap_or(achieved.at_least_ms), achieved.is_upper_bound && achieved.ms.is_some(), "recovery")
 }
 
 /// Returns the highest value. `drills` have their value and their objective.
-fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[Achieved]) -> Option<Value> {
+fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[AchievedObjective]) -> Option<Value> {
     let monitored = whole.iter().filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms));
     let values = monitored.filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
     let values = values.chain(drills.iter().map(|(ms, _)| (*ms, false, "drill")));
@@ -273,7 +273,7 @@ fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[Achieved
 impl Figures {
     /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
     fn outage(&self, recovery: &Described, to_us: u64) -> Interval {
-        let Achieved { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);
+        let AchievedObjective { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);
         let state = match is_met {
             Some(false) => State::Missed,
             None if objective_ms.is_some() => State::Unknown,
@@ -297,10 +297,10 @@ impl Figures {
         (from_us, to_us): (u64, u64),
         proved: &[Interval],
         whole: &[Interval],
-        tests: &[Entry],
+        tests: &[ReportEvent],
         recoveries: &[Described],
     ) -> Outcome {
-        let total = Track::of(whole.iter().copied());
+        let total = ObjectiveTotals::of(whole.iter().copied());
         let achieved: Vec<_> = recoveries.iter().map(self.achieved).collect();
         let objective_ms = total.objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
         let objective_at =
@@ -358,15 +358,15 @@ impl Figures {
 }
 
 /// Divides a period into steps.
-fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<Span> {
+fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<SpanTotals> {
     let length_us = (to_us - from_us).div_ceil(STEPS);
     let step = |from_us: u64| {
         let to_us = to_us.min(from_us + length_us);
-        Span {
+        SpanTotals {
             from_us,
             to_us,
-            rpo: Track::of(within(rpo, from_us, to_us)),
-            rto: Track::of(within(rto, from_us, to_us)),
+            rpo: ObjectiveTotals::of(within(rpo, from_us, to_us)),
+            rto: ObjectiveTotals::of(within(rto, from_us, to_us)),
         }
     };
     (0..STEPS).map(|n| from_us + n * length_us).take_while(|us| *us < to_us).map(step).collect()
@@ -374,7 +374,7 @@ fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<Span>
 
 #[cfg(test)]
 mod tests {
-    use mainstay_backup::evidence::recovery::{Lost, Recovery};
+    use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
 
     use super::*;
 
@@ -390,8 +390,14 @@ mod tests {
         span(from, to, State::Measured, 900)
     }
 
-    fn entry(kind: Kind, rpo_ms: Option<u64>) -> Entry {
-        Entry { time_us: 500 * S, event: kind.as_str().to_owned(), rpo_ms, epoch: Some(2), ..Entry::default() }
+    fn entry(kind: Kind, rpo_ms: Option<u64>) -> ReportEvent {
+        ReportEvent {
+            time_us: 500 * S,
+            event: kind.as_str().to_owned(),
+            rpo_ms,
+            epoch: Some(2),
+            ..ReportEvent::default()
+        }
     }
 
     fn recovery(failed: Option<u64>, is_successor: bool) -> Vec<Described> {
@@ -400,7 +406,7 @@ mod tests {
             last_sign_us: 500 * S,
             failed_us: failed.map(|s| s * S),
             failed_precision_us: Some(0),
-            lost: Some(Lost { writes: 1, first_us: 500 * S, last_us: 500 * S }),
+            lost: Some(LostWrites { writes: 1, first_us: 500 * S, last_us: 500 * S }),
             began_us: 570 * S,
             ended_us: 571 * S,
             successor_us: is_successor.then_some(572 * S),
@@ -413,7 +419,7 @@ mod tests {
     fn only_a_period_that_is_proved_throughout_is_met() {
         let (all, around) = (|| vec![good(0, 1000)], || vec![good(0, 500), good(572, 1000)]);
         let and = |other| vec![good(0, 1000), other];
-        let listed = |entry| vec![Entry { is_only_listed: true, ..entry }];
+        let listed = |entry| vec![ReportEvent { is_only_listed: true, ..entry }];
         for (what, exposure, entries, recoveries, is_met, worst_ms) in [
             ("all is well", all(), vec![], vec![], Some(true), Some(900)),
             ("nothing is known", vec![], vec![], vec![], None, None),
@@ -431,7 +437,8 @@ mod tests {
             ("a bad one", around(), vec![], recovery(Some(560), true), Some(false), Some(60_000)),
             ("a trial", all(), vec![], recovery(Some(560), false), Some(true), Some(900)),
         ] {
-            let period = Period::new(ALL, History { exposure, entries, ..History::default() }, recoveries);
+            let period =
+                Period::new(ALL, ObjectiveHistory { exposure, entries, ..ObjectiveHistory::default() }, recoveries);
             assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");
             assert_eq!(period.rpo.reasons.is_empty(), is_met == Some(true), "{what}");
         }
@@ -442,7 +449,8 @@ mod tests {
         for (predicted, is_met) in [(573, Some(true)), (640, None)] {
             let mut record = recovery(Some(503), true).remove(0).record;
             record.rto_objective_ms = Some(100_000);
-            let history = History { restore: vec![good(0, 500), good(predicted, 1000)], ..History::default() };
+            let history =
+                ObjectiveHistory { restore: vec![good(0, 500), good(predicted, 1000)], ..ObjectiveHistory::default() };
             assert_eq!(Period::new(ALL, history, vec![Described::new(record)]).rto.is_met, is_met);
         }
     }
@@ -455,7 +463,7 @@ mod tests {
             (vec![good(101, 900)], true, (101, 1000, None)),
             (vec![good(200, 1000)], true, (100, 1000, None)),
         ] {
-            let history = History { exposure, ..History::default() };
+            let history = ObjectiveHistory { exposure, ..ObjectiveHistory::default() };
             let period = Period::new(Request { ends_now, created_us: 100 * S, ..ALL }, history, vec![]);
             assert_eq!((period.from_us / S, period.to_us / S, period.is_met()), expected);
         }
@@ -464,7 +472,8 @@ mod tests {
     #[test]
     fn the_steps_show_where_nothing_is_known_and_a_failover_is_listed_once() {
         let entries = vec![entry(Kind::RoleChanged, None), entry(Kind::TookOver, None)];
-        let history = History { exposure: vec![good(0, 1), good(3, 6)], entries, ..History::default() };
+        let history =
+            ObjectiveHistory { exposure: vec![good(0, 1), good(3, 6)], entries, ..ObjectiveHistory::default() };
         let period = Period::new(Request { to_us: 720 * S, ..ALL }, history, vec![]);
         let measured: Vec<_> = period.steps.iter().map(|step| step.rpo.measured_us / S).collect();
         assert_eq!((&measured[..4], measured.iter().sum()), (&[1, 1, 2, 0][..], 4));

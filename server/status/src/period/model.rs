@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_backup::evidence::log_proof::{Uploads, prove};
-use mainstay_backup::evidence::objectives::History;
-use mainstay_backup::evidence::recorder::{Backups, Confirmed, Observation, Recorder};
-use mainstay_backup::evidence::recovery::{Lost, Recovery};
-use mainstay_backup::evidence::speed::{Size, Speed};
+use mainstay_backup::evidence::log_proof::{UploadRun, prove};
+use mainstay_backup::evidence::objectives::ObjectiveHistory;
+use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder, Restorability};
+use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
+use mainstay_backup::evidence::speed::{RestoreSize, RestoreSpeed};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{CommitTs, Env, TimelineId};
 
@@ -31,7 +31,7 @@ struct Timeline {
     log: Vec<Record>,
     /// Number of archived records.
     archived: usize,
-    uploads: Vec<Uploads>,
+    uploads: Vec<UploadRun>,
     base_us: Option<u64>,
     began_us: u64,
 }
@@ -82,7 +82,7 @@ struct World {
     intact_us: u64,
     /// When an audit has found the present damage.
     found_us: Option<u64>,
-    records: History,
+    records: ObjectiveHistory,
     recoveries: Vec<Recovery>,
     ledger: Ledger,
     story: Vec<String>,
@@ -107,7 +107,7 @@ impl World {
             primary: None,
             intact_us: START,
             found_us: None,
-            records: History::default(),
+            records: ObjectiveHistory::default(),
             recoveries: Vec::new(),
             ledger: Ledger::default(),
             story: Vec::new(),
@@ -148,7 +148,7 @@ impl World {
     fn start(&mut self) {
         let mut recorder = Recorder::new(self.now);
         recorder.set_objectives(Some(self.rpo_ms), Some(self.rto_ms), self.now);
-        recorder.set_speed(Speed { latency: Duration::from_millis(30), ..Speed::default() });
+        recorder.set_speed(RestoreSpeed { latency: Duration::from_millis(30), ..RestoreSpeed::default() });
         let began_us = self.now;
         self.primary =
             Some(Primary { recorder, upload: None, next_upload_us: 0, next_audit_us: began_us + S, began_us });
@@ -213,12 +213,19 @@ impl World {
                 let prev_us = timeline.archived.checked_sub(1).map(|at| timeline.log[at].0);
                 let write_us = records.iter().find(|(_, is_write)| *is_write).map(|(us, _)| *us);
                 let (prev, first_write) = (prev_us.map(CommitTs), write_us.map(CommitTs));
-                primary
-                    .recorder
-                    .confirm(Confirmed { prev, first: CommitTs(first_us), last: CommitTs(last_us), first_write }, now);
+                primary.recorder.confirm(
+                    ConfirmedUpload { prev, first: CommitTs(first_us), last: CommitTs(last_us), first_write },
+                    now,
+                );
                 self.ledger.exposed.extend(write_us.map(|us| (us, now)));
                 let prev_us = prev_us.or(Some(first_us));
-                timeline.uploads.push(Uploads { prev_us, first_us, last_us, written_us, size: Size::default() });
+                timeline.uploads.push(UploadRun {
+                    prev_us,
+                    first_us,
+                    last_us,
+                    written_us,
+                    size: RestoreSize::default(),
+                });
                 timeline.archived += count;
                 timeline.base_us.get_or_insert(now);
                 (primary.upload, primary.next_upload_us) = (None, if count < waiting { 0 } else { now + S });
@@ -250,10 +257,10 @@ impl World {
 
     fn observe(&mut self) {
         let backups = match self.timelines.last().unwrap().base_us {
-            _ if self.found_us.is_some() => Backups::Unrestorable,
-            Some(us) => Backups::Since(us),
-            None if self.timelines.len() > 1 => Backups::Since(START),
-            None => Backups::AwaitsFirst,
+            _ if self.found_us.is_some() => Restorability::Unrestorable,
+            Some(us) => Restorability::Since(us),
+            None if self.timelines.len() > 1 => Restorability::Since(START),
+            None => Restorability::AwaitsFirst,
         };
         let seen = Observation {
             led_us: u64::MAX,
@@ -321,7 +328,7 @@ impl World {
             log[kept..archived]
                 .iter()
                 .filter(|(_, is_write)| *is_write)
-                .for_each(|(us, _)| Lost::add(&mut recovery.lost, CommitTs(*us)));
+                .for_each(|(us, _)| LostWrites::add(&mut recovery.lost, CommitTs(*us)));
             // The users are confirmed.
             self.pass(self.pick(&[0, 0, 30 * S]));
             recovery.ready_us = (*is_last || self.pick(&[true, false])).then_some(self.now);
@@ -396,7 +403,7 @@ impl World {
         self.records.exposure.iter().any(is_it) && self.records.summaries.last().is_some_and(|s| !s.is_unrestorable)
     }
 
-    fn known(&self, asks_node: bool) -> History {
+    fn known(&self, asks_node: bool) -> ObjectiveHistory {
         let mut history = self.records.clone();
         if let Some(primary) = self.primary.as_ref().filter(|_| asks_node) {
             history.extend(primary.recorder.unsent(Some(self.oldest_exposed()), self.now));
@@ -404,8 +411,8 @@ impl World {
         history
     }
 
-    fn log_proof(&self, known: &History, from_us: u64, to_us: u64) -> History {
-        let mut proved = History::default();
+    fn log_proof(&self, known: &ObjectiveHistory, from_us: u64, to_us: u64) -> ObjectiveHistory {
+        let mut proved = ObjectiveHistory::default();
         for (at, timeline) in self.timelines.iter().enumerate() {
             let until_us = self.timelines.get(at + 1).map_or(to_us, |next| next.began_us.min(to_us));
             proved.extend(prove(known, timeline.base_us.unwrap_or(u64::MAX).max(from_us), until_us, &timeline.uploads));
@@ -461,7 +468,7 @@ impl World {
                 .iter()
                 .find(|o| Some(o.ended_us) == r.record.ready_us)
                 .ok_or(format!("a try: {r:?}"))?;
-            let holds = |figure: mainstay_backup::evidence::recovery::Achieved, us: u64| {
+            let holds = |figure: mainstay_backup::evidence::recovery::AchievedObjective, us: u64| {
                 (figure.at_least_ms * 1000..=figure.ms.map_or(u64::MAX, |ms| ms * 1000)).contains(&us)
             };
             let are_right = holds(r.rpo, outage.lost_us) && holds(r.rto, outage.ended_us - outage.failed_us);

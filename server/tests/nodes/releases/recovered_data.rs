@@ -13,9 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_backup::Backups;
-use mainstay_backup::catalog::settings::{self, Settings};
+use mainstay_backup::catalog::settings::{self, SettingsRecord};
 use mainstay_backup::evidence::recovery::Recovery;
-use mainstay_backup::owner::Keeps;
+use mainstay_backup::owner::ExpectedWrites;
 use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
@@ -113,7 +113,10 @@ fn a_replica_of_e130c006_knows_what_its_restore_was_meant_to_keep() {
     unpack(&sample, "e130c006");
     assert!(!sample.join("node2/RECOVERY").exists(), "the record must come from the system key `d`");
     let recovery = begun_recovery(&open_store(&sample, "node2")).unwrap();
-    assert!(recovery.keeps == Some(Keeps::Target) && recovery.target.contains("before-mistake"), "{recovery:?}");
+    assert!(
+        recovery.keeps == Some(ExpectedWrites::Target) && recovery.target.contains("before-mistake"),
+        "{recovery:?}"
+    );
 }
 
 #[tokio::test]
@@ -129,7 +132,7 @@ async fn a_restore_of_e130c006_keeps_its_decision_when_this_version_serves_it() 
     until("the removal of the file", async || node.data.join("RECOVERY").exists(), |exists| !exists).await;
     node.stop();
     let stored = begun_recovery(&open_store(&sample, "unstarted")).unwrap();
-    assert_eq!((stored.keeps, stored.began_us), (Some(Keeps::All), left.began_us));
+    assert_eq!((stored.keeps, stored.began_us), (Some(ExpectedWrites::All), left.began_us));
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn the_stored_settings_of_e130c006_have_the_preferred_zones_and_the_time_of_the_
     let sample = Scratch::new();
     unpack(&sample, "e130c006");
     let found = open_store(&sample, "node2").get(Keyspace::SYSTEM, settings::KEY).unwrap().unwrap();
-    let stored: Settings = serde_json::from_slice(value::Value::decode(&found.envelope).unwrap().data).unwrap();
+    let stored: SettingsRecord = serde_json::from_slice(value::Value::decode(&found.envelope).unwrap().data).unwrap();
     assert_eq!(stored.moved_us, Some(1_798_916_517_763_176));
     let data = sample.join("restored").display().to_string();
     let summary = json(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data], &[0]);

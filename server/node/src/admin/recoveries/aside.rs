@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_backup::evidence::recovery::{Lost, Recovery};
+use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
 use mainstay_engine::fs::Fs;
 use mainstay_engine::inspect::{SegmentReader, cut_tails, log_files};
 use mainstay_engine::record::Record;
@@ -23,7 +23,7 @@ pub(super) struct Counted(Option<(TimelineId, Vec<PathBuf>)>);
 
 impl Counted {
     /// Counts the writes, unless the files are the same as at the last call.
-    pub(super) async fn count(&mut self, store: &Arc<Store>, recovery: &Recovery) -> Option<Lost> {
+    pub(super) async fn count(&mut self, store: &Arc<Store>, recovery: &Recovery) -> Option<LostWrites> {
         let (store, recovery, before) = (Arc::clone(store), recovery.clone(), self.clone());
         let counting = spawn_blocking(move || {
             let fs = &*store.env().fs;
@@ -38,7 +38,7 @@ impl Counted {
                 let mut lost = None;
                 let _ = read(&mut |record| {
                     if recovery.lacks(record) && is_client_write(record) {
-                        Lost::add(&mut lost, record.header.ts);
+                        LostWrites::add(&mut lost, record.header.ts);
                     }
                 });
                 lost

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::ArchiveStatus;
-use mainstay_backup::restore::remote::Remaining;
+use mainstay_backup::restore::remote::RemainingFetch;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::archive::test_restore::Tested;
-use crate::archive::{Archive, Bases};
+use crate::archive::{Archive, BaseBackupState};
 use crate::service::without_advice;
 
 /// Maximum wait for the disk.
@@ -127,7 +127,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         repository,
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
-        no_base: leads && matches!(archive.terms.bases(), Bases::None),
+        no_base: leads && matches!(archive.terms.bases(), BaseBackupState::None),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
         ..archive_status(archive, s)
@@ -213,7 +213,7 @@ fn transfer(driver: &Driver) -> Option<v1::TransferProgress> {
     Some(v1::TransferProgress { done_bytes: done, total_bytes: total })
 }
 
-fn remote_data(r: Remaining) -> v1::RemoteData {
+fn remote_data(r: RemainingFetch) -> v1::RemoteData {
     v1::RemoteData {
         repository: r.repository,
         tables: r.tables,

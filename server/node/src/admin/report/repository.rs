@@ -10,9 +10,9 @@ use mainstay_proto::v1;
 
 use super::{age_ms, archive_lag_ms, test_restore};
 use crate::admin::Node;
-use crate::archive::Checked;
+use crate::archive::AuditStatus;
 
-fn check(store: &Store, checked: Checked) -> v1::RepositoryCheck {
+fn check(store: &Store, checked: AuditStatus) -> v1::RepositoryCheck {
     let restorable = checked.damage.as_ref().and_then(|damage| damage.restorable);
     let (last_loss_at, last_loss) = checked.last_loss.unwrap_or_default();
     v1::RepositoryCheck {

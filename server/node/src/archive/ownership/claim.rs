@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::owner::compare::compare_log;
-use mainstay_backup::owner::succession::{Decision, Wait};
-use mainstay_backup::owner::{Claimant, Fence, Role, Silence, Verdict, Writer};
-use mainstay_backup::supervisor::known_repository::{Known, recall};
+use mainstay_backup::owner::succession::{OperatorDecision, WaitReason};
+use mainstay_backup::owner::{Claimant, Fence, SilenceTimer, Verdict, WriterRole, WriterState};
+use mainstay_backup::supervisor::known_repository::{RepositoryRole, recall};
 use mainstay_backup::supervisor::{StoreLog, of_store};
 use mainstay_backup::{Error, Repository};
 use mainstay_engine::store::Store;
@@ -62,7 +62,7 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
             format!("two clusters continue the same data: {which}. {FENCED}. {STOP_ONE}")
         }
         Verdict::Disputed(which) => format!("two clusters continue the same data: {which}. {STOP_ONE}"),
-        Verdict::Waiting(Wait::Stop(other)) => format!(
+        Verdict::Waiting(WaitReason::Stop(other)) => format!(
             "another cluster has written to timeline {other} since this data was restored, so this node archives nothing, even with \
              --take-over. If this node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes: \
              archiving begins a minute later"
@@ -81,7 +81,7 @@ pub(in crate::archive) struct Claiming<'a> {
     store: &'a Arc<Store>,
     repository: &'a Repository,
     claimant: Claimant,
-    in_copy: Silence,
+    in_copy: SilenceTimer,
     /// The timeline that was compared with the copy.
     compared_with_copy: Option<TimelineId>,
     /// The last record of the copy, if the log lacks it.
@@ -104,7 +104,7 @@ impl<'a> Claiming<'a> {
             store,
             repository,
             claimant: Claimant::new(repository.clone(), ownership.process),
-            in_copy: Silence::default(),
+            in_copy: SilenceTimer::default(),
             compared_with_copy: None,
             lacks_of_copy: None,
         }
@@ -171,7 +171,7 @@ impl<'a> Claiming<'a> {
             match (self.claim(led).await.map_err(|e| e.to_string())?, self.claimant.fence()) {
                 (Verdict::Current | Verdict::Disputed(_), Some(fence)) => return Ok(Some(Permit::Owner(fence))),
                 (Verdict::Fenced(owned, _), _) => return Ok(Some(Permit::Fenced(owned))),
-                (Verdict::Contested | Verdict::Waiting(Wait::Answer), _) => tokio::time::sleep(RETRY_PAUSE).await,
+                (Verdict::Contested | Verdict::Waiting(WaitReason::Answer), _) => tokio::time::sleep(RETRY_PAUSE).await,
                 (Verdict::Replaced(_) | Verdict::Foreign(_) | Verdict::Waiting(_), _) => return Ok(None),
                 (Verdict::Behind(epoch, _), _) if epoch > led.epoch && !self.ownership.is_ahead_of_log() => {
                     return Ok(None);
@@ -187,12 +187,12 @@ impl<'a> Claiming<'a> {
         // A new primary must have applied what the old one remembered.
         let _ = store.applied().reached(view.epoch_start).await;
         let role = match view.role {
-            RoleName::Primary => Role::Primary,
-            _ if driver.has_seen_primary() => Role::Replica,
-            _ => Role::Starting,
+            RoleName::Primary => WriterRole::Primary,
+            _ if driver.has_seen_primary() => WriterRole::Replica,
+            _ => WriterRole::Starting,
         };
         // This node may be the first one of a returning cluster.
-        if role == Role::Starting && store.log().last().lsn > Lsn::ZERO {
+        if role == WriterRole::Starting && store.log().last().lsn > Lsn::ZERO {
             join!(copy.until_listed(), self.compare_with_copy());
         } else {
             self.lacks_of_copy = None;
@@ -203,7 +203,7 @@ impl<'a> Claiming<'a> {
             (None, Some((epoch, lsn))) => return Ok(Verdict::Behind(epoch, lsn)),
             _ => {}
         }
-        recall(store, Known::First(repository)).await;
+        recall(store, RepositoryRole::First(repository)).await;
         let writer = self.writer(role, view.epoch).await;
         Ok(match (self.claimant.claim(&writer).await?, newer_in_copy) {
             (Verdict::Current | Verdict::Gone, Some(newer)) => {
@@ -219,11 +219,11 @@ impl<'a> Claiming<'a> {
         Error::RepositoryGone(self.repository.url().to_owned()).to_string()
     }
 
-    async fn writer(&mut self, role: Role, epoch: Epoch) -> Writer {
+    async fn writer(&mut self, role: WriterRole, epoch: Epoch) -> WriterState {
         let Self { ownership, copy, driver, store, .. } = *self;
         let (own, lineage) = (store.identity(), of_store::lineage(store).await);
         let is_promoted = lineage.as_ref().is_some_and(|lineage| lineage.is_promoted);
-        let decision = if is_promoted { Decision::Promoted } else { ownership.decision(driver) };
+        let decision = if is_promoted { OperatorDecision::Promoted } else { ownership.decision(driver) };
         // The node has waited for the copy once already.
         let is_new = !self.claimant.was_current() && copy.has_only_others(own.timeline);
         let in_copy = async {
@@ -232,7 +232,7 @@ impl<'a> Claiming<'a> {
                 .await
                 .ok()?
         };
-        Writer {
+        WriterState {
             id: writer_id(driver, store, epoch),
             copy: timeout(COPY_TIMEOUT, in_copy).await.ok().flatten(),
             role,
@@ -265,7 +265,7 @@ impl<'a> Claiming<'a> {
     /// Returns whether the node may lead, and why it archives nothing.
     fn consequences(&self, verdict: &Verdict, leads: bool) -> (Claim, Option<String>) {
         match verdict {
-            Verdict::Current | Verdict::Waiting(Wait::Answer) => (Claim::Undisputed, None),
+            Verdict::Current | Verdict::Waiting(WaitReason::Answer) => (Claim::Undisputed, None),
             Verdict::Contested => {
                 (Claim::Undisputed, Some("another writer is trying to take over the repository".to_owned()))
             }
@@ -274,8 +274,10 @@ impl<'a> Claiming<'a> {
             Verdict::Foreign(why) => (Claim::Undisputed, Some(why.clone())),
             Verdict::Unreadable(why) => (UNANSWERED, Some(why.clone())),
             Verdict::Replaced(_) => (Claim::Denied(other_cluster(verdict).unwrap_or_default()), None),
-            Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Waiting(Wait::Stop(_)) => (Claim::Disputed, None),
-            Verdict::Waiting(Wait::Quiet(other)) => {
+            Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Waiting(WaitReason::Stop(_)) => {
+                (Claim::Disputed, None)
+            }
+            Verdict::Waiting(WaitReason::Quiet(other)) => {
                 let why = format!(
                     "this node archives nothing until the cluster whose data it continues has not written to timeline {other} for a \
                      minute, and this node has seen the repository work for 15 s. If that cluster is gone, --take-over ends the wait. If \
@@ -349,7 +351,7 @@ impl<'a> Claiming<'a> {
             self.publish(view, Verdict::Current, Some(error.to_string()));
             return if error.is_transient() { RETRY_PAUSE } else { LONG_RETRY_PAUSE };
         }
-        if ownership.borrow().verdict == Some(Verdict::Waiting(Wait::Answer)) && view.role == RoleName::Primary {
+        if ownership.borrow().verdict == Some(Verdict::Waiting(WaitReason::Answer)) && view.role == RoleName::Primary {
             self.driver.set_claim(UNANSWERED);
         }
         ownership.send_if_modified(|s| {

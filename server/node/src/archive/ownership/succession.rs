@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::owner::Verdict;
-use mainstay_backup::owner::succession::{Decision, Facts, QUIET_TIME, Seen, Succession, Wait, judge};
+use mainstay_backup::owner::succession::{
+    OperatorDecision, QUIET_TIME, RepositoryState, SuccessionFacts, SuccessionVerdict, WaitReason, judge,
+};
 use mainstay_backup::supervisor::known_repository::remembers_any;
 use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
@@ -85,41 +87,41 @@ impl Ownership {
     }
 
     /// What the operator has said about the cluster whose data this node continues.
-    pub(super) fn decision(&self, driver: &Driver) -> Decision {
+    pub(super) fn decision(&self, driver: &Driver) -> OperatorDecision {
         let before = self.found.borrow().decided_after;
         match before.zip(driver.store()) {
-            Some((before, store)) if before != store.identity().timeline => Decision::Promoted,
-            _ if self.takes_over => Decision::TakeOver,
-            _ => Decision::None,
+            Some((before, store)) if before != store.identity().timeline => OperatorDecision::Promoted,
+            _ if self.takes_over => OperatorDecision::TakeOver,
+            _ => OperatorDecision::None,
         }
     }
 
     /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
-    pub(super) fn succession(&self, driver: &Driver) -> Option<Succession> {
+    pub(super) fn succession(&self, driver: &Driver) -> Option<SuccessionVerdict> {
         let (decision, has_repository) = (self.decision(driver), self.settings.repository().is_some());
         let ownership = self.found.borrow();
-        let judge = |repository| judge(Facts { repository, copy: None, decision });
+        let judge = |repository| judge(SuccessionFacts { repository, copy: None, decision });
         let judged = match ownership.verdict {
-            _ if !ownership.is_decided() => judge(Seen::Unanswered),
-            _ if !has_repository => judge(Seen::NotGiven),
-            Some(Verdict::Foreign(_)) => judge(Seen::Foreign),
-            Some(Verdict::Waiting(wait)) => Succession::Undecided(wait),
-            _ => Succession::Successor,
+            _ if !ownership.is_decided() => judge(RepositoryState::Unanswered),
+            _ if !has_repository => judge(RepositoryState::NotGiven),
+            Some(Verdict::Foreign(_)) => judge(RepositoryState::Foreign),
+            Some(Verdict::Waiting(wait)) => SuccessionVerdict::Undecided(wait),
+            _ => SuccessionVerdict::Successor,
         };
         // A promoted node stores its settings before the repository can show that the old cluster is still writing.
-        let meets_other = matches!(judged, Succession::Undecided(Wait::Quiet(_) | Wait::Stop(_)));
+        let meets_other = matches!(judged, SuccessionVerdict::Undecided(WaitReason::Quiet(_) | WaitReason::Stop(_)));
         (ownership.origin == Origin::Restored || meets_other).then_some(judged)
     }
 
     /// Whether this node may act for its cluster, as far as a restore is concerned.
     pub(crate) fn is_settled(&self, driver: &Driver) -> bool {
-        self.succession(driver).is_none_or(|succession| succession == Succession::Successor)
+        self.succession(driver).is_none_or(|succession| succession == SuccessionVerdict::Successor)
     }
 
     /// Whether an operator expects the writes of this cluster in the repository: it is no trial, and is not known to be replaced.
     pub(in crate::archive) fn must_archive(&self, driver: &Driver) -> bool {
         let is_in_service = self.found.borrow().is_in_service();
-        is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != Decision::None)
+        is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != OperatorDecision::None)
     }
 
     /// Tells the writes of this node what the archive can do for them.
@@ -128,10 +130,10 @@ impl Ownership {
         let is_fenced = matches!(self.found.borrow().verdict, Some(Verdict::Fenced(..)));
         let Active { repository, backups, .. } = &*self.settings.active();
         let archiving = match (repository, succession) {
-            (None, _) | (_, Some(Succession::Trial)) => Archiving::Off,
-            (_, Some(Succession::Undecided(_))) => Archiving::Undecided,
+            (None, _) | (_, Some(SuccessionVerdict::Trial)) => Archiving::Off,
+            (_, Some(SuccessionVerdict::Undecided(_))) => Archiving::Undecided,
             _ if is_fenced => Archiving::Fenced,
-            (_, Some(Succession::Successor) | None) => Archiving::On,
+            (_, Some(SuccessionVerdict::Successor) | None) => Archiving::On,
         };
         service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != Archiving::Off));
     }
@@ -140,8 +142,8 @@ impl Ownership {
     pub(in crate::archive) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
         let mut ownership = self.found.subscribe();
         let is_known = |s: &Found| match s.verdict {
-            Some(Verdict::Waiting(Wait::Quiet(_))) => false,
-            Some(Verdict::Waiting(Wait::Answer)) => s.obstacle.is_some(),
+            Some(Verdict::Waiting(WaitReason::Quiet(_))) => false,
+            Some(Verdict::Waiting(WaitReason::Answer)) => s.obstacle.is_some(),
             Some(_) => true,
             None => s.origin == Origin::Own || s.obstacle.is_some(),
         };
@@ -165,7 +167,7 @@ impl Ownership {
 
     /// Whether this node is a trial of a restore.
     pub(crate) fn is_trial(&self, driver: &Driver) -> bool {
-        self.succession(driver) == Some(Succession::Trial)
+        self.succession(driver) == Some(SuccessionVerdict::Trial)
     }
 
     /// Whether the hook may get any event. A restored node runs it only as the successor.
@@ -178,7 +180,7 @@ impl Ownership {
     /// the repository.
     pub(crate) fn may_announce(&self, driver: &Driver) -> bool {
         let ownership = self.found.borrow().clone();
-        let is_confirmed = || self.decision(driver) == Decision::Promoted || driver.followed_until().is_some();
+        let is_confirmed = || self.decision(driver) == OperatorDecision::Promoted || driver.followed_until().is_some();
         ownership.is_in_service().unwrap_or_else(is_confirmed)
             && ownership.origin != Origin::Unknown
             && self.is_settled(driver)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::catalog::settings::{KEY, Settings};
+use mainstay_backup::catalog::settings::{KEY, SettingsRecord};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
@@ -181,7 +181,7 @@ impl Following<'_> {
         let preferred_zones =
             cluster.configuration.as_ref().map(|c| c.rule.policy.preferred_zones.clone()).unwrap_or_default();
         let moved_us = kept.and_then(|old| old.moved_to(url, store));
-        let new = Stored(Settings {
+        let new = Stored(SettingsRecord {
             timeline,
             disks,
             key_id,
@@ -211,8 +211,13 @@ impl Following<'_> {
             return Err(Failure::new(Code::Refused, Class::NotExecuted, text));
         }
         let _one = self.settings.storing.lock().await;
-        write(driver, store, epoch, &Stored(Settings { timeline: store.identity().timeline.0, ..Settings::default() }))
-            .await?;
+        write(
+            driver,
+            store,
+            epoch,
+            &Stored(SettingsRecord { timeline: store.identity().timeline.0, ..SettingsRecord::default() }),
+        )
+        .await?;
         self.load(store).await;
         self.events.emit(Kind::BackupSettingsChanged, "an operator has turned backups off");
         Ok(())

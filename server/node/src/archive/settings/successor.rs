@@ -94,7 +94,7 @@ impl Stored {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_backup::catalog::settings::Settings;
+    use mainstay_backup::catalog::settings::SettingsRecord;
 
     use super::super::tests::stored;
     use super::*;
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn a_separate_key_of_the_copy_is_named() {
         let with = |key: &str| {
-            Stored(Settings { copy_key_id: key.to_owned(), ..stored(&[(REPOSITORY, FIRST), (COPY, SECOND)]).0 })
+            Stored(SettingsRecord { copy_key_id: key.to_owned(), ..stored(&[(REPOSITORY, FIRST), (COPY, SECOND)]).0 })
         };
         assert_eq!(with("").omissions(FIRST), None);
         assert!(with("ab12").omissions(FIRST).unwrap().contains("ab12"));

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use mainstay_backup::Pace;
+use mainstay_backup::RateLimiter;
 use mainstay_client::{Client, Scan};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
@@ -64,7 +64,12 @@ struct Summary {
     degraded: bool,
 }
 
-pub(super) async fn run(global: &Global, args: EtcdArgs, ack: AckLevel, pace: Pace) -> anyhow::Result<Exit> {
+pub(super) async fn run(
+    global: &Global,
+    args: EtcdArgs,
+    ack: AckLevel,
+    rate_limiter: RateLimiter,
+) -> anyhow::Result<Exit> {
     let mut source = Source::new(&args.source, global.timeout)?;
     let revision = source.connect().await?.unsigned_abs();
     if let Some(dir) = &args.prepare {
@@ -84,7 +89,7 @@ pub(super) async fn run(global: &Global, args: EtcdArgs, ack: AckLevel, pace: Pa
         finish.cancel();
     }
     let leases = Leases::new(client.clone());
-    let mut mirror = Mirror::new(source, Target::new(client, ack, pace, &leases), &finish);
+    let mut mirror = Mirror::new(source, Target::new(client, ack, rate_limiter, &leases), &finish);
     let newest = tokio::select! {
         newest = mirror.run(global.timeout) => newest?,
         never = leases.keep_alive() => match never {},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_backup::Pace;
+use mainstay_backup::RateLimiter;
 use mainstay_client::{Client, Metadata, Write, Written};
 use mainstay_proto::etcd::KeyValue;
 
@@ -23,7 +23,7 @@ pub(super) struct Target<'a> {
     pub(super) client: Client,
     pub(super) leases: &'a Leases,
     bulk: Bulk,
-    pace: Pace,
+    rate_limiter: RateLimiter,
     /// The newest unwritten change of each key. `None` deletes it.
     batch: BTreeMap<Vec<u8>, Option<KeyValue>>,
     bytes: usize,
@@ -33,12 +33,12 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn new(client: Client, ack: AckLevel, pace: Pace, leases: &'a Leases) -> Self {
+    pub(super) fn new(client: Client, ack: AckLevel, rate_limiter: RateLimiter, leases: &'a Leases) -> Self {
         Self {
             bulk: Bulk::new(client.clone(), ack),
             client,
             leases,
-            pace,
+            rate_limiter,
             batch: BTreeMap::new(),
             bytes: 0,
             put: 0,
@@ -81,7 +81,7 @@ impl<'a> Target<'a> {
             return Ok(());
         }
         let sizes = self.batch.iter().map(|(key, new)| key.len() + new.as_ref().map_or(0, |new| new.value.len()));
-        self.pace.wait(sizes.sum::<usize>() as u64).await;
+        self.rate_limiter.wait(sizes.sum::<usize>() as u64).await;
         let write = self.batch.iter().fold(Write::new(), |write, (key, new)| {
             let Some(new) = new else { return write.delete(&key[..]) };
             let metadata = Metadata { lease: new.lease.cast_unsigned(), ..Metadata::default() };
