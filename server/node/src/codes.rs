@@ -50,7 +50,7 @@ impl Exit {
 
 /// How a protocol reports a failure.
 #[derive(Clone, Copy, Debug)]
-pub struct Meaning {
+pub struct CodeInfo {
     /// The name that all protocols use.
     pub name: &'static str,
     /// The status code of gRPC.
@@ -77,9 +77,9 @@ macro_rules! codes {
 
             /// How each protocol reports the failure.
             #[must_use]
-            pub const fn meaning(self) -> Meaning {
+            pub const fn meaning(self) -> CodeInfo {
                 match self {
-                    $(Self::$code => Meaning { name: $name, grpc: $grpc, http: $http, exit: Exit::$exit, advice: $advice },)+
+                    $(Self::$code => CodeInfo { name: $name, grpc: $grpc, http: $http, exit: Exit::$exit, advice: $advice },)+
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! The event log of this node.
 //!
-//! [`Events::emit`] logs an event and keeps it, for `mainstay events` and the console. Call it where something changes: nothing
+//! [`EventLog::emit`] logs an event and keeps it, for `mainstay events` and the console. Call it where something changes: nothing
 //! here removes repetitions. The last `EVENTS_MAX` events of a node survive a restart, in the data directory.
 
 use std::collections::VecDeque;
@@ -42,7 +42,7 @@ struct Journal {
 
 /// Where the events of a node go. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Events(Arc<Shared>);
+pub struct EventLog(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -52,14 +52,14 @@ struct Shared {
     counts: [AtomicU64; Kind::ALL.len()],
 }
 
-impl Default for Events {
+impl Default for EventLog {
     fn default() -> Self {
         let counts = [const { AtomicU64::new(0) }; Kind::ALL.len()];
         Self(Arc::new(Shared { journal: OnceLock::new(), new: broadcast::Sender::new(WAITING_MAX), counts }))
     }
 }
 
-impl Events {
+impl EventLog {
     /// Returns the events of this node from now on.
     #[must_use]
     pub fn subscribe(&self) -> broadcast::Receiver<Event> {

@@ -15,7 +15,7 @@ use mainstay_replication::core::Timeouts;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::{DiskId, NodeId};
 
-use crate::events::Events;
+use crate::events::EventLog;
 
 /// What a node runs on. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -23,11 +23,11 @@ pub struct Host {
     /// The disk, the clock and the random numbers.
     pub env: Env,
     /// The other nodes.
-    pub peers: Arc<dyn Peers>,
+    pub peers: Arc<dyn PeerClient>,
     /// The repositories.
-    pub buckets: Arc<dyn Buckets>,
+    pub buckets: Arc<dyn RepositoryOpener>,
     /// Where the events go.
-    pub events: Events,
+    pub events: EventLog,
 }
 
 impl Host {
@@ -39,7 +39,7 @@ impl Host {
 }
 
 /// Opens repositories, without connecting to them.
-pub trait Buckets: Debug + Send + Sync {
+pub trait RepositoryOpener: Debug + Send + Sync {
     /// Opens the first repository.
     ///
     /// # Errors
@@ -57,10 +57,10 @@ pub trait Buckets: Debug + Send + Sync {
 
 /// Object stores and directories, with the credentials in the environment.
 #[derive(Debug)]
-pub(crate) struct RealBuckets;
+pub(crate) struct RealRepositoryOpener;
 
 #[expect(clippy::disallowed_methods, reason = "this is the host")]
-impl Buckets for RealBuckets {
+impl RepositoryOpener for RealRepositoryOpener {
     fn open(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
         Repository::open_with(url, key)
     }
@@ -75,9 +75,9 @@ pub type BackupProgress = BoxStream<'static, anyhow::Result<v1::CreateBackupProg
 
 /// The calls to other nodes that are not part of replication.
 #[async_trait]
-pub trait Peers: Debug + Send + Sync {
+pub trait PeerClient: Debug + Send + Sync {
     /// Asks the node with this peer address for its identity.
-    async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified>;
+    async fn identify(&self, addr: &str, timeout: Duration) -> Result<PeerIdentity, IdentifyError>;
 
     /// Asks the node with this client address for its diagnosis, without events.
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse>;
@@ -88,7 +88,7 @@ pub trait Peers: Debug + Send + Sync {
 
 /// The identity of the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identified {
+pub struct PeerIdentity {
     /// The node's ID.
     pub node: NodeId,
     /// The cluster that its data belongs to, or 0 if it has no data.
@@ -103,7 +103,7 @@ pub struct Identified {
     pub leads: bool,
 }
 
-impl Identified {
+impl PeerIdentity {
     /// Returns what a node says about itself to another one.
     pub(crate) fn of(driver: &Driver) -> Self {
         let identity = driver.identity();
@@ -121,7 +121,7 @@ impl Identified {
 
 /// Why the identity of a node is not known. The text continues a sentence that begins with the address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unidentified {
+pub enum IdentifyError {
     /// Nothing answers there.
     #[error("does not answer")]
     Silent,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::events::{Events, Kind};
+use crate::events::{EventLog, Kind};
 
 /// Minimum time between two events about the same limit.
 const EVENT_INTERVAL: Duration = Duration::from_secs(600);
@@ -54,10 +54,10 @@ limits! {
 
 static COUNTS: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()];
 static REPORTED: Mutex<[Option<Instant>; ALL.len()]> = Mutex::new([None; ALL.len()]);
-static EVENTS: OnceLock<Events> = OnceLock::new();
+static EVENTS: OnceLock<EventLog> = OnceLock::new();
 
 /// Says where the events go. The limits belong to the process, like its ports.
-pub(crate) fn report_to(events: &Events) {
+pub(crate) fn report_to(events: &EventLog) {
     EVENTS.get_or_init(|| events.clone());
 }
 

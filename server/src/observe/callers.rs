@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_node::metrics::callers::{Used, used};
+use mainstay_node::metrics::callers::{CallerTotals, used};
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::format::size;
 
@@ -13,7 +13,7 @@ use crate::terminal::{Line, Tone};
 pub(super) const ROWS_MAX: usize = 8;
 
 /// The counters of the callers, by node.
-pub(super) type Counters = BTreeMap<u64, BTreeMap<String, Used>>;
+pub(super) type Counters = BTreeMap<u64, BTreeMap<String, CallerTotals>>;
 
 pub(super) fn counters(nodes: &[DiagnoseResponse]) -> Counters {
     nodes.iter().filter_map(|node| Some((node.status.as_ref()?.node_id, used(&node.metrics)))).collect()
@@ -21,30 +21,30 @@ pub(super) fn counters(nodes: &[DiagnoseResponse]) -> Counters {
 
 /// Returns what each active caller has used in a second, on all nodes together. The caller with the largest share of the
 /// requests and of the bytes is first.
-pub(super) fn rates(old: &Counters, new: &Counters, seconds: f64) -> Vec<(String, Used)> {
-    let mut all = BTreeMap::<String, Used>::new();
+pub(super) fn rates(old: &Counters, new: &Counters, seconds: f64) -> Vec<(String, CallerTotals)> {
+    let mut all = BTreeMap::<String, CallerTotals>::new();
     for (node, callers) in new {
         let Some(before) = old.get(node) else { continue };
         for (name, now) in callers {
             // After a restart, a node counts from 0 again.
             let before = before.get(name).copied().filter(|b| b.requests <= now.requests).unwrap_or_default();
             let sum = all.entry(name.clone()).or_default();
-            let rate = |counter: fn(&Used) -> f64| (counter(now) - counter(&before)).max(0.0) / seconds;
+            let rate = |counter: fn(&CallerTotals) -> f64| (counter(now) - counter(&before)).max(0.0) / seconds;
             sum.requests += rate(|u| u.requests);
             sum.bytes += rate(|u| u.bytes);
             sum.delayed += rate(|u| u.delayed);
             sum.refused += rate(|u| u.refused);
         }
     }
-    let mut all: Vec<_> = all.into_iter().filter(|(_, used)| *used != Used::default()).collect();
+    let mut all: Vec<_> = all.into_iter().filter(|(_, used)| *used != CallerTotals::default()).collect();
     let (requests, bytes) = all.iter().fold((1.0, 1.0), |sum, (_, u)| (sum.0 + u.requests, sum.1 + u.bytes));
-    let share = |u: &Used| u.requests / requests + u.bytes / bytes;
+    let share = |u: &CallerTotals| u.requests / requests + u.bytes / bytes;
     all.sort_by(|a, b| share(&b.1).total_cmp(&share(&a.1)));
     all
 }
 
 /// Returns the table and an empty line, or nothing if no caller is active.
-pub(super) fn lines(rates: &[(String, Used)]) -> Vec<Line> {
+pub(super) fn lines(rates: &[(String, CallerTotals)]) -> Vec<Line> {
     if rates.is_empty() {
         return Vec::new();
     }

@@ -7,7 +7,7 @@ use clap::Args;
 use crossterm::event::KeyCode;
 use mainstay_client::{Client, ErrorKind};
 use mainstay_node::codes::Exit;
-use mainstay_node::metrics::callers::Used;
+use mainstay_node::metrics::callers::CallerTotals;
 use mainstay_node::metrics::read::{Histogram, durations};
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::events::{Event, Level};
@@ -62,7 +62,7 @@ struct State {
     /// What clients do: a name, the requests per second, and half and 99 % of their durations in seconds.
     load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
     /// What each caller uses per second, the busiest first.
-    callers: Vec<(String, Used)>,
+    callers: Vec<(String, CallerTotals)>,
     traffic: Traffic,
     /// Oldest first.
     events: Vec<Event>,

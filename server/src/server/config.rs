@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use mainstay_node::codes::Exit;
-use mainstay_node::config::{Config, KEYS, Layers, Origin};
+use mainstay_node::config::{Config, ConfigLayers, KEYS, ValueOrigin};
 use serde::Serialize;
 
 use super::NodeArgs;
@@ -71,7 +71,7 @@ pub(crate) fn run(global: &Global, command: ConfigCommand) -> anyhow::Result<Exi
             output::print(global.output, &document(&layers, &config), || toml(&layers, &config, args.origin))?;
         }
         ConfigCommand::Check(args) => {
-            let mut layers = Layers::defaults();
+            let mut layers = ConfigLayers::defaults();
             layers.add_file(&args.file)?;
             check(&layers)?;
             let file = args.file.display().to_string();
@@ -82,7 +82,7 @@ pub(crate) fn run(global: &Global, command: ConfigCommand) -> anyhow::Result<Exi
 }
 
 /// Returns the configuration, and prints its warnings.
-fn check(layers: &Layers) -> anyhow::Result<Config> {
+fn check(layers: &ConfigLayers) -> anyhow::Result<Config> {
     let config = Config::without_data(layers)?;
     for warning in layers.warnings().chain(config.warnings()) {
         output::eprint(format!("warning: {warning}"));
@@ -90,16 +90,16 @@ fn check(layers: &Layers) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-fn origin(layers: &Layers, path: &str) -> String {
-    layers.get(path).map_or(Origin::Default, |v| v.origin.clone()).to_string()
+fn origin(layers: &ConfigLayers, path: &str) -> String {
+    layers.get(path).map_or(ValueOrigin::Default, |v| v.origin.clone()).to_string()
 }
 
-fn document(layers: &Layers, config: &Config) -> Printed {
+fn document(layers: &ConfigLayers, config: &Config) -> Printed {
     let value = |path| PrintedValue { value: config.text(path), origin: origin(layers, path) };
     Printed { values: KEYS.iter().map(|k| (k.path, value(k.path))).collect() }
 }
 
-fn toml(layers: &Layers, config: &Config, with_origin: bool) -> String {
+fn toml(layers: &ConfigLayers, config: &Config, with_origin: bool) -> String {
     let mut out = String::new();
     let mut section = "";
     for key in KEYS {
@@ -130,11 +130,11 @@ mod tests {
 
     #[test]
     fn printed_configuration_parses_to_the_same_values() {
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         l.add_toml("[node]\ndata = 'd'\nid = 2\npeers = '1=a:1,2=b:1'\n[archive]\nrepository = 'file:///r'", "f")
             .unwrap();
         let config = Config::new(&l).unwrap();
-        let mut again = Layers::defaults();
+        let mut again = ConfigLayers::defaults();
         again.add_toml(&toml(&l, &config, true), "printed").unwrap();
         assert_eq!(Config { explicit: config.explicit.clone(), ..Config::new(&again).unwrap() }, config);
     }

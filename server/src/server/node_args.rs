@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use mainstay_node::config::{KEYS, Key, Layers, OBSOLETE, Origin};
+use mainstay_node::config::{ConfigKey, ConfigLayers, KEYS, OBSOLETE, ValueOrigin};
 
 use crate::connect::TlsArgs;
 use crate::failure::usage;
@@ -28,7 +28,7 @@ struct CommonArgs {
 }
 
 /// Returns the help of a flag: that of its key, with a capital letter and the default value.
-fn help(key: &Key) -> String {
+fn help(key: &ConfigKey) -> String {
     let mut rest = key.help.chars();
     let first = rest.next().map(|c| c.to_ascii_uppercase());
     let default = key.default.filter(|default| *default != "false");
@@ -57,7 +57,7 @@ impl Args for NodeArgs {
 
 impl FromArgMatches for NodeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let value = |key: &'static Key| {
+        let value = |key: &'static ConfigKey| {
             let flag = key.flag?;
             let value = match flag.value {
                 Some(_) => matches.get_one::<String>(key.path).cloned(),
@@ -81,8 +81,8 @@ impl NodeArgs {
     ///
     /// # Errors
     /// Fails if a layer is invalid, or if a `--set` has no `=`.
-    pub fn layers(self, tls: &TlsArgs) -> anyhow::Result<Layers> {
-        let mut layers = Layers::defaults();
+    pub fn layers(self, tls: &TlsArgs) -> anyhow::Result<ConfigLayers> {
+        let mut layers = ConfigLayers::defaults();
         if let Some(file) = &self.common.config {
             layers.add_file(file)?;
         }
@@ -90,10 +90,10 @@ impl NodeArgs {
         for pair in &self.common.set {
             let malformed = || usage(format!("--set {pair}: expected SECTION.KEY=VALUE"));
             let (key, value) = pair.split_once('=').ok_or_else(malformed)?;
-            layers.set(key.trim(), value.to_owned(), Origin::Flag("--set".to_owned()))?;
+            layers.set(key.trim(), value.to_owned(), ValueOrigin::Flag("--set".to_owned()))?;
         }
         for (key, flag, value) in self.given {
-            layers.set(key, value, Origin::Flag(format!("--{flag}")))?;
+            layers.set(key, value, ValueOrigin::Flag(format!("--{flag}")))?;
         }
         let files = [
             ("tls.cert", "--tls-cert", &tls.tls_cert),
@@ -102,7 +102,7 @@ impl NodeArgs {
         ];
         for (key, flag, file) in files {
             if let Some(file) = file {
-                layers.set(key, file.display().to_string(), Origin::Flag(flag.to_owned()))?;
+                layers.set(key, file.display().to_string(), ValueOrigin::Flag(flag.to_owned()))?;
             }
         }
         Ok(layers)
@@ -128,7 +128,7 @@ mod tests {
         tls: TlsArgs,
     }
 
-    fn layers(flags: &[&str]) -> anyhow::Result<Layers> {
+    fn layers(flags: &[&str]) -> anyhow::Result<ConfigLayers> {
         let cli = TestCli::parse_from([&["x"], flags].concat());
         cli.args.layers(&cli.tls)
     }
@@ -157,7 +157,7 @@ mod tests {
         ] {
             let l = layers(&[flag, value]).unwrap();
             let got = l.get(key).unwrap();
-            assert_eq!((got.text.as_str(), &got.origin), (value, &Origin::Flag(flag.to_owned())));
+            assert_eq!((got.text.as_str(), &got.origin), (value, &ValueOrigin::Flag(flag.to_owned())));
         }
         let l = layers(&["--insecure", "--set", "storage.memory_limit=64MiB"]).unwrap();
         assert_eq!(l.get("listen.insecure").unwrap().text, "true");

@@ -247,7 +247,7 @@ mod tests {
         };
         let cli = mainstay_cli::Cli::command();
         let mut unknown: Vec<_> = commands(&cli).into_iter().filter(|name| !is_run(name)).collect();
-        let is_set = |key: &&mainstay_node::config::Key| {
+        let is_set = |key: &&mainstay_node::config::ConfigKey| {
             code.contains(&format!("{}=", key.path))
                 || key.flag.is_some_and(|flag| code.contains(&format!("--{}", flag.name)))
         };

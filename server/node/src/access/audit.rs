@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(600);
 const REFUSALS_MAX: usize = 100;
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct Entry {
+pub(super) struct AuditEntry {
     /// The name of the user, the ID of the token, or `None` if the caller is unknown.
     pub(super) who: Option<String>,
     /// IP address of the caller.
@@ -46,11 +46,11 @@ pub(super) struct Entry {
 struct Line<'a> {
     time: String,
     #[serde(flatten)]
-    entry: &'a Entry,
+    entry: &'a AuditEntry,
 }
 
 #[derive(Debug)]
-pub(super) struct Audit {
+pub(super) struct AuditLog {
     env: Env,
     dir: PathBuf,
     state: Mutex<State>,
@@ -61,23 +61,23 @@ struct State {
     /// The open file and its length.
     file: Option<(Arc<dyn File>, u64)>,
     /// The refusals that were written since a time of the monotonic clock.
-    refusals: BTreeSet<Entry>,
+    refusals: BTreeSet<AuditEntry>,
     since: Duration,
 }
 
-impl Audit {
+impl AuditLog {
     pub(super) fn new(env: Env, dir: &Path) -> Self {
         Self { env, dir: dir.to_owned(), state: Mutex::default() }
     }
 
     /// Records an action.
-    pub(super) fn action(&self, entry: &Entry) {
+    pub(super) fn action(&self, entry: &AuditEntry) {
         let mut state = self.state.lock();
         self.write(&mut state, entry);
     }
 
     /// Records a refused request, unless the same one was recorded recently.
-    pub(super) fn refusal(&self, entry: Entry) {
+    pub(super) fn refusal(&self, entry: AuditEntry) {
         let mut state = self.state.lock();
         let now = self.env.clock.monotonic();
         if now.saturating_sub(state.since) > INTERVAL {
@@ -91,7 +91,7 @@ impl Audit {
     }
 
     /// Writes an entry. If that fails, the entry goes to the node's log: a full disk must not stop administrators.
-    fn write(&self, state: &mut State, entry: &Entry) {
+    fn write(&self, state: &mut State, entry: &AuditEntry) {
         let time = Timestamp::from_microsecond(i64::try_from(self.env.clock.wall().0).unwrap_or(0)).unwrap_or_default();
         let line = Line { time: time.to_string(), entry };
         let written = serde_json::to_vec(&line).map_err(io::Error::from).and_then(|mut line| {
@@ -136,10 +136,10 @@ mod tests {
 
     use super::*;
 
-    fn entry(from: &str) -> Entry {
+    fn entry(from: &str) -> AuditEntry {
         let what = "Kv/Get".to_owned();
         let result = "UNAUTHENTICATED".to_owned();
-        Entry { who: None, from: from.to_owned(), what, detail: None, result }
+        AuditEntry { who: None, from: from.to_owned(), what, detail: None, result }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -149,16 +149,16 @@ mod tests {
             let bytes = read_file(&*Env::real().fs, &dir.path().join(name), u64::MAX).unwrap();
             String::from_utf8(bytes).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
         };
-        let audit = Audit::new(Env::real(), dir.path());
+        let audit = AuditLog::new(Env::real(), dir.path());
         for n in 0..REFUSALS_MAX + 10 {
             audit.refusal(entry("10.0.0.1"));
             audit.refusal(entry(&n.to_string()));
         }
         assert_eq!(lines(AUDIT_FILE).len(), REFUSALS_MAX, "a flood of refusals");
-        let audit = Audit::new(Env::real(), dir.path());
+        let audit = AuditLog::new(Env::real(), dir.path());
         audit.action(&entry("10.0.0.2"));
         assert_eq!(lines(AUDIT_FILE).len(), REFUSALS_MAX + 1);
-        let long = Entry { detail: Some("x".repeat(1 << 20)), ..entry("10.0.0.3") };
+        let long = AuditEntry { detail: Some("x".repeat(1 << 20)), ..entry("10.0.0.3") };
         for _ in 0..40 {
             audit.action(&long);
         }

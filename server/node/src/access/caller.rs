@@ -6,19 +6,19 @@ use std::sync::{Arc, OnceLock};
 use mainstay_proto::v1::Quota;
 use mainstay_status::format::text::escaped;
 
-use super::audit::Entry;
-use super::meter::{Tally, Who};
-use super::{Action, Gate, Keys, Login, Permissions, Role};
-use crate::net::{Certificate, Connection, Kind};
-use crate::service::traffic::Origin;
-use crate::service::{Class, Code, Failure};
+use super::audit::AuditEntry;
+use super::meter::{CallerId, MeterHandle};
+use super::{AccessGate, Action, Credential, KeyScope, Permissions, Role};
+use crate::net::{CallerCertificate, CertificateKind, Connection};
+use crate::service::traffic::RequestSender;
+use crate::service::{Code, Failure, RetryClass};
 
 /// How a caller has identified itself.
 #[derive(Clone, Debug)]
 enum Identity {
     /// Not at all, but the node trusts every caller.
     Trusted,
-    Certificate(Certificate),
+    Certificate(CallerCertificate),
     /// The hash of a token.
     Token([u8; 32]),
     /// The token of `access.admin_token_file`.
@@ -34,7 +34,7 @@ enum Identity {
 /// open stream.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    gate: Gate,
+    gate: AccessGate,
     identity: Identity,
     remote: Option<SocketAddr>,
     route: &'static str,
@@ -47,7 +47,7 @@ struct Notes {
     /// For the audit log.
     detail: OnceLock<String>,
     /// The user and its quota at the first check.
-    user: OnceLock<(Who, Quota)>,
+    user: OnceLock<(CallerId, Quota)>,
 }
 
 /// Returns the hash under which a token is stored. A token is random and has 256 bits, so that nobody can try all of them,
@@ -57,17 +57,22 @@ pub(crate) fn hash(token: &[u8]) -> [u8; 32] {
 }
 
 impl Caller {
-    pub(super) fn new(gate: &Gate, login: Login, connection: Option<&Connection>, route: &'static str) -> Self {
-        let identity = match (login, connection.and_then(|c| c.certificate.clone())) {
+    pub(super) fn new(
+        gate: &AccessGate,
+        credential: Credential,
+        connection: Option<&Connection>,
+        route: &'static str,
+    ) -> Self {
+        let identity = match (credential, connection.and_then(|c| c.certificate.clone())) {
             _ if !gate.0.checks_users => Identity::Trusted,
             // The token wins, so that several programs can share a certificate.
-            (Login::Token(token), _) => match hash(&token) {
+            (Credential::Token(token), _) => match hash(&token) {
                 hash if Some(hash) == gate.0.admin_token => Identity::Admin,
                 hash => Identity::Token(hash),
             },
-            (Login::Malformed, _) => Identity::Unknown,
-            (Login::None, Some(certificate)) => Identity::Certificate(certificate),
-            (Login::None, None) => gate.0.anonymous_role.map_or(Identity::Unknown, Identity::Anonymous),
+            (Credential::Malformed, _) => Identity::Unknown,
+            (Credential::None, Some(certificate)) => Identity::Certificate(certificate),
+            (Credential::None, None) => gate.0.anonymous_role.map_or(Identity::Unknown, Identity::Anonymous),
         };
         Self { gate: gate.clone(), identity, remote: connection.map(|c| c.remote), route, notes: Arc::default() }
     }
@@ -76,7 +81,7 @@ impl Caller {
     ///
     /// # Errors
     /// `Unauthenticated` or `PermissionDenied`, or `NotReady` if this node has no data yet.
-    pub fn authorize<'k>(&self, action: Action, keys: impl IntoIterator<Item = Keys<'k>>) -> Result<(), Failure> {
+    pub fn authorize<'k>(&self, action: Action, keys: impl IntoIterator<Item = KeyScope<'k>>) -> Result<(), Failure> {
         self.authorize_with(&self.permissions()?, action, keys)
     }
 
@@ -88,9 +93,9 @@ impl Caller {
         &self,
         permissions: &Permissions,
         action: Action,
-        keys: impl IntoIterator<Item = Keys<'k>>,
+        keys: impl IntoIterator<Item = KeyScope<'k>>,
     ) -> Result<(), Failure> {
-        let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, Class::NeverRetry, text));
+        let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, RetryClass::NeverRetry, text));
         if !permissions.allow(action) {
             if matches!(self.identity, Identity::Certificate(_)) && !self.gate.0.accounts.are_known() {
                 // The user may well have the right.
@@ -103,8 +108,8 @@ impl Caller {
         }
         for keys in keys.into_iter().take_while(|_| !permissions.prefixes.is_empty()) {
             let (is_allowed, why) = match keys {
-                Keys::Lease(id @ 1..) => {
-                    let is_own = |key: &[u8]| permissions.allow_keys(Keys::Prefix(key));
+                KeyScope::Lease(id @ 1..) => {
+                    let is_own = |key: &[u8]| permissions.allow_keys(KeyScope::Prefix(key));
                     let is_open = self.gate.0.accounts.service().lease_is_open_to(id, self.lease_owner()?, is_own)?;
                     (is_open, "the lease has others, or is an empty one of another user")
                 }
@@ -136,20 +141,20 @@ impl Caller {
         {
             // The client may have a renewed certificate for its next connection.
             let text = format!("{problem}; connect again with a new certificate");
-            return Err(Failure::new(Code::Unauthenticated, Class::NotExecuted, text));
+            return Err(Failure::new(Code::Unauthenticated, RetryClass::NotExecuted, text));
         }
         let accounts = &self.gate.0.accounts;
         let name = match &self.identity {
             Identity::Trusted | Identity::Admin => return Ok(Permissions::ALL),
             Identity::Anonymous(role) => return Ok(Permissions { role: *role, ..Permissions::ALL }),
             // A node has all data, so limiting it here would protect nothing.
-            Identity::Certificate(c) if c.kind != Kind::Client => return Ok(Permissions::ALL),
+            Identity::Certificate(c) if c.kind != CertificateKind::Client => return Ok(Permissions::ALL),
             // A witness does not know the users, so this one may be deleted. Show only the state of this node. The JSON of
             // the console has that of the whole cluster.
             Identity::Certificate(_) if !accounts.are_known() => {
                 if self.route.starts_with("/v1/") {
                     let text = "this node has no data, so it does not know the users; ask another node";
-                    return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                    return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
                 }
                 return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
             }
@@ -165,30 +170,30 @@ impl Caller {
         };
         let default = self.gate.0.certificate_role.filter(|_| matches!(self.identity, Identity::Certificate(_)));
         let permissions = accounts.permissions(&name, default)?;
-        self.notes.user.get_or_init(|| (Who::User(name), permissions.quota));
+        self.notes.user.get_or_init(|| (CallerId::User(name), permissions.quota));
         Ok(permissions)
     }
 
     /// Returns the name of the user that the first check has found.
     pub(super) fn user(&self) -> Option<&str> {
         match self.notes.user.get()? {
-            (Who::User(name), _) => Some(name),
+            (CallerId::User(name), _) => Some(name),
             _ => None,
         }
     }
 
     /// Starts to count a request of this caller, with the quota that the first check has read.
-    pub(super) fn tally(&self) -> Tally {
+    pub(super) fn meter(&self) -> MeterHandle {
         let meters = &self.gate.0.meters;
         if let Some((user, quota)) = self.notes.user.get() {
-            let tally = meters.open(user);
-            tally.set_quota(*quota);
-            return tally;
+            let meter = meters.open(user);
+            meter.set_quota(*quota);
+            return meter;
         }
         meters.open(&match (&self.identity, self.remote) {
-            (Identity::Certificate(c), _) => Who::Admin(c.name.clone()),
-            (_, Some(remote)) => Who::Address(remote.ip().to_canonical()),
-            (_, None) => Who::Others,
+            (Identity::Certificate(c), _) => CallerId::Admin(c.name.clone()),
+            (_, Some(remote)) => CallerId::Address(remote.ip().to_canonical()),
+            (_, None) => CallerId::Others,
         })
     }
 
@@ -233,18 +238,18 @@ impl Caller {
 
     /// Names the caller for the busiest keys and the slow requests, as the metrics do, and with its address.
     #[must_use]
-    pub fn origin(&self) -> Origin {
+    pub fn origin(&self) -> RequestSender {
         let user = match (self.notes.user.get(), &self.identity) {
             (Some((user, _)), _) => user.label(),
-            (None, Identity::Certificate(c)) => Who::Admin(c.name.clone()).label(),
+            (None, Identity::Certificate(c)) => CallerId::Admin(c.name.clone()).label(),
             (None, Identity::Admin) => "admin:token".to_owned(),
             _ => String::new(),
         };
-        Origin { user, address: self.remote }
+        RequestSender { user, address: self.remote }
     }
 
-    fn entry(&self, result: &str) -> Entry {
-        Entry {
+    fn entry(&self, result: &str) -> AuditEntry {
+        AuditEntry {
             who: self.name(),
             from: self.remote.map_or_else(String::new, |addr| addr.ip().to_string()),
             what: self.route.to_owned(),
@@ -280,10 +285,10 @@ fn list(prefixes: &[Vec<u8>]) -> String {
 /// Returns the failure of a token or a password at a node that cannot check it.
 pub(super) fn users_unknown() -> Failure {
     let text = "this node does not know the users, because it is a witness or has no data yet; ask another node";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
 /// Returns the failure of a request whose caller is unknown.
 pub(crate) fn unauthenticated(text: &str) -> Failure {
-    Failure::new(Code::Unauthenticated, Class::NeverRetry, text)
+    Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text)
 }

@@ -2,8 +2,8 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Action, Caller, Keys};
-use crate::service::{Decided, Failure, LeaseOwner, Revoked, Service};
+use super::{Action, Caller, KeyScope};
+use crate::service::{Failure, LeaseOwner, RevokeResult, Service, TransactionResult};
 
 impl Caller {
     /// Returns the owner of the leases that this caller creates.
@@ -19,16 +19,16 @@ impl Caller {
     ///
     /// # Errors
     /// `PermissionDenied`, and those of [`Service::revoke_lease`].
-    pub async fn revoke_lease(&self, service: &Service, id: u64) -> Result<Decided<bool>, Failure> {
+    pub async fn revoke_lease(&self, service: &Service, id: u64) -> Result<TransactionResult<bool>, Failure> {
         let permissions = self.permissions()?;
-        self.authorize_with(&permissions, Action::Write, [Keys::Lease(id)])?;
-        let allowed = |key: &[u8]| permissions.allow_keys(Keys::Prefix(key));
+        self.authorize_with(&permissions, Action::Write, [KeyScope::Lease(id)])?;
+        let allowed = |key: &[u8]| permissions.allow_keys(KeyScope::Prefix(key));
         let allowed = (!permissions.prefixes.is_empty()).then_some(allowed);
-        let Decided { result, lsn, epoch } = service.revoke_lease(id, allowed).await?;
-        if let Revoked::Forbidden(key) = &result {
+        let TransactionResult { result, lsn, epoch } = service.revoke_lease(id, allowed).await?;
+        if let RevokeResult::Forbidden(key) = &result {
             // This fails, and records the refusal.
-            self.authorize_with(&permissions, Action::Write, [Keys::Prefix(key)])?;
+            self.authorize_with(&permissions, Action::Write, [KeyScope::Prefix(key)])?;
         }
-        Ok(Decided { result: result == Revoked::Ended, lsn, epoch })
+        Ok(TransactionResult { result: result == RevokeResult::Ended, lsn, epoch })
     }
 }

@@ -13,9 +13,9 @@ use mainstay_proto::v1::Quota;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::Instant;
 
-use super::quota::Allowance;
-use crate::metrics::{Callers, Usage};
-use crate::service::{Class, Code, Failure};
+use super::quota::QuotaUsage;
+use crate::metrics::{CallerCounters, CallerRegistry};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Number of meters from which callers without a user share one. This bounds the memory and the series of the metrics.
 const METERS_MAX: usize = 256;
@@ -24,7 +24,7 @@ const IDLE: Duration = Duration::from_secs(600);
 
 /// A caller, as far as its load is concerned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Who {
+pub(super) enum CallerId {
     User(String),
     /// The name in a certificate that allows everything. A user can have the same name.
     Admin(String),
@@ -33,7 +33,7 @@ pub(super) enum Who {
     Others,
 }
 
-impl Who {
+impl CallerId {
     /// Returns the name for metrics. Names of users contain neither colons nor brackets.
     pub(super) fn label(&self) -> String {
         match self {
@@ -50,15 +50,15 @@ impl Who {
 
 #[derive(Debug)]
 struct Meter {
-    usage: Arc<Usage>,
+    usage: Arc<CallerCounters>,
     is_limited: AtomicBool,
-    allowance: Mutex<Allowance>,
+    allowance: Mutex<QuotaUsage>,
     /// The number of requests at the last removal of unused meters.
     requests_before: AtomicU64,
 }
 
 impl Meter {
-    fn allowance(&self) -> MutexGuard<'_, Allowance> {
+    fn allowance(&self) -> MutexGuard<'_, QuotaUsage> {
         self.allowance.lock()
     }
 
@@ -71,23 +71,23 @@ impl Meter {
 
 /// The meters of all callers of a node.
 #[derive(Debug)]
-pub(super) struct Meters {
-    metrics: Callers,
+pub(super) struct CallerMeters {
+    metrics: CallerRegistry,
     /// The meters, and when unused ones were last removed.
-    all: RwLock<(HashMap<Who, Arc<Meter>>, Instant)>,
+    all: RwLock<(HashMap<CallerId, Arc<Meter>>, Instant)>,
 }
 
-impl Meters {
-    pub(super) fn new(metrics: Callers) -> Self {
+impl CallerMeters {
+    pub(super) fn new(metrics: CallerRegistry) -> Self {
         Self { metrics, all: RwLock::new((HashMap::new(), Instant::now())) }
     }
 
-    pub(super) fn open(&self, who: &Who) -> Tally {
-        let known = self.all.read().0.get(who).cloned();
-        Tally { meter: known.unwrap_or_else(|| self.add(who)), places: 0 }
+    pub(super) fn open(&self, caller_id: &CallerId) -> MeterHandle {
+        let known = self.all.read().0.get(caller_id).cloned();
+        MeterHandle { meter: known.unwrap_or_else(|| self.add(caller_id)), places: 0 }
     }
 
-    fn add(&self, who: &Who) -> Arc<Meter> {
+    fn add(&self, caller_id: &CallerId) -> Arc<Meter> {
         let mut all = self.all.write();
         let (meters, cleaned) = &mut *all;
         let now = Instant::now();
@@ -96,32 +96,33 @@ impl Meters {
             meters.retain(|_, meter| meter.is_in_use());
         }
         // A user needs a meter of its own for the quota. The number of users has a limit.
-        let has_room = matches!(who, Who::User(_)) || meters.len() < METERS_MAX || meters.contains_key(who);
-        let who = if has_room { who } else { &Who::Others };
+        let has_room =
+            matches!(caller_id, CallerId::User(_)) || meters.len() < METERS_MAX || meters.contains_key(caller_id);
+        let caller_id = if has_room { caller_id } else { &CallerId::Others };
         let new = || Meter {
-            usage: self.metrics.usage(who.label()),
+            usage: self.metrics.usage(caller_id.label()),
             is_limited: AtomicBool::new(false),
-            allowance: Mutex::new(Allowance::new(now)),
+            allowance: Mutex::new(QuotaUsage::new(now)),
             requests_before: AtomicU64::new(0),
         };
-        Arc::clone(meters.entry(who.clone()).or_insert_with(|| Arc::new(new())))
+        Arc::clone(meters.entry(caller_id.clone()).or_insert_with(|| Arc::new(new())))
     }
 }
 
 /// Counts one call or stream on the meter of its caller. Dropping it returns its places in flight; a clone has none.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct MeterHandle {
     meter: Arc<Meter>,
     places: u64,
 }
 
-impl Clone for Tally {
+impl Clone for MeterHandle {
     fn clone(&self) -> Self {
         Self { meter: Arc::clone(&self.meter), places: 0 }
     }
 }
 
-impl Tally {
+impl MeterHandle {
     /// Whether the caller has a quota.
     fn is_limited(&self) -> bool {
         self.meter.is_limited.load(Relaxed)
@@ -150,7 +151,7 @@ impl Tally {
             wait = admitted.map_err(|quota| {
                 usage.refused.fetch_add(1, Relaxed);
                 let text = format!("the user {:?} has used up its quota of {quota}; try again shortly", usage.name);
-                Failure::new(Code::QuotaExceeded, Class::NotExecuted, text)
+                Failure::new(Code::QuotaExceeded, RetryClass::NotExecuted, text)
             })?;
             self.places += places;
             usage.delayed.fetch_add(u64::from(!wait.is_zero()), Relaxed);
@@ -181,7 +182,7 @@ impl Tally {
     }
 }
 
-impl Drop for Tally {
+impl Drop for MeterHandle {
     fn drop(&mut self) {
         self.keep(0);
     }
@@ -191,17 +192,17 @@ impl Drop for Tally {
 mod tests {
     use super::*;
 
-    fn address(n: usize) -> Who {
-        Who::Address(std::net::Ipv4Addr::from_bits(u32::try_from(n).unwrap()).into())
+    fn address(n: usize) -> CallerId {
+        CallerId::Address(std::net::Ipv4Addr::from_bits(u32::try_from(n).unwrap()).into())
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_addresses_share_a_meter_until_unused_ones_are_removed() {
-        let meters = Meters::new(Callers::default());
-        let name = |who: &Who| meters.open(who).meter.usage.name.clone();
+        let meters = CallerMeters::new(CallerRegistry::default());
+        let name = |caller_id: &CallerId| meters.open(caller_id).meter.usage.name.clone();
         (0..METERS_MAX).for_each(|n| drop(meters.open(&address(n))));
         assert_eq!(name(&address(1000)), "(others)");
-        assert_eq!(name(&Who::User("billing".into())), "billing");
+        assert_eq!(name(&CallerId::User("billing".into())), "billing");
         meters.open(&address(7)).count(0);
         tokio::time::advance(IDLE).await;
         assert_eq!(name(&address(1000)), "0.0.3.232");
@@ -210,17 +211,17 @@ mod tests {
 
     #[test]
     fn a_user_shares_places_between_calls_but_not_with_an_administrator() {
-        let meters = Meters::new(Callers::default());
-        let admit = |who: Who, in_flight| {
-            let mut tally = meters.open(&who);
-            tally.set_quota(Quota { in_flight, ..Quota::default() });
-            tally.admit(0, true, Duration::ZERO).map(|_| tally).map_err(|f| (f.code, f.class))
+        let meters = CallerMeters::new(CallerRegistry::default());
+        let admit = |caller_id: CallerId, in_flight| {
+            let mut meter = meters.open(&caller_id);
+            meter.set_quota(Quota { in_flight, ..Quota::default() });
+            meter.admit(0, true, Duration::ZERO).map(|_| meter).map_err(|f| (f.code, f.class))
         };
-        let first = admit(Who::User("a".into()), 1).unwrap();
-        assert!(admit(Who::Admin("a".into()), 0).is_ok());
+        let first = admit(CallerId::User("a".into()), 1).unwrap();
+        assert!(admit(CallerId::Admin("a".into()), 0).is_ok());
         drop(first.clone());
-        assert_eq!(admit(Who::User("a".into()), 1).unwrap_err(), (Code::QuotaExceeded, Class::NotExecuted));
+        assert_eq!(admit(CallerId::User("a".into()), 1).unwrap_err(), (Code::QuotaExceeded, RetryClass::NotExecuted));
         drop(first);
-        assert!(admit(Who::User("a".into()), 1).is_ok());
+        assert!(admit(CallerId::User("a".into()), 1).is_ok());
     }
 }

@@ -1,11 +1,11 @@
 //! The gate that every request of every port passes. It knows no protocol.
 //!
-//! 1. **Authenticate**: [`Gate::authenticate`] returns the [`Caller`].
-//! 2. **Authorize**: [`Caller::authorize`] checks an action and its keys. [`Gate::enter`] does both steps before the keys are known.
-//! 3. **Apply the quota and count**: [`Caller::admit`] returns a [`Pass`] for one call. This comes after the decision to forward,
+//! 1. **Authenticate**: [`AccessGate::authenticate`] returns the [`Caller`].
+//! 2. **Authorize**: [`Caller::authorize`] checks an action and its keys. [`AccessGate::enter`] does both steps before the keys are known.
+//! 3. **Apply the quota and count**: [`Caller::admit`] returns a [`CallPermit`] for one call. This comes after the decision to forward,
 //!    so that only the node that executes a call counts it.
 //!
-//! A connection or stream with many requests gets a [`PipelinePass`] instead, which does steps 2 and 3 for each of them.
+//! A connection or stream with many requests gets a [`PipelinePermit`] instead, which does steps 2 and 3 for each of them.
 //!
 //! A node without `access.users` trusts every caller.
 
@@ -24,36 +24,36 @@ use std::sync::Arc;
 use crate::config::Config;
 use crate::net::{AdminToken, Connection};
 use crate::service::Failure;
-use audit::Audit;
+use audit::AuditLog;
 pub use caller::Caller;
 pub(crate) use caller::{hash, unauthenticated};
-use meter::Meters;
-pub use pass::{CallKind, Pass, PipelinePass};
-pub use rules::{Action, Keys, Permissions, Role};
+use meter::CallerMeters;
+pub use pass::{CallKind, CallPermit, PipelinePermit};
+pub use rules::{Action, KeyScope, Permissions, Role};
 pub(crate) use users::secret;
-pub use users::{Accounts, SUSPENDED, Users, suspended_users};
+pub use users::{AccountManager, SUSPENDED, UserTable, suspended_users};
 
 /// Checks the callers of a node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Gate(Arc<Inner>);
+pub struct AccessGate(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    accounts: Accounts,
+    accounts: AccountManager,
     checks_users: bool,
     /// The hash of the token that allows everything.
     admin_token: Option<[u8; 32]>,
     /// The role of a certificate without a user, and that of a caller who sends nothing.
     certificate_role: Option<Role>,
     anonymous_role: Option<Role>,
-    logins: password::Logins,
-    audit: Audit,
-    meters: Meters,
+    passwords: password::PasswordVerifier,
+    audit: AuditLog,
+    meters: CallerMeters,
 }
 
 /// What a request contains to identify its caller, besides the certificate of its connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Login {
+pub enum Credential {
     /// Nothing.
     None,
     /// A token.
@@ -62,11 +62,11 @@ pub enum Login {
     Malformed,
 }
 
-impl Gate {
+impl AccessGate {
     /// Creates the gate of a node.
     #[must_use]
     pub fn new(
-        accounts: Accounts,
+        accounts: AccountManager,
         config: &Config,
         admin_token: Option<&AdminToken>,
         env: mainstay_engine::Env,
@@ -76,9 +76,9 @@ impl Gate {
             admin_token: admin_token.map(|token| hash(token.as_bytes())),
             certificate_role: config.certificate_role.as_deref().and_then(Role::parse),
             anonymous_role: config.anonymous_role.as_deref().and_then(Role::parse),
-            logins: password::Logins::default(),
-            audit: Audit::new(env, &config.data),
-            meters: Meters::new(accounts.callers()),
+            passwords: password::PasswordVerifier::default(),
+            audit: AuditLog::new(env, &config.data),
+            meters: CallerMeters::new(accounts.callers()),
             accounts,
         }))
     }
@@ -98,8 +98,8 @@ impl Gate {
     /// Returns the sender of a request, who may be unknown. `route` names the request for the audit log, and must not contain
     /// anything that the caller can choose freely.
     #[must_use]
-    pub fn authenticate(&self, login: Login, connection: Option<&Connection>, route: &'static str) -> Caller {
-        Caller::new(self, login, connection, route)
+    pub fn authenticate(&self, credential: Credential, connection: Option<&Connection>, route: &'static str) -> Caller {
+        Caller::new(self, credential, connection, route)
     }
 
     /// Returns the sender of a request if its role allows the action. The handler must also authorize the keys.
@@ -108,12 +108,12 @@ impl Gate {
     /// Those of [`Caller::authorize`].
     pub fn enter(
         &self,
-        login: Login,
+        credential: Credential,
         connection: Option<&Connection>,
         route: &'static str,
         action: Action,
     ) -> Result<Caller, Failure> {
-        let caller = self.authenticate(login, connection, route);
+        let caller = self.authenticate(credential, connection, route);
         caller.authorize(action, [])?;
         Ok(caller)
     }

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use super::meter::Tally;
+use super::meter::MeterHandle;
 use super::quota::WAIT_MAX;
-use super::{Action, Caller, Keys, Permissions};
+use super::{Action, Caller, KeyScope, Permissions};
 use crate::service::Failure;
 
 /// How a call counts.
@@ -20,7 +20,7 @@ pub enum CallKind {
     Watch,
     /// One request that can wait for a long time, so it is not in flight.
     Lock,
-    /// A stream whose requests go through a [`PipelinePass`]. Only its answers count here.
+    /// A stream whose requests go through a [`PipelinePermit`]. Only its answers count here.
     Pipeline,
     /// It counts, but never waits. A user must not lose its locks because of its other requests.
     KeepAlive,
@@ -28,10 +28,10 @@ pub enum CallKind {
 
 /// The permission to execute one call. The call is in flight until this is dropped or finished.
 #[derive(Debug)]
-pub struct Pass {
+pub struct CallPermit {
     /// How long the call has to wait before it starts.
     pub wait: Duration,
-    tally: Tally,
+    meter: MeterHandle,
     /// The caller, if the answers are sent at the rate of its quota.
     paced: Option<Caller>,
     /// The part of a pause that is left after its current step.
@@ -40,9 +40,9 @@ pub struct Pass {
 
 /// Admits the requests of a stream one by one.
 #[derive(Debug)]
-pub struct PipelinePass {
+pub struct PipelinePermit {
     caller: Caller,
-    tally: Tally,
+    meter: MeterHandle,
     permissions: Result<Permissions, Failure>,
 }
 
@@ -51,47 +51,47 @@ impl Caller {
     ///
     /// # Errors
     /// `QuotaExceeded`.
-    pub fn admit(&self, kind: CallKind) -> Result<Pass, Failure> {
-        let mut tally = self.tally();
+    pub fn admit(&self, kind: CallKind) -> Result<CallPermit, Failure> {
+        let mut meter = self.meter();
         let wait = match kind {
-            CallKind::Single | CallKind::Scan => tally.admit(0, true, WAIT_MAX)?,
-            CallKind::Watch | CallKind::Lock => tally.admit(0, false, WAIT_MAX)?,
+            CallKind::Single | CallKind::Scan => meter.admit(0, true, WAIT_MAX)?,
+            CallKind::Watch | CallKind::Lock => meter.admit(0, false, WAIT_MAX)?,
             CallKind::Pipeline => Duration::ZERO,
             CallKind::KeepAlive => {
-                tally.count(0);
+                meter.count(0);
                 Duration::ZERO
             }
         };
         let paced = matches!(kind, CallKind::Scan | CallKind::Watch).then(|| self.clone());
-        Ok(Pass { wait, tally, paced, pause: Duration::ZERO })
+        Ok(CallPermit { wait, meter, paced, pause: Duration::ZERO })
     }
 
     /// Returns the pass for a stream of this caller's requests.
     #[must_use]
-    pub fn into_pipeline(self) -> PipelinePass {
-        PipelinePass { permissions: self.find_permissions(), tally: self.tally(), caller: self }
+    pub fn into_pipeline(self) -> PipelinePermit {
+        PipelinePermit { permissions: self.find_permissions(), meter: self.meter(), caller: self }
     }
 }
 
-impl Pass {
+impl CallPermit {
     /// Returns a pass that only counts bytes, for the request of this call.
     #[must_use]
     pub fn for_request(&self) -> Self {
-        Self { wait: Duration::ZERO, tally: self.tally.clone(), paced: None, pause: Duration::ZERO }
+        Self { wait: Duration::ZERO, meter: self.meter.clone(), paced: None, pause: Duration::ZERO }
     }
 
     /// Counts bytes of the call. Returns how long it has to pause before it calls [`Self::resume`], if at all.
     pub fn transferred(&mut self, bytes: usize) -> Option<Duration> {
-        self.pause = self.tally.charge(bytes);
+        self.pause = self.meter.charge(bytes);
         self.next_step()
     }
 
     /// Returns the next step of a pause, or `None` at its end. A pause has steps, so that a higher quota ends a long one.
     pub fn resume(&mut self) -> Option<Duration> {
         // If the caller is no longer valid, the handler ends the stream.
-        self.tally.set_quota(self.paced.as_ref()?.find_permissions().ok()?.quota);
+        self.meter.set_quota(self.paced.as_ref()?.find_permissions().ok()?.quota);
         // Later requests of the user must not extend the pause, or the stream could starve.
-        self.pause = self.pause.min(self.tally.charge(0));
+        self.pause = self.pause.min(self.meter.charge(0));
         self.next_step()
     }
 
@@ -103,11 +103,11 @@ impl Pass {
 
     /// Notes that the call is no longer in flight.
     pub fn finish(&mut self) {
-        self.tally.keep(0);
+        self.meter.keep(0);
     }
 }
 
-impl PipelinePass {
+impl PipelinePermit {
     /// The sender of the requests.
     #[must_use]
     pub const fn caller(&self) -> &Caller {
@@ -118,7 +118,7 @@ impl PipelinePass {
     pub fn refresh(&mut self) {
         self.permissions = self.caller.permissions();
         if let Ok(permissions) = &self.permissions {
-            self.tally.set_quota(permissions.quota);
+            self.meter.set_quota(permissions.quota);
         }
     }
 
@@ -130,17 +130,17 @@ impl PipelinePass {
     pub fn admit<'k>(
         &mut self,
         action: Action,
-        keys: impl IntoIterator<Item = Keys<'k>>,
+        keys: impl IntoIterator<Item = KeyScope<'k>>,
         bytes: usize,
         timeout: Option<Duration>,
     ) -> Result<Duration, Failure> {
         if let Err(failure) = &self.permissions {
-            self.tally.count(bytes);
+            self.meter.count(bytes);
             return Err(failure.clone());
         }
         // A write that the client gives up while it waits would have an unknown outcome.
         let patience = timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2));
-        let wait = self.tally.admit(bytes, true, patience)?;
+        let wait = self.meter.admit(bytes, true, patience)?;
         // A forbidden request must wait, too. Otherwise its debt would get the next ones refused.
         if wait.is_zero() {
             self.authorize(action, keys)?;
@@ -152,12 +152,12 @@ impl PipelinePass {
     ///
     /// # Errors
     /// Those of [`Caller::authorize`].
-    pub fn authorize<'k>(&self, action: Action, keys: impl IntoIterator<Item = Keys<'k>>) -> Result<(), Failure> {
+    pub fn authorize<'k>(&self, action: Action, keys: impl IntoIterator<Item = KeyScope<'k>>) -> Result<(), Failure> {
         self.caller.authorize_with(self.permissions.as_ref().map_err(Clone::clone)?, action, keys)
     }
 
     /// Notes how many of the admitted requests have no reply yet.
     pub fn set_in_flight(&mut self, requests: usize) {
-        self.tally.keep(requests);
+        self.meter.keep(requests);
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex as Turn, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::users::TOKEN_PREFIX;
-use super::{Gate, hash};
+use super::{AccessGate, hash};
 use crate::limits::Limit;
 use crate::net::Connection;
 use crate::service::Failure;
@@ -44,34 +44,34 @@ pub(super) async fn derive(password: Vec<u8>, salt: Salt) -> Result<String, Fail
 }
 
 /// The logins of a node.
-pub(super) struct Logins {
+pub(super) struct PasswordVerifier {
     queues: [(Semaphore, Arc<Turn<()>>); QUEUES],
     computing: Turn<()>,
     /// By user: a fast hash of the salt and the last right password, and its token. HTTP sends a password with each request.
     known: Mutex<HashMap<String, (blake3::Hash, String)>>,
 }
 
-impl Default for Logins {
+impl Default for PasswordVerifier {
     fn default() -> Self {
         let queues = std::array::from_fn(|_| (Semaphore::new(WAITING_MAX), Arc::default()));
         Self { queues, computing: Turn::default(), known: Mutex::default() }
     }
 }
 
-impl std::fmt::Debug for Logins {
+impl std::fmt::Debug for PasswordVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Never print the tokens.
-        f.debug_struct("Logins").finish_non_exhaustive()
+        f.debug_struct("PasswordVerifier").finish_non_exhaustive()
     }
 }
 
-impl Logins {
+impl PasswordVerifier {
     fn known(&self, user: &str, fast: blake3::Hash) -> Option<Vec<u8>> {
         self.known.lock().get(user).filter(|(known, _)| *known == fast).map(|(_, token)| token.clone().into())
     }
 }
 
-impl Gate {
+impl AccessGate {
     /// Returns the token that a name and a password stand for. It is valid only if the password is right. A token stands for itself.
     ///
     /// # Errors
@@ -88,28 +88,28 @@ impl Gate {
         // A user without a password takes as long as any other.
         let salt = self.0.accounts.salt(user)?.unwrap_or_default();
         let fast = blake3::Hasher::new().update(&salt).update(password).finalize();
-        let logins = &self.0.logins;
-        if let Some(token) = logins.known(user, fast) {
+        let passwords = &self.0.passwords;
+        if let Some(token) = passwords.known(user, fast) {
             return Ok(token);
         }
         let address = from.map_or(IpAddr::from([0; 4]), |from| from.remote.ip());
-        let (places, turn) = &logins.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
+        let (places, turn) = &passwords.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
         let full = |_| Failure::at_limit(Limit::Logins, "too many logins are waiting; try again shortly");
         let _place = places.try_acquire().map_err(full)?;
         let turn = Arc::clone(turn).lock_owned().await;
         // A program may log in on many connections at once.
-        if let Some(token) = logins.known(user, fast) {
+        if let Some(token) = passwords.known(user, fast) {
             return Ok(token);
         }
         let (gate, user, password) = (self.clone(), user.to_owned(), password.to_vec());
         // In a task, so that a caller who hangs up still has to wait for its next turn.
         let checked = mainstay_tasks::spawn(async move {
             let _turn = turn;
-            let computing = gate.0.logins.computing.lock().await;
+            let computing = gate.0.passwords.computing.lock().await;
             let token = derive(password, salt).await?;
             drop(computing);
             if gate.0.accounts.token(&hash(token.as_bytes()))?.is_some() {
-                gate.0.logins.known.lock().insert(user, (fast, token.clone()));
+                gate.0.passwords.known.lock().insert(user, (fast, token.clone()));
             } else {
                 tokio::time::sleep(PAUSE).await;
             }

@@ -15,13 +15,13 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The part of a quota that refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Exceeded {
+pub(super) enum QuotaLimit {
     Requests(u64),
     Bytes(u64),
     InFlight(u64),
 }
 
-impl std::fmt::Display for Exceeded {
+impl std::fmt::Display for QuotaLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Requests(n) => write!(f, "{n} requests a second"),
@@ -33,7 +33,7 @@ impl std::fmt::Display for Exceeded {
 
 /// What a user has used of the quota on this node.
 #[derive(Debug)]
-pub(super) struct Allowance {
+pub(super) struct QuotaUsage {
     quota: Quota,
     /// Used amounts that the rates have not made up for yet.
     requests: f64,
@@ -50,7 +50,7 @@ fn time_to_earn(used: f64, rate: u64) -> Duration {
     Duration::try_from_secs_f64((used / rate as f64 - 1.0).max(0.0)).unwrap_or(Duration::MAX)
 }
 
-impl Allowance {
+impl QuotaUsage {
     pub(super) fn new(now: Instant) -> Self {
         Self { quota: Quota::default(), requests: 0.0, bytes: 0.0, updated: now, in_flight: 0 }
     }
@@ -78,20 +78,20 @@ impl Allowance {
         bytes: u64,
         places: u64,
         patience: Duration,
-    ) -> Result<Duration, Exceeded> {
+    ) -> Result<Duration, QuotaLimit> {
         self.advance(now);
         let Quota { requests_per_second, bytes_per_second, in_flight } = self.quota;
         if in_flight > 0 && places > 0 && self.in_flight + places > in_flight {
-            return Err(Exceeded::InFlight(in_flight));
+            return Err(QuotaLimit::InFlight(in_flight));
         }
         let for_request = time_to_earn(self.requests + 1.0, requests_per_second);
         // Without its own bytes, so that a request can be larger than the quota of one second.
         let for_bytes = time_to_earn(self.bytes, bytes_per_second);
         if for_request > patience {
-            return Err(Exceeded::Requests(requests_per_second));
+            return Err(QuotaLimit::Requests(requests_per_second));
         }
         if for_bytes > patience {
-            return Err(Exceeded::Bytes(bytes_per_second));
+            return Err(QuotaLimit::Bytes(bytes_per_second));
         }
         self.requests += 1.0;
         self.bytes += bytes as f64;
@@ -116,9 +116,9 @@ impl Allowance {
 mod tests {
     use super::*;
 
-    fn with(requests_per_second: u64, bytes_per_second: u64, in_flight: u64) -> (Allowance, Instant) {
+    fn with(requests_per_second: u64, bytes_per_second: u64, in_flight: u64) -> (QuotaUsage, Instant) {
         let now = Instant::now();
-        let mut allowance = Allowance::new(now);
+        let mut allowance = QuotaUsage::new(now);
         allowance.set(Quota { requests_per_second, bytes_per_second, in_flight });
         (allowance, now)
     }
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(burst(now + Duration::from_millis(500)), [750, 1000], "refused requests cost nothing");
         assert_eq!(burst(now + Duration::from_secs(3600)), waits, "a user saves at most one second");
         let later = now + Duration::from_secs(3601);
-        assert_eq!(a.admit(later, 0, 1, Duration::from_millis(100)), Err(Exceeded::Requests(4)));
+        assert_eq!(a.admit(later, 0, 1, Duration::from_millis(100)), Err(QuotaLimit::Requests(4)));
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
         let (mut a, now) = with(0, 1000, 0);
         let at = |seconds| now + Duration::from_secs(seconds);
         assert_eq!(a.admit(now, 5000, 1, WAIT_MAX), Ok(Duration::ZERO));
-        assert_eq!(a.admit(at(2), 1, 1, WAIT_MAX), Err(Exceeded::Bytes(1000)));
+        assert_eq!(a.admit(at(2), 1, 1, WAIT_MAX), Err(QuotaLimit::Bytes(1000)));
         assert_eq!(a.admit(at(3), 0, 1, WAIT_MAX), Ok(WAIT_MAX));
         assert_eq!(a.charge(at(3), 8000), Duration::from_secs(9));
         a.set(Quota { bytes_per_second: 1000, ..Quota::default() });
@@ -153,7 +153,7 @@ mod tests {
     fn only_requests_with_a_place_count_as_in_flight() {
         let (mut a, now) = with(0, 0, 2);
         assert!((0..2).all(|_| a.admit(now, 0, 1, WAIT_MAX).is_ok()));
-        assert_eq!(a.admit(now, 0, 1, WAIT_MAX), Err(Exceeded::InFlight(2)));
+        assert_eq!(a.admit(now, 0, 1, WAIT_MAX), Err(QuotaLimit::InFlight(2)));
         assert!(a.admit(now, 0, 0, WAIT_MAX).is_ok());
         a.release(1);
         assert!(a.admit(now, 0, 1, WAIT_MAX).is_ok());

@@ -77,7 +77,7 @@ impl Action {
 
 /// The keys that an operation reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keys<'a> {
+pub enum KeyScope<'a> {
     /// One key, or all keys with this prefix.
     Prefix(&'a [u8]),
     /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
@@ -86,7 +86,7 @@ pub enum Keys<'a> {
     Lease(u64),
 }
 
-impl Keys<'_> {
+impl KeyScope<'_> {
     /// All keys.
     pub const ALL: Self = Self::Prefix(&[]);
 }
@@ -135,12 +135,12 @@ impl Permissions {
 
     /// Whether the user may use all of these keys.
     #[must_use]
-    pub fn allow_keys(&self, keys: Keys<'_>) -> bool {
+    pub fn allow_keys(&self, keys: KeyScope<'_>) -> bool {
         let contains = |prefix: &Vec<u8>| match keys {
-            Keys::Prefix(key) => key.starts_with(prefix),
+            KeyScope::Prefix(key) => key.starts_with(prefix),
             // Its keys are not known here.
-            Keys::Lease(id) => id == 0,
-            Keys::Range(start, end) => {
+            KeyScope::Lease(id) => id == 0,
+            KeyScope::Range(start, end) => {
                 start.starts_with(prefix) && (end.starts_with(prefix) || end == prefix_end(prefix))
             }
         };
@@ -181,25 +181,25 @@ mod tests {
         };
         let user = limited(&[b"app/", b"z\xff"]);
         for (keys, allowed) in [
-            (Keys::Prefix(b"app/1"), true),
-            (Keys::Prefix(b"app/"), true),
-            (Keys::Prefix(b"app"), false),
-            (Keys::Prefix(b""), false),
-            (Keys::Prefix(b"b"), false),
-            (Keys::Prefix(b"z\xff\xff"), true),
-            (Keys::Range(b"app/", b"app0"), true),
-            (Keys::Range(b"app/1", b"app/2"), true),
-            (Keys::Range(b"app/", b""), false),
-            (Keys::Range(b"app/", b"app1"), false),
-            (Keys::Range(b"app", b"app/2"), false),
-            (Keys::Range(b"", b""), false),
-            (Keys::Range(b"z\xff", b"{"), true),
-            (Keys::Range(b"app/1", b"z\xff1"), false),
+            (KeyScope::Prefix(b"app/1"), true),
+            (KeyScope::Prefix(b"app/"), true),
+            (KeyScope::Prefix(b"app"), false),
+            (KeyScope::Prefix(b""), false),
+            (KeyScope::Prefix(b"b"), false),
+            (KeyScope::Prefix(b"z\xff\xff"), true),
+            (KeyScope::Range(b"app/", b"app0"), true),
+            (KeyScope::Range(b"app/1", b"app/2"), true),
+            (KeyScope::Range(b"app/", b""), false),
+            (KeyScope::Range(b"app/", b"app1"), false),
+            (KeyScope::Range(b"app", b"app/2"), false),
+            (KeyScope::Range(b"", b""), false),
+            (KeyScope::Range(b"z\xff", b"{"), true),
+            (KeyScope::Range(b"app/1", b"z\xff1"), false),
         ] {
             assert_eq!(user.allow_keys(keys), allowed, "{keys:?}");
             assert!(limited(&[]).allow_keys(keys), "{keys:?}");
         }
         // All keys from 0xff to the end have this prefix.
-        assert!(limited(&[b"\xff"]).allow_keys(Keys::Range(b"\xff", b"")));
+        assert!(limited(&[b"\xff"]).allow_keys(KeyScope::Range(b"\xff", b"")));
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::password::{self, Salt};
 use super::{Permissions, Role, hash};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, ReadAt, Service, Write};
+use crate::service::{Code, Failure, ReadOptions, RetryClass, Service, Write};
 
 /// First byte of the key of a user in the system keyspace. The name follows.
 const USER: u8 = SystemKey::User as u8;
@@ -51,7 +51,7 @@ const FORMAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All users and tokens.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Users {
+pub struct UserTable {
     /// The users, by name.
     pub users: BTreeMap<String, User>,
     /// The tokens, by hash.
@@ -66,7 +66,7 @@ fn key(kind: u8, rest: &[u8]) -> Vec<u8> {
 
 fn decode<T: Message + Default>(envelope: &[u8]) -> Result<T, Failure> {
     let value = Value::decode(envelope).map_err(|e| Failure::from(Error::from(e)))?;
-    let malformed = |_| Failure::new(Code::Corruption, Class::NeverRetry, "the record of a user is malformed");
+    let malformed = |_| Failure::new(Code::Corruption, RetryClass::NeverRetry, "the record of a user is malformed");
     T::decode(value.data).map_err(malformed)
 }
 
@@ -83,7 +83,8 @@ fn delete(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
 pub(crate) fn secret() -> Result<String, Failure> {
     let mut secret = [0; 32];
     let random = rustls::crypto::ring::default_provider().secure_random.fill(&mut secret);
-    random.map_err(|_| Failure::new(Code::NotReady, Class::NotExecuted, "the system returns no random numbers"))?;
+    random
+        .map_err(|_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the system returns no random numbers"))?;
     Ok(format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(secret).to_hex()))
 }
 
@@ -103,7 +104,7 @@ pub fn suspended_users(view: &View, timeline: TimelineId) -> Result<u64, Failure
     Ok(suspended)
 }
 
-impl Users {
+impl UserTable {
     fn read(view: &View, timeline: u64) -> Result<Self, Failure> {
         let mut all = Self { timeline, ..Self::default() };
         for entry in view.scan_prefix(Keyspace::SYSTEM, &[USER], false) {
@@ -124,13 +125,13 @@ impl Users {
 
 /// The users of the cluster, as far as this node knows them. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Accounts {
+pub struct AccountManager {
     service: Service,
     /// Held during a change of the users.
     changing: Arc<Mutex<()>>,
 }
 
-impl Accounts {
+impl AccountManager {
     /// Creates the accounts of a node.
     #[must_use]
     pub fn new(service: Service) -> Self {
@@ -142,7 +143,7 @@ impl Accounts {
     }
 
     /// Returns the counters of the load of each caller.
-    pub(super) fn callers(&self) -> crate::metrics::Callers {
+    pub(super) fn callers(&self) -> crate::metrics::CallerRegistry {
         self.service.metrics().callers.clone()
     }
 
@@ -176,7 +177,7 @@ impl Accounts {
         if let Some(role) = default.filter(|_| found.is_none()) {
             return Ok(Permissions { role, ..Permissions::ALL });
         }
-        let denied = |text: String| Failure::new(Code::Unauthenticated, Class::NeverRetry, text);
+        let denied = |text: String| Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text);
         let user: User = decode(&found.ok_or_else(|| denied(format!("there is no user {name:?}")))?)?;
         if user.timeline != self.service.timeline()?.0 {
             return Err(denied(SUSPENDED.to_owned()));
@@ -190,15 +191,15 @@ impl Accounts {
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.
-    pub async fn users(&self) -> Result<Users, Failure> {
-        let (view, _) = self.service.system_view(ReadAt::default()).await?;
-        Users::read(&view, self.service.timeline()?.0)
+    pub async fn users(&self) -> Result<UserTable, Failure> {
+        let (view, _) = self.service.system_view(ReadOptions::default()).await?;
+        UserTable::read(&view, self.service.timeline()?.0)
     }
 
     /// Changes users and tokens. One change at a time, so that each one knows the result of the one before.
     async fn change_users<T>(
         &self,
-        change: impl FnOnce(&Users, &mut Batch) -> Result<T, Failure>,
+        change: impl FnOnce(&UserTable, &mut Batch) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let _turn = self.changing.lock().await;
         let all = self.users().await?;
@@ -234,9 +235,11 @@ impl Accounts {
                 Some(old) if *old == user => Ok(()),
                 Some(_) if !replace => Err(Failure::bad(format!("the user {name:?} exists already"))),
                 None if replace => Err(no_user(name)),
-                None if all.users.len() >= USERS_MAX => {
-                    Err(Failure::new(Code::Limit, Class::NeverRetry, format!("there are already {USERS_MAX} users")))
-                }
+                None if all.users.len() >= USERS_MAX => Err(Failure::new(
+                    Code::Limit,
+                    RetryClass::NeverRetry,
+                    format!("there are already {USERS_MAX} users"),
+                )),
                 _ => put(batch, &key(USER, name.as_bytes()), &user),
             }
         })
@@ -250,7 +253,7 @@ impl Accounts {
     pub async fn set_quota(&self, request: &SetQuotaRequest) -> Result<Quota, Failure> {
         let format = || self.service.cluster().configuration.as_ref().map_or(0, |c| c.format);
         // Only the primary should wait. It needs a moment to learn that all nodes of a new cluster know quotas.
-        self.service.view(ReadAt::default()).await?;
+        self.service.view(ReadOptions::default()).await?;
         let end = Instant::now() + FORMAT_TIMEOUT;
         while format() < QUOTA_FORMAT && Instant::now() < end {
             tokio::time::sleep(FORMAT_TIMEOUT / 30).await;
@@ -268,7 +271,7 @@ impl Accounts {
             if stored.is_some() && format() < QUOTA_FORMAT {
                 let text =
                     "not all nodes are known to run a release with quotas; upgrade them, and start those that are down";
-                return Err(Failure::new(Code::Refused, Class::NeverRetry, text));
+                return Err(Failure::new(Code::Refused, RetryClass::NeverRetry, text));
             }
             put(batch, &key(USER, user.name.as_bytes()), &User { quota: stored, ..user.clone() })?;
             Ok(quota)
@@ -291,7 +294,7 @@ impl Accounts {
             }
             if all.tokens_of(user).count() >= TOKENS_MAX {
                 let text = format!("the user {user:?} has already {TOKENS_MAX} tokens; revoke one first");
-                return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
             }
             put(batch, &key(TOKEN, &hash), &Token { id: id.clone(), user: user.to_owned(), created_us })
         })

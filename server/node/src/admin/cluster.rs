@@ -10,19 +10,19 @@ use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
 use crate::config::check_max_lag;
-use crate::events::{Details, Events, HandOverCause, Kind};
-use crate::service::{Class, Code, Failure};
+use crate::events::{Details, EventLog, HandOverCause, Kind};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Cluster {
+pub struct ClusterAdmin {
     pub(super) driver: Arc<Driver>,
-    pub(super) events: Events,
+    pub(super) events: EventLog,
 }
 
 /// The result of a forced promotion.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Forced {
+pub struct PromotionResult {
     /// The new epoch.
     pub epoch: Epoch,
     /// Whether acknowledged writes may be missing.
@@ -33,18 +33,18 @@ pub struct Forced {
 
 fn failure(why: RequestError) -> Failure {
     let (code, class) = match why {
-        RequestError::Refused(_) => (Code::Refused, Class::NotExecuted),
-        RequestError::Unknown(_) => (Code::Indeterminate, Class::Indeterminate),
+        RequestError::Refused(_) => (Code::Refused, RetryClass::NotExecuted),
+        RequestError::Unknown(_) => (Code::Indeterminate, RetryClass::Indeterminate),
     };
     Failure::new(code, class, why.to_string())
 }
 
-impl Cluster {
+impl ClusterAdmin {
     /// Makes this node the primary. A new timeline stays clear of the LSNs up to `used`.
     ///
     /// # Errors
     /// The reason why this node cannot become the primary. If the class is `Indeterminate`, it may still become the primary.
-    pub async fn force(&self, force: ForcedPromotion, used: Lsn) -> Result<Forced, Failure> {
+    pub async fn force(&self, force: ForcedPromotion, used: Lsn) -> Result<PromotionResult, Failure> {
         let before = self.driver.store().map(|s| s.identity().timeline);
         let ForcedPromotion { accept_loss, decides, .. } = force;
         let done = self.driver.force(force, used).await;
@@ -56,9 +56,9 @@ impl Cluster {
         done.map_err(|why| Failure { code: Code::Refused, ..failure(why) })?;
         if decides && !lossy {
             let why = "another election came between, so no new timeline has begun; promote this node again";
-            return Err(Failure::new(Code::Refused, Class::NotExecuted, why));
+            return Err(Failure::new(Code::Refused, RetryClass::NotExecuted, why));
         }
-        Ok(Forced { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
+        Ok(PromotionResult { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
     }
 
     /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary when it has committed.

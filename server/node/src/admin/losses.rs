@@ -33,7 +33,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// One failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Loss {
+struct LossRecord {
     /// The epoch that began with it, its primary, and when that was.
     epoch: u64,
     to_node: u64,
@@ -48,7 +48,7 @@ struct Loss {
     is_set_back: bool,
 }
 
-impl Loss {
+impl LossRecord {
     fn new(
         host: &Host,
         driver: &Driver,
@@ -98,12 +98,12 @@ impl Loss {
 
 /// The failovers that this node knows while it is the primary, the newest one first. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Losses(Arc<Mutex<Vec<Loss>>>);
+pub struct FailoverLosses(Arc<Mutex<Vec<LossRecord>>>);
 
-impl Losses {
+impl FailoverLosses {
     pub(super) fn add_to_status(&self, out: &mut v1::StatusResponse) {
         let all = self.0.lock();
-        let mut messages = all.iter().map(Loss::message).filter(|_| out.role == "primary");
+        let mut messages = all.iter().map(LossRecord::message).filter(|_| out.role == "primary");
         let last = messages.next();
         let earlier = messages.filter(|loss| loss.records != Some(0)).collect();
         (out.failover_loss, out.earlier_losses) = (last, earlier);
@@ -122,8 +122,10 @@ impl Losses {
                 }
                 std::future::pending().await
             };
-            let own =
-                driver.failover().filter(|(began, _)| *began == epoch).map(|(_, f)| Loss::new(host, driver, epoch, f));
+            let own = driver
+                .failover()
+                .filter(|(began, _)| *began == epoch)
+                .map(|(_, f)| LossRecord::new(host, driver, epoch, f));
             own.iter().for_each(|loss| host.events.emit(Kind::FailedOverWithLoss, failover_loss_text(&loss.message())));
             *self.0.lock() = Vec::from_iter(own);
             tokio::select! {
@@ -143,9 +145,9 @@ impl Losses {
         start: Lsn,
     ) -> Result<(), Failure> {
         let _ = store.applied().reached(start).await;
-        let mut stored: Vec<Loss> = read_json(store, KEY).await?.unwrap_or_default();
+        let mut stored: Vec<LossRecord> = read_json(store, KEY).await?.unwrap_or_default();
         let mut all = self.0.lock().clone();
-        let is_new = |loss: &&Loss| all.iter().all(|known| known.epoch != loss.epoch);
+        let is_new = |loss: &&LossRecord| all.iter().all(|known| known.epoch != loss.epoch);
         let earlier: Vec<_> = stored.iter().filter(is_new).cloned().collect();
         all.extend(earlier);
         // A failover without a loss must not push out one with a loss.
@@ -173,7 +175,7 @@ impl Losses {
                 write_json(store, epoch, KEY, &all).await?;
                 stored.clone_from(&all);
             }
-            if !all.iter().any(Loss::is_open) {
+            if !all.iter().any(LossRecord::is_open) {
                 return Ok(());
             }
             tokio::time::sleep(INTERVAL).await;
@@ -188,7 +190,7 @@ mod tests {
     #[test]
     fn a_former_primary_that_has_less_than_it_had_proves_nothing() {
         let measured = |last| {
-            let mut loss = Loss { epoch: 2, durable: 18, ..Loss::default() };
+            let mut loss = LossRecord { epoch: 2, durable: 18, ..LossRecord::default() };
             loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[], &[(Epoch(1), Lsn(1)), (Epoch(2), Lsn(21))]);
             (loss.records, loss.is_set_back)
         };
@@ -201,7 +203,7 @@ mod tests {
     fn the_fillers_of_an_epoch_without_a_commit_are_not_lost_writes() {
         // The former primary has begun epoch 2 at LSN 21, and the cluster has begun epoch 3 at `next`.
         let lost = |last, next| {
-            let (mut loss, end) = (Loss::default(), LogEnd { epoch: Epoch(2), lsn: Lsn(last) });
+            let (mut loss, end) = (LossRecord::default(), LogEnd { epoch: Epoch(2), lsn: Lsn(last) });
             loss.measure(end, &[Lsn(21)..Lsn(10_022)], &[(Epoch(1), Lsn(1)), (Epoch(3), Lsn(next))]);
             loss.records.unwrap()
         };

@@ -12,11 +12,11 @@ use mainstay_tasks::{block_in_place, blocking};
 use tokio::sync::mpsc;
 
 use super::Node;
-use crate::service::{Change, Failure, RoleChecks, without_advice};
+use crate::service::{Failure, RecordChange, RoleChecks, without_advice};
 
 /// A file with lost records, or a directory with the whole data that contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostWritesFile {
     /// Path of the file or directory.
     pub path: PathBuf,
     /// LSN of the first record.
@@ -40,7 +40,7 @@ impl Node {
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub async fn lost_writes(&self) -> Result<mpsc::Receiver<Result<Lost, Failure>>, Failure> {
+    pub async fn lost_writes(&self) -> Result<mpsc::Receiver<Result<LostWritesFile, Failure>>, Failure> {
         let store = Arc::clone(self.driver.require_store()?);
         let listed = Arc::clone(&store);
         let (files, kept) =
@@ -51,7 +51,8 @@ impl Node {
             for (path, ts) in kept {
                 let from = Lsn::ZERO;
                 let to = Lsn::ZERO;
-                let lost = Lost { path, from, to, writes: 0, ts, committed: true, damage: None, whole_data: true };
+                let lost =
+                    LostWritesFile { path, from, to, writes: 0, ts, committed: true, damage: None, whole_data: true };
                 if tx.send(Ok(lost)).await.is_err() {
                     return;
                 }
@@ -71,7 +72,7 @@ impl Node {
 
     /// Describes the file at this path, and returns the commit timestamp of its first write. Returns `None` if it contains no
     /// write, or cannot be found.
-    pub async fn lost_file(&self, path: PathBuf) -> Option<(Lost, CommitTs)> {
+    pub async fn lost_file(&self, path: PathBuf) -> Option<(LostWritesFile, CommitTs)> {
         let store = Arc::clone(self.driver.require_store().ok()?);
         let read = blocking(move || {
             let file = cut_tails(&*store.env().fs, store.dir())?.into_iter().find(|f| f.path == path);
@@ -84,7 +85,10 @@ impl Node {
     ///
     /// # Errors
     /// There is no such file, or it cannot be opened. Later errors come through the receiver.
-    pub async fn read_lost_writes(&self, name: String) -> Result<mpsc::Receiver<Result<Change, Failure>>, Failure> {
+    pub async fn read_lost_writes(
+        &self,
+        name: String,
+    ) -> Result<mpsc::Receiver<Result<RecordChange, Failure>>, Failure> {
         let store = Arc::clone(self.driver.require_store()?);
         let mut records = blocking(move || {
             let fs = &*store.env().fs;
@@ -98,7 +102,7 @@ impl Node {
         mainstay_tasks::spawn(async move {
             loop {
                 let next = block_in_place(|| match records.next()? {
-                    Some(record) => Ok(Some(Change::decode(&record)?)),
+                    Some(record) => Ok(Some(RecordChange::decode(&record)?)),
                     None => Ok(None),
                 });
                 let sent = match next {
@@ -121,7 +125,7 @@ impl Node {
 
 /// Reads and checks a whole file. Returns `None` if it contains no write. It may contain only the first record of an
 /// epoch that never started. Also returns the commit timestamp of the first write.
-fn summarize(store: &Store, file: CutTailFile) -> Option<(Lost, CommitTs)> {
+fn summarize(store: &Store, file: CutTailFile) -> Option<(LostWritesFile, CommitTs)> {
     let mut first = CommitTs(0);
     let mut writes = 0;
     let mut ts = CommitTs(0);
@@ -130,7 +134,7 @@ fn summarize(store: &Store, file: CutTailFile) -> Option<(Lost, CommitTs)> {
         if writes == 0 {
             first = ts;
         }
-        writes += u64::from(!Change::decode(record).is_ok_and(|change| change.operations.is_empty()));
+        writes += u64::from(!RecordChange::decode(record).is_ok_and(|change| change.operations.is_empty()));
     });
     let damage = match checked {
         Ok((_, finding)) => finding.map(|f| without_advice(&f.what).to_owned()),
@@ -138,5 +142,5 @@ fn summarize(store: &Store, file: CutTailFile) -> Option<(Lost, CommitTs)> {
     };
     let CutTailFile { path, from, to, committed, .. } = file;
     let is_empty = writes == 0 && damage.is_none();
-    (!is_empty).then_some((Lost { path, from, to, writes, ts, committed, damage, whole_data: false }, first))
+    (!is_empty).then_some((LostWritesFile { path, from, to, writes, ts, committed, damage, whole_data: false }, first))
 }

@@ -35,15 +35,15 @@ use crate::archive::{Archive, leave_record, promotion};
 use crate::config::Config;
 use crate::events::{Details, Kind};
 use crate::host::Host;
-use crate::links::Links;
+use crate::links::LinkManager;
 use crate::metrics::StorageFacts;
-use crate::net::{AddressBook, Addresses, AdminToken, Channels, Tls};
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
-pub use cluster::{Cluster, Forced};
-pub use losses::Losses;
-pub use lost::Lost;
-use recoveries::Recoveries;
-pub use repair::Repair;
+use crate::net::{AddressBook, AdminToken, ChannelPool, PortUrls, Tls};
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+pub use cluster::{ClusterAdmin, PromotionResult};
+pub use losses::FailoverLosses;
+pub use lost::LostWritesFile;
+use recoveries::RecoveryRecords;
+pub use repair::TableRepairer;
 use report::{DiskQuery, bounded_loss};
 
 /// A replica has caught up when its data is provably at most this old.
@@ -60,14 +60,14 @@ pub struct Node {
     /// Reads and writes of clients.
     pub service: Service,
     /// The links to other clusters.
-    pub links: Arc<Links>,
+    pub links: Arc<LinkManager>,
     /// The node's archive.
     pub archive: Archive,
     /// Repair of the node's tables.
-    pub repair: Repair,
+    pub repair: TableRepairer,
     /// What the failovers in mode `async` have lost.
-    pub losses: Losses,
-    recoveries: Recoveries,
+    pub losses: FailoverLosses,
+    recoveries: RecoveryRecords,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
     /// The same for repositories in directories, which may be on a network share.
@@ -78,7 +78,7 @@ pub struct Node {
     /// The objective `link.rpo`.
     link_rpo: Duration,
     /// Operations on the cluster.
-    pub cluster: Cluster,
+    pub cluster: ClusterAdmin,
     /// The node's configuration, without secrets.
     pub configuration: Arc<HashMap<String, String>>,
     /// Where this node and the others serve HTTP and the etcd API.
@@ -97,7 +97,7 @@ pub struct Node {
 #[derive(Debug, Default)]
 pub struct Endpoints {
     /// The URLs of its ports.
-    pub addresses: Addresses,
+    pub addresses: PortUrls,
     /// Its certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
     /// The token of `access.admin_token_file`.
@@ -105,7 +105,7 @@ pub struct Endpoints {
 }
 
 /// A condition for a node to be ready, and what is wrong with it, if anything.
-pub type Check = (&'static str, Option<&'static str>);
+pub type ReadinessCheck = (&'static str, Option<&'static str>);
 
 impl Node {
     /// Connects the parts of a node.
@@ -120,17 +120,17 @@ impl Node {
     ) -> Self {
         service.refuse_stale_reads(archive.standby().is_some());
         Self {
-            links: Arc::new(Links::new(service.clone(), Arc::clone(&driver))),
+            links: Arc::new(LinkManager::new(service.clone(), Arc::clone(&driver))),
             service,
-            repair: Repair::new(Arc::clone(&driver), archive.clone()),
+            repair: TableRepairer::new(Arc::clone(&driver), archive.clone()),
             archive,
             disk_query: DiskQuery::default(),
             repository_query: DiskQuery::default(),
-            losses: Losses::default(),
-            recoveries: Recoveries::default(),
+            losses: FailoverLosses::default(),
+            recoveries: RecoveryRecords::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
-            cluster: Cluster { driver: Arc::clone(&driver), events: host.events.clone() },
+            cluster: ClusterAdmin { driver: Arc::clone(&driver), events: host.events.clone() },
             host: Arc::new(host.clone()),
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
@@ -144,8 +144,8 @@ impl Node {
 
     /// Returns new connections to the other nodes' ports for clients.
     #[must_use]
-    pub fn channels(&self) -> Channels {
-        Channels::to_client_ports(self.tls.clone(), self.admin_token.clone())
+    pub fn channels(&self) -> ChannelPool {
+        ChannelPool::to_client_ports(self.tls.clone(), self.admin_token.clone())
     }
 
     /// Returns the status of this node.
@@ -209,7 +209,7 @@ impl Node {
     }
 
     /// Returns the checks that decide whether this node can do its part in the cluster.
-    pub async fn checks(&self) -> [Check; 3] {
+    pub async fn checks(&self) -> [ReadinessCheck; 3] {
         let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
         let mut status = self.report().await;
         if status.role != "primary" && !self.driver.cluster().has_live_primary {
@@ -225,8 +225,8 @@ impl Node {
     /// Makes this node the primary. A standby stops following its repository, and starts a cluster.
     ///
     /// # Errors
-    /// Those of [`Cluster::force`], or of the standby.
-    pub async fn promote(&self, request: v1::PromoteRequest) -> Result<Forced, Failure> {
+    /// Those of [`ClusterAdmin::force`], or of the standby.
+    pub async fn promote(&self, request: v1::PromoteRequest) -> Result<PromotionResult, Failure> {
         let v1::PromoteRequest { accept_loss, destroyed, exercise, failed_at_us, failed_at_precision_us } = request;
         let failed_at = (failed_at_us > 0).then(|| FailureTime::new(failed_at_us, failed_at_precision_us));
         match self.archive.standby() {
@@ -235,7 +235,7 @@ impl Node {
                 if !exercise {
                     notes.extend(self.archive.settings.lacking(standby.old_settings()));
                 }
-                Ok(Forced { epoch, lossy: true, notes })
+                Ok(PromotionResult { epoch, lossy: true, notes })
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
@@ -259,12 +259,13 @@ impl Node {
                 let repositories = [self.archive.settings.repository(), self.archive.settings.copy()];
                 let (used, warnings) = promotion::used_lsn(repositories.into_iter().flatten().collect()).await;
                 let forced = self.cluster.force(force, used).await;
-                let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
+                let may_be_lossy =
+                    forced.as_ref().map_or_else(|f| f.class == RetryClass::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
                     let _ = spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
                 }
                 notes.extend(warnings.into_iter().filter(|_| may_be_lossy).inspect(|text| tracing::warn!("{text}")));
-                Ok(Forced { notes, ..forced? })
+                Ok(PromotionResult { notes, ..forced? })
             }
         }
     }
@@ -351,7 +352,7 @@ impl Node {
         &self,
         request: v1::CreateBackupRequest,
     ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
-        let no_data = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet");
+        let no_data = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no data yet");
         let store = self.driver.store().cloned().ok_or_else(no_data)?;
         self.service.until_acknowledged_is_applied().await?;
         self.archive.base_backups.create(&self.driver, store, request).await
@@ -379,7 +380,7 @@ fn is_caught_up(s: &v1::StatusResponse, data_age: Option<Duration>) -> bool {
     s.role == "primary" || own.peek().is_some() && own.all(counts)
 }
 
-fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> [Check; 3] {
+fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> [ReadinessCheck; 3] {
     let problem = |is_bad: bool, what| is_bad.then_some(what);
     let behind = problem(!has_caught_up, "this node has not caught up since its start");
     let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role == "candidate");

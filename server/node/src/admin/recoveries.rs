@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::Node;
 use crate::access::suspended_users;
 use crate::archive::unstored_record;
-use crate::events::{Events, Kind};
+use crate::events::{EventLog, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 use crate::service::{Failure, is_client_write};
 
@@ -51,9 +51,9 @@ const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 /// The records that this node knows, oldest first. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Recoveries(watch::Sender<Vec<Recovery>>);
+pub(super) struct RecoveryRecords(watch::Sender<Vec<Recovery>>);
 
-impl Recoveries {
+impl RecoveryRecords {
     pub(super) fn all(&self) -> Vec<Recovery> {
         self.0.borrow().clone()
     }
@@ -104,7 +104,7 @@ impl Recoveries {
     }
 
     /// Stores every change, and then reports it.
-    async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>, events: &Events) {
+    async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>, events: &EventLog) {
         let mut known = self.0.subscribe();
         while let Ok(all) = known.wait_for(|all| *all != stored).await.map(|all| all.clone()) {
             let Ok(lsn) = write_json(store, epoch, KEY, &all).await else {
@@ -180,7 +180,7 @@ impl Node {
     async fn follow_recoveries(&self) {
         let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
         let Some(store) = self.driver.store() else { return };
-        let mut counted = aside::Counted::default();
+        let mut counted = aside::CountedFiles::default();
         loop {
             let _ = self.recoveries.load(store).await;
             if let Some(newest) = self.recoveries.all().pop() {
@@ -325,7 +325,7 @@ impl Node {
     /// Notes what the fence has found to be missing. A promoted node may have counted the lost writes before it.
     async fn record_left_behind(&self) {
         let found = loop {
-            match self.archive.terms.left_behind() {
+            match self.archive.sessions.left_behind() {
                 Some(found) => break found,
                 None => sleep(INTERVAL).await,
             }
@@ -363,7 +363,7 @@ impl Node {
         loop {
             let mut pause = SHORT_INTERVAL;
             if let Some(repository) =
-                self.archive.settings.repository().filter(|_| self.archive.terms.archived().get() > Lsn::ZERO)
+                self.archive.settings.repository().filter(|_| self.archive.sessions.archived().get() > Lsn::ZERO)
             {
                 pause = scaled(RETRY_PAUSE);
                 let mut all = known.borrow_and_update().clone();

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::archive::Archive;
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Number of bytes that one step of a scrub reads.
 const SCRUB_STEP: u64 = 4 << 20;
@@ -30,7 +30,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The result of a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Repaired {
+pub struct RepairResult {
     /// Where the copy came from.
     pub source: String,
     /// Size of the table.
@@ -39,13 +39,13 @@ pub struct Repaired {
 
 /// Repairs tables of this node, one at a time. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Repair {
+pub struct TableRepairer {
     driver: Arc<Driver>,
     archive: Archive,
     one: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Repair {
+impl TableRepairer {
     /// Creates the repair service of a node.
     #[must_use]
     pub fn new(driver: Arc<Driver>, archive: Archive) -> Self {
@@ -57,7 +57,7 @@ impl Repair {
     /// # Errors
     /// `NotReady` if the node has no data yet.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
-        let none = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no open data yet");
+        let none = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no open data yet");
         self.driver.store().cloned().ok_or_else(none)
     }
 
@@ -75,7 +75,7 @@ impl Repair {
     /// # Errors
     /// `NoCopy` if the repository has no good copy, `BadRequest` if the node has no such table, `Overloaded` during
     /// another repair, and errors of the engine. The table is unchanged then.
-    pub async fn from_repository(&self, id: u128) -> Result<Repaired, Failure> {
+    pub async fn from_repository(&self, id: u128) -> Result<RepairResult, Failure> {
         let _one = self.begin()?;
         let (store, table) = self.table(id).await?;
         let copy = Scratch::new(&store).await?;
@@ -87,16 +87,16 @@ impl Repair {
             },
         };
         let text = format!("found no good copy of table {id:032x}: {why}");
-        Err(Failure::new(Code::NoCopy, Class::NotExecuted, text))
+        Err(Failure::new(Code::NoCopy, RetryClass::NotExecuted, text))
     }
 
     /// Replaces table `id` with the copy that the client sends. The transfer has a timeout, because it blocks other
     /// repairs.
     ///
     /// # Errors
-    /// The same as [`Repair::from_repository`]. Also `BadRequest` if the copy is damaged, is a copy of another table, or
+    /// The same as [`TableRepairer::from_repository`]. Also `BadRequest` if the copy is damaged, is a copy of another table, or
     /// is not sent in time.
-    pub async fn from_caller<S, E>(&self, id: u128, data: S) -> Result<Repaired, Failure>
+    pub async fn from_caller<S, E>(&self, id: u128, data: S) -> Result<RepairResult, Failure>
     where
         S: Stream<Item = Result<Bytes, E>> + Unpin + Send,
         E: ToString,
@@ -122,7 +122,9 @@ impl Repair {
 
     fn begin(&self) -> Result<tokio::sync::OwnedMutexGuard<()>, Failure> {
         let busy = "another repair is running on this node; try again when it is finished";
-        Arc::clone(&self.one).try_lock_owned().map_err(|_| Failure::new(Code::Overloaded, Class::NotExecuted, busy))
+        Arc::clone(&self.one)
+            .try_lock_owned()
+            .map_err(|_| Failure::new(Code::Overloaded, RetryClass::NotExecuted, busy))
     }
 
     /// Returns the store and the manifest's entry of a table.
@@ -172,7 +174,7 @@ async fn scrub_all(
             let text = format!(
                 "the scrub stopped before it had read all files ({e}); the node is still running, and its log has the cause"
             );
-            Failure::new(Code::Stopped, Class::NotExecuted, text)
+            Failure::new(Code::Stopped, RetryClass::NotExecuted, text)
         })?;
         // The next pass may have started by now, so ask for the last completed one.
         if let Some(pass) = store.last_scrub().filter(|p| p.stats.passes >= passes) {
@@ -241,7 +243,7 @@ where
 {
     let broken = |why: &str| {
         let text = format!("the transfer of the copy failed: {why}; nothing was changed");
-        Failure::new(Code::BadRequest, Class::NotExecuted, text)
+        Failure::new(Code::BadRequest, RetryClass::NotExecuted, text)
     };
     let mut at = 0;
     loop {
@@ -280,7 +282,12 @@ async fn download(
 }
 
 /// Replaces the table with the copy. The engine verifies the copy first.
-async fn install(store: &Arc<Store>, table: &TableFile, copy: Scratch, source: String) -> Result<Repaired, Failure> {
+async fn install(
+    store: &Arc<Store>,
+    table: &TableFile,
+    copy: Scratch,
+    source: String,
+) -> Result<RepairResult, Failure> {
     let at = Arc::clone(store);
     let id = table.id;
     let path = copy.path.clone();
@@ -289,7 +296,7 @@ async fn install(store: &Arc<Store>, table: &TableFile, copy: Scratch, source: S
     match done {
         Ok(()) => {
             tracing::warn!(table = %format!("{id:032x}"), %source, "replaced a damaged table with a good copy");
-            Ok(Repaired { source, bytes: table.bytes })
+            Ok(RepairResult { source, bytes: table.bytes })
         }
         Err(Error::Corruption { path, offset, what, .. }) if path == copy.path => Err(Failure::bad(format!(
             "the copy from {source} cannot be used: {what} (offset {offset}); nothing was changed"
@@ -355,7 +362,7 @@ mod tests {
         let received = tokio::time::timeout(Duration::from_secs(60), received).await.expect("the transfer hangs");
         received.map_or_else(
             |f| {
-                assert_ne!(f.class, Class::Indeterminate, "{f}");
+                assert_ne!(f.class, RetryClass::Indeterminate, "{f}");
                 f.message
             },
             |()| format!("{} bytes", file.len().unwrap()),

@@ -11,7 +11,7 @@ use mainstay_tasks::blocking;
 
 use super::Node;
 use crate::events::Kind;
-use crate::service::{Failure, ReadAt, RoleChecks, Service};
+use crate::service::{Failure, ReadOptions, RoleChecks, Service};
 
 /// Maximum number of expiring keys that are counted.
 const COUNT_MAX: usize = 1_000_000;
@@ -28,16 +28,16 @@ impl Node {
     /// This node is not the primary, or cannot read the index of expiring keys.
     pub async fn correct_time(&self, dry_run: bool) -> Result<v1::CorrectTimeResponse, Failure> {
         // A primary that was cut off knows only its own clock.
-        self.service.system_view(ReadAt::default()).await?;
+        self.service.system_view(ReadOptions::default()).await?;
         let (store, epoch, _) = self.driver.require_primary()?;
         let read = Arc::clone(store);
         let offset_ms = status(&self.driver).ok_or_else(Failure::epoch_ended)?.offset_ms;
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());
         let expiring = blocking(move || Service::count_expiring(&read, skipped, COUNT_MAX)).await?;
         if !dry_run {
-            let prolonged = self.service.prolong_sessions(store, epoch, skipped).await?;
+            let extension = self.service.prolong_sessions(store, epoch, skipped).await?;
             self.driver.correct_time();
-            drop(prolonged);
+            drop(extension);
             // No later primary goes back behind a committed record.
             let shared = Arc::clone(store);
             let lsn = blocking(move || shared.append(epoch, &Batch::new(), &[])).await?.lsn;

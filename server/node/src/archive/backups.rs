@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::base_backups::BaseBackups;
-use super::evidence::Evidence;
-use super::term::Term;
-use crate::events::{Events, Kind};
+use super::evidence::EvidenceCollector;
+use super::term::OwnerSession;
+use crate::events::{EventLog, Kind};
 use crate::host::Host;
 
 /// A replica with a larger lag does not take base backups.
@@ -58,23 +58,23 @@ fn replica_for_base(driver: &Driver, committed: Lsn, last: Option<&BaseInfo>) ->
 }
 
 /// This node, as its supervisor sees it.
-pub(super) struct Primary<'a> {
+pub(super) struct NodeSupervisorHost<'a> {
     pub(super) host: &'a Host,
     pub(super) base_backups: &'a BaseBackups,
-    pub(super) evidence: &'a Evidence,
-    pub(super) term: &'a Term,
+    pub(super) evidence: &'a EvidenceCollector,
+    pub(super) session: &'a OwnerSession,
     pub(super) driver: &'a Driver,
     pub(super) store: &'a Store,
     pub(super) prune_fails: Mutex<bool>,
 }
 
-impl Primary<'_> {
+impl NodeSupervisorHost<'_> {
     async fn take_base_on(&self, addr: &str) -> anyhow::Result<BaseInfo> {
         let mut progress = timeout(REPLICA_TIMEOUT, self.host.peers.create_backup(addr)).await??;
         while let Some(message) = timeout(REPLICA_TIMEOUT, progress.try_next()).await?? {
             if !message.base_id.is_empty() {
                 let id = message.base_id.parse().map_err(anyhow::Error::msg)?;
-                let found = self.term.supervisor.audits().repository.base(id).await;
+                let found = self.session.supervisor.audits().repository.base(id).await;
                 return found.context("this node does not find that backup; do both use the same repository?");
             }
         }
@@ -82,26 +82,26 @@ impl Primary<'_> {
     }
 }
 
-impl supervisor::SupervisorHost for Primary<'_> {
+impl supervisor::SupervisorHost for NodeSupervisorHost<'_> {
     fn base_taken(&self, result: Result<&BaseInfo, &Error>) {
         self.base_backups.report(result);
     }
 
     fn pruned(&self, result: Result<PruneResult, Error>) {
         report_prune(result, &mut self.prune_fails.lock(), &self.host.events);
-        self.term.pruned.notify_one();
+        self.session.pruned.notify_one();
     }
 
     fn prediction(&self) -> Option<(Duration, Duration)> {
-        let size = self.term.supervisor.size()?;
+        let size = self.session.supervisor.size()?;
         self.evidence.speed()?.predict(size)
     }
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
         Box::pin(async move {
-            let addr = replica_for_base(self.driver, self.store.committed().get(), self.term.bases().newest())?;
-            self.term.supervisor.audit().await;
-            if self.term.supervisor.audits().needs_base() {
+            let addr = replica_for_base(self.driver, self.store.committed().get(), self.session.bases().newest())?;
+            self.session.supervisor.audit().await;
+            if self.session.supervisor.audits().needs_base() {
                 // Only this node knows what has to be replaced.
                 return None;
             }
@@ -115,7 +115,7 @@ impl supervisor::SupervisorHost for Primary<'_> {
     }
 }
 
-impl AuditListener for Events {
+impl AuditListener for EventLog {
     fn tell(&self, event: AuditEvent) {
         match event {
             AuditEvent::Damaged(text) => self.emit(Kind::RepositoryDamaged, text),
@@ -125,7 +125,7 @@ impl AuditListener for Events {
 }
 
 /// Emits an event if backups were deleted. Of several failures in a row, only the first is an event.
-pub(super) fn report_prune(pruned: Result<PruneResult, Error>, fails: &mut bool, events: &Events) {
+pub(super) fn report_prune(pruned: Result<PruneResult, Error>, fails: &mut bool, events: &EventLog) {
     let was_failing = std::mem::replace(fails, pruned.is_err());
     match pruned {
         Ok(pruned) => {

@@ -15,10 +15,10 @@ use tokio::sync::mpsc;
 
 use super::ownership::Ownership;
 use super::settings::BackupSettings;
-use super::term::Terms;
+use super::term::OwnerSessions;
 use super::writer_id;
-use crate::events::{Events, Kind};
-use crate::service::{Class, Code, Failure};
+use crate::events::{EventLog, Kind};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Maximum time that a base backup waits for the first record of a new cluster.
 const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,8 +30,8 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct BaseBackups {
     settings: Arc<BackupSettings>,
     ownership: Arc<Ownership>,
-    terms: Arc<Terms>,
-    events: Events,
+    sessions: Arc<OwnerSessions>,
+    events: EventLog,
     /// Whether the last one failed.
     is_failing: AtomicBool,
 }
@@ -40,10 +40,10 @@ impl BaseBackups {
     pub(super) const fn new(
         settings: Arc<BackupSettings>,
         ownership: Arc<Ownership>,
-        terms: Arc<Terms>,
-        events: Events,
+        sessions: Arc<OwnerSessions>,
+        events: EventLog,
     ) -> Self {
-        Self { settings, ownership, terms, events, is_failing: AtomicBool::new(false) }
+        Self { settings, ownership, sessions, events, is_failing: AtomicBool::new(false) }
     }
 
     /// Creates a base backup of everything that is applied. The receiver gets the progress, and the result as its last
@@ -61,12 +61,12 @@ impl BaseBackups {
     ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
         let Some(repository) = self.settings.repository() else {
             let text = "no repository is configured; start the server with --repository URL";
-            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
+            return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, text));
         };
         if driver.role().borrow().role != RoleName::Primary {
             // Only the primary knows whether the repository existed before, so only the primary creates it.
             let present = repository.check_present(store.identity().cluster).await;
-            present.map_err(|e| Failure::new(Code::Archive, Class::NotExecuted, e.to_string()))?;
+            present.map_err(|e| Failure::new(Code::Archive, RetryClass::NotExecuted, e.to_string()))?;
             repository.expect_existing();
         }
         let gap = if request.accept_gap { Some(self.gap_end(driver)?) } else { None };
@@ -79,18 +79,18 @@ impl BaseBackups {
                 return drop(tx.send(Err(refusal)).await);
             }
             // A new base backup would hide what the repository has lost.
-            if let Some(term) = this.terms.current() {
-                term.supervisor.audit().await;
+            if let Some(session) = this.sessions.current() {
+                session.supervisor.audit().await;
             }
             let made = run_base(&repository, &writer, store, &request.restore_point, &tx).await;
             this.report(made.as_ref());
             let result = match made {
                 Ok(base) => {
                     let made = created(&base);
-                    if let Some(term) = this.terms.current() {
-                        term.supervisor.add_base(&repository, base);
-                        if term.supervisor.audits().needs_base() {
-                            term.supervisor.audit().await;
+                    if let Some(session) = this.sessions.current() {
+                        session.supervisor.add_base(&repository, base);
+                        if session.supervisor.audits().needs_base() {
+                            session.supervisor.audit().await;
                         }
                     }
                     match gap {
@@ -98,7 +98,7 @@ impl BaseBackups {
                         None => Ok(made),
                     }
                 }
-                Err(e) => Err(Failure::new(Code::Archive, Class::NotExecuted, e.to_string())),
+                Err(e) => Err(Failure::new(Code::Archive, RetryClass::NotExecuted, e.to_string())),
             };
             let _ = tx.send(result).await;
         });
@@ -124,11 +124,11 @@ impl BaseBackups {
     fn gap_end(&self, driver: &Driver) -> Result<Lsn, Failure> {
         if driver.role().borrow().role != RoleName::Primary {
             let text = "only the primary can accept a gap in the archive, and this node is not the primary";
-            return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, text));
+            return Err(Failure::new(Code::NotPrimary, RetryClass::NotExecuted, text));
         }
-        let gap = Some(self.terms.status()).filter(|s| s.state == ArchiverState::AtGap).and_then(|s| s.gap);
+        let gap = Some(self.sessions.status()).filter(|s| s.state == ArchiverState::AtGap).and_then(|s| s.gap);
         let text = "the archive has no gap to accept; create the backup without --accept-gap";
-        gap.map(|(_, last)| last).ok_or_else(|| Failure::new(Code::BadRequest, Class::NeverRetry, text))
+        gap.map(|(_, last)| last).ok_or_else(|| Failure::new(Code::BadRequest, RetryClass::NeverRetry, text))
     }
 
     /// Waits until the archive has continued after a gap, and adds the gap to the result of a base backup.
@@ -137,15 +137,15 @@ impl BaseBackups {
         gap_end: Lsn,
         made: v1::CreateBackupProgress,
     ) -> Result<v1::CreateBackupProgress, Failure> {
-        let continued = self.terms.archived().reached(gap_end.next());
+        let continued = self.sessions.archived().reached(gap_end.next());
         let status = match tokio::time::timeout(CONTINUE_TIMEOUT, continued).await {
-            Ok(Ok(_)) => self.terms.status(),
+            Ok(Ok(_)) => self.sessions.status(),
             _ => {
-                let why = self.terms.status().last_error;
+                let why = self.sessions.status().last_error;
                 let why = why.unwrap_or_else(|| "the upload is slow; `mainstay status` shows its progress".to_owned());
                 let text =
                     format!("created base backup {}, but the archive has not continued yet: {why}", made.base_id);
-                return Err(Failure::new(Code::Archive, Class::Indeterminate, text));
+                return Err(Failure::new(Code::Archive, RetryClass::Indeterminate, text));
             }
         };
         let (first, last) = status.gap.unwrap_or_default();

@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep};
 
 use super::backups::report_prune;
 use super::base_backups::BaseBackups;
-use super::term::Term;
-use super::test_restore::Tested;
-use crate::events::{Events, Kind};
+use super::term::OwnerSession;
+use super::test_restore::TestRestoreResult;
+use crate::events::{EventLog, Kind};
 
 /// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -50,16 +50,16 @@ pub struct CopyStatus {
     /// What its audits have found.
     pub checked: AuditStatus,
     /// Its last test restore.
-    pub tested: Option<Tested>,
+    pub test_result: Option<TestRestoreResult>,
 }
 
 /// The copying of one primary.
 #[derive(Debug)]
-pub(super) struct Copying {
+pub(super) struct CopyState {
     writer: WriterId,
     progress: CopyProgress,
     pub(super) audits: Arc<AuditScheduler>,
-    pub(super) tested: Mutex<Option<Tested>>,
+    pub(super) test_result: Mutex<Option<TestRestoreResult>>,
     /// The last errors for the log and for base backups, each with whether the copy has disappeared.
     errors: Mutex<[Option<(String, bool)>; 2]>,
 }
@@ -80,10 +80,16 @@ struct Repair {
     has_taken_base: bool,
 }
 
-impl Copying {
-    pub(super) fn new(copy: &Repository, writer: WriterId, events: Events) -> Self {
+impl CopyState {
+    pub(super) fn new(copy: &Repository, writer: WriterId, events: EventLog) -> Self {
         let audits = Arc::new(AuditScheduler::new(copy, writer, None, Arc::new(events)));
-        Self { writer, progress: CopyProgress::default(), audits, tested: Mutex::default(), errors: Mutex::default() }
+        Self {
+            writer,
+            progress: CopyProgress::default(),
+            audits,
+            test_result: Mutex::default(),
+            errors: Mutex::default(),
+        }
     }
 
     pub(super) fn end(&self) -> Lsn {
@@ -102,17 +108,17 @@ impl Copying {
 
     pub(super) fn status(&self, url: String) -> CopyStatus {
         let (error, is_gone) = self.errors.lock().iter().flatten().next().cloned().unzip();
-        let (is_gone, tested) = (is_gone == Some(true), self.tested.lock().clone());
+        let (is_gone, test_result) = (is_gone == Some(true), self.test_result.lock().clone());
         let end = self.progress.end(self.writer.timeline);
-        CopyStatus { url, end, error, is_gone, gap: self.gap(), checked: self.audits.checked(), tested }
+        CopyStatus { url, end, error, is_gone, gap: self.gap(), checked: self.audits.checked(), test_result }
     }
 }
 
 /// What the task works with.
 pub(super) struct CopyTask {
-    pub(super) term: Arc<Term>,
+    pub(super) session: Arc<OwnerSession>,
     pub(super) base_backups: Arc<BaseBackups>,
-    pub(super) events: Events,
+    pub(super) events: EventLog,
     /// Minimum time between two copies of the log.
     pub(super) interval: Duration,
     /// The retention policy of the copy.
@@ -122,46 +128,48 @@ pub(super) struct CopyTask {
 impl CopyTask {
     /// Copies until the future is dropped, if there is a copy.
     pub(super) async fn run(self, driver: Arc<Driver>, store: Arc<Store>) {
-        let Some(copying) = self.term.copying.clone() else { return };
-        let first = &self.term.supervisor.audits().repository;
-        let (copy, writer) = (&copying.audits.repository, copying.writer);
+        let Some(copy_state) = self.session.copy_state.clone() else { return };
+        let first = &self.session.supervisor.audits().repository;
+        let (copy, writer) = (&copy_state.audits.repository, copy_state.writer);
         recall(&store, RepositoryRole::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, RepositoryRole::Copy(copy));
         let merging =
-            merge_regularly(copy.clone(), writer, None, |error| self.note_in_copy(&copying, Duty::MergeCopy, error));
-        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, first, &copying));
+            merge_regularly(copy.clone(), writer, None, |error| self.note_in_copy(&copy_state, Duty::MergeCopy, error));
+        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, first, &copy_state));
     }
 
     /// Notes the result of an attempt. While copying fails, its error is the news, and another one does not count.
-    fn note_in_copy(&self, copying: &Copying, duty: Duty, error: Option<&Error>) {
-        if error.is_none() || copying.errors.lock().iter().all(Option::is_none) {
-            self.term.supervisor.note(duty, error);
+    fn note_in_copy(&self, copy_state: &CopyState, duty: Duty, error: Option<&Error>) {
+        if error.is_none() || copy_state.errors.lock().iter().all(Option::is_none) {
+            self.session.supervisor.note(duty, error);
         }
     }
 
-    async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
-        while self.term.bases().start().is_none() || self.term.archived.get() == Lsn::ZERO {
+    async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copy_state: &CopyState) {
+        while self.session.bases().start().is_none() || self.session.archived.get() == Lsn::ZERO {
             sleep(CHECK_INTERVAL / 10).await;
         }
-        let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);
+        let (copy, timeline) = (&copy_state.audits.repository, copy_state.writer.timeline);
         let mut repair = Repair::default();
         loop {
-            match Copier::start(first, copy, Some(timeline), CopyScope::Continue, copying.progress.clone()).await {
+            match Copier::start(first, copy, Some(timeline), CopyScope::Continue, copy_state.progress.clone()).await {
                 Ok(copier) => loop {
                     let interruption = tokio::select! {
-                        gone = self.copy_log(&copier, copying) => gone,
-                        damaged = self.copy_bases(store, &copier, copying, &mut repair) => damaged,
+                        gone = self.copy_log(&copier, copy_state) => gone,
+                        damaged = self.copy_bases(store, &copier, copy_state, &mut repair) => damaged,
                     };
                     match interruption {
                         Interruption::Gone => break,
-                        Interruption::Damaged => self.repair_copy(driver, store, &copier, copying, &mut repair).await,
+                        Interruption::Damaged => {
+                            self.repair_copy(driver, store, &copier, copy_state, &mut repair).await
+                        }
                     }
                 },
                 Err(e) => {
-                    copying.note(0, Some(&e));
+                    copy_state.note(0, Some(&e));
                     // This writes `repo.json` again, if only that has disappeared.
                     if matches!(e, Error::RepositoryGone(_)) {
-                        copying.audits.run(copying.end()).await;
+                        copy_state.audits.run(copy_state.end()).await;
                     }
                     sleep(RETRY_PAUSE).await;
                 }
@@ -175,14 +183,14 @@ impl CopyTask {
         driver: &Arc<Driver>,
         store: &Arc<Store>,
         copier: &Copier,
-        copying: &Copying,
+        copy_state: &CopyState,
         repair: &mut Repair,
     ) {
-        repair.started_over = Some((self.term.bases().newest().cloned(), Instant::now()));
+        repair.started_over = Some((self.session.bases().newest().cloned(), Instant::now()));
         let copied = async { copier.start_over().await.and(copier.copy_log().await) };
-        copying.note(0, copied.await.as_ref().err());
-        copying.audits.run(copying.end()).await;
-        if copying.audits.needs_base()
+        copy_state.note(0, copied.await.as_ref().err());
+        copy_state.audits.run(copy_state.end()).await;
+        if copy_state.audits.needs_base()
             && !std::mem::replace(&mut repair.has_taken_base, true)
             && let Ok(mut progress) = self.base_backups.create(driver, Arc::clone(store), Default::default()).await
         {
@@ -190,12 +198,12 @@ impl CopyTask {
         }
     }
 
-    async fn copy_log(&self, copier: &Copier, copying: &Copying) -> Interruption {
+    async fn copy_log(&self, copier: &Copier, copy_state: &CopyState) -> Interruption {
         loop {
-            let (archived, gap) = (self.term.archived.get(), copying.gap());
+            let (archived, gap) = (self.session.archived.get(), copy_state.gap());
             let copied = copier.copy_log().await;
-            copying.note(0, copied.as_ref().err());
-            if let Some((first, last)) = copying.gap().filter(|new| Some(*new) != gap) {
+            copy_state.note(0, copied.as_ref().err());
+            if let Some((first, last)) = copy_state.gap().filter(|new| Some(*new) != gap) {
                 let text = format!(
                     "the copy cannot restore a moment in LSN {first}-{last}, because the first repository no longer had these \
                      records; it continues from a base backup"
@@ -203,7 +211,7 @@ impl CopyTask {
                 self.events.emit(Kind::CopyGap, text);
             }
             match copied {
-                Ok(()) => _ = tokio::join!(self.term.archived.reached(archived.next()), sleep(self.interval)),
+                Ok(()) => _ = tokio::join!(self.session.archived.reached(archived.next()), sleep(self.interval)),
                 Err(Error::RepositoryGone(_)) => return Interruption::Gone,
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
@@ -211,22 +219,28 @@ impl CopyTask {
     }
 
     /// Copies base backups, and audits and prunes the copy.
-    async fn copy_bases(&self, store: &Store, copier: &Copier, copying: &Copying, repair: &mut Repair) -> Interruption {
-        let audits = &copying.audits;
+    async fn copy_bases(
+        &self,
+        store: &Store,
+        copier: &Copier,
+        copy_state: &CopyState,
+        repair: &mut Repair,
+    ) -> Interruption {
+        let audits = &copy_state.audits;
         let (mut copied, mut next_look, mut next_prune) = (None, Instant::now(), Instant::now());
         let mut prune_fails = false;
         loop {
-            let newest = self.term.bases().newest().cloned();
-            let before = copying.progress.copied().bases;
+            let newest = self.session.bases().newest().cloned();
+            let before = copy_state.progress.copied().bases;
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
-                copying.note(1, result.as_ref().err());
+                copy_state.note(1, result.as_ref().err());
                 next_look = Instant::now() + scaled(if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE });
                 copied.clone_from(&newest);
             }
-            let is_new = copying.progress.copied().bases > before;
+            let is_new = copy_state.progress.copied().bases > before;
             if is_new || audits.is_due() {
-                audits.run(copying.end()).await;
+                audits.run(copy_state.end()).await;
             }
             if !audits.needs_base() {
                 *repair = Repair::default();
@@ -240,7 +254,7 @@ impl CopyTask {
             if let Some(keep) = self.keep.as_ref().filter(|_| is_new || Instant::now() >= next_prune) {
                 let pruned = prune(&audits.repository, Some(store.identity()), keep, false).await;
                 next_prune = Instant::now() + pause_after_prune(pruned.as_ref().err());
-                self.note_in_copy(copying, Duty::PruneCopy, pruned.as_ref().err());
+                self.note_in_copy(copy_state, Duty::PruneCopy, pruned.as_ref().err());
                 report_prune(pruned, &mut prune_fails, &self.events);
             }
             sleep(CHECK_INTERVAL).await;

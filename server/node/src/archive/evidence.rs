@@ -27,10 +27,10 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
-use super::settings::Stored;
-use super::term::Terms;
-use super::{BaseBackupState, Exposed};
-use crate::events::Events;
+use super::settings::StoredSettings;
+use super::term::OwnerSessions;
+use super::{BaseBackupState, OldestUnarchivedWrite};
+use crate::events::EventLog;
 use crate::service::system_keys::{SystemKey, delete, read_json};
 use crate::service::{AckHistory, is_client_write};
 
@@ -50,7 +50,7 @@ const HAND_OVER_TIME: Duration = Duration::from_secs(15);
 
 /// What this process has recorded about its repository.
 #[derive(Debug, Default)]
-struct Recorded {
+struct RecorderState {
     address: String,
     recorder: Recorder,
     /// The time of the first event that is not recorded.
@@ -70,15 +70,15 @@ struct OldRecord {
 
 /// The history of the objectives that the repository lacks.
 #[derive(Debug)]
-pub struct Evidence {
-    terms: Arc<Terms>,
-    events: Events,
-    recorded: Mutex<Recorded>,
+pub struct EvidenceCollector {
+    sessions: Arc<OwnerSessions>,
+    events: EventLog,
+    recorded: Mutex<RecorderState>,
 }
 
-impl Evidence {
-    pub(super) fn new(terms: Arc<Terms>, events: Events) -> Self {
-        Self { terms, events, recorded: Mutex::default() }
+impl EvidenceCollector {
+    pub(super) fn new(sessions: Arc<OwnerSessions>, events: EventLog) -> Self {
+        Self { sessions, events, recorded: Mutex::default() }
     }
 
     pub(super) fn speed(&self) -> Option<RestoreSpeed> {
@@ -93,13 +93,17 @@ impl Evidence {
     /// Returns the predicted time of a restore in milliseconds. `None` if its speed was not measured, or only at a much smaller size.
     #[must_use]
     pub fn predicted_ms(&self) -> Option<u64> {
-        self.speed()?.predict_ms(self.terms.current()?.supervisor.size()?)
+        self.speed()?.predict_ms(self.sessions.current()?.supervisor.size()?)
     }
 
     /// Tells the recorder what has come before a term: a move to this repository, or the end of another timeline.
-    pub(super) async fn begin_term(&self, ArchiveSource { store, log, repository, .. }: &ArchiveSource, fence: &Fence) {
+    pub(super) async fn begin_session(
+        &self,
+        ArchiveSource { store, log, repository, .. }: &ArchiveSource,
+        fence: &Fence,
+    ) {
         // Restored data has no earlier repository: its own writes are exposed from the start.
-        let stored = Stored::of(store).await.filter(|stored| stored.timeline == store.identity().timeline.0);
+        let stored = StoredSettings::of(store).await.filter(|stored| stored.timeline == store.identity().timeline.0);
         let moved_us = stored.and_then(|stored| stored.moved_to(repository.address(), store));
         self.recorder().set_used_since(moved_us.unwrap_or(0));
         let Some((previous, end)) = fence.taken_over_at() else { return };
@@ -117,8 +121,8 @@ impl Evidence {
     }
 
     /// Records the last moment of a term.
-    pub(super) fn end_term(&self, driver: &Driver, store: &Store) {
-        self.observe(driver, store, self.terms.exposed(store, false));
+    pub(super) fn end_session(&self, driver: &Driver, store: &Store) {
+        self.observe(driver, store, self.sessions.exposed(store, false));
         self.recorder().pause();
     }
 
@@ -131,7 +135,7 @@ impl Evidence {
         let address = repository.address().to_owned();
         let mut evidence = self.recorded.lock();
         if evidence.address != address {
-            *evidence = Recorded { address, recorder: Recorder::new(store.time().0), ..Recorded::default() };
+            *evidence = RecorderState { address, recorder: Recorder::new(store.time().0), ..RecorderState::default() };
         }
         evidence.recorder.set_objectives(
             (rpo_ms > 0).then_some(rpo_ms),
@@ -159,7 +163,7 @@ impl Evidence {
     #[must_use]
     pub fn unsent_records(&self, driver: &Driver, store: &Store) -> ObjectiveHistory {
         let (now_us, led_us) = (store.time().0, cluster_us(store, driver.led_until()));
-        let exposed = self.terms.exposed(store, false);
+        let exposed = self.sessions.exposed(store, false);
         self.observe(driver, store, exposed);
         match exposed {
             Some(exposed) => self.recorder().unsent(Some(exposed.ts().map(|ts| unslowed_us(store, ts))), led_us),
@@ -171,33 +175,34 @@ impl Evidence {
     pub(crate) fn close_records(&self, driver: &Driver) {
         if let Some(store) = driver.store().filter(|_| driver.role().borrow().role == RoleName::Primary) {
             let led_us = cluster_us(store, driver.led_until());
-            if let Some(exposed) = self.terms.exposed(store, false) {
+            if let Some(exposed) = self.sessions.exposed(store, false) {
                 self.recorder().close(exposed.ts().map(|ts| unslowed_us(store, ts)), led_us);
             }
         }
     }
 
     /// Records what this node sees, if it archives or has found its repository gone.
-    pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<Exposed>) {
-        let status = self.terms.status();
+    pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<OldestUnarchivedWrite>) {
+        let status = self.sessions.status();
         let (is_gone, is_failing) = (status.state == ArchiverState::NoRepository, status.last_error.is_some());
-        if self.terms.current().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
+        if self.sessions.current().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
             return;
         }
-        let checked = self.terms.checked().unwrap_or_default();
-        let backups = match self.terms.bases() {
+        let checked = self.sessions.audit_status().unwrap_or_default();
+        let backups = match self.sessions.bases() {
             _ if is_gone || checked.damage.is_some() => Restorability::Unrestorable,
             BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Restorability::Since(base.created_us),
             _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Restorability::AwaitsOwn,
             _ => Restorability::AwaitsFirst,
         };
-        let exposed_us = if let Some(Exposed::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
+        let exposed_us =
+            if let Some(OldestUnarchivedWrite::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
         let led_us = cluster_us(store, driver.led_until());
         let seen = Observation { backups, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
-        let Recorded { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
+        let RecorderState { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
         recorder.observe(seen, now_us);
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
@@ -228,7 +233,7 @@ impl Evidence {
                     self.add_exposure(store, from, to);
                 }
                 let (this, log) = (Arc::clone(self), Arc::clone(store));
-                let exposed = spawn_blocking(move || this.terms.exposed(&log, true)).await;
+                let exposed = spawn_blocking(move || this.sessions.exposed(&log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());
             }
         };
@@ -255,7 +260,7 @@ impl Evidence {
     async fn upload_records(&self, store: &Store, repository: &Repository) -> bool {
         let history = self.recorder().take(store.time().0);
         let added = repository.add_history(store.identity().cluster, &history).await;
-        self.terms.current().inspect(|term| term.supervisor.note(Duty::History, added.as_ref().err()));
+        self.sessions.current().inspect(|session| session.supervisor.note(Duty::History, added.as_ref().err()));
         match &added {
             Ok(()) => self.recorder().uploaded(store.time().0),
             Err(error) => tracing::debug!(%error, "cannot upload the history of the objectives"),
@@ -265,7 +270,7 @@ impl Evidence {
 
     /// Adds to the history what earlier primaries have not uploaded. The log proves that only until its objects are merged or pruned.
     pub(super) async fn complete_records(self: Arc<Self>, store: Arc<Store>, epoch: Epoch, repository: Repository) {
-        let _ = self.terms.archived().reached(Lsn(1)).await;
+        let _ = self.sessions.archived().reached(Lsn(1)).await;
         while self.move_old_history(&store, epoch, &repository).await.is_none() {
             sleep(scaled(RETRY_PAUSE)).await;
         }

@@ -3,7 +3,7 @@
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn, Position};
 
-use super::term::Term;
+use super::term::OwnerSession;
 use crate::service::is_client_write;
 
 /// One search reads at most this many parts of the log, of this size. The next one continues.
@@ -12,7 +12,7 @@ const PART_BYTES: usize = 64 << 10;
 
 /// The oldest write that a restore would lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exposed {
+pub enum OldestUnarchivedWrite {
     /// There is none.
     Nothing,
     /// It was acknowledged at this time, or later.
@@ -21,7 +21,7 @@ pub enum Exposed {
     After(CommitTs),
 }
 
-impl Exposed {
+impl OldestUnarchivedWrite {
     /// The earliest time of its acknowledgement.
     #[must_use]
     pub const fn ts(self) -> Option<CommitTs> {
@@ -31,23 +31,23 @@ impl Exposed {
 
 /// How far the unarchived log was searched.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Searched {
+pub(super) struct SearchProgress {
     /// The last record that was read. No unarchived one before it is a write of a client.
     last: Lsn,
     /// Its position, if it is one.
     write: Option<Position>,
 }
 
-impl Term {
-    pub(super) fn exposed(&self, store: &Store, may_read: bool) -> Option<Exposed> {
+impl OwnerSession {
+    pub(super) fn exposed(&self, store: &Store, may_read: bool) -> Option<OldestUnarchivedWrite> {
         let acknowledged = self.acks.last(store);
-        let exposed = |write| Exposed::Write(self.acks.earliest(store, write));
+        let exposed = |write| OldestUnarchivedWrite::Write(self.acks.earliest(store, write));
         let archived = Some(self.archived.get()).filter(|lsn| *lsn > Lsn::ZERO)?;
-        let Searched { last, write } = *self.searched.lock();
+        let SearchProgress { last, write } = *self.search.lock();
         if let Some(write) = write.filter(|_| last > archived) {
             return Some(exposed(write));
         } else if last.max(archived) >= acknowledged {
-            return Some(Exposed::Nothing);
+            return Some(OldestUnarchivedWrite::Nothing);
         }
         let (mut reader, mut after) = (may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?, None);
         for _ in 0..PARTS_MAX {
@@ -56,12 +56,12 @@ impl Term {
             let header =
                 found.as_ref().map(|record| record.header).or(chunk.records().flatten().last().map(|r| r.header))?;
             let write = found.map(|record| record.position());
-            *self.searched.lock() = Searched { last: header.lsn, write };
+            *self.search.lock() = SearchProgress { last: header.lsn, write };
             if write.is_some() || header.lsn >= acknowledged {
-                return Some(write.map_or(Exposed::Nothing, exposed));
+                return Some(write.map_or(OldestUnarchivedWrite::Nothing, exposed));
             }
             after = Some(header.ts);
         }
-        after.map(Exposed::After)
+        after.map(OldestUnarchivedWrite::After)
     }
 }

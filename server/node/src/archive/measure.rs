@@ -13,8 +13,8 @@ use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_tasks::spawn_blocking;
 use tokio::time::timeout;
 
-use super::evidence::Evidence;
-use super::term::Term;
+use super::evidence::EvidenceCollector;
+use super::term::OwnerSession;
 
 /// Time between two measurements of the speed of a restore.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -26,14 +26,19 @@ const MEASURE_MEMORY: u64 = 64 << 20;
 const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Runs until the future is dropped. Only a cluster that has an RTO needs the speed.
-pub(super) async fn repeat(term: Arc<Term>, evidence: Arc<Evidence>, store: Arc<Store>, has_rto: bool) {
-    let repository = &term.supervisor.audits().repository;
+pub(super) async fn repeat(
+    session: Arc<OwnerSession>,
+    evidence: Arc<EvidenceCollector>,
+    store: Arc<Store>,
+    has_rto: bool,
+) {
+    let repository = &session.supervisor.audits().repository;
     let (mut measured, mut next_oldest) = (None, Duration::ZERO);
-    let _ = term.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
-    let _ = term.archived.reached(Lsn(1)).await;
+    let _ = session.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
+    let _ = session.archived.reached(Lsn(1)).await;
     loop {
         let now = store.env().clock.monotonic();
-        let size = term.supervisor.size().unwrap_or_default();
+        let size = session.supervisor.size().unwrap_or_default();
         let is_outgrown = evidence.speed().is_none_or(|speed| speed.is_outgrown(size));
         let is_due = measured.is_none_or(|(at, before): (Duration, RestoreSize)| match is_outgrown {
             true => {
@@ -50,17 +55,17 @@ pub(super) async fn repeat(term: Arc<Term>, evidence: Arc<Evidence>, store: Arc<
         if now >= next_oldest
             && let Ok(oldest) = oldest_moment(repository, store.identity().timeline).await
         {
-            *term.oldest.lock() = oldest;
+            *session.oldest.lock() = oldest;
             next_oldest = now + OLDEST_INTERVAL;
         }
-        if timeout(CHECK_INTERVAL, term.pruned.notified()).await.is_ok() {
+        if timeout(CHECK_INTERVAL, session.pruned.notified()).await.is_ok() {
             next_oldest = Duration::ZERO;
         }
     }
 }
 
 /// Measures how fast this node restores a part of the newest backup.
-async fn measure_speed(evidence: &Evidence, repository: &Repository, store: &Store) {
+async fn measure_speed(evidence: &EvidenceCollector, repository: &Repository, store: &Store) {
     let env = store.env().clone();
     let timeline = store.identity().timeline;
     // The node empties this directory when it starts.

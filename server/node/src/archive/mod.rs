@@ -4,7 +4,7 @@
 //! By default, writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The
 //! archive then continues after a gap and a new base backup.
 //!
-//! Each of the [`Parts`] keeps its state to its own module, and holds the other parts that it may use. Only `work.rs` sees them all.
+//! Each of the [`ArchiveParts`] keeps its state to its own module, and holds the other parts that it may use. Only `work.rs` sees them all.
 
 mod backups;
 mod base_backups;
@@ -39,21 +39,21 @@ use crate::config::Config;
 use crate::host::Host;
 use crate::service::{Failure, Service};
 use remote_tables::RepositoryTables;
-use settings::Following;
-use test_restore::TestRestores;
+use settings::SettingsTask;
+use test_restore::TestRestoreTask;
 
 pub use base_backups::BaseBackups;
 pub use copy::CopyStatus;
-pub use evidence::Evidence;
-pub use exposure::Exposed;
+pub use evidence::EvidenceCollector;
+pub use exposure::OldestUnarchivedWrite;
 pub use mainstay_backup::supervisor::AuditStatus;
 pub use mainstay_backup::upkeep::due::BaseBackupState;
 pub use ownership::Ownership;
 pub(crate) use ownership::{ANSWER_TIMEOUT, leave_record, unstored_record};
-pub use retention::Retention;
-pub use settings::{BackupSettings, Stored as StoredSettings};
+pub use retention::LogRetention;
+pub use settings::{BackupSettings, StoredSettings};
 pub use standby::Standby;
-pub use term::Terms;
+pub use term::OwnerSessions;
 pub(crate) use work::run;
 
 // A repository states the format of the cluster that writes it.
@@ -61,34 +61,34 @@ const _: () = assert!(NEWEST_DATA_FORMAT == NEWEST_FORMAT);
 
 /// This node's archive. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Archive(Arc<Parts>);
+pub struct Archive(Arc<ArchiveParts>);
 
 impl std::ops::Deref for Archive {
-    type Target = Parts;
+    type Target = ArchiveParts;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &ArchiveParts {
         &self.0
     }
 }
 
 /// What the clones of an [`Archive`] share.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ArchiveParts {
     /// The repositories and the objectives.
     pub settings: Arc<BackupSettings>,
     /// What this node may do with them.
     pub ownership: Arc<Ownership>,
     /// What it knows while it archives.
-    pub terms: Arc<Terms>,
+    pub sessions: Arc<OwnerSessions>,
     /// What it has proved about the objectives.
-    pub evidence: Arc<Evidence>,
+    pub evidence: Arc<EvidenceCollector>,
     /// Takes base backups on request.
     pub base_backups: Arc<BaseBackups>,
     /// Retains the log that is not archived.
-    pub retention: Retention,
+    pub retention: LogRetention,
     host: Host,
     options: ArchiverOptions,
-    test_restores: TestRestores,
+    test_restores: TestRestoreTask,
     tables: OnceLock<Arc<RepositoryTables>>,
     /// Set if this node is a standby.
     standby: OnceLock<Standby>,
@@ -104,9 +104,9 @@ impl Archive {
     pub fn new(config: &Config, host: &Host) -> anyhow::Result<Self> {
         let settings = Arc::new(BackupSettings::new(config, host)?);
         let ownership = Arc::new(Ownership::new(Arc::clone(&settings), config.take_over, host));
-        let terms = Arc::new(Terms::new(Arc::clone(&ownership)));
+        let sessions = Arc::new(OwnerSessions::new(Arc::clone(&ownership)));
         let base_backups =
-            BaseBackups::new(Arc::clone(&settings), Arc::clone(&ownership), Arc::clone(&terms), host.events.clone());
+            BaseBackups::new(Arc::clone(&settings), Arc::clone(&ownership), Arc::clone(&sessions), host.events.clone());
         // An upload in parts takes about as long for any size, so the size decides how much the archive carries.
         let object_bytes_max = (config.archive_object_bytes * 8).min(config.memory_limit / 8);
         let options = ArchiverOptions {
@@ -115,16 +115,16 @@ impl Archive {
             object_bytes_max: usize::try_from(object_bytes_max).unwrap_or(usize::MAX),
             ..ArchiverOptions::default()
         };
-        Ok(Self(Arc::new(Parts {
-            evidence: Arc::new(Evidence::new(Arc::clone(&terms), host.events.clone())),
+        Ok(Self(Arc::new(ArchiveParts {
+            evidence: Arc::new(EvidenceCollector::new(Arc::clone(&sessions), host.events.clone())),
             settings,
             ownership,
-            terms,
+            sessions,
             base_backups: Arc::new(base_backups),
-            retention: Retention::default(),
+            retention: LogRetention::default(),
             host: host.clone(),
             options,
-            test_restores: TestRestores::new(config, host.events.clone()),
+            test_restores: TestRestoreTask::new(config, host.events.clone()),
             tables: OnceLock::new(),
             standby: OnceLock::new(),
             deadline: OnceLock::new(),
@@ -134,15 +134,15 @@ impl Archive {
     /// The repository's URL without credentials, and the archiver's status.
     #[must_use]
     pub fn status(&self) -> Option<(String, ArchiveStatus)> {
-        Some((self.settings.repository()?.url().to_owned(), self.terms.status()))
+        Some((self.settings.repository()?.url().to_owned(), self.sessions.status()))
     }
 
     /// The state of the copy. Only a node that archives knows more than its URL.
     #[must_use]
     pub fn copy_status(&self) -> Option<CopyStatus> {
         let url = self.settings.copy()?.url().to_owned();
-        Some(match self.terms.current().and_then(|term| term.copying.clone()) {
-            Some(copying) => copying.status(url),
+        Some(match self.sessions.current().and_then(|session| session.copy_state.clone()) {
+            Some(copy_state) => copy_state.status(url),
             None => CopyStatus { url, ..Default::default() },
         })
     }
@@ -161,8 +161,14 @@ impl Archive {
         self.following(driver, service).turn_off().await
     }
 
-    fn following<'a>(&'a self, driver: &'a Driver, service: &'a Service) -> Following<'a> {
-        Following { settings: &self.settings, ownership: &self.ownership, driver, service, events: &self.host.events }
+    fn following<'a>(&'a self, driver: &'a Driver, service: &'a Service) -> SettingsTask<'a> {
+        SettingsTask {
+            settings: &self.settings,
+            ownership: &self.ownership,
+            driver,
+            service,
+            events: &self.host.events,
+        }
     }
 
     /// Installs a complete transfer, opens the tables that are still in a repository, and starts to fetch them. With `accepts_offer`,

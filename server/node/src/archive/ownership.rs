@@ -21,9 +21,9 @@ use tokio::sync::watch;
 
 use super::settings::BackupSettings;
 use crate::host::Host;
-pub(super) use claim::{Claiming, Permit};
+pub(super) use claim::{ClaimTask, UploadPermission};
 pub(super) use copy_timelines::CopyTimelines;
-use succession::Origin;
+use succession::DataOrigin;
 pub(super) use succession::origin_of;
 pub(crate) use succession::{leave_record, unstored_record};
 
@@ -34,7 +34,7 @@ const UNANSWERED: Claim = Claim::Disputed;
 
 /// What this node knows about its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct OwnershipStatus {
     /// `None` until the repository has answered. A node without one is `Current`.
     verdict: Option<Verdict>,
     /// Why this node archives nothing, unless another cluster explains it.
@@ -45,10 +45,10 @@ pub(super) struct Found {
     is_behind: bool,
     /// An operator has promoted this node while it had this timeline.
     decided_after: Option<TimelineId>,
-    origin: Origin,
+    origin: DataOrigin,
 }
 
-impl Found {
+impl OwnershipStatus {
     /// Whether the repository has said what this node is.
     const fn is_decided(&self) -> bool {
         !matches!(self.verdict, None | Some(Verdict::Unreadable(_) | Verdict::Waiting(WaitReason::Answer)))
@@ -82,7 +82,7 @@ pub struct Ownership {
     process: u128,
     /// The operator says that the cluster from which this node was restored is gone.
     takes_over: bool,
-    found: watch::Sender<Found>,
+    status: watch::Sender<OwnershipStatus>,
     /// Whether the hook holds back the event of a new primary.
     hook_is_held: AtomicBool,
     /// Another cluster that continues the same data, as other nodes say it. Empty if there is none.
@@ -92,17 +92,17 @@ pub struct Ownership {
 impl Ownership {
     pub(super) fn new(settings: Arc<BackupSettings>, takes_over: bool, host: &Host) -> Self {
         let process = u128::from(host.env.rng.next_u64()) << 64 | u128::from(host.env.rng.next_u64());
-        let (found, hook_is_held, other_peer) = Default::default();
-        Self { settings, process, takes_over, found, hook_is_held, other_peer }
+        let (status, hook_is_held, other_peer) = Default::default();
+        Self { settings, process, takes_over, status, hook_is_held, other_peer }
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<Found> {
-        self.found.subscribe()
+    pub(super) fn subscribe(&self) -> watch::Receiver<OwnershipStatus> {
+        self.status.subscribe()
     }
 
     /// Adds to the status of the archiver, if there is one, why this node archives nothing.
     pub(super) fn explain(&self, archiver: Option<ArchiveStatus>) -> ArchiveStatus {
-        let Found { verdict, obstacle, .. } = self.found.borrow().clone();
+        let OwnershipStatus { verdict, obstacle, .. } = self.status.borrow().clone();
         let status = archiver.unwrap_or_else(|| match verdict == Some(Verdict::Gone) && obstacle.is_some() {
             true => ArchiveStatus { state: ArchiverState::NoRepository, ..Default::default() },
             false => ArchiveStatus::default(),
@@ -112,7 +112,7 @@ impl Ownership {
 
     /// Notes that an operator is about to promote this node by force, while it has this timeline.
     pub(crate) fn expect_promotion(&self, timeline: TimelineId) {
-        self.found.send_modify(|s| {
+        self.status.send_modify(|s| {
             // A repeated promotion must not take back the one that has begun this timeline.
             s.decided_after.get_or_insert(timeline);
             // If the promotion fails, the next comparison finds this again.
@@ -125,25 +125,25 @@ impl Ownership {
     /// Keeps a node with data from leading until it has compared its log with the archive. Call this before the driver runs.
     /// `was_promoted`: an operator has made this node the primary just before this start.
     pub(crate) fn hold_back(&self, driver: &Arc<Driver>, was_promoted: bool) {
-        self.found.send_modify(|s| s.origin = Origin::Unknown);
+        self.status.send_modify(|s| s.origin = DataOrigin::Unknown);
         if was_promoted {
-            self.found.send_modify(|s| s.decided_after = Some(TimelineId(0)));
+            self.status.send_modify(|s| s.decided_after = Some(TimelineId(0)));
         } else {
             driver.set_claim(Claim::Unchecked);
         }
     }
 
     pub(super) fn lead_without_repository(&self, driver: &Arc<Driver>) {
-        self.found.send_modify(|s| s.reset(Some(Verdict::Current)));
+        self.status.send_modify(|s| s.reset(Some(Verdict::Current)));
         driver.set_claim(Claim::Undisputed);
     }
 
     /// Lets the node lead if the repository has not answered in time.
     pub(super) async fn lead_without_answer(&self, driver: &Arc<Driver>) {
         tokio::time::sleep(ANSWER_TIMEOUT).await;
-        if self.found.borrow().verdict.is_none() {
+        if self.status.borrow().verdict.is_none() {
             driver.set_claim(UNANSWERED);
-            self.found.send_modify(|s| {
+            self.status.send_modify(|s| {
                 s.obstacle = s.obstacle.take().or(Some(unanswered("cannot get an answer from the repository")))
             });
         }
@@ -152,13 +152,13 @@ impl Ownership {
     /// Whether the archive has writes that the log of this primary lacks.
     #[must_use]
     pub fn is_ahead_of_log(&self) -> bool {
-        self.found.borrow().is_behind
+        self.status.borrow().is_behind
     }
 
     /// Another cluster that continues the same data, and what to do. Empty if there is none.
     #[must_use]
     pub fn other_cluster(&self) -> String {
-        let found = self.found.borrow().other_cluster.clone();
+        let found = self.status.borrow().other_cluster.clone();
         found.unwrap_or_else(|| self.other_peer.lock().clone())
     }
 

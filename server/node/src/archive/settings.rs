@@ -24,11 +24,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::config::{Backups, COPY, COPY_KEEP, Config, KEEP, REPOSITORY, Texts, default_text};
-use crate::events::{Events, Kind};
-use crate::host::{Buckets, Host};
+use crate::config::{BackupConfig, COPY, COPY_KEEP, Config, KEEP, REPOSITORY, TextValues, default_text};
+use crate::events::{EventLog, Kind};
+use crate::host::{Host, RepositoryOpener};
 use crate::service::system_keys::read_json;
-pub(super) use follow::Following;
+pub(super) use follow::SettingsTask;
 
 /// The key of each retention policy, and that of the repository which it prunes.
 const POLICIES: [(&str, &str); 2] = [(KEEP, REPOSITORY), (COPY_KEEP, COPY)];
@@ -36,9 +36,9 @@ const POLICIES: [(&str, &str); 2] = [(KEEP, REPOSITORY), (COPY_KEEP, COPY)];
 /// The record in the system keyspace, as a node understands it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Stored(SettingsRecord);
+pub struct StoredSettings(SettingsRecord);
 
-impl Deref for Stored {
+impl Deref for StoredSettings {
     type Target = SettingsRecord;
 
     fn deref(&self) -> &SettingsRecord {
@@ -46,13 +46,13 @@ impl Deref for Stored {
     }
 }
 
-impl From<SettingsRecord> for Stored {
+impl From<SettingsRecord> for StoredSettings {
     fn from(settings: SettingsRecord) -> Self {
         Self(settings)
     }
 }
 
-impl Stored {
+impl StoredSettings {
     /// Reads the settings in restored data.
     #[must_use]
     pub fn restored(data: &Builder) -> Option<Self> {
@@ -104,29 +104,29 @@ impl Stored {
 
 /// What the operator has set for this node.
 #[derive(Debug)]
-struct Own {
-    buckets: Arc<dyn Buckets>,
+struct OwnSettings {
+    buckets: Arc<dyn RepositoryOpener>,
     repository: Option<Repository>,
     key: Option<Key>,
     copy_key: Option<Key>,
-    values: Texts,
-    backups: Backups,
+    values: TextValues,
+    backups: BackupConfig,
     /// The operator says that the data directory was moved here.
     is_moved: bool,
 }
 
 /// The settings that this node uses.
 #[derive(Clone, Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveSettings {
     pub(super) repository: Option<Repository>,
     pub(super) copy: Option<Repository>,
-    pub(super) backups: Backups,
+    pub(super) backups: BackupConfig,
     /// What this node stores as the primary, including the retention policies that it does not apply.
-    values: Texts,
+    values: TextValues,
 }
 
-impl Own {
-    fn new(config: &Config, buckets: Arc<dyn Buckets>) -> anyhow::Result<Self> {
+impl OwnSettings {
+    fn new(config: &Config, buckets: Arc<dyn RepositoryOpener>) -> anyhow::Result<Self> {
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         let copy_key = config.copy_key_file.as_deref().map(Key::read).transpose()?.or_else(|| key.clone());
         let values = config.shared_texts();
@@ -150,13 +150,18 @@ impl Own {
     }
 
     /// The settings of this node if the cluster has stored none.
-    fn alone(&self) -> Active {
+    fn alone(&self) -> ActiveSettings {
         // `new` has checked the URL.
         let copy = self.values.get(COPY).and_then(|url| self.open_copy(url).ok());
-        Active { repository: self.repository.clone(), copy, backups: self.backups.clone(), values: self.merge(None) }
+        ActiveSettings {
+            repository: self.repository.clone(),
+            copy,
+            backups: self.backups.clone(),
+            values: self.merge(None),
+        }
     }
 
-    fn merge(&self, stored: Option<&Stored>) -> Texts {
+    fn merge(&self, stored: Option<&StoredSettings>) -> TextValues {
         let mut values = stored.map(|s| s.values.clone()).unwrap_or_default();
         values.extend(self.values.clone());
         values.retain(|path, text| text != default_text(path));
@@ -169,20 +174,20 @@ impl Own {
     }
 
     /// Returns the `values` that this node applies.
-    fn applied(&self, values: &Texts) -> Texts {
+    fn applied(&self, values: &TextValues) -> TextValues {
         let mut applied = values.clone();
         applied.retain(|path, _| !self.lacks_policy(path));
         applied
     }
 
-    fn activate(&self, values: Texts) -> anyhow::Result<Active> {
+    fn activate(&self, values: TextValues) -> anyhow::Result<ActiveSettings> {
         let inherited = values.get(REPOSITORY).filter(|_| self.repository.is_none());
         let inherited = inherited.map(|url| self.open(url)).transpose()?;
         // The path of a directory may mean something else on this machine.
         inherited.iter().for_each(Repository::expect_existing);
         let copy = values.get(COPY).map(|url| self.open_copy(url)).transpose()?;
         copy.iter().filter(|_| !self.values.contains_key(COPY)).for_each(Repository::expect_existing);
-        Ok(Active {
+        Ok(ActiveSettings {
             repository: inherited.or(self.repository.clone()),
             copy,
             backups: self.backups.with(&self.applied(&values))?,
@@ -191,7 +196,7 @@ impl Own {
     }
 
     /// Warns of each repository that a moved directory inherits with the `new` values. It may be a copy of a running node.
-    fn warn_if_moved(&self, old: &Texts, new: &Texts, events: &Events) {
+    fn warn_if_moved(&self, old: &TextValues, new: &TextValues, events: &EventLog) {
         for path in [REPOSITORY, COPY].into_iter().filter(|path| self.is_moved && !self.values.contains_key(*path)) {
             let Some(url) = new.get(path).filter(|url| old.get(path) != Some(url)) else { continue };
             let text = format!(
@@ -203,7 +208,7 @@ impl Own {
     }
 
     /// Says what would change if this node became the primary.
-    fn difference(&self, stored: &Stored) -> Option<String> {
+    fn difference(&self, stored: &StoredSettings) -> Option<String> {
         if let Some((path, own)) = self.values.iter().find(|(path, own)| *own != stored.text(path)) {
             return Some(format!(
                 "its setting {path} is {}, but that of the cluster is {}; give all nodes the same one, or remove it",
@@ -236,8 +241,8 @@ fn shown(text: &str) -> String {
 /// The settings that this node uses. Only the task in `follow.rs` changes them.
 #[derive(Debug)]
 pub struct BackupSettings {
-    own: Own,
-    active: watch::Sender<Arc<Active>>,
+    own: OwnSettings,
+    active: watch::Sender<Arc<ActiveSettings>>,
     /// Held while the primary changes the stored settings.
     storing: tokio::sync::Mutex<()>,
     difference: Mutex<Option<String>>,
@@ -245,16 +250,16 @@ pub struct BackupSettings {
 
 impl BackupSettings {
     pub(super) fn new(config: &Config, host: &Host) -> anyhow::Result<Self> {
-        let own = Own::new(config, Arc::clone(&host.buckets))?;
+        let own = OwnSettings::new(config, Arc::clone(&host.buckets))?;
         let (storing, difference) = Default::default();
         Ok(Self { active: watch::Sender::new(Arc::new(own.alone())), own, storing, difference })
     }
 
-    pub(super) fn active(&self) -> Arc<Active> {
+    pub(super) fn active(&self) -> Arc<ActiveSettings> {
         Arc::clone(&self.active.borrow())
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<Active>> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<ActiveSettings>> {
         self.active.subscribe()
     }
 
@@ -273,13 +278,13 @@ impl BackupSettings {
     #[must_use]
     pub fn objectives(&self) -> (u64, u64) {
         let ms = |time: Option<Duration>| time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        let Backups { rpo, rto, .. } = self.active.borrow().backups;
+        let BackupConfig { rpo, rto, .. } = self.active.borrow().backups;
         (ms(rpo), ms(rto))
     }
 
     /// The shared settings that this node uses, where they differ from the defaults. The URLs are left out.
     #[must_use]
-    pub fn shared_texts(&self) -> Texts {
+    pub fn shared_texts(&self) -> TextValues {
         let mut values = self.own.applied(&self.active.borrow().values);
         values.remove(REPOSITORY);
         values.remove(COPY);
@@ -302,7 +307,7 @@ impl BackupSettings {
     }
 
     /// Says which settings of the old cluster this promoted standby lacks. It inherits none.
-    pub(crate) fn lacking(&self, old: Option<Stored>) -> Vec<String> {
+    pub(crate) fn lacking(&self, old: Option<StoredSettings>) -> Vec<String> {
         let own = &self.own.values;
         let Some((mut old, url)) = old.zip(own.get(REPOSITORY)) else {
             return vec![
@@ -328,18 +333,20 @@ impl BackupSettings {
 mod tests {
     use super::*;
 
-    pub(super) fn stored(values: &[(&str, &str)]) -> Stored {
+    pub(super) fn stored(values: &[(&str, &str)]) -> StoredSettings {
         let values = values.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
-        Stored(SettingsRecord { values, ..SettingsRecord::default() })
+        StoredSettings(SettingsRecord { values, ..SettingsRecord::default() })
     }
 
     #[test]
     fn a_node_inherits_everything_but_the_retention_policies() {
-        let mut layers = crate::config::Layers::defaults();
+        let mut layers = crate::config::ConfigLayers::defaults();
         layers.add_toml("copy.keep = '30d'", "f").unwrap();
-        let own = Own::new(&Config::without_data(&layers).unwrap(), Arc::new(crate::host::RealBuckets)).unwrap();
+        let own =
+            OwnSettings::new(&Config::without_data(&layers).unwrap(), Arc::new(crate::host::RealRepositoryOpener))
+                .unwrap();
         let stored = stored(&[(KEEP, "1d"), (COPY_KEEP, "9d"), ("recovery.rto", "15m")]);
-        let Backups { keep, copy_keep, rto, .. } = own.activate(own.merge(Some(&stored))).unwrap().backups;
+        let BackupConfig { keep, copy_keep, rto, .. } = own.activate(own.merge(Some(&stored))).unwrap().backups;
         assert_eq!((keep, copy_keep, rto), (None, "30d".parse().ok(), Some(Duration::from_secs(900))));
     }
 }

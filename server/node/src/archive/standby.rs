@@ -39,13 +39,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::leave_record;
 use super::promotion::{PROMOTION_TIMEOUT, used_lsn};
-use super::settings::Stored;
+use super::settings::StoredSettings;
 use crate::config::Config;
 use crate::directory;
-use crate::events::{Events, Kind};
+use crate::events::{EventLog, Kind};
 use crate::host::Host;
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Code, Failure, RetryClass, Service};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ pub struct Standby {
 #[derive(Debug)]
 struct Inner {
     env: Env,
-    events: Events,
+    events: EventLog,
     repository: Repository,
     marker: PathBuf,
     /// The timeline that the operator has named.
@@ -105,7 +105,7 @@ struct Progress {
     shows_life: bool,
     error: Option<String>,
     /// The settings of the cluster at the promotion.
-    settings: Option<Stored>,
+    settings: Option<StoredSettings>,
 }
 
 impl Standby {
@@ -176,7 +176,7 @@ impl Standby {
     }
 
     /// The newest settings of the cluster that this standby has replaced, if they could be read.
-    pub(crate) fn old_settings(&self) -> Option<Stored> {
+    pub(crate) fn old_settings(&self) -> Option<StoredSettings> {
         self.progress().settings.clone()
     }
 
@@ -344,7 +344,7 @@ impl Standby {
             tracing::warn!(%error, "promoting the standby without the end of the archive");
             return Ok(());
         };
-        Err(Failure::new(Code::Refused, Class::NotExecuted, text))
+        Err(Failure::new(Code::Refused, RetryClass::NotExecuted, text))
     }
 
     /// Ends following, and starts a new timeline after the last archived record. The process then restarts as an ordinary
@@ -366,7 +366,7 @@ impl Standby {
         let mut ready = driver.ready();
         let _ = tokio::time::timeout(OPEN_TIMEOUT, ready.wait_for(|r| *r)).await;
         let store = driver.store().cloned().ok_or_else(|| {
-            Failure::new(Code::NotReady, Class::NotExecuted, "this standby has no data yet; try again shortly")
+            Failure::new(Code::NotReady, RetryClass::NotExecuted, "this standby has no data yet; try again shortly")
         })?;
         // The promotion must not stop halfway if the client does not wait for its end.
         let this = self.clone();
@@ -378,7 +378,7 @@ impl Standby {
         });
         promoting.await.unwrap_or_else(|e| {
             let text = format!("the promotion ended unexpectedly: {e}; `mainstay status` shows the role of this node");
-            Err(Failure::new(Code::Stopped, Class::Indeterminate, text))
+            Err(Failure::new(Code::Stopped, RetryClass::Indeterminate, text))
         })
     }
 
@@ -400,7 +400,7 @@ impl Standby {
         // An interrupted promotion may have been an exercise.
         let takes_over = !is_exercise && self.started_timeline(&store)?.is_none();
         if takes_over {
-            let settings = tokio::time::timeout(PROMOTION_TIMEOUT, Stored::of(&store)).await;
+            let settings = tokio::time::timeout(PROMOTION_TIMEOUT, StoredSettings::of(&store)).await;
             self.progress().settings = settings.ok().flatten();
             let source = self.inner.repository.url().to_owned();
             leave_record(
@@ -573,7 +573,7 @@ mod tests {
         let marker = data.join(STANDBY);
         let inner = Inner {
             env: env.clone(),
-            events: Events::default(),
+            events: EventLog::default(),
             repository: Repository::open(&format!("file://{}", root.path().join("bucket").display())).unwrap(),
             marker: marker.clone(),
             named: None,

@@ -1,6 +1,6 @@
 //! A term: the time for which this node owns its repository with one fence.
 //!
-//! Everything that holds only for that time is in one [`Term`], which is dropped at its end. The next primary continues the archive,
+//! Everything that holds only for that time is in one [`OwnerSession`], which is dropped at its end. The next primary continues the archive,
 //! so a node that leads again must not rely on what it knew before.
 
 use std::sync::Arc;
@@ -15,31 +15,31 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::copy::Copying;
-use super::exposure::{Exposed, Searched};
+use super::copy::CopyState;
+use super::exposure::{OldestUnarchivedWrite, SearchProgress};
 use super::ownership::Ownership;
-use super::test_restore::Tested;
+use super::test_restore::TestRestoreResult;
 use crate::service::{AckHistory, Service};
 
 /// What exists only while this node is the owner.
 #[derive(Debug)]
-pub(super) struct Term {
+pub(super) struct OwnerSession {
     pub(super) supervisor: Supervisor,
     pub(super) archived: Watermark,
     pub(super) acks: Arc<AckHistory>,
     /// The oldest moment that can be restored.
     pub(super) oldest: Mutex<Option<CommitTs>>,
     pub(super) pruned: Notify,
-    pub(super) searched: Mutex<Searched>,
+    pub(super) search: Mutex<SearchProgress>,
     /// The last test restore.
-    pub(super) tested: Mutex<Option<Tested>>,
+    pub(super) test_results: Mutex<Option<TestRestoreResult>>,
     /// Restore points of nodes that remain although no member has said that it needs one.
     pub(super) unused_points: Mutex<Vec<String>>,
     /// Set if there is a copy.
-    pub(super) copying: Option<Arc<Copying>>,
+    pub(super) copy_state: Option<Arc<CopyState>>,
 }
 
-impl Term {
+impl OwnerSession {
     pub(super) fn bases(&self) -> BaseBackupState {
         self.supervisor.bases().borrow().clone()
     }
@@ -47,13 +47,13 @@ impl Term {
 
 /// The present term, for those who want to know how the archive is doing.
 #[derive(Debug)]
-pub struct Terms {
+pub struct OwnerSessions {
     ownership: Arc<Ownership>,
     archived: Watermark,
-    current: Mutex<Option<Arc<Term>>>,
+    current: Mutex<Option<Arc<OwnerSession>>>,
 }
 
-impl Terms {
+impl OwnerSessions {
     pub(super) fn new(ownership: Arc<Ownership>) -> Self {
         Self { ownership, archived: Watermark::default(), current: Mutex::default() }
     }
@@ -61,22 +61,22 @@ impl Terms {
     pub(super) fn begin(
         &self,
         supervisor: Supervisor,
-        copying: Option<Arc<Copying>>,
+        copy_state: Option<Arc<CopyState>>,
         acks: Arc<AckHistory>,
-    ) -> Arc<Term> {
-        let (oldest, pruned, searched, tested, unused_points) = Default::default();
-        let term = Term {
+    ) -> Arc<OwnerSession> {
+        let (oldest, pruned, search, test_result, unused_points) = Default::default();
+        let session = OwnerSession {
             supervisor,
             archived: self.archived.clone(),
             acks,
             oldest,
             pruned,
-            searched,
-            tested,
+            search,
+            test_results: test_result,
             unused_points,
-            copying,
+            copy_state,
         };
-        Arc::clone(self.current.lock().insert(Arc::new(term)))
+        Arc::clone(self.current.lock().insert(Arc::new(session)))
     }
 
     /// Ends the term, and forgets where the archive ends. If this node leads again, it would otherwise report everything since as not
@@ -88,7 +88,7 @@ impl Terms {
     }
 
     /// Returns the term, if this node archives.
-    pub(super) fn current(&self) -> Option<Arc<Term>> {
+    pub(super) fn current(&self) -> Option<Arc<OwnerSession>> {
         self.current.lock().clone()
     }
 
@@ -100,7 +100,7 @@ impl Terms {
 
     /// The status of the archiver, or why there is none.
     pub(super) fn status(&self) -> ArchiveStatus {
-        let mut status = self.ownership.explain(self.current().map(|term| term.supervisor.status()));
+        let mut status = self.ownership.explain(self.current().map(|session| session.supervisor.status()));
         if let (ArchiverState::AtGap, Some(error)) = (status.state, &mut status.last_error) {
             error.push_str("; this node takes a new base backup by itself, and then continues the archive after them");
         }
@@ -110,23 +110,23 @@ impl Terms {
     /// What is known about the base backups. Only a node that archives knows anything.
     #[must_use]
     pub fn bases(&self) -> BaseBackupState {
-        self.current().map_or(BaseBackupState::Unknown, |term| term.bases())
+        self.current().map_or(BaseBackupState::Unknown, |session| session.bases())
     }
 
     /// What the audits of the repository have found. `None` unless this node archives.
     #[must_use]
-    pub fn checked(&self) -> Option<AuditStatus> {
+    pub fn audit_status(&self) -> Option<AuditStatus> {
         Some(self.current()?.supervisor.audits().checked())
     }
 
     /// Returns a sentence for each background duty that keeps failing.
     pub(crate) fn failing(&self) -> Vec<String> {
-        self.current().map(|term| term.supervisor.failing()).unwrap_or_default()
+        self.current().map(|session| session.supervisor.failing()).unwrap_or_default()
     }
 
     /// The restore points of nodes that remain although no member has said that it needs one.
     pub(crate) fn unused_points(&self) -> Vec<String> {
-        self.current().map(|term| term.unused_points.lock().clone()).unwrap_or_default()
+        self.current().map(|session| session.unused_points.lock().clone()).unwrap_or_default()
     }
 
     /// What the takeovers of the last day have left behind, by the timeline that lacks it. `None` unless this node archives.
@@ -142,13 +142,13 @@ impl Terms {
 
     /// The last test restore from the first repository.
     #[must_use]
-    pub fn tested(&self) -> Option<Tested> {
-        self.current()?.tested.lock().clone()
+    pub fn test_results(&self) -> Option<TestRestoreResult> {
+        self.current()?.test_results.lock().clone()
     }
 
     /// Returns the oldest exposed write. Without `may_read`, this does not use the disk. `None` if it is not known.
     #[must_use]
-    pub fn exposed(&self, store: &Store, may_read: bool) -> Option<Exposed> {
+    pub fn exposed(&self, store: &Store, may_read: bool) -> Option<OldestUnarchivedWrite> {
         self.current()?.exposed(store, may_read)
     }
 }

@@ -29,10 +29,10 @@ use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use super::copy::Copying;
-use super::term::Term;
+use super::copy::CopyState;
+use super::term::OwnerSession;
 use crate::config::Config;
-use crate::events::{Details, Events, Kind};
+use crate::events::{Details, EventLog, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 
 /// Keys of the last results in the system keyspace.
@@ -54,7 +54,7 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The result of a test.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tested {
+pub struct TestRestoreResult {
     /// When it ended, in microseconds since the Unix epoch.
     pub at_us: u64,
     /// How long it took, in milliseconds.
@@ -76,7 +76,7 @@ pub struct Tested {
     earlier_failures: u32,
 }
 
-impl Tested {
+impl TestRestoreResult {
     /// Number of tests in a row that have failed, with this one.
     const fn failures(&self) -> u32 {
         if self.error.is_empty() { 0 } else { self.earlier_failures.saturating_add(1) }
@@ -111,9 +111,9 @@ struct Faults {
 /// The parts of the JSON of `restore`, `backup verify` and errors that name faults, or say how much was read.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Printed {
-    plan: PrintedPlan,
-    findings: Vec<PrintedFinding>,
+struct ChildOutput {
+    plan: ChildPlan,
+    findings: Vec<ChildFinding>,
     bytes_read: u64,
     error: Option<String>,
     object: Option<String>,
@@ -121,59 +121,59 @@ struct Printed {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct PrintedPlan {
+struct ChildPlan {
     unusable: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
-struct PrintedFinding {
+struct ChildFinding {
     object: String,
     problem: String,
 }
 
 /// The tests of one repository.
-struct TestRestore {
-    shared: TestRestores,
-    term: Arc<Term>,
+struct RepositoryTester {
+    shared: TestRestoreTask,
+    session: Arc<OwnerSession>,
     audits: Arc<AuditScheduler>,
     /// Set if it is the copy.
-    copying: Option<Arc<Copying>>,
+    copy_state: Option<Arc<CopyState>>,
     store: Arc<Store>,
     epoch: Epoch,
 }
 
 /// What the task works with.
 #[derive(Clone, Debug)]
-pub(super) struct TestRestores {
+pub(super) struct TestRestoreTask {
     /// Time between two tests; zero turns them off.
     interval: Duration,
     key_file: Option<PathBuf>,
     copy_key_file: Option<PathBuf>,
-    events: Events,
+    events: EventLog,
 }
 
-impl TestRestores {
-    pub(super) fn new(config: &Config, events: Events) -> Self {
+impl TestRestoreTask {
+    pub(super) fn new(config: &Config, events: EventLog) -> Self {
         let key_file = config.key_file.clone();
         let copy_key_file = config.copy_key_file.clone().or_else(|| key_file.clone());
         Self { interval: Duration::from_secs(config.test_restore_interval_s), key_file, copy_key_file, events }
     }
 
     /// Tests regularly whether the newest backup can be restored.
-    pub(super) async fn run(self, store: Arc<Store>, epoch: Epoch, term: Arc<Term>) {
-        let (audits, copying) = (Arc::clone(term.supervisor.audits()), term.copying.clone());
-        let new = |audits, copying| TestRestore {
+    pub(super) async fn run(self, store: Arc<Store>, epoch: Epoch, session: Arc<OwnerSession>) {
+        let (audits, copy_state) = (Arc::clone(session.supervisor.audits()), session.copy_state.clone());
+        let new = |audits, copy_state| RepositoryTester {
             shared: self.clone(),
-            term: Arc::clone(&term),
+            session: Arc::clone(&session),
             audits,
-            copying,
+            copy_state,
             store: Arc::clone(&store),
             epoch,
         };
-        let copy = copying.map(|copying| new(Arc::clone(&copying.audits), Some(copying)));
+        let copy = copy_state.map(|copy_state| new(Arc::clone(&copy_state.audits), Some(copy_state)));
         let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
         for test in &tests {
-            let last: Option<Tested> = read_json(&store, test.key()).await.ok().flatten();
+            let last: Option<TestRestoreResult> = read_json(&store, test.key()).await.ok().flatten();
             let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
             test.set_result(last.filter(|last| last.is_about(repository, timeline)));
         }
@@ -183,13 +183,13 @@ impl TestRestores {
             let repeated = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_pause_ends())));
             let next = tokio::select! {
                 biased;
-                () = until_due(&store, tests.iter().filter_map(TestRestore::last_us).max(), interval) => {
+                () = until_due(&store, tests.iter().filter_map(RepositoryTester::last_us).max(), interval) => {
                     tests.iter().filter(|test| test.end() > Lsn::ZERO).min_by_key(|test| test.last_us())
                 }
                 (test, ..) = repaired => Some(test),
                 (test, ..) = repeated => Some(test),
             };
-            match next.filter(|_| term.bases().newest().is_some()) {
+            match next.filter(|_| session.bases().newest().is_some()) {
                 Some(test) => test.run().await,
                 None => tokio::time::sleep(CHECK_INTERVAL).await,
             }
@@ -203,18 +203,18 @@ async fn until_due(store: &Store, last_us: Option<u64>, interval: Duration) {
     tokio::time::sleep(last_us.map_or(FIRST_DELAY.min(interval), |at| interval.saturating_sub(since(at)))).await;
 }
 
-impl TestRestore {
+impl RepositoryTester {
     const fn key(&self) -> &'static [u8] {
-        if self.copying.is_some() { COPY_KEY } else { KEY }
+        if self.copy_state.is_some() { COPY_KEY } else { KEY }
     }
 
-    fn result(&self) -> &Mutex<Option<Tested>> {
-        self.copying.as_ref().map_or(&self.term.tested, |copying| &copying.tested)
+    fn result(&self) -> &Mutex<Option<TestRestoreResult>> {
+        self.copy_state.as_ref().map_or(&self.session.test_results, |copy_state| &copy_state.test_result)
     }
 
-    fn set_result(&self, tested: Option<Tested>) {
-        *self.audits.suspects.lock() = tested.as_ref().map(Tested::suspects).unwrap_or_default();
-        *self.result().lock() = tested;
+    fn set_result(&self, test_result: Option<TestRestoreResult>) {
+        *self.audits.suspects.lock() = test_result.as_ref().map(TestRestoreResult::suspects).unwrap_or_default();
+        *self.result().lock() = test_result;
     }
 
     fn last_us(&self) -> Option<u64> {
@@ -223,7 +223,7 @@ impl TestRestore {
 
     /// The last record that the repository must have.
     fn end(&self) -> Lsn {
-        self.copying.as_ref().map_or(self.term.archived.get(), |copying| copying.end())
+        self.copy_state.as_ref().map_or(self.session.archived.get(), |copy_state| copy_state.end())
     }
 
     /// Waits until the last test is to be repeated, even if it is the turn of the other repository.
@@ -261,15 +261,23 @@ impl TestRestore {
         let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
         let (repository, timeline) =
             (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
-        let earlier_failures = self.result().lock().as_ref().map_or(0, Tested::failures);
-        let tested =
-            Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline, earlier_failures };
-        if let Err(e) = write_json(&self.store, self.epoch, self.key(), &tested).await {
+        let earlier_failures = self.result().lock().as_ref().map_or(0, TestRestoreResult::failures);
+        let test_result = TestRestoreResult {
+            at_us: clock.wall().0,
+            ms,
+            percent,
+            error,
+            objects,
+            repository,
+            timeline,
+            earlier_failures,
+        };
+        if let Err(e) = write_json(&self.store, self.epoch, self.key(), &test_result).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
         }
-        self.set_result(Some(tested.clone()));
-        let from = if self.copying.is_some() { " from the copy" } else { "" };
-        if tested.error.is_empty() {
+        self.set_result(Some(test_result.clone()));
+        let from = if self.copy_state.is_some() { " from the copy" } else { "" };
+        if test_result.error.is_empty() {
             let part = if percent < 100 {
                 format!(", but only verified {} of the data", whole_percent(percent))
             } else {
@@ -281,7 +289,7 @@ impl TestRestore {
         } else {
             self.shared
                 .events
-                .emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
+                .emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", test_result.error));
             // This reads the objects that the test has found to be unusable.
             self.audits.run(self.end()).await;
         }
@@ -322,7 +330,7 @@ impl TestRestore {
     async fn command(&self, arguments: &[&str]) -> anyhow::Result<u64> {
         let mut command = Command::new(crate::system::own_binary());
         let mut key_file = &self.shared.key_file;
-        if self.copying.is_some() {
+        if self.copy_state.is_some() {
             key_file = &self.shared.copy_key_file;
             use_credentials_of_copy(&mut command);
         }
@@ -363,7 +371,7 @@ fn verified_percent(bytes_read: u64, bytes: u64) -> u64 {
 fn check_output(output: &Output) -> Result<u64, Faults> {
     // An error is the last line of stderr.
     let error = || serde_json::from_slice(output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?).ok();
-    let Some(printed): Option<Printed> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
+    let Some(printed): Option<ChildOutput> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
         return Err(Faults { why: "the process ended unexpectedly".to_owned(), objects: Vec::new() });
     };
     let findings = printed.findings.into_iter().map(|f| (f.object.clone(), format!("{} {}", f.object, f.problem)));
@@ -404,19 +412,22 @@ mod tests {
     #[test]
     fn a_result_counts_only_for_its_repository_and_timeline() {
         let (repository, timeline) = ("s3://b/p?endpoint=http://a&region=eu".to_owned(), TimelineId(7));
-        let tested = Tested { repository, timeline: timeline.to_string(), ..Tested::default() };
-        assert!(tested.is_about("s3://b/p?endpoint=http://a&region=us", timeline));
-        assert!(!tested.is_about("s3://b/p?endpoint=http://b&region=eu", timeline));
-        assert!(!tested.is_about(&tested.repository, TimelineId(8)));
-        let of_older_release: Tested = serde_json::from_str(r#"{"at_us":1,"ms":2,"percent":100,"error":""}"#).unwrap();
-        assert!(!of_older_release.is_about(&tested.repository, timeline));
+        let test_result =
+            TestRestoreResult { repository, timeline: timeline.to_string(), ..TestRestoreResult::default() };
+        assert!(test_result.is_about("s3://b/p?endpoint=http://a&region=us", timeline));
+        assert!(!test_result.is_about("s3://b/p?endpoint=http://b&region=eu", timeline));
+        assert!(!test_result.is_about(&test_result.repository, TimelineId(8)));
+        let of_older_release: TestRestoreResult =
+            serde_json::from_str(r#"{"at_us":1,"ms":2,"percent":100,"error":""}"#).unwrap();
+        assert!(!of_older_release.is_about(&test_result.repository, timeline));
     }
 
     #[test]
     fn a_failed_test_is_repeated_after_a_minute_and_then_less_and_less_often() {
         let minutes = |error: &str, earlier_failures| {
-            let tested = Tested { error: error.to_owned(), earlier_failures, ..Tested::default() };
-            tested.pause(Duration::from_secs(86_400)).as_secs() / 60
+            let test_result =
+                TestRestoreResult { error: error.to_owned(), earlier_failures, ..TestRestoreResult::default() };
+            test_result.pause(Duration::from_secs(86_400)).as_secs() / 60
         };
         assert_eq!([0, 1, 2, 10, 11, u32::MAX].map(|n| minutes("a gap", n)), [1, 2, 4, 1024, 1440, 1440]);
         assert_eq!(minutes("", 3), 1440);

@@ -20,11 +20,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::backups::Primary;
-use super::copy::{CopyTask, Copying};
-use super::ownership::{Claiming, CopyTimelines, Permit};
-use super::{Archive, Parts, measure, unused_points, writer_id};
-use crate::config::Backups;
+use super::backups::NodeSupervisorHost;
+use super::copy::{CopyState, CopyTask};
+use super::ownership::{ClaimTask, CopyTimelines, UploadPermission};
+use super::{Archive, ArchiveParts, measure, unused_points, writer_id};
+use crate::config::BackupConfig;
 use crate::service::{RoleChecks, Service, is_client_write};
 use stop::ArchiveEnd;
 
@@ -45,20 +45,20 @@ pub(crate) async fn run(
         standby.follow_archive(&driver, &service, stop).await;
         return Ok(());
     }
-    let following = archive.following(&driver, &service);
+    let task = archive.following(&driver, &service);
     let started = async {
         archive.retention.until_retained().await;
         let store = driver.store()?;
         // The newest settings may be only in the log.
         let _ = store.applied().reached(store.committed().get()).await;
-        following.load(store).await;
+        task.load(store).await;
         Some(store)
     };
     let mut ended = Ok(());
     if let Some(Some(store)) = stop.run_until_cancelled(started).await {
-        let settings = stop.run_until_cancelled(following.run(store));
+        let settings = stop.run_until_cancelled(task.run(store));
         let timeout = stop.run_until_cancelled(archive.ownership.lead_without_answer(&driver));
-        let work = Work { archive: &archive, driver: &driver, store, service: &service };
+        let work = ArchiveTasks { archive: &archive, driver: &driver, store, service: &service };
         (.., ended) = tokio::join!(
             settings,
             timeout,
@@ -71,18 +71,22 @@ pub(crate) async fn run(
 }
 
 /// The archive of a node whose data is open.
-struct Work<'a> {
-    archive: &'a Parts,
+struct ArchiveTasks<'a> {
+    archive: &'a ArchiveParts,
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     service: &'a Service,
 }
 
-impl Work<'_> {
+impl ArchiveTasks<'_> {
     /// Works with the active settings, and starts again whenever they change.
     async fn repeat(&self, stop: &CancellationToken) -> anyhow::Result<()> {
         let Self {
-            archive: Parts { settings, ownership, terms, evidence, retention, .. }, driver, store, service, ..
+            archive: ArchiveParts { settings, ownership, sessions, evidence, retention, .. },
+            driver,
+            store,
+            service,
+            ..
         } = *self;
         let mut changes = settings.subscribe();
         loop {
@@ -98,15 +102,15 @@ impl Work<'_> {
                 let recording =
                     end.run_until_cancelled(evidence.keep_records(driver, store, &service.acks, repository));
                 let copy = CopyTimelines::new(active.copy.clone());
-                let mut claiming = Claiming::new(ownership, &copy, driver, store, repository);
-                let archiving = self.supervise(repository, claiming.permits(), &end);
-                let comparing = end.run_until_cancelled(claiming.repeat());
+                let mut claim_task = ClaimTask::new(ownership, &copy, driver, store, repository);
+                let archiving = self.supervise(repository, claim_task.permits(), &end);
+                let comparing = end.run_until_cancelled(claim_task.repeat());
                 let releasing =
-                    end.run_until_cancelled(retention.release_log(driver, store, repository, terms.archived()));
+                    end.run_until_cancelled(retention.release_log(driver, store, repository, sessions.archived()));
                 let listing = end.run_until_cancelled(copy.repeat());
                 let (.., archived) = tokio::join!(changed, listing, comparing, releasing, recording, archiving);
                 let ended = if stop.is_cancelled() {
-                    Some(self.archive_rest(&mut claiming, repository, archived, stop).await)
+                    Some(self.archive_rest(&mut claim_task, repository, archived, stop).await)
                 } else {
                     None
                 };
@@ -122,7 +126,7 @@ impl Work<'_> {
                     return Ok(());
                 }
             }
-            terms.end(service);
+            sessions.end(service);
             retention.forget_problem();
         }
     }
@@ -132,7 +136,7 @@ impl Work<'_> {
     async fn supervise(
         &self,
         repository: &Repository,
-        mut permits: watch::Receiver<Option<(Epoch, Permit)>>,
+        mut permits: watch::Receiver<Option<(Epoch, UploadPermission)>>,
         stop: &CancellationToken,
     ) -> ArchiveEnd {
         let mut last = ArchiveEnd::default();
@@ -156,7 +160,7 @@ impl Work<'_> {
                 let ((), uploaded) = tokio::join!(is_allowed, work);
                 last = ArchiveEnd { lsn: last.lsn.max(uploaded.lsn), ..uploaded };
                 if !stop.is_cancelled() {
-                    self.archive.terms.end(self.service);
+                    self.archive.sessions.end(self.service);
                 }
             }
             if *permits.borrow_and_update() == given {
@@ -191,17 +195,17 @@ impl Work<'_> {
     }
 
     /// Uploads what is permitted until `end` is canceled.
-    async fn upload(&self, source: ArchiveSource, permit: Permit, end: &CancellationToken) -> ArchiveEnd {
+    async fn upload(&self, source: ArchiveSource, permit: UploadPermission, end: &CancellationToken) -> ArchiveEnd {
         let epoch = source.writer.epoch;
         match permit {
             // The base backups are now the duty of the other cluster.
-            Permit::Fenced(owned) => {
+            UploadPermission::Fenced(owned) => {
                 let lsn = source.save_fenced(owned, is_client_write, end).await;
                 ArchiveEnd { epoch, lsn, has_base: true, damage: None }
             }
-            Permit::Owner(fence) => {
+            UploadPermission::Owner(fence) => {
                 self.own(source, fence, end).await;
-                ArchiveEnd::of(&self.archive.terms, epoch)
+                ArchiveEnd::of(&self.archive.sessions, epoch)
             }
         }
     }
@@ -209,22 +213,22 @@ impl Work<'_> {
     /// Does the work of the owner until `end` is canceled, or this node is fenced.
     async fn own(&self, mut source: ArchiveSource, fence: Arc<Fence>, end: &CancellationToken) {
         let Self { archive, driver, store, service, .. } = *self;
-        let Parts { host, settings, terms, evidence, base_backups, .. } = archive;
-        evidence.begin_term(&source, &fence).await;
+        let ArchiveParts { host, settings, sessions, evidence, base_backups, .. } = archive;
+        evidence.begin_session(&source, &fence).await;
         source.options.hurry = service.upload_now();
         let (repository, writer) = (source.repository.clone(), source.writer);
-        let Backups { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
+        let BackupConfig { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
         let upkeep = UpkeepOptions { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
-        let copying = settings.copy().map(|copy| Arc::new(Copying::new(&copy, writer, host.events.clone())));
-        let term = terms.begin(
-            Supervisor::new(source, fence, terms.archived().clone(), upkeep),
-            copying,
+        let copy_state = settings.copy().map(|copy| Arc::new(CopyState::new(&copy, writer, host.events.clone())));
+        let session = sessions.begin(
+            Supervisor::new(source, fence, sessions.archived().clone(), upkeep),
+            copy_state,
             Arc::clone(&service.acks),
         );
         settings.notes().iter().for_each(|note| tracing::warn!("{note}"));
         evidence.observe(driver, store, None);
         let copy = CopyTask {
-            term: Arc::clone(&term),
+            session: Arc::clone(&session),
             base_backups: Arc::clone(base_backups),
             events: host.events.clone(),
             interval: archive.options.interval,
@@ -233,24 +237,31 @@ impl Work<'_> {
         let own = Arc::clone(store);
         let _tasks = [
             spawn(Arc::clone(evidence).complete_records(Arc::clone(store), writer.epoch, repository.clone())),
-            spawn(measure::repeat(Arc::clone(&term), Arc::clone(evidence), Arc::clone(store), rto.is_some())),
-            spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&term))),
-            spawn(unused_points::repeat(Arc::clone(&term), Arc::clone(driver), repository.clone())),
+            spawn(measure::repeat(Arc::clone(&session), Arc::clone(evidence), Arc::clone(store), rto.is_some())),
+            spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&session))),
+            spawn(unused_points::repeat(Arc::clone(&session), Arc::clone(driver), repository.clone())),
             spawn(copy.run(Arc::clone(driver), Arc::clone(store))),
             spawn(async move { remember(&own, writer.epoch, RepositoryRole::First(&repository)).await }),
         ]
         .map(AbortOnDropHandle::new);
         let first_base = async {
-            let _ = term.supervisor.bases().wait_for(|bases| bases.start().is_some()).await;
+            let _ = session.supervisor.bases().wait_for(|bases| bases.start().is_some()).await;
             service.set_has_base(true);
             std::future::pending().await
         };
-        let primary =
-            Primary { host, base_backups, evidence, term: &term, driver, store, prune_fails: Mutex::default() };
+        let primary = NodeSupervisorHost {
+            host,
+            base_backups,
+            evidence,
+            session: &session,
+            driver,
+            store,
+            prune_fails: Mutex::default(),
+        };
         tokio::select! {
-            ended = term.supervisor.run(&primary, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
+            ended = session.supervisor.run(&primary, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
             () = first_base => {}
         }
-        evidence.end_term(driver, store);
+        evidence.end_session(driver, store);
     }
 }

@@ -44,11 +44,11 @@ impl FromStr for Hook {
 
 /// The events that the hook gets: names of events, and levels. A level includes the more urgent ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chosen(Vec<String>);
+pub struct EventFilter(Vec<String>);
 
 const LEVELS: [Level; 3] = [Level::Info, Level::Warning, Level::Error];
 
-impl Chosen {
+impl EventFilter {
     /// Whether the hook gets an event. It never gets its own failures, which could repeat without end.
     #[must_use]
     pub fn contains(&self, event: &Event) -> bool {
@@ -58,7 +58,7 @@ impl Chosen {
     }
 }
 
-impl FromStr for Chosen {
+impl FromStr for EventFilter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -76,7 +76,7 @@ impl FromStr for Chosen {
     }
 }
 
-impl fmt::Display for Chosen {
+impl fmt::Display for EventFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.join(","))
     }

@@ -17,14 +17,14 @@ mod shared;
 mod sources;
 mod syntax;
 
-pub use hook::{Chosen, Hook};
+pub use hook::{EventFilter, Hook};
 pub use loss_bound::{check_bound, check_max_lag, parse_loss, parse_max_lag};
-pub use origin::Origin;
+pub use origin::ValueOrigin;
 pub use rules::loopback_only;
-pub use schema::{Flag, Key, OBSOLETE, Obsolete};
-pub use settings::{Backups, Config, KEYS};
-pub use shared::{COPY, COPY_KEEP, KEEP, REPOSITORY, Texts, default_text};
-pub use sources::{Layers, Value};
+pub use schema::{ConfigKey, Flag, OBSOLETE, ObsoleteKey};
+pub use settings::{BackupConfig, Config, KEYS};
+pub use shared::{COPY, COPY_KEEP, KEEP, REPOSITORY, TextValues, default_text};
+pub use sources::{ConfigLayers, SourcedValue};
 pub use syntax::parse_timeline;
 
 impl Config {
@@ -32,7 +32,7 @@ impl Config {
     ///
     /// # Errors
     /// `Invalid` names the key and its origin. `Missing`: there is no data directory.
-    pub fn new(layers: &Layers) -> Result<Self, ConfigError> {
+    pub fn new(layers: &ConfigLayers) -> Result<Self, ConfigError> {
         if !layers.is_set("node.data") {
             let what = "no data directory: give --data DIR, or set node.data in the configuration file";
             return Err(ConfigError::Missing(what.to_owned()));
@@ -44,7 +44,7 @@ impl Config {
     ///
     /// # Errors
     /// `Invalid` names the key and its origin.
-    pub fn without_data(layers: &Layers) -> Result<Self, ConfigError> {
+    pub fn without_data(layers: &ConfigLayers) -> Result<Self, ConfigError> {
         rules::check_dependencies(layers)?;
         let config = Self::parse(layers)?;
         rules::check_values(&config, layers)?;
@@ -95,7 +95,7 @@ pub enum ConfigError {
         /// The key as written.
         key: String,
         /// Where the key was set.
-        origin: Origin,
+        origin: ValueOrigin,
         /// The most similar key, if any.
         nearest: Option<String>,
     },
@@ -107,7 +107,7 @@ pub enum ConfigError {
         /// The value as written.
         text: String,
         /// Where the key was set.
-        origin: Origin,
+        origin: ValueOrigin,
         /// Why the value is invalid.
         what: String,
     },
@@ -144,16 +144,16 @@ mod tests {
     use crate::net::TlsFiles;
 
     fn config(toml: &str) -> Result<Config, String> {
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         l.add_toml(toml, "f.toml").map_err(|e| e.to_string())?;
         Config::without_data(&l).map_err(|e| e.to_string())
     }
 
     #[test]
     fn a_single_node_only_needs_a_data_directory() {
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         assert!(Config::new(&l).unwrap_err().to_string().contains("--data"));
-        l.set("node.data", "./data".to_owned(), Origin::Flag("--data".to_owned())).unwrap();
+        l.set("node.data", "./data".to_owned(), ValueOrigin::Flag("--data".to_owned())).unwrap();
         let c = Config::new(&l).unwrap();
         assert_eq!((c.node_id, c.mode, c.min_in_sync, c.part), (1, None, 1, Part::Voter));
         assert!(c.peers.is_empty());
@@ -209,10 +209,10 @@ mod tests {
     #[test]
     fn every_duration_size_and_path_has_the_same_forms() {
         let base = "archive.repository = 'file:///r'\ntls.cert = 'n.crt'";
-        let text = |key: &Key, value: &str| {
-            let mut layers = Layers::defaults();
+        let text = |key: &ConfigKey, value: &str| {
+            let mut layers = ConfigLayers::defaults();
             layers.add_toml(base, "f.toml").unwrap();
-            layers.set(key.path, value.to_owned(), Origin::Default).unwrap();
+            layers.set(key.path, value.to_owned(), ValueOrigin::Default).unwrap();
             Config::parse(&layers).unwrap().text(key.path).unwrap()
         };
         let home = std::env::home_dir().unwrap().join("x").display().to_string();

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Config, ConfigError, KEYS, Layers, check_bound};
+use super::{Config, ConfigError, ConfigLayers, KEYS, check_bound};
 
 /// Rejects a key that is set without the key that it depends on, whatever its value is.
-pub(super) fn check_dependencies(layers: &Layers) -> Result<(), ConfigError> {
+pub(super) fn check_dependencies(layers: &ConfigLayers) -> Result<(), ConfigError> {
     for (keys, needed, what) in [
         (&["tls.key", "tls.ca"][..], "tls.cert", "it needs a certificate; set tls.cert, too"),
         (&["recovery.rpo", "recovery.rto"], "archive.repository", "this needs a repository; set archive.repository"),
@@ -20,7 +20,7 @@ pub(super) fn check_dependencies(layers: &Layers) -> Result<(), ConfigError> {
 }
 
 /// Rejects values that are valid alone, but not together.
-pub(super) fn check_values(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+pub(super) fn check_values(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     ports(config, layers)?;
     access(config, layers)?;
     membership(config, layers)?;
@@ -29,7 +29,7 @@ pub(super) fn check_values(config: &Config, layers: &Layers) -> Result<(), Confi
     rpo(config, layers)
 }
 
-fn ports(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn ports(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     let may_be_public = config.insecure || config.tls.is_some();
     // Going through the section protects the port of a new protocol without a change here.
     for key in KEYS.iter().filter(|key| key.section() == "listen" && key.path != "listen.advertise") {
@@ -57,7 +57,7 @@ pub fn loopback_only(address: SocketAddr, allowed: bool) -> Result<(), String> {
         .to_owned())
 }
 
-fn access(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn access(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     if config.checks_users() && config.tls.is_none() && config.admin_token_file.is_none() {
         let what = "without TLS, administrators and the other nodes need a token; set access.admin_token_file";
         return Err(layers.invalid("access.users", what));
@@ -74,7 +74,7 @@ fn access(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
     }
 }
 
-fn membership(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn membership(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     let id = config.node_id;
     if layers.is_set("node.peers") && !config.peers.contains_key(&id) {
         let what = format!(
@@ -89,7 +89,7 @@ fn membership(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn standby(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn standby(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     if config.standby && config.repository.is_none() {
         let what = "a standby needs a repository; set archive.repository (--repository URL)";
         return Err(layers.invalid("archive.standby", what));
@@ -101,13 +101,13 @@ fn standby(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn loss_bound(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn loss_bound(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     let key = if config.max_lag.is_some() { "replication.max_lag" } else { "replication.loss" };
     check_bound(config.mode, config.max_lag, config.accepts_loss == Some(true))
         .map_err(|what| layers.invalid(key, what))
 }
 
-fn rpo(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+fn rpo(config: &Config, layers: &ConfigLayers) -> Result<(), ConfigError> {
     // The archive is always a little behind, so a very short time would cause a permanent warning.
     if config.backups.rpo.is_some_and(|rpo| rpo < 4 * Duration::from_millis(config.archive_interval_ms)) {
         return Err(layers.invalid("recovery.rpo", "must be at least four times as long as archive.interval_ms"));

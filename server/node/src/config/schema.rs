@@ -4,7 +4,7 @@ use super::KEYS;
 
 /// One configuration key.
 #[derive(Clone, Copy, Debug)]
-pub struct Key {
+pub struct ConfigKey {
     /// Full name: `section.name`.
     pub path: &'static str,
     /// The default value; `None` if it is derived from other values or must be given.
@@ -24,7 +24,7 @@ pub struct Flag {
     pub value: Option<&'static str>,
 }
 
-impl Key {
+impl ConfigKey {
     pub(super) const fn new(path: &'static str, help: &'static str) -> Self {
         Self { path, default: None, help, flag: None }
     }
@@ -68,7 +68,7 @@ pub(super) const VARIABLE_PREFIX: &str = "MAINSTAY__";
 
 /// A key of an earlier release that has no effect anymore.
 #[derive(Clone, Copy, Debug)]
-pub struct Obsolete {
+pub struct ObsoleteKey {
     /// Full name: `section.name`.
     pub path: &'static str,
     /// The flag of `mainstay server` that set it, without dashes.
@@ -78,21 +78,21 @@ pub struct Obsolete {
 }
 
 /// Keys that are accepted and ignored, so that the files and scripts of every release keep working.
-pub const OBSOLETE: &[Obsolete] = &[Obsolete {
+pub const OBSOLETE: &[ObsoleteKey] = &[ObsoleteKey {
     path: "node.primary",
     flag: "primary",
     why: "the nodes choose their primary; `mainstay cluster switchover --to N` moves it",
 }];
 
 /// Returns the key with this path.
-pub(super) fn find(path: &str) -> Option<&'static Key> {
+pub(super) fn find(path: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(|k| k.path == path)
 }
 
 /// Returns the most similar path, if any is similar enough.
 pub(super) fn nearest(path: &str) -> Option<String> {
     let (section, name) = path.rsplit_once('.').unwrap_or(("", path));
-    let score = |k: &Key| {
+    let score = |k: &ConfigKey| {
         let whole = strsim::jaro_winkler(k.path, path);
         // The right name in the wrong section is a common mistake.
         match k.name() == name {

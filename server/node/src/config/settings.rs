@@ -22,7 +22,7 @@ use mainstay_replication::rule::{Mode, Part};
 use mainstay_status::format::file::expand_home;
 
 use super::syntax::*;
-use super::{Chosen, ConfigError, Hook, Key, Layers, parse_max_lag};
+use super::{ConfigError, ConfigKey, ConfigLayers, EventFilter, Hook, parse_max_lag};
 use crate::net::TlsFiles;
 
 macro_rules! settings {
@@ -35,14 +35,14 @@ macro_rules! settings {
         $(tls.$tls_field:ident;)?
     )+) => {
         /// All keys, by section.
-        pub const KEYS: &[Key] = &[$(Key::new($path, $help.trim_ascii()) $(.default($default))? $(.$flag $flag_args)?),+];
+        pub const KEYS: &[ConfigKey] = &[$(ConfigKey::new($path, $help.trim_ascii()) $(.default($default))? $(.$flag $flag_args)?),+];
 
         /// The checked configuration of a node.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Config {
             $($(#[doc = $help] pub $field: $type,)?)+
             /// When to take base backups, which ones to keep, and what they must achieve.
-            pub backups: Backups,
+            pub backups: BackupConfig,
             /// The files of the node's certificate. `None` turns off TLS.
             pub tls: Option<TlsFiles>,
             /// The keys that the operator has set.
@@ -51,18 +51,18 @@ macro_rules! settings {
 
         /// The settings for backups.
         #[derive(Clone, Debug, PartialEq, Eq)]
-        pub struct Backups {
+        pub struct BackupConfig {
             $($(#[doc = $help] pub $backups_field: $backups_type,)?)+
         }
 
         impl Config {
             /// Parses each value, without the rules between settings.
-            pub(super) fn parse(layers: &Layers) -> Result<Self, ConfigError> {
+            pub(super) fn parse(layers: &ConfigLayers) -> Result<Self, ConfigError> {
                 $($(let $field: $type = match layers.text($path) {
                     $("" => $computed,)?
                     _ => $syntax.read(layers, $path)?,
                 };)?)+
-                let backups = Backups { $($($backups_field: $backups_syntax.read(layers, $path)?,)?)+ };
+                let backups = BackupConfig { $($($backups_field: $backups_syntax.read(layers, $path)?,)?)+ };
                 let explicit = KEYS.iter().map(|key| key.path).filter(|path| layers.is_explicit(path)).collect();
                 Ok(Self { $($($field,)?)+ backups, tls: tls_files(layers), explicit })
             }
@@ -195,7 +195,7 @@ settings! {
     /// command to run, or http:// or https:// URL to call, for each chosen event
     "events.hook" => config.hook: Option<Hook> = optional(secret());
     /// events for the hook: names, and levels such as warning, which includes error
-    "events.hook_on" = "role_changed,warning" => config.hook_on: Chosen = plain();
+    "events.hook_on" = "role_changed,warning" => config.hook_on: EventFilter = plain();
 
     /// objective: maximum age of writes that a linked cluster may lack
     "link.rpo" = "60s" => config.link_rpo: Duration = duration();
@@ -239,7 +239,7 @@ impl Config {
     }
 }
 
-fn tls_files(layers: &Layers) -> Option<TlsFiles> {
+fn tls_files(layers: &ConfigLayers) -> Option<TlsFiles> {
     let file = |key| layers.is_set(key).then(|| expand_home(layers.text(key)));
     Some(TlsFiles::new(file("tls.cert")?, file("tls.key"), file("tls.ca")))
 }

@@ -7,15 +7,15 @@ use std::path::Path;
 use super::hook::HIDDEN;
 use super::schema::{OBSOLETE, VARIABLE_PREFIX, find, nearest};
 use super::syntax::without_secrets;
-use super::{ConfigError, KEYS, Origin};
+use super::{ConfigError, KEYS, ValueOrigin};
 
 /// A value as text, and where it came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
+pub struct SourcedValue {
     /// The value as text.
     pub text: String,
     /// Where it came from.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
 }
 
 /// Maximum size of a configuration file in bytes.
@@ -23,17 +23,17 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Configuration values by key. Later layers override earlier ones.
 #[derive(Clone, Debug)]
-pub struct Layers {
-    values: BTreeMap<&'static str, Value>,
+pub struct ConfigLayers {
+    values: BTreeMap<&'static str, SourcedValue>,
     /// What to tell the user about settings and variables that have no effect.
     notes: Vec<String>,
 }
 
-impl Layers {
+impl ConfigLayers {
     /// Returns the built-in defaults.
     #[must_use]
     pub fn defaults() -> Self {
-        let value = |text: &str| Value { text: text.to_owned(), origin: Origin::Default };
+        let value = |text: &str| SourcedValue { text: text.to_owned(), origin: ValueOrigin::Default };
         let values = KEYS.iter().filter_map(|k| Some((k.path, value(k.default?)))).collect();
         Self { values, notes: Vec::new() }
     }
@@ -49,7 +49,7 @@ impl Layers {
 
     /// Returns the value of a key, if any layer has one.
     #[must_use]
-    pub fn get(&self, path: &str) -> Option<&Value> {
+    pub fn get(&self, path: &str) -> Option<&SourcedValue> {
         self.values.get(path)
     }
 
@@ -65,17 +65,18 @@ impl Layers {
 
     /// Whether a key has a value that is not just its default.
     pub(super) fn is_explicit(&self, path: &str) -> bool {
-        self.is_set(path) && self.get(path).is_some_and(|value| value.origin != Origin::Default)
+        self.is_set(path) && self.get(path).is_some_and(|value| value.origin != ValueOrigin::Default)
     }
 
     /// Returns the error for the value of a key. It names the origin and shows no secrets.
     pub(super) fn invalid(&self, path: &str, what: impl Into<String>) -> ConfigError {
         let value = self.get(path);
-        let shown = |value: &Value| if path == "events.hook" { HIDDEN.into() } else { without_secrets(&value.text) };
+        let shown =
+            |value: &SourcedValue| if path == "events.hook" { HIDDEN.into() } else { without_secrets(&value.text) };
         ConfigError::Invalid {
             key: path.to_owned(),
             text: value.map(shown).unwrap_or_default(),
-            origin: value.map_or(Origin::Default, |v| v.origin.clone()),
+            origin: value.map_or(ValueOrigin::Default, |v| v.origin.clone()),
             what: what.into(),
         }
     }
@@ -84,7 +85,7 @@ impl Layers {
     ///
     /// # Errors
     /// `UnknownKey`: there is no such key.
-    pub fn set(&mut self, path: &str, text: String, origin: Origin) -> Result<(), ConfigError> {
+    pub fn set(&mut self, path: &str, text: String, origin: ValueOrigin) -> Result<(), ConfigError> {
         if let Some(obsolete) = OBSOLETE.iter().find(|o| o.path == path) {
             self.notes.push(format!("{path} ({origin}) is no longer needed: {}", obsolete.why));
             return Ok(());
@@ -92,14 +93,14 @@ impl Layers {
         let Some(key) = find(path) else {
             return Err(ConfigError::UnknownKey { key: path.to_owned(), origin, nearest: nearest(path) });
         };
-        self.values.insert(key.path, Value { text, origin });
+        self.values.insert(key.path, SourcedValue { text, origin });
         Ok(())
     }
 
     /// Adds a TOML file, which overrides earlier layers.
     ///
     /// # Errors
-    /// `Read`, and the errors of [`Layers::add_toml`].
+    /// `Read`, and the errors of [`ConfigLayers::add_toml`].
     pub fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
         let name = path.display().to_string();
         let read = |source| ConfigError::Read { path: name.clone(), source };
@@ -112,7 +113,7 @@ impl Layers {
     /// # Errors
     /// `Syntax`, `UnknownKey`, or `Invalid` for a nested value.
     pub fn add_toml(&mut self, text: &str, name: &str) -> Result<(), ConfigError> {
-        let origin = || Origin::File(name.to_owned());
+        let origin = || ValueOrigin::File(name.to_owned());
         // Never quote the file. It may be the wrong one, and contain a secret.
         let syntax = |e: toml::de::Error| {
             let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
@@ -154,9 +155,9 @@ impl Layers {
                 continue;
             };
             let path = rest.to_lowercase().replacen("__", ".", 1);
-            match self.set(&path, text, Origin::Environment(name.clone())) {
+            match self.set(&path, text, ValueOrigin::Environment(name.clone())) {
                 Err(ConfigError::UnknownKey { origin, nearest, .. }) => {
-                    let nearest = nearest.and_then(|n| find(&n)).map(super::Key::variable);
+                    let nearest = nearest.and_then(|n| find(&n)).map(super::ConfigKey::variable);
                     return Err(ConfigError::UnknownKey { key: name, origin, nearest });
                 }
                 other => other?,
@@ -208,8 +209,8 @@ fn read_bounded(path: &Path) -> std::io::Result<String> {
 mod tests {
     use super::*;
 
-    fn layers(file: bool, environment: bool, flag: bool) -> Value {
-        let mut l = Layers::defaults();
+    fn layers(file: bool, environment: bool, flag: bool) -> SourcedValue {
+        let mut l = ConfigLayers::defaults();
         if file {
             l.add_toml("[node]\nid = 2\n", "f.toml").unwrap();
         }
@@ -217,7 +218,7 @@ mod tests {
             l.add_environment([("MAINSTAY__NODE__ID".to_owned(), "3".to_owned())]).unwrap();
         }
         if flag {
-            l.set("node.id", "4".to_owned(), Origin::Flag("--node-id".to_owned())).unwrap();
+            l.set("node.id", "4".to_owned(), ValueOrigin::Flag("--node-id".to_owned())).unwrap();
         }
         l.get("node.id").unwrap().clone()
     }
@@ -241,7 +242,7 @@ mod tests {
 
     #[test]
     fn unknown_keys_name_their_origin_and_the_nearest_key() {
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         let e = l.add_toml("[storage]\nmemtabel_bytes = 1\n", "f.toml").unwrap_err().to_string();
         assert_eq!(e, "unknown key `storage.memtabel_bytes` (file f.toml); did you mean `storage.memtable_bytes`?");
         let e = l.add_environment([("MAINSTAY__NODE__IDD".to_owned(), "3".to_owned())]).unwrap_err().to_string();
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_variable_with_single_underscores_gets_a_warning() {
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         let names = ["MAINSTAY_RECOVERY_RPO", "MAINSTAY_NODE__ID", "MAINSTAY_TLS_CERT", "MAINSTAY_ENDPOINTS"];
         l.add_environment(names.map(|name| (name.to_owned(), "2".to_owned()))).unwrap();
         let expected = [
@@ -269,11 +270,11 @@ mod tests {
         for text in
             ["peers = \"1=a:1,2=b:2\"", "peers = [\"1=a:1\", \"2=b:2\"]", "peers = { 1 = \"a:1\", 2 = \"b:2\" }"]
         {
-            let mut l = Layers::defaults();
+            let mut l = ConfigLayers::defaults();
             l.add_toml(&format!("[node]\n{text}\n"), "f").unwrap();
             assert_eq!(l.get("node.peers").unwrap().text, "1=a:1,2=b:2");
         }
-        let mut l = Layers::defaults();
+        let mut l = ConfigLayers::defaults();
         assert!(matches!(l.add_toml("[node]\nid = [[1]]\n", "f"), Err(ConfigError::Invalid { .. })));
     }
 }

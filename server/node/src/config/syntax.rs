@@ -1,4 +1,4 @@
-//! The kinds of values that settings have. Each function returns a [`Syntax`], which parses such a value and prints it.
+//! The kinds of values that settings have. Each function returns a [`ValueSyntax`], which parses such a value and prints it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,7 +16,7 @@ use mainstay_status::format::size::parse_bytes;
 use mainstay_status::format::time;
 
 use super::hook::HIDDEN;
-use super::{ConfigError, Layers, parse_loss};
+use super::{ConfigError, ConfigLayers, parse_loss};
 
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;
@@ -26,18 +26,18 @@ pub(super) const TIB: u64 = 1 << 40;
 type Parse<T> = dyn Fn(&str) -> Result<T, String>;
 
 /// Converts between a value and its text. In both directions, an empty text means that the key is not set.
-pub(super) struct Syntax<T> {
+pub(super) struct ValueSyntax<T> {
     parse: Box<Parse<T>>,
     print: Box<dyn Fn(&T) -> String>,
 }
 
-impl<T> Syntax<T> {
+impl<T> ValueSyntax<T> {
     fn new(parse: impl Fn(&str) -> Result<T, String> + 'static, print: impl Fn(&T) -> String + 'static) -> Self {
         Self { parse: Box::new(parse), print: Box::new(print) }
     }
 
     /// Parses the value of a key.
-    pub(super) fn read(&self, layers: &Layers, key: &str) -> Result<T, ConfigError> {
+    pub(super) fn read(&self, layers: &ConfigLayers, key: &str) -> Result<T, ConfigError> {
         (self.parse)(layers.text(key)).map_err(|what| layers.invalid(key, what))
     }
 
@@ -48,31 +48,31 @@ impl<T> Syntax<T> {
 }
 
 /// A value that may be missing.
-pub(super) fn optional<T: 'static>(Syntax { parse, print }: Syntax<T>) -> Syntax<Option<T>> {
-    Syntax::new(
+pub(super) fn optional<T: 'static>(ValueSyntax { parse, print }: ValueSyntax<T>) -> ValueSyntax<Option<T>> {
+    ValueSyntax::new(
         move |text| if text.is_empty() { Ok(None) } else { parse(text).map(Some) },
         move |value| value.as_ref().map(&print).unwrap_or_default(),
     )
 }
 
 /// A value that may be missing, or be turned off with a word. That overrides a value which the cluster has stored.
-pub(super) fn unless<T: 'static>(word: &'static str, syntax: Syntax<T>) -> Syntax<Option<T>> {
-    let Syntax { parse, print } = optional(syntax);
-    Syntax { parse: Box::new(move |text| parse(if text == word { "" } else { text })), print }
+pub(super) fn unless<T: 'static>(word: &'static str, syntax: ValueSyntax<T>) -> ValueSyntax<Option<T>> {
+    let ValueSyntax { parse, print } = optional(syntax);
+    ValueSyntax { parse: Box::new(move |text| parse(if text == word { "" } else { text })), print }
 }
 
 /// A value with its own parser, printed with `Display`.
-pub(super) fn parsed_by<T: Display + 'static>(parse: impl Fn(&str) -> Result<T, String> + 'static) -> Syntax<T> {
-    Syntax::new(parse, T::to_string)
+pub(super) fn parsed_by<T: Display + 'static>(parse: impl Fn(&str) -> Result<T, String> + 'static) -> ValueSyntax<T> {
+    ValueSyntax::new(parse, T::to_string)
 }
 
 /// A value that `FromStr` parses and `Display` prints.
-pub(super) fn plain<T: FromStr<Err: Display> + Display + 'static>() -> Syntax<T> {
+pub(super) fn plain<T: FromStr<Err: Display> + Display + 'static>() -> ValueSyntax<T> {
     parsed_by(from_str)
 }
 
 /// A role that callers without a user can have.
-pub(super) fn role() -> Syntax<String> {
+pub(super) fn role() -> ValueSyntax<String> {
     parsed_by(|text| match text {
         "admin" | "read-write" | "read-only" | "backup" | "monitor" => Ok(text.to_owned()),
         _ => Err("expected admin, read-write, read-only, backup or monitor".to_owned()),
@@ -80,15 +80,15 @@ pub(super) fn role() -> Syntax<String> {
 }
 
 /// A value that is never printed.
-pub(super) fn secret<T: FromStr<Err: Display> + 'static>() -> Syntax<T> {
-    Syntax::new(from_str, |_| HIDDEN.to_owned())
+pub(super) fn secret<T: FromStr<Err: Display> + 'static>() -> ValueSyntax<T> {
+    ValueSyntax::new(from_str, |_| HIDDEN.to_owned())
 }
 
 fn from_str<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|e: T::Err| e.to_string())
 }
 
-pub(super) fn number<T: TryFrom<u64> + Display + 'static>(range: RangeInclusive<u64>) -> Syntax<T> {
+pub(super) fn number<T: TryFrom<u64> + Display + 'static>(range: RangeInclusive<u64>) -> ValueSyntax<T> {
     parsed_by(move |text| {
         let n: u64 = from_str(text)?;
         T::try_from(n).ok().filter(|_| range.contains(&n)).ok_or_else(|| match *range.end() {
@@ -98,12 +98,12 @@ pub(super) fn number<T: TryFrom<u64> + Display + 'static>(range: RangeInclusive<
     })
 }
 
-pub(super) fn bytes(range: RangeInclusive<u64>) -> Syntax<u64> {
+pub(super) fn bytes(range: RangeInclusive<u64>) -> ValueSyntax<u64> {
     parsed_by(move |text| bytes_in(&range, text))
 }
 
 /// Bytes per second, or 0 for no limit. A lower rate than the minimum would let the receiver give up between two parts.
-pub(super) fn transfer_rate() -> Syntax<u64> {
+pub(super) fn transfer_rate() -> ValueSyntax<u64> {
     parsed_by(|text| match bytes_in(&(0..=TIB), text)? {
         1..1_000_000 => Err("must be at least 1MB, or 0 for no limit".into()),
         rate => Ok(rate),
@@ -119,22 +119,22 @@ fn bytes_in(range: &RangeInclusive<u64>, text: &str) -> Result<u64, String> {
     Err(format!("must be {from} ({}) to {to} ({}) bytes", BinaryBytes(from), BinaryBytes(to)))
 }
 
-pub(super) fn duration() -> Syntax<Duration> {
-    Syntax::new(time::parse_duration, |duration| time::duration(*duration))
+pub(super) fn duration() -> ValueSyntax<Duration> {
+    ValueSyntax::new(time::parse_duration, |duration| time::duration(*duration))
 }
 
 /// A duration that may be zero.
-pub(super) fn duration_or_zero() -> Syntax<Duration> {
-    Syntax::new(time::parse_duration_or_zero, |duration| time::duration(*duration))
+pub(super) fn duration_or_zero() -> ValueSyntax<Duration> {
+    ValueSyntax::new(time::parse_duration_or_zero, |duration| time::duration(*duration))
 }
 
 /// A number of seconds, or a duration.
-pub(super) fn seconds(range: RangeInclusive<u64>) -> Syntax<u64> {
+pub(super) fn seconds(range: RangeInclusive<u64>) -> ValueSyntax<u64> {
     parsed_by(move |text| time::parse_units(text, Duration::from_secs(1), range.clone()))
 }
 
 /// A number of milliseconds, or a duration.
-pub(super) fn millis(range: RangeInclusive<u64>) -> Syntax<u64> {
+pub(super) fn millis(range: RangeInclusive<u64>) -> ValueSyntax<u64> {
     parsed_by(move |text| time::parse_units(text, Duration::from_millis(1), range.clone()))
 }
 
@@ -144,17 +144,17 @@ pub fn parse_timeline(text: &str) -> Result<TimelineId, String> {
     id.map(TimelineId).ok_or_else(|| "expected 16 hexadecimal digits, as shown by `mainstay backup list`".to_owned())
 }
 
-pub(super) fn path() -> Syntax<PathBuf> {
-    Syntax::new(|text| Ok(expand_home(text)), |path| path.display().to_string())
+pub(super) fn path() -> ValueSyntax<PathBuf> {
+    ValueSyntax::new(|text| Ok(expand_home(text)), |path| path.display().to_string())
 }
 
 /// `IP:PORT`.
-pub(super) fn address() -> Syntax<SocketAddr> {
+pub(super) fn address() -> ValueSyntax<SocketAddr> {
     parsed_by(parse_address)
 }
 
 /// `IP:PORT`, or only `IP` for the usual port of a protocol.
-pub(super) fn address_or_ip(port: u16) -> Syntax<SocketAddr> {
+pub(super) fn address_or_ip(port: u16) -> ValueSyntax<SocketAddr> {
     parsed_by(move |text| text.parse().map(|ip| SocketAddr::new(ip, port)).or_else(|_| parse_address(text)))
 }
 
@@ -163,16 +163,18 @@ fn parse_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// `HOST:PORT,HOST:PORT`.
-pub(super) fn host_list() -> Syntax<Vec<String>> {
+pub(super) fn host_list() -> ValueSyntax<Vec<String>> {
     let parse = |item: &str| {
         if is_host_and_port(item) { Ok(item.to_owned()) } else { Err(format!("{item:?} must have the form HOST:PORT")) }
     };
-    Syntax::<Vec<String>>::new(move |list| items(list).map(parse).collect(), |hosts| hosts.join(","))
+    ValueSyntax::<Vec<String>>::new(move |list| items(list).map(parse).collect(), |hosts| hosts.join(","))
 }
 
 /// `1=HOST:PORT,2=HOST:PORT`.
-pub(super) fn peer_list() -> Syntax<BTreeMap<u64, String>> {
-    Syntax::new(parse_peers, |peers| peers.iter().map(|(id, at)| format!("{id}={at}")).collect::<Vec<_>>().join(","))
+pub(super) fn peer_list() -> ValueSyntax<BTreeMap<u64, String>> {
+    ValueSyntax::new(parse_peers, |peers| {
+        peers.iter().map(|(id, at)| format!("{id}={at}")).collect::<Vec<_>>().join(",")
+    })
 }
 
 fn parse_peers(list: &str) -> Result<BTreeMap<u64, String>, String> {
@@ -202,7 +204,7 @@ fn is_host_and_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0))
 }
 
-pub(super) fn zone_name() -> Syntax<String> {
+pub(super) fn zone_name() -> ValueSyntax<String> {
     parsed_by(|zone| {
         if zone.len() > 63 || !zone.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b)) {
             return Err("expected at most 63 letters, digits, '-', '_' or '.', like eu-west-1b".into());
@@ -211,26 +213,26 @@ pub(super) fn zone_name() -> Syntax<String> {
     })
 }
 
-pub(super) fn part() -> Syntax<Part> {
+pub(super) fn part() -> ValueSyntax<Part> {
     let parse = |text: &str| {
         let kinds = [Part::Voter, Part::Witness, Part::Learner, Part::Spare];
         let kind = kinds.into_iter().find(|kind| kind.as_str() == text);
         kind.ok_or_else(|| "expected voter, witness, learner or spare".to_owned())
     };
-    Syntax::new(parse, |kind| kind.as_str().to_owned())
+    ValueSyntax::new(parse, |kind| kind.as_str().to_owned())
 }
 
-pub(super) fn loss_policy() -> Syntax<bool> {
-    Syntax::new(parse_loss, |accepts_loss| if *accepts_loss { "auto" } else { "never" }.to_owned())
+pub(super) fn loss_policy() -> ValueSyntax<bool> {
+    ValueSyntax::new(parse_loss, |accepts_loss| if *accepts_loss { "auto" } else { "never" }.to_owned())
 }
 
-pub(super) fn repository_url() -> Syntax<String> {
+pub(super) fn repository_url() -> ValueSyntax<String> {
     let parse = |text: &str| match mainstay_backup::repository::check_url(text) {
         Ok(()) => Ok(text.to_owned()),
         Err(mainstay_backup::Error::Url { what, .. }) => Err(what),
         Err(other) => Err(other.to_string()),
     };
-    Syntax::new(parse, |url| without_secrets(url))
+    ValueSyntax::new(parse, |url| without_secrets(url))
 }
 
 /// Removes user, password and query from a URL. Returns other text unchanged.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::DAY_US;
 use crate::admin::Node;
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Time for which a listing or its failure is reused.
 const AGE: Duration = Duration::from_secs(60);
@@ -22,11 +22,11 @@ const AGE: Duration = Duration::from_secs(60);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
-type Listed = Result<Arc<Backups>, Failure>;
+type ListResult = Result<Arc<BackupOverview>, Failure>;
 
 /// What can be restored.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Backups {
+pub(super) struct BackupOverview {
     repository: Option<String>,
     /// The URL with its options, for commands.
     address: Option<String>,
@@ -37,31 +37,32 @@ pub(super) struct Backups {
 }
 
 #[derive(Debug)]
-struct Last {
+struct LastListing {
     at: Instant,
     /// Commit timestamp of the newest base backup that the primary knew then.
     newest_base_us: Option<u64>,
-    listed: Listed,
+    listed: ListResult,
 }
 
 /// The last listing of the repository.
 #[derive(Debug, Default)]
-pub(super) struct Listing {
-    last: Arc<Mutex<Option<Last>>>,
+pub(super) struct ListingCache {
+    last: Arc<Mutex<Option<LastListing>>>,
     is_outdated: AtomicBool,
     documents: Arc<DocumentCache>,
 }
 
-impl Listing {
+impl ListingCache {
     /// Returns what can be restored. Lists the repository again if the primary knows a newer base backup than before.
     ///
     /// # Errors
     /// The repository fails, or does not answer in time.
-    pub(super) async fn get(&self, node: &Node, newest_base_us: Option<u64>) -> Listed {
+    pub(super) async fn get(&self, node: &Node, newest_base_us: Option<u64>) -> ListResult {
         let listed = async {
             let mut last = Arc::clone(&self.last).lock_owned().await;
             let is_outdated = self.is_outdated.swap(false, Ordering::Relaxed);
-            let is_fresh = |l: &&Last| !is_outdated && l.at.elapsed() < AGE && l.newest_base_us >= newest_base_us;
+            let is_fresh =
+                |l: &&LastListing| !is_outdated && l.at.elapsed() < AGE && l.newest_base_us >= newest_base_us;
             if let Some(fresh) = last.as_ref().filter(is_fresh) {
                 return fresh.listed.clone();
             }
@@ -70,12 +71,12 @@ impl Listing {
                 let listed = timeout(LIST_TIMEOUT, list(&node, &documents)).await;
                 let listed =
                     listed.unwrap_or_else(|_| Err(failed("listing the repository takes more than two minutes")));
-                *last = Some(Last { at: Instant::now(), newest_base_us, listed: listed.clone() });
+                *last = Some(LastListing { at: Instant::now(), newest_base_us, listed: listed.clone() });
                 listed
             });
             listing.await.unwrap_or_else(|e| Err(failed(e)))
         };
-        let slow = || Failure::new(Code::NotReady, Class::NotExecuted, "the repository has not answered yet");
+        let slow = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "the repository has not answered yet");
         timeout(WAIT_TIMEOUT, listed).await.unwrap_or_else(|_| Err(slow()))
     }
 
@@ -86,11 +87,11 @@ impl Listing {
 }
 
 fn failed(why: impl ToString) -> Failure {
-    Failure::new(Code::Archive, Class::NotExecuted, why.to_string())
+    Failure::new(Code::Archive, RetryClass::NotExecuted, why.to_string())
 }
 
-async fn list(node: &Node, documents: &DocumentCache) -> Listed {
-    let (mut backups, since) = (Backups::default(), CommitTs(node.host.now_us().saturating_sub(DAY_US)));
+async fn list(node: &Node, documents: &DocumentCache) -> ListResult {
+    let (mut backups, since) = (BackupOverview::default(), CommitTs(node.host.now_us().saturating_sub(DAY_US)));
     backups.coverage.gaps_since_us = since.0;
     let Some(r) = node.archive.settings.repository() else { return Ok(Arc::new(backups)) };
     backups.repository = Some(r.url().to_owned());

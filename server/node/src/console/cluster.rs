@@ -16,12 +16,12 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::backups::{Backups, Listing};
+use super::backups::{BackupOverview, ListingCache};
 use crate::admin::Node;
-use crate::metrics::callers::{Used, used};
+use crate::metrics::callers::{CallerTotals, used};
 use crate::metrics::read::{Histogram, durations, sample};
-use crate::net::{Channels, Identified};
-use crate::service::{Class, Code, Failure};
+use crate::net::{AuthenticatedChannel, ChannelPool};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,20 +29,20 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const VIEW_AGE: Duration = Duration::from_secs(1);
 
 /// A value, and when it was collected.
-type Cached<T> = Mutex<Option<(Instant, Arc<T>)>>;
+type TimedCache<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
 /// The cluster as this node sees it.
 #[derive(Debug)]
-pub(super) struct Cluster {
+pub(super) struct ClusterMonitor {
     pub(super) node: Node,
-    others: Channels,
-    view: Cached<View>,
-    backups: Listing,
+    others: ChannelPool,
+    view: TimedCache<ConsoleView>,
+    backups: ListingCache,
 }
 
 /// What the page shows all the time.
 #[derive(Debug, Serialize)]
-pub(super) struct View {
+pub(super) struct ConsoleView {
     /// The node that answers.
     node: u64,
     time_us: u64,
@@ -111,7 +111,7 @@ struct MemberView {
     writes: Requests,
     reads: Requests,
     /// The load of each caller since the node was started.
-    callers: BTreeMap<String, Used>,
+    callers: BTreeMap<String, CallerTotals>,
 }
 
 /// Requests by duration.
@@ -122,10 +122,10 @@ struct Requests {
     buckets: Histogram,
 }
 
-impl Cluster {
+impl ClusterMonitor {
     pub(super) fn new(node: Node) -> Self {
         let others = node.channels();
-        Self { node, others, view: Cached::default(), backups: Listing::default() }
+        Self { node, others, view: TimedCache::default(), backups: ListingCache::default() }
     }
 
     /// Asks all members. Returns their client addresses and their answers, this node first.
@@ -171,7 +171,7 @@ impl Cluster {
     }
 
     /// Returns the current state of the cluster.
-    pub(super) async fn view(&self) -> Arc<View> {
+    pub(super) async fn view(&self) -> Arc<ConsoleView> {
         let mut cached = self.view.lock().await;
         let now = Instant::now();
         if let Some((at, view)) = &*cached
@@ -180,7 +180,7 @@ impl Cluster {
             return Arc::clone(view);
         }
         let (diagnoses, consoles) = tokio::join!(self.ask(u64::MAX), self.consoles());
-        let mut view = View::new(diagnoses, self.node.host.now_us());
+        let mut view = ConsoleView::new(diagnoses, self.node.host.now_us());
         view.members.iter_mut().for_each(|m| m.console = consoles.get(&m.id).cloned());
         let view = Arc::new(view);
         *cached = Some((Instant::now(), Arc::clone(&view)));
@@ -202,7 +202,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The repository does not answer.
-    pub(super) async fn backups(&self) -> Result<Arc<Backups>, Failure> {
+    pub(super) async fn backups(&self) -> Result<Arc<BackupOverview>, Failure> {
         let newest_base_us = self.view().await.archive.as_ref().and_then(|a| a.newest_base_us);
         self.backups.get(&self.node, newest_base_us).await
     }
@@ -216,16 +216,16 @@ impl Cluster {
     ///
     /// # Errors
     /// No primary is known.
-    pub(super) fn primary(&self) -> Result<AdminClient<Identified>, Failure> {
+    pub(super) fn primary(&self) -> Result<AdminClient<AuthenticatedChannel>, Failure> {
         let primary = self.node.service.role().borrow().primary_client_addr.clone();
         let addr = primary.ok_or_else(|| {
-            Failure::new(Code::NotReady, Class::NotExecuted, "the cluster has no primary now; try again later")
+            Failure::new(Code::NotReady, RetryClass::NotExecuted, "the cluster has no primary now; try again later")
         })?;
-        self.others.admin(&addr).map_err(|e| Failure::new(Code::NotReady, Class::NotExecuted, e.to_string()))
+        self.others.admin(&addr).map_err(|e| Failure::new(Code::NotReady, RetryClass::NotExecuted, e.to_string()))
     }
 }
 
-impl View {
+impl ConsoleView {
     fn new(diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>, now_us: u64) -> Self {
         let status = |d: &DiagnoseResponse| d.status.clone().unwrap_or_default();
         let answers: Vec<_> =

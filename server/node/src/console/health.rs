@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Uri};
 use mainstay_replication::driver::RoleName;
 
 use crate::admin::Node;
-use crate::protocols::http::query::Query;
+use crate::protocols::http::query::QueryParameters;
 use crate::service::Failure;
 
 /// Maximum wait for the proof that this node is still the primary.
@@ -54,7 +54,7 @@ pub(super) async fn primary(State(node): State<Node>) -> (StatusCode, String) {
 
 /// Whether this node is a replica that can serve reads. With `?max_lag=5s`, its data must provably be at most that old.
 pub(super) async fn replica(State(node): State<Node>, uri: Uri) -> Result<(StatusCode, String), Failure> {
-    let max_lag = Query::new(&uri, &["max_lag"])?.duration("max_lag")?;
+    let max_lag = QueryParameters::new(&uri, &["max_lag"])?.duration("max_lag")?;
     if let Some(standby) = node.archive.standby() {
         return Ok(of_standby(standby.status().lag_ms.map(Duration::from_millis), max_lag));
     }

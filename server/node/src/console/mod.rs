@@ -21,15 +21,15 @@ use mainstay_proto::v1;
 use mainstay_status::format::json::json_line;
 use serde::Serialize;
 
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::protocols::http::field;
-use crate::protocols::http::query::Query;
+use crate::protocols::http::query::QueryParameters;
 use crate::protocols::http::same_site::only_console;
-use crate::service::{Class, Code, Failure};
-use cluster::Cluster;
+use crate::service::{Code, Failure, RetryClass};
+use cluster::ClusterMonitor;
 use mainstay_status::events::{Merged, merge};
-pub(crate) use trend::Trend;
+pub(crate) use trend::TrendHistory;
 
 /// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -70,7 +70,7 @@ async fn metrics(State(node): State<Node>) -> Response {
 }
 
 /// Returns the page and its requests.
-pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
+pub(crate) fn router(node: Node, trend: Arc<TrendHistory>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move {
             let headers = [
@@ -94,7 +94,7 @@ pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
         .route("/console.css", file("text/css; charset=utf-8", include_str!("console.css")))
         .route("/console.js", file("text/javascript; charset=utf-8", include_str!("console.js")))
         .route("/runbooks/{name}", get(runbook))
-        .with_state(Arc::new(Cluster::new(node)))
+        .with_state(Arc::new(ClusterMonitor::new(node)))
 }
 
 /// Returns a versioned JSON document. `body` must serialize as an object.
@@ -106,30 +106,30 @@ fn json(body: &impl Serialize) -> Response {
     }
 }
 
-async fn cluster(State(cluster): State<Arc<Cluster>>) -> Response {
+async fn cluster(State(cluster): State<Arc<ClusterMonitor>>) -> Response {
     json(&*cluster.view().await)
 }
 
 /// Returns the load and the lag of the cluster, by default for the last hour.
-async fn last_hour(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Failure> {
+async fn last_hour(State(trend): State<Arc<TrendHistory>>, uri: Uri) -> Result<Response, Failure> {
     #[derive(Serialize)]
     struct Points {
         step_us: u64,
-        points: Vec<trend::Point>,
+        points: Vec<trend::TrendPoint>,
     }
-    let since = Query::new(&uri, &["since"])?.moment("since")?;
+    let since = QueryParameters::new(&uri, &["since"])?.moment("since")?;
     Ok(json(&Points { step_us: trend::STEP_US, points: trend.points(since.unwrap_or(0)) }))
 }
 
 /// Returns the events of all reachable nodes, by default those of the last 24 hours.
-async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Response, Failure> {
+async fn events(State(cluster): State<Arc<ClusterMonitor>>, uri: Uri) -> Result<Response, Failure> {
     #[derive(Serialize)]
     struct Events {
         events: Vec<Merged>,
         /// Client addresses of the nodes that do not answer.
         missing: Vec<String>,
     }
-    let since = Query::new(&uri, &["since"])?.moment("since")?;
+    let since = QueryParameters::new(&uri, &["since"])?.moment("since")?;
     let since = since.unwrap_or_else(|| cluster.node.host.now_us().saturating_sub(DAY_US));
     let mut all = Vec::new();
     let mut missing = Vec::new();
@@ -144,23 +144,23 @@ async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Respons
 
 /// Returns the busiest keys and the slow requests of all nodes. They contain keys, so no other request may share the result.
 async fn traffic(
-    State(cluster): State<Arc<Cluster>>,
+    State(cluster): State<Arc<ClusterMonitor>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    caller.authorize(Action::Read, [Keys::ALL])?;
-    let separator = Query::new(&uri, &["separator"])?.bytes("separator").unwrap_or(b"/").to_vec();
+    caller.authorize(Action::Read, [KeyScope::ALL])?;
+    let separator = QueryParameters::new(&uri, &["separator"])?.bytes("separator").unwrap_or(b"/").to_vec();
     let (traffic, missing) = cluster.traffic(separator.into()).await?;
     Ok(json(&mainstay_status::traffic::json(&traffic, &missing, field)))
 }
 
-async fn backups(State(cluster): State<Arc<Cluster>>) -> Result<Response, Failure> {
+async fn backups(State(cluster): State<Arc<ClusterMonitor>>) -> Result<Response, Failure> {
     Ok(json(&*cluster.backups().await?))
 }
 
-async fn create_backup(State(cluster): State<Arc<Cluster>>) -> Result<Response, Failure> {
+async fn create_backup(State(cluster): State<Arc<ClusterMonitor>>) -> Result<Response, Failure> {
     #[derive(Serialize)]
-    struct Created {
+    struct BackupResponse {
         base: String,
         lsn: u64,
     }
@@ -173,31 +173,31 @@ async fn create_backup(State(cluster): State<Arc<Cluster>>) -> Result<Response, 
     cluster.forget_backups();
     let last = last.filter(|m| !m.base_id.is_empty());
     let last = last.ok_or_else(|| {
-        Failure::new(Code::Archive, Class::Indeterminate, "the node ended the backup without confirming it")
+        Failure::new(Code::Archive, RetryClass::Indeterminate, "the node ended the backup without confirming it")
     })?;
-    Ok(json(&Created { base: last.base_id, lsn: last.lsn }))
+    Ok(json(&BackupResponse { base: last.base_id, lsn: last.lsn }))
 }
 
 /// Returns the failure of a call to another node.
 fn failed(status: tonic::Status) -> Failure {
     let (code, class) = match status.code() {
-        tonic::Code::FailedPrecondition => (Code::Refused, Class::NeverRetry),
-        tonic::Code::Unavailable => (Code::NotReady, Class::NotExecuted),
+        tonic::Code::FailedPrecondition => (Code::Refused, RetryClass::NeverRetry),
+        tonic::Code::Unavailable => (Code::NotReady, RetryClass::NotExecuted),
         tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
             let text = "the primary does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
-            return Failure::new(Code::Refused, Class::NeverRetry, text);
+            return Failure::new(Code::Refused, RetryClass::NeverRetry, text);
         }
-        _ => (Code::Stopped, Class::Indeterminate),
+        _ => (Code::Stopped, RetryClass::Indeterminate),
     };
     Failure::new(code, class, status.message())
 }
 
-async fn switch_over(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Response, Failure> {
+async fn switch_over(State(cluster): State<Arc<ClusterMonitor>>, uri: Uri) -> Result<Response, Failure> {
     #[derive(Serialize)]
-    struct Switched {
+    struct SwitchoverResponse {
         primary: u64,
     }
-    let to = Query::new(&uri, &["to"])?.number("to")?.unwrap_or(0);
+    let to = QueryParameters::new(&uri, &["to"])?.number("to")?.unwrap_or(0);
     let answer = cluster.primary()?.switch_over(v1::SwitchOverRequest { to }).await.map_err(failed)?;
-    Ok(json(&Switched { primary: answer.into_inner().primary_id }))
+    Ok(json(&SwitchoverResponse { primary: answer.into_inner().primary_id }))
 }

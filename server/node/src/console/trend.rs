@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
-use crate::metrics::Request;
-use crate::net::Channels;
-use crate::protocols::http::query::Query;
+use crate::metrics::RequestKind;
+use crate::net::ChannelPool;
+use crate::protocols::http::query::QueryParameters;
 use crate::service::Failure;
 
 /// Time between two samples. All nodes take them at the multiples of this time, which are numbered as *steps*.
@@ -35,7 +35,7 @@ pub(super) const STEP_US: u64 = 5_000_000;
 /// Number of steps in an hour.
 const STEPS: u64 = 720;
 const SAMPLES_MAX: usize = STEPS as usize * MEMBERS_MAX;
-/// The path on the port for clients that returns a [`Shared`].
+/// The path on the port for clients that returns a [`SampleMessage`].
 const PATH: &str = "/node/samples";
 /// Time after a step by which the other nodes have taken their sample.
 const ASK_AFTER: Duration = Duration::from_millis(300);
@@ -73,7 +73,7 @@ struct Load {
 
 /// The samples that one node sends to another.
 #[derive(Debug, Deserialize, Serialize)]
-struct Shared {
+struct SampleMessage {
     /// ID of the cluster. It is empty on a node without data.
     cluster: String,
     samples: Vec<Sample>,
@@ -81,7 +81,7 @@ struct Shared {
 
 /// The whole cluster during one step. `None` means unknown.
 #[derive(Debug, Default, PartialEq, Serialize)]
-pub(super) struct Point {
+pub(super) struct TrendPoint {
     /// End of the step.
     time_us: u64,
     /// The nodes whose samples are included.
@@ -100,15 +100,15 @@ struct Samples(BTreeMap<(u64, u64), Sample>);
 
 /// The last hour of the cluster, as far as this node knows it.
 #[derive(Debug)]
-pub(crate) struct Trend {
+pub(crate) struct TrendHistory {
     node: Node,
-    others: Channels,
+    others: ChannelPool,
     samples: Mutex<Samples>,
     /// The IDs of this node and of its cluster at the last step.
     identity: Mutex<(u64, String)>,
 }
 
-impl Trend {
+impl TrendHistory {
     pub(crate) fn new(node: Node) -> Arc<Self> {
         let others = node.channels();
         Arc::new(Self { node, others, samples: Mutex::default(), identity: Mutex::default() })
@@ -120,7 +120,7 @@ impl Trend {
     }
 
     /// Returns the steps that have ended since a time, oldest first.
-    pub(super) fn points(&self, since_us: u64) -> Vec<Point> {
+    pub(super) fn points(&self, since_us: u64) -> Vec<TrendPoint> {
         self.samples
             .lock()
             .points(since_us.div_ceil(STEP_US), self.node.host.now_us().saturating_sub(SHOWN_AFTER_US) / STEP_US)
@@ -132,8 +132,9 @@ impl Trend {
     }
 
     async fn record_forever(&self) {
-        let read =
-            || (Instant::now(), [Request::Write, Request::Get].map(|r| self.node.service.metrics().durations(r)));
+        let read = || {
+            (Instant::now(), [RequestKind::Write, RequestKind::Get].map(|r| self.node.service.metrics().durations(r)))
+        };
         let mut before = read();
         // The step at which each node last answered.
         let mut answered = HashMap::<u64, u64>::new();
@@ -158,7 +159,7 @@ impl Trend {
             let answers = futures::future::join_all(asked).await;
             answered.retain(|_, at| step < *at + RECENT_STEPS);
             for (node, answer) in answers {
-                let Ok(Some(Shared { cluster, samples })) = answer else { continue };
+                let Ok(Some(SampleMessage { cluster, samples })) = answer else { continue };
                 // A node of another cluster may have got the address of a member.
                 if cluster == status.cluster_id || cluster.is_empty() || status.cluster_id.is_empty() {
                     self.samples.lock().add(samples, step);
@@ -169,7 +170,7 @@ impl Trend {
     }
 
     /// Returns `None` if the node does not answer, or runs a release that takes no samples.
-    async fn ask(&self, addr: &str, is_recent: bool) -> Option<Shared> {
+    async fn ask(&self, addr: &str, is_recent: bool) -> Option<SampleMessage> {
         let request =
             hyper::Request::get(format!("{PATH}?recent={is_recent}")).body(tonic::body::Body::empty()).ok()?;
         let response = self.others.send(addr, request).await.ok().filter(|r| r.status().is_success())?;
@@ -178,15 +179,15 @@ impl Trend {
     }
 }
 
-async fn share(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Failure> {
-    let is_recent = Query::all(&uri).switch("recent")?;
+async fn share(State(trend): State<Arc<TrendHistory>>, uri: Uri) -> Result<Response, Failure> {
+    let is_recent = QueryParameters::all(&uri).switch("recent")?;
     let (me, cluster) = trend.identity.lock().clone();
     let first = if is_recent { (trend.node.host.now_us() / STEP_US).saturating_sub(RECENT_STEPS) } else { 0 };
     let samples = {
         let all = trend.samples.lock();
         all.0.range((first, 0)..).map(|(_, s)| s).filter(|s| !is_recent || s.node == me).cloned().collect()
     };
-    Ok(super::json(&Shared { cluster, samples }))
+    Ok(super::json(&SampleMessage { cluster, samples }))
 }
 
 impl Sample {
@@ -240,13 +241,13 @@ impl Samples {
         }
     }
 
-    fn points(&self, first: u64, last: u64) -> Vec<Point> {
+    fn points(&self, first: u64, last: u64) -> Vec<TrendPoint> {
         let samples: Vec<_> = self.0.range((first, 0)..).map(|(_, s)| s).take_while(|s| s.step <= last).collect();
-        samples.chunk_by(|a, b| a.step == b.step).map(Point::new).collect()
+        samples.chunk_by(|a, b| a.step == b.step).map(TrendPoint::new).collect()
     }
 }
 
-impl Point {
+impl TrendPoint {
     /// Combines the samples of one step.
     fn new(samples: &[&Sample]) -> Self {
         let lead = samples.iter().filter(|s| s.led.is_some() || s.is_standby).max_by_key(|s| s.led);

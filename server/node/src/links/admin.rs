@@ -12,14 +12,14 @@ use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkCont
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::blocking;
 
-use super::seen::{Ranges, Until};
+use super::seen::{RangeEnd, RangeVectors};
 use super::stored::{self, STATE};
-use super::{Link, Links, StoredLinks};
+use super::{Link, LinkManager, StoredLinks};
 use crate::service::stamps::encoding::OLD;
-use crate::service::stamps::item::Origin;
+use crate::service::stamps::item::OriginId;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Demand, Failure, ReadAt, RoleChecks};
+use crate::service::{AbortReason, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -35,7 +35,7 @@ const COUNTED_KEYS: usize = 10_000;
 
 /// How a cluster joins a group.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct JoinPlan {
     /// This cluster, as the group will know it.
     pub cluster: LinkedCluster,
     /// The cluster belongs to the group already.
@@ -46,7 +46,7 @@ pub struct Joining {
     replace: bool,
 }
 
-pub(super) fn new_origin(store: &Store) -> Origin {
+pub(super) fn new_origin(store: &Store) -> OriginId {
     u32::try_from(store.env().rng.next_u64() >> 32).unwrap_or_default().max(1)
 }
 
@@ -104,7 +104,7 @@ fn check_other(
     if rest.len() >= LINKS_MAX {
         return Err(Failure::new(
             Code::Limit,
-            Class::NeverRetry,
+            RetryClass::NeverRetry,
             format!("a cluster can have at most {LINKS_MAX} links"),
         ));
     }
@@ -147,12 +147,12 @@ fn fresh(store: &Store, earlier: Option<&LinkState>, cluster: LinkedCluster, gro
 /// Makes the values without a stamp a part of the group's data.
 fn adopt_old_data(state: &mut LinkState) {
     let mut seen = stored::seen(state);
-    seen.writes.extend(&Until::End, &Ranges::all_keys(state.old_origin, OLD));
+    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.old_origin, OLD));
     stored::set_seen(state, &seen);
 }
 
 /// Stores a link, instead of an earlier one to the same cluster. It starts with a comparison.
-fn add_link(batch: &mut Batch, state: &mut LinkState, link: &Link) -> Result<(), Abort> {
+fn add_link(batch: &mut Batch, state: &mut LinkState, link: &Link) -> Result<(), AbortReason> {
     link.delete(batch)?;
     link.put(batch)?;
     state.linked.retain(|c| c.cluster_id != link.cluster().cluster_id);
@@ -164,7 +164,7 @@ fn check_invitation(view: &View, now: CommitTs, secret: &str) -> Result<(), Fail
     let is_valid = |_, envelope: &[u8]| Value::decode(envelope).is_ok_and(|value| !value.expired_at(now));
     if view.get_with(Keyspace::SYSTEM, &invitation_key(secret), is_valid)? != Some(true) {
         let text = "the invitation was used or has expired; create a new one with `mainstay link invite`";
-        return Err(Failure::new(Code::Unauthenticated, Class::NeverRetry, text));
+        return Err(Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text));
     }
     Ok(())
 }
@@ -190,10 +190,10 @@ fn find<'a>(known: &'a StoredLinks, name: &str) -> Result<&'a Link, Failure> {
     found.ok_or_else(|| Failure::bad(format!("there is no link {:?}", name.chars().take(64).collect::<String>())))
 }
 
-impl Links {
+impl LinkManager {
     /// Returns the committed data and links of a primary, also while the cluster is joining.
     pub(super) async fn current_links(&self) -> Result<(View, Epoch, StoredLinks), Failure> {
-        let (view, epoch) = self.service.system_view(ReadAt::default()).await?;
+        let (view, epoch) = self.service.system_view(ReadOptions::default()).await?;
         let read = view.clone();
         let known = blocking(move || StoredLinks::read(&read)).await?;
         let identity = self.driver.require_store()?.identity();
@@ -206,7 +206,7 @@ impl Links {
     /// [`Self::store_state`] for an operator. The record says what this cluster has written, so the origin must be trusted.
     async fn change_links(
         &self,
-        change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
+        change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, AbortReason>,
     ) -> Result<(), Failure> {
         self.service.stamps().until_trusted().await?;
         self.store_state(change).await
@@ -215,14 +215,14 @@ impl Links {
     /// Runs a transaction that stores the state which `change` returns.
     pub(super) async fn store_state(
         &self,
-        mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
+        mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, AbortReason>,
     ) -> Result<(), Failure> {
         let decide = |newest: &Newest, batch: &mut Batch| {
             let state = change(newest, batch, StoredLinks::read(newest.view())?)?;
             self.service.stamps().forget_mode(newest);
             Ok(stored::put(batch, &STATE, &state)?)
         };
-        let done = self.service.transact::<_, Failure>(Demand::control(), decide).await;
+        let done = self.service.transact::<_, Failure>(AdmissionRequest::control(), decide).await;
         self.changed.notify_one();
         done.map(drop)
     }
@@ -246,7 +246,7 @@ impl Links {
         if self.driver.cluster().configuration.as_ref().is_none_or(|c| c.format < FORMAT) {
             let text =
                 format!("links need format {FORMAT}; upgrade all nodes of the cluster, and wait until they are up");
-            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
         }
         let fixed_addresses = !addresses.is_empty();
         let addresses = if fixed_addresses { addresses } else { self.member_addresses() };
@@ -268,14 +268,14 @@ impl Links {
         let store = self.driver.require_store()?;
         let expiry = CommitTs(self.service.now().0.saturating_add(INVITATION_US));
         self.change_links(|_, batch, known| {
-            let cluster = named(store, &known, name).map_err(Abort::Refused)?;
+            let cluster = named(store, &known, name).map_err(AbortReason::Refused)?;
             let state = known.state.unwrap_or_else(|| {
                 let mut state = fresh(store, None, cluster.clone(), store.env().rng.next_u64());
                 adopt_old_data(&mut state);
                 state
             });
             if state.joining {
-                return Err(Abort::Refused(still_joining()));
+                return Err(AbortReason::Refused(still_joining()));
             }
             batch.put_with(
                 Keyspace::SYSTEM,
@@ -305,7 +305,7 @@ impl Links {
             let contact = request.contact.clone().unwrap_or_default();
             let link = Link { id: request.link_id, contact, token: request.token.clone(), ..Link::default() };
             self.change_links(|newest, batch, known| {
-                let mut state = check(newest.view(), &known).map_err(Abort::Refused)?;
+                let mut state = check(newest.view(), &known).map_err(AbortReason::Refused)?;
                 batch.delete_in(Keyspace::SYSTEM, &invitation_key(&request.secret))?;
                 add_link(batch, &mut state, &link)?;
                 Ok(state)
@@ -347,7 +347,7 @@ impl Links {
         inviter: &LinkedCluster,
         group: &AcceptResponse,
         replace: bool,
-    ) -> Result<Joining, Failure> {
+    ) -> Result<JoinPlan, Failure> {
         let (view, _, known) = self.current_links().await?;
         let mut cluster = own.cluster.clone().unwrap_or_default();
         let has_others = known.links.iter().any(|link| link.cluster().cluster_id != inviter.cluster_id);
@@ -378,14 +378,14 @@ impl Links {
                 (first..first + NUMBER_MAX).map(|n| n % NUMBER_MAX + 1).find(is_free).unwrap_or(NUMBER_MAX);
         }
         let link_id = self.driver.require_store()?.env().rng.next_u64();
-        Ok(Joining { cluster, keeps_data, link_id, group: group.group, replace })
+        Ok(JoinPlan { cluster, keeps_data, link_id, group: group.group, replace })
     }
 
     /// Stores the link to the inviting cluster.
     ///
     /// # Errors
     /// A client has written a key meanwhile, or the errors of a write.
-    pub async fn join_link(&self, plan: &Joining, contact: LinkContact, token: String) -> Result<(), Failure> {
+    pub async fn join_link(&self, plan: &JoinPlan, contact: LinkContact, token: String) -> Result<(), Failure> {
         let store = self.driver.require_store()?;
         let link = Link { id: plan.link_id, contact, token, ..Link::default() };
         self.change_links(|newest, batch, known| {
@@ -393,7 +393,7 @@ impl Links {
                 Some(state) if plan.keeps_data => state,
                 earlier => {
                     if !plan.replace {
-                        check_empty(newest.view(), newest.time(), 1).map_err(Abort::Refused)?;
+                        check_empty(newest.view(), newest.time(), 1).map_err(AbortReason::Refused)?;
                     }
                     let conflicts = SystemKey::Conflict as u8;
                     batch.delete_range_in(Keyspace::SYSTEM, &[conflicts], &[conflicts + 1])?;
@@ -416,7 +416,7 @@ impl Links {
         let store = self.driver.require_store()?;
         let id = find(&self.current_links().await?.2, name)?.id;
         self.change_links(|_, batch, known| {
-            find(&known, name).map_err(Abort::Refused)?.delete(batch)?;
+            find(&known, name).map_err(AbortReason::Refused)?.delete(batch)?;
             let mut state = known.state.unwrap_or_default();
             state.linked.retain(|c| c.name != name);
             if std::mem::take(&mut state.joining) {

@@ -19,11 +19,11 @@ use mainstay_tasks::blocking;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Links;
+use super::LinkManager;
 use crate::service::stamps::encoding::{self, Item, ItemReader};
-use crate::service::stamps::item::{Origin, Part, Stamp};
+use crate::service::stamps::item::{CounterPart, OriginId, Stamp};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Ack, Class, Code, Failure, Operation, Precondition, Write, deadline};
+use crate::service::{Ack, Code, Failure, Operation, Precondition, RetryClass, Write, deadline};
 
 const KIND: u8 = SystemKey::Conflict as u8;
 /// Length of the key of an entry before the user's key: the kind, the stamp, and whether increments were lost.
@@ -52,7 +52,7 @@ fn start_of(bytes: &[u8], length: usize) -> Bytes {
 }
 
 #[derive(Clone)]
-struct Listed {
+struct ListedConflict {
     conflict: StoredConflict,
     /// The value or the sum that lost.
     data: Bytes,
@@ -60,24 +60,24 @@ struct Listed {
 }
 
 /// The entries that one record adds to the list, or brings up to date.
-pub(super) struct Additions<'a> {
+pub(super) struct ConflictAdditions<'a> {
     newest: &'a Newest,
-    entries: BTreeMap<Vec<u8>, Listed>,
+    entries: BTreeMap<Vec<u8>, ListedConflict>,
     /// The number of those that were not in the list.
     pub new: u64,
 }
 
-impl<'a> Additions<'a> {
+impl<'a> ConflictAdditions<'a> {
     pub(super) const fn new(newest: &'a Newest) -> Self {
         Self { newest, entries: BTreeMap::new(), new: 0 }
     }
 
     /// Returns an entry. Its data is empty unless it is a sum, because other entries never change.
-    fn get(&self, entry: &[u8]) -> Result<Option<Listed>, Error> {
+    fn get(&self, entry: &[u8]) -> Result<Option<ListedConflict>, Error> {
         let read = |_, envelope: &[u8]| {
             let (_, conflict, data) = decode(entry, envelope)?;
             let data = if conflict.is_increment { Bytes::copy_from_slice(data) } else { Bytes::new() };
-            Ok(Listed { conflict, data, expiry: Value::decode(envelope)?.expiry })
+            Ok(ListedConflict { conflict, data, expiry: Value::decode(envelope)?.expiry })
         };
         match self.entries.get(entry) {
             Some(listed) => Ok(Some(listed.clone())),
@@ -86,13 +86,13 @@ impl<'a> Additions<'a> {
     }
 
     /// Adds an entry, or what it knows about increments beyond the one in the list.
-    fn insert(&mut self, entry: Vec<u8>, new: Listed) -> Result<(), Error> {
+    fn insert(&mut self, entry: Vec<u8>, new: ListedConflict) -> Result<(), Error> {
         let Some(old) = self.get(&entry)? else {
             self.new += 1;
             self.entries.insert(entry, new);
             return Ok(());
         };
-        let known = |listed: &Listed| listed.conflict.known_sum.map(|sum| (listed.conflict.known_until, sum));
+        let known = |listed: &ListedConflict| listed.conflict.known_sum.map(|sum| (listed.conflict.known_until, sum));
         let (best, is_later) =
             (known(&old).max(known(&new)), new.conflict.last_increment > old.conflict.last_increment);
         if old.conflict.is_increment && (is_later || best > known(&old)) {
@@ -111,7 +111,7 @@ impl<'a> Additions<'a> {
         key: &[u8],
         loser: &Item,
         winner: Option<&Item>,
-        name: impl Fn(Origin) -> String,
+        name: impl Fn(OriginId) -> String,
         is_known: impl Fn(Stamp) -> bool,
     ) -> Result<(), Error> {
         let now = self.newest.time().0;
@@ -139,7 +139,7 @@ impl<'a> Additions<'a> {
                 known_until: 0,
             };
             let expiry = Some(CommitTs(now.saturating_add(KEEP_US).min(conflict.expiry_us.unwrap_or(u64::MAX))));
-            self.insert(entry, Listed { conflict, data, expiry })?;
+            self.insert(entry, ListedConflict { conflict, data, expiry })?;
         }
         Ok(())
     }
@@ -156,11 +156,11 @@ impl<'a> Additions<'a> {
             return Ok(());
         }
         let data = entry.envelope.slice_ref(value.data);
-        self.insert(entry.key.to_vec(), Listed { conflict, data, expiry: value.expiry })
+        self.insert(entry.key.to_vec(), ListedConflict { conflict, data, expiry: value.expiry })
     }
 
     /// Notes which of the increments in an entry the put or delete knew.
-    pub(super) fn clarify(&mut self, entry: &[u8], known: Part) -> Result<(), Error> {
+    pub(super) fn clarify(&mut self, entry: &[u8], known: CounterPart) -> Result<(), Error> {
         let Some(mut listed) = self.get(entry)?.filter(|l| l.conflict.last_increment >= known.last) else {
             return Ok(());
         };
@@ -171,7 +171,7 @@ impl<'a> Additions<'a> {
     /// Adds the entries to a batch. Returns the keys of those whose sum may include increments that are not lost.
     pub(super) fn write(self, batch: &mut Batch) -> Result<Vec<Vec<u8>>, Error> {
         let mut unclear = Vec::new();
-        for (entry, Listed { conflict, data, expiry }) in self.entries {
+        for (entry, ListedConflict { conflict, data, expiry }) in self.entries {
             let value = Value { expiry, metadata: &conflict.encode_to_vec(), data: &data };
             batch.put_with(Keyspace::SYSTEM, &entry, &value)?;
             unclear.extend(may_include_known(&conflict).then_some(entry));
@@ -192,7 +192,7 @@ fn lost_sum(conflict: &StoredConflict, data: &[u8]) -> Option<i64> {
 
 /// Returns the increments of an entry that a put or delete of this cluster has replaced. A put reads nothing, so only the
 /// history of the key has them. Returns `None` if it no longer does, or if the write came from another cluster.
-pub(super) fn known_part(store: &Store, items: &ItemReader, own: &LinkState, entry: &[u8]) -> Option<Part> {
+pub(super) fn known_part(store: &Store, items: &ItemReader, own: &LinkState, entry: &[u8]) -> Option<CounterPart> {
     let (first, rest) = entry.get(1..)?.split_first_chunk()?;
     let (first, origin) = (u64::from_be_bytes(*first), u32::from_be_bytes(*rest.first_chunk()?));
     let key = entry.get(KEY_PREFIX..)?;
@@ -268,7 +268,7 @@ fn note_taken(write: &mut Write, entry: &Entry, conflict: StoredConflict) -> Res
     write.replace_system_key(&entry.key, entry.lsn, &Value { metadata: &taken.encode_to_vec(), ..old })
 }
 
-impl Links {
+impl LinkManager {
     /// Lists a page of the conflicts whose keys have a prefix. The page can be empty although more follow.
     ///
     /// # Errors
@@ -324,16 +324,16 @@ impl Links {
             let is_same = local.as_ref().map_or(conflict.winner.is_none(), |h| h.item.newest() == conflict.winner_time);
             if !is_same && !force {
                 let text = "the key has changed since the conflict, so the value was not written";
-                return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
+                return Err(Failure::new(Code::ConditionFailed, RetryClass::NeverRetry, text));
             }
             if conflict.is_increment && conflict.known_until == conflict.last_increment {
                 let text = "the number has all of these increments, because they were taken or not lost";
-                return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
+                return Err(Failure::new(Code::ConditionFailed, RetryClass::NeverRetry, text));
             }
             if may_include_known(&conflict) && !force {
                 let text = "the sum may include increments that were not lost, so it was not added; increment the key by \
                             what is missing, or pass --force to add all of it";
-                return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
+                return Err(Failure::new(Code::ConditionFailed, RetryClass::NeverRetry, text));
             }
             let expect = local.map_or(Expect::Absent, |local| Expect::Version(local.lsn));
             let unchanged = (!force).then(|| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
@@ -353,7 +353,7 @@ impl Links {
         let written = self.service.write(write).await.map_err(|failure| match failure.code {
             Code::LeaseGone => {
                 let text = "the conflict has just changed, so nothing was added; list it again";
-                Failure::new(Code::ConditionFailed, Class::NeverRetry, text)
+                Failure::new(Code::ConditionFailed, RetryClass::NeverRetry, text)
             }
             _ => failure,
         })?;

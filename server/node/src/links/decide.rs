@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use super::merge::{Merged, Side, merge};
-use super::seen::{Ranges, Until};
-use crate::service::stamps::item::{Item, Payload, Stamp};
+use super::merge::{KeyState, MergeResult, merge};
+use super::seen::{RangeEnd, RangeVectors};
+use crate::service::stamps::item::{Payload, Stamp, StampedItem};
 
 /// What matters about a key besides the two states.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct KeyFacts {
     /// The key has a value with a lease. Such a value is not pulled, so its item is a tombstone.
     pub is_leased: bool,
     /// The cluster is joining, and has seen nothing of this key yet. What it has only saves transfers.
@@ -21,7 +21,7 @@ pub(super) struct Facts {
 
 /// What this cluster does with the merged state of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum MergeAction {
     /// Nothing changes.
     Keep,
     /// Clients see no change, but the merged state goes into the log: other clusters need it.
@@ -32,11 +32,11 @@ pub(super) enum Action {
 
 /// The effect of another cluster's change on a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Decision<V> {
-    pub merged: Option<Item<V>>,
+pub(super) struct MergeDecision<V> {
+    pub merged: Option<StampedItem<V>>,
     /// The values and increments that have lost a conflict.
-    pub losers: Vec<Item<V>>,
-    pub action: Action,
+    pub losers: Vec<StampedItem<V>>,
+    pub action: MergeAction,
     /// The other cluster needs the result, even if that is the state which it has sent.
     pub goes_back: bool,
 }
@@ -45,16 +45,16 @@ pub(super) struct Decision<V> {
 /// is ignored.
 pub(super) fn decide<V: Payload>(
     now: u64,
-    mine: &Side<'_, V>,
-    theirs: &Side<'_, V>,
-    facts: Facts,
-) -> Option<Decision<V>> {
+    mine: &KeyState<'_, V>,
+    theirs: &KeyState<'_, V>,
+    facts: KeyFacts,
+) -> Option<MergeDecision<V>> {
     // A leased value outlasts a tombstone. Two clusters with such values would send each other the tombstone forever.
     if facts.is_leased && theirs.item.is_some_and(|item| item.is_tombstone() && mine.seen.covers(item.stamp)) {
         return None;
     }
-    let Merged { item: merged, mut losers, is_disputed } = match facts.is_from_before_join {
-        true => Merged { item: theirs.item.cloned(), losers: Vec::new(), is_disputed: false },
+    let MergeResult { item: merged, mut losers, is_disputed } = match facts.is_from_before_join {
+        true => MergeResult { item: theirs.item.cloned(), losers: Vec::new(), is_disputed: false },
         false => resolve(now, mine, theirs),
     };
     if facts.is_replaced {
@@ -63,27 +63,27 @@ pub(super) fn decide<V: Payload>(
     }
     let goes_back = is_disputed || !losers.is_empty();
     // A lock must not end because another cluster has deleted a key of the same name.
-    let keeps_lease = facts.is_leased && merged.as_ref().is_none_or(Item::is_tombstone);
+    let keeps_lease = facts.is_leased && merged.as_ref().is_none_or(StampedItem::is_tombstone);
     let action = if !keeps_lease && merged.as_ref() != mine.item {
-        Action::Store
+        MergeAction::Store
     } else if goes_back {
-        Action::Resend
+        MergeAction::Resend
     } else {
-        Action::Keep
+        MergeAction::Keep
     };
-    Some(Decision { merged, losers, action, goes_back })
+    Some(MergeDecision { merged, losers, action, goes_back })
 }
 
 /// Merges two states of a key, and handles what depends on the content of values.
-fn resolve<V: Payload>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> Merged<V> {
-    let Merged { item: mut merged, mut losers, is_disputed } = merge(now, mine, theirs);
+fn resolve<V: Payload>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V>) -> MergeResult<V> {
+    let MergeResult { item: mut merged, mut losers, is_disputed } = merge(now, mine, theirs);
     // A put or delete that knew the beginning of a part removes all of it. Later increments must not vanish without a trace.
     for (item, other_seen) in [(mine.item, theirs.seen), (theirs.item, mine.seen)] {
         for (origin, part) in item.iter().flat_map(|item| &item.parts) {
             let is_kept =
                 merged.iter().chain(&losers).any(|i| i.parts.get(origin).is_some_and(|p| p.first == part.first));
             if !is_kept && !other_seen.covers(Stamp(part.last, *origin)) {
-                losers.push(Item { parts: BTreeMap::from([(*origin, *part)]), ..Item::default() });
+                losers.push(StampedItem { parts: BTreeMap::from([(*origin, *part)]), ..StampedItem::default() });
             }
         }
     }
@@ -93,31 +93,31 @@ fn resolve<V: Payload>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> Me
             // A new number has begun after the value expired.
             (item.value, item.expiry) = (None, None);
         } else if item.expiry.is_some() || item.value.as_ref().is_some_and(|value| !value.is_number()) {
-            losers.push(Item { parts: std::mem::take(&mut item.parts), ..Item::default() });
+            losers.push(StampedItem { parts: std::mem::take(&mut item.parts), ..StampedItem::default() });
         }
     }
-    Merged { item: merged, losers, is_disputed }
+    MergeResult { item: merged, losers, is_disputed }
 }
 
 /// Whether a linked cluster may still need a tombstone. Otherwise an older write that is on its way would bring the key back.
 /// `links` has, for each link, the keys that it has compared and what the other cluster has seen.
-pub(super) fn is_tombstone_needed(links: &[(Until, Ranges)], key: &[u8], stamp: Stamp) -> bool {
+pub(super) fn is_tombstone_needed(links: &[(RangeEnd, RangeVectors)], key: &[u8], stamp: Stamp) -> bool {
     !links.iter().all(|(compared, seen)| compared.contains(key) && seen.of(key).covers(stamp))
 }
 
 /// Returns what removing a tombstone adds to the removed ones. It counts only for the keys of which this and all linked clusters
 /// have seen its stamp. Otherwise a cluster that is still comparing would seem to have missed a delete.
-pub(super) fn removal(own: &Ranges, links: &[(Until, Ranges)], stamp: Stamp) -> Ranges {
-    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), Until::min);
-    let mut removed = Ranges::default();
-    removed.extend(&end, &Ranges::all_keys(stamp.1, stamp.0));
+pub(super) fn removal(own: &RangeVectors, links: &[(RangeEnd, RangeVectors)], stamp: Stamp) -> RangeVectors {
+    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), RangeEnd::min);
+    let mut removed = RangeVectors::default();
+    removed.extend(&end, &RangeVectors::all_keys(stamp.1, stamp.0));
     removed
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::links::seen::Times;
+    use crate::links::seen::VersionVector;
 
     impl Payload for i64 {
         fn is_number(&self) -> bool {
@@ -128,30 +128,35 @@ mod tests {
     /// The simulation does not have this case, because its clusters join without data.
     #[test]
     fn a_joining_cluster_takes_the_state_of_its_group_without_a_conflict() {
-        let item = |time, value: i64| Item { stamp: Stamp(time, 1), value: Some(value), ..Item::default() };
-        let (newer, older, seen) = (item(9, 9), item(5, 5), Times::default());
-        let facts = Facts { is_from_before_join: true, ..Facts::default() };
-        for (theirs, action) in [(Some(&older), Action::Store), (None, Action::Store), (Some(&newer), Action::Keep)] {
-            let sides = [Some(&newer), theirs].map(|item| Side { item, seen: &seen, removed: &seen });
-            let expected = Decision { merged: theirs.cloned(), losers: Vec::new(), action, goes_back: false };
+        let item =
+            |time, value: i64| StampedItem { stamp: Stamp(time, 1), value: Some(value), ..StampedItem::default() };
+        let (newer, older, seen) = (item(9, 9), item(5, 5), VersionVector::default());
+        let facts = KeyFacts { is_from_before_join: true, ..KeyFacts::default() };
+        for (theirs, action) in
+            [(Some(&older), MergeAction::Store), (None, MergeAction::Store), (Some(&newer), MergeAction::Keep)]
+        {
+            let sides = [Some(&newer), theirs].map(|item| KeyState { item, seen: &seen, removed: &seen });
+            let expected = MergeDecision { merged: theirs.cloned(), losers: Vec::new(), action, goes_back: false };
             assert_eq!(decide(10, &sides[0], &sides[1], facts), Some(expected));
         }
     }
 
     #[test]
     fn an_increment_becomes_a_put_before_a_number_has_too_many_parts() {
-        let add = |item: Item<i64>, origin| item.incremented(0, Stamp(1, origin), 1);
-        let full = (1..=32).try_fold(Item::default(), add).unwrap();
+        let add = |item: StampedItem<i64>, origin| item.incremented(0, Stamp(1, origin), 1);
+        let full = (1..=32).try_fold(StampedItem::default(), add).unwrap();
         assert!(add(full.clone(), 32).is_some() && add(full, 33).is_none());
     }
 
     #[test]
     fn a_value_replaces_the_tombstone_of_its_own_expiry_until_its_time_has_come() {
-        let value = Item { stamp: Stamp(5, 1), value: Some(5i64), expiry: Some(20), ..Item::default() };
-        let (tombstone, seen) = (Item { stamp: value.stamp, ..Item::default() }, Times([(1, 5)].into()));
-        let [expired, live] = [&tombstone, &value].map(|item| Side { item: Some(item), seen: &seen, removed: &seen });
-        let action = |now, mine, theirs| decide(now, mine, theirs, Facts::default()).unwrap().action;
-        assert_eq!([action(19, &expired, &live), action(20, &expired, &live)], [Action::Store, Action::Keep]);
-        assert_eq!(action(19, &live, &expired), Action::Keep);
+        let value = StampedItem { stamp: Stamp(5, 1), value: Some(5i64), expiry: Some(20), ..StampedItem::default() };
+        let (tombstone, seen) =
+            (StampedItem { stamp: value.stamp, ..StampedItem::default() }, VersionVector([(1, 5)].into()));
+        let [expired, live] =
+            [&tombstone, &value].map(|item| KeyState { item: Some(item), seen: &seen, removed: &seen });
+        let action = |now, mine, theirs| decide(now, mine, theirs, KeyFacts::default()).unwrap().action;
+        assert_eq!([action(19, &expired, &live), action(20, &expired, &live)], [MergeAction::Store, MergeAction::Keep]);
+        assert_eq!(action(19, &live, &expired), MergeAction::Keep);
     }
 }

@@ -9,28 +9,28 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_proto::v1::LinkPosition;
 
-use super::record::Change;
+use super::record::PulledChange;
 
 /// Limits of what is held. The record must also have room for the next page, and for the losers of conflicts.
 const KEYS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct HeldChanges {
     /// The position of the last message.
     pub at: LinkPosition,
-    changes: BTreeMap<Bytes, Change>,
+    changes: BTreeMap<Bytes, PulledChange>,
     pub bytes: usize,
 }
 
-fn bytes(change: &Change) -> usize {
+fn bytes(change: &PulledChange) -> usize {
     let value = change.item.as_ref().and_then(|item| item.value.as_ref());
     change.key.len() + value.map_or(0, |value| value.data.len() + value.fields.len())
 }
 
-impl Held {
+impl HeldChanges {
     /// Adds a change, instead of an earlier one of its key.
-    pub(super) fn add(&mut self, mut change: Change) {
+    pub(super) fn add(&mut self, mut change: PulledChange) {
         // These share the memory of their whole message.
         change.key = Bytes::copy_from_slice(&change.key);
         if let Some(value) = change.item.as_mut().and_then(|item| item.value.as_mut()) {
@@ -44,7 +44,7 @@ impl Held {
         self.changes.len() >= KEYS_MAX || self.bytes >= BYTES_MAX
     }
 
-    pub(super) fn into_changes(self) -> Vec<Change> {
+    pub(super) fn into_changes(self) -> Vec<PulledChange> {
         self.changes.into_values().collect()
     }
 }

@@ -6,35 +6,35 @@
 //! A cluster can also lack a version because it has forgotten it: its disks were set back, or its time is ahead. So absence
 //! removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
 
-use super::seen::Times;
-use crate::service::stamps::item::{Item, Stamp};
+use super::seen::VersionVector;
+use crate::service::stamps::item::{Stamp, StampedItem};
 
 /// The state of a key in one cluster.
 #[derive(Debug)]
-pub(super) struct Side<'a, V> {
-    pub item: Option<&'a Item<V>>,
+pub(super) struct KeyState<'a, V> {
+    pub item: Option<&'a StampedItem<V>>,
     /// The writes of the key that the cluster has seen.
-    pub seen: &'a Times,
+    pub seen: &'a VersionVector,
     /// The tombstones that it knows to be removed.
-    pub removed: &'a Times,
+    pub removed: &'a VersionVector,
 }
 
 /// The result of a merge.
 #[derive(Debug)]
-pub(super) struct Merged<V> {
-    pub item: Option<Item<V>>,
+pub(super) struct MergeResult<V> {
+    pub item: Option<StampedItem<V>>,
     /// What has lost against a write that did not know it, and what this cluster removes only because the other one lacks it.
-    pub losers: Vec<Item<V>>,
+    pub losers: Vec<StampedItem<V>>,
     /// One of the clusters has seen a write and lacks it, so the other one needs the result even if nothing changes here.
     pub is_disputed: bool,
 }
 
 /// Merges the states that two clusters have of a key. `now` is a commit timestamp.
 #[must_use]
-pub(super) fn merge<V: Clone>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> Merged<V> {
-    let nothing = Item::default();
+pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V>) -> MergeResult<V> {
+    let nothing = StampedItem::default();
     let (my, their) = (mine.item.unwrap_or(&nothing), theirs.item.unwrap_or(&nothing));
-    let has_missed = |holder: &Side<'_, V>, other: &Side<'_, V>| !holder.seen.covers_all(other.removed);
+    let has_missed = |holder: &KeyState<'_, V>, other: &KeyState<'_, V>| !holder.seen.covers_all(other.removed);
     // Gone wins. But each cluster removes its own tombstones and expired values, because other clusters may still need them.
     let my_rest = match my.has_ended(now) {
         true => my.clone(),
@@ -58,48 +58,54 @@ pub(super) fn merge<V: Clone>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>
         }
     }
     if loser.stamp == winner.stamp {
-        loser = Item::default();
+        loser = StampedItem::default();
     }
     // What was added before the number was set is lost with the old number.
     (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.0);
 
-    let lacks = |item: &Item<V>, seen: &Times| stamps(&winner).any(|s| seen.covers(s) && !explains(item, s));
+    let lacks =
+        |item: &StampedItem<V>, seen: &VersionVector| stamps(&winner).any(|s| seen.covers(s) && !explains(item, s));
     let they_lack = lacks(their, theirs.seen) && (theirs.item.is_some() || !winner.has_ended(now));
     let is_refused = !their.has_ended(now) && stamps(their).any(|stamp| !explains(&winner, stamp));
     let is_disputed = they_lack || is_refused || lacks(my, mine.seen);
 
-    let some = |item: Item<V>| (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item);
+    let some = |item: StampedItem<V>| (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item);
     let absent = (!my.has_ended(now)).then(|| unexplained(my, &winner));
     let losers = [loser].into_iter().chain(absent).filter_map(some).collect();
-    Merged { item: some(winner), losers, is_disputed }
+    MergeResult { item: some(winner), losers, is_disputed }
 }
 
 /// Returns what is left of an item if another cluster has `other`, and has seen `seen`. Unless `absence_counts`, only a later
 /// put or delete removes something.
-fn without_gone<V: Clone>(item: &Item<V>, other: &Item<V>, seen: &Times, absence_counts: bool) -> Item<V> {
+fn without_gone<V: Clone>(
+    item: &StampedItem<V>,
+    other: &StampedItem<V>,
+    seen: &VersionVector,
+    absence_counts: bool,
+) -> StampedItem<V> {
     let is_gone = |stamp| seen.covers(stamp) && (absence_counts || other.stamp > stamp);
     let mut left = item.clone();
     if item.stamp != other.stamp && is_gone(item.stamp) {
-        left = Item { parts: left.parts, ..Item::default() };
+        left = StampedItem { parts: left.parts, ..StampedItem::default() };
     }
     left.parts.retain(|origin, part| other.parts.contains_key(origin) || !is_gone(Stamp(part.first, *origin)));
     left
 }
 
 /// The stamps of the put or delete, and of the last increment of each part.
-fn stamps<V>(item: &Item<V>) -> impl Iterator<Item = Stamp> {
+fn stamps<V>(item: &StampedItem<V>) -> impl Iterator<Item = Stamp> {
     let parts = item.parts.iter().map(|(origin, part)| Stamp(part.last, *origin));
     parts.chain([item.stamp]).filter(|stamp| *stamp != Stamp::default())
 }
 
 /// Whether an item contains the write with this stamp, or a later put or delete.
-fn explains<V>(item: &Item<V>, stamp: Stamp) -> bool {
+fn explains<V>(item: &StampedItem<V>, stamp: Stamp) -> bool {
     item.stamp >= stamp || item.parts.get(&stamp.1).is_some_and(|part| part.last >= stamp.0)
 }
 
 /// Returns the value and the parts of an item that `winner` neither contains nor has replaced.
-fn unexplained<V: Clone>(item: &Item<V>, winner: &Item<V>) -> Item<V> {
-    let mut rest = if explains(winner, item.stamp) { Item::default() } else { item.clone() };
+fn unexplained<V: Clone>(item: &StampedItem<V>, winner: &StampedItem<V>) -> StampedItem<V> {
+    let mut rest = if explains(winner, item.stamp) { StampedItem::default() } else { item.clone() };
     rest.parts.clone_from(&item.parts);
     rest.parts.retain(|origin, part| !explains(winner, Stamp(part.first, *origin)));
     rest

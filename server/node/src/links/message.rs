@@ -4,9 +4,9 @@ use bytes::Bytes;
 use mainstay_engine::Result;
 use mainstay_proto::v1::{LinkItem, LinkPart};
 
-use crate::service::metadata::Portable;
-use crate::service::stamps::encoding::{Content, Item};
-use crate::service::stamps::item::{Part, Stamp};
+use crate::service::metadata::PortableMetadata;
+use crate::service::stamps::encoding::{Item, PutContent};
+use crate::service::stamps::item::{CounterPart, Stamp};
 
 pub(super) fn to_message(key: Bytes, item: Option<Item>) -> LinkItem {
     let Item { stamp, value, expiry, parts } = item.unwrap_or_default();
@@ -18,12 +18,16 @@ pub(super) fn to_message(key: Bytes, item: Option<Item>) -> LinkItem {
 
 pub(super) fn from_message(message: LinkItem) -> Result<(Bytes, Option<Item>)> {
     // Another cluster must not set the fields that describe a write here.
-    let fields = Portable::of(&message.fields)?.fields.into();
+    let fields = PortableMetadata::of(&message.fields)?.fields.into();
     let item = Item {
         stamp: Stamp(message.time, message.origin),
-        value: message.value.map(|data| Content { data, fields }),
+        value: message.value.map(|data| PutContent { data, fields }),
         expiry: message.expiry_us,
-        parts: message.parts.iter().map(|p| (p.origin, Part { sum: p.sum, first: p.first, last: p.last })).collect(),
+        parts: message
+            .parts
+            .iter()
+            .map(|p| (p.origin, CounterPart { sum: p.sum, first: p.first, last: p.last }))
+            .collect(),
     };
     Ok((message.key, (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item)))
 }

@@ -39,7 +39,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::service::Service;
-pub use admin::Joining;
+pub use admin::JoinPlan;
 pub use pull::Puller;
 pub use stored::{Link, StoredLinks};
 
@@ -48,7 +48,7 @@ const VERSION: u32 = 1;
 
 /// The links of a node's cluster.
 #[derive(Debug)]
-pub struct Links {
+pub struct LinkManager {
     service: Service,
     driver: Arc<Driver>,
     /// What is stored, as of a moment ago.
@@ -59,14 +59,14 @@ pub struct Links {
     /// The number of calls that other clusters have made.
     calls: AtomicU64,
     /// By the ID of the link.
-    live: Mutex<BTreeMap<u64, Progress>>,
+    live: Mutex<BTreeMap<u64, LinkProgress>>,
     /// They retain the log that the other clusters have not read. By the ID of the link.
     slots: Mutex<BTreeMap<u64, Slot>>,
 }
 
 /// The state of a link on the primary.
 #[derive(Clone, Debug, Default)]
-struct Progress {
+struct LinkProgress {
     /// How far this cluster has read. It can be ahead of the stored position, if nothing had to be written since.
     position: Option<LinkPosition>,
     /// Since when this cluster does not read, and why.
@@ -77,24 +77,24 @@ struct Progress {
     comparison: Option<LinkComparison>,
     pulled: u64,
     conflicts: u64,
-    readers: readers::Readers,
+    readers: readers::LinkReaders,
     /// The first record that may have replaced one which the other cluster has read, until that cluster has reported again.
     doubted_from: Option<Lsn>,
 }
 
-impl Progress {
+impl LinkProgress {
     /// The state of the other cluster, as far as this one has read.
     fn linked<'a>(&'a self, link: &'a Link) -> Option<&'a LinkState> {
         self.position.as_ref().unwrap_or(&link.position).state.as_ref()
     }
 
     /// The last call of the other cluster.
-    fn reader(&self, link: &Link) -> Option<&readers::Reader> {
+    fn reader(&self, link: &Link) -> Option<&readers::LinkReader> {
         self.readers.linked(self.linked(link))
     }
 }
 
-impl Links {
+impl LinkManager {
     /// Creates the links of a node. They do nothing until [`Self::watch_links`] and [`Self::while_primary`] run.
     #[must_use]
     pub fn new(service: Service, driver: Arc<Driver>) -> Self {
@@ -110,11 +110,11 @@ impl Links {
         }
     }
 
-    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
+    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, LinkProgress>) -> T) -> T {
         with(&mut self.live.lock())
     }
 
-    fn live<T>(&self, link: u64, with: impl FnOnce(&mut Progress) -> T) -> T {
+    fn live<T>(&self, link: u64, with: impl FnOnce(&mut LinkProgress) -> T) -> T {
         self.all_live(|all| with(all.entry(link).or_default()))
     }
 }

@@ -26,15 +26,15 @@ use mainstay_tasks::blocking;
 use tokio::time::{Instant, sleep};
 
 use super::admin::new_origin;
-use super::seen::{Ranges, Until};
-use super::serve::{Meaning, meaning};
+use super::seen::{RangeEnd, RangeVectors};
+use super::serve::{RecordKind, record_kind};
 use super::stored::{self, STATE};
-use super::{Link, Links, StoredLinks, unstamped};
+use super::{Link, LinkManager, StoredLinks, unstamped};
 use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::ItemReader;
-use crate::service::stamps::item::{Origin, Time};
+use crate::service::stamps::item::{LinkTime, OriginId};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, RoleChecks};
+use crate::service::{AbortReason, Failure, RoleChecks};
 
 /// Time between two looks at the calls of the linked clusters.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -45,10 +45,10 @@ const ORIGINS_MAX: usize = 128;
 
 /// Finds out that the cluster has been running since this node started. Then a failover to it needs no confirmation.
 #[derive(Debug, Default)]
-pub(super) struct Witness(Option<(Epoch, Instant)>);
+pub(super) struct UptimeTracker(Option<(Epoch, Instant)>);
 
-impl Witness {
-    pub(super) fn look(&mut self, links: &Links) {
+impl UptimeTracker {
+    pub(super) fn look(&mut self, links: &LinkManager) {
         let role = links.driver.role().borrow().clone();
         if role.role == RoleName::Primary || role.primary.is_none() || links.driver.data_age().is_none() {
             self.0 = None;
@@ -64,10 +64,10 @@ impl Witness {
 }
 
 /// Gives a state a new origin. Of the old one, it has seen the writes up to `last`.
-fn renew(store: &Store, state: &mut LinkState, last: Time) {
+fn renew(store: &Store, state: &mut LinkState, last: LinkTime) {
     if !state.joining {
         let mut seen = stored::seen(state);
-        seen.writes.extend(&Until::End, &Ranges::all_keys(state.origin, last));
+        seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.origin, last));
         stored::set_seen(state, &seen);
         state.earlier_origins.push(state.origin);
     }
@@ -76,7 +76,7 @@ fn renew(store: &Store, state: &mut LinkState, last: Time) {
 
 /// Whether a start may add an origin.
 fn has_room(state: &LinkState, links: &[Link]) -> bool {
-    let origins = |seen: Ranges| seen.of_all(&Until::START).into_owned().0;
+    let origins = |seen: RangeVectors| seen.of_all(&RangeEnd::START).into_owned().0;
     let known = origins(stored::seen(state).writes);
     let unseen = |link: &Link| {
         let theirs = origins(stored::seen_at(&link.position).writes);
@@ -85,7 +85,7 @@ fn has_room(state: &LinkState, links: &[Link]) -> bool {
     known.len() < ORIGINS_MAX && links.iter().all(|link| unseen(link) < UNSEEN_ORIGINS_MAX)
 }
 
-impl Links {
+impl LinkManager {
     /// Makes sure that a new primary may write with the origin of its cluster.
     pub(super) async fn prepare_origin(&self) -> Result<(), Failure> {
         let (store, epoch, start) = self.driver.require_primary()?;
@@ -146,7 +146,7 @@ impl Links {
 
     /// Draws a new origin if the present one is among these. A linked cluster has read records of theirs that this one has
     /// forgotten, for example because its machines were set back together with their memory.
-    pub(super) async fn leave_origins(&self, origins: &[Origin]) -> Result<(), Failure> {
+    pub(super) async fn leave_origins(&self, origins: &[OriginId]) -> Result<(), Failure> {
         let store = self.driver.require_store()?;
         if self.current_links().await?.2.state.is_none_or(|state| !origins.contains(&state.origin)) {
             return Ok(());
@@ -168,7 +168,7 @@ impl Links {
         let (identity, read) = (store.identity(), Arc::clone(store));
         let find = move || Ok::<_, Failure>((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));
         let (last, has_unstamped) = blocking(find).await?;
-        self.store_state(|newest, batch: &mut Batch, known| -> Result<_, Abort> {
+        self.store_state(|newest, batch: &mut Batch, known| -> Result<_, AbortReason> {
             let mut state = known.state.unwrap_or_default();
             if !stored::has_forked(&state, identity) {
                 return Ok(state);
@@ -206,7 +206,7 @@ fn last_write(store: &Store, mut end: Lsn) -> Result<CommitTs, Error> {
         while let Some(chunk) = reader.next(end, 1 << 20)? {
             for record in chunk.records() {
                 let record = record?;
-                if meaning(&record, "", 0)? != Meaning::Nothing || stored::state_in(&record)?.is_some() {
+                if record_kind(&record, "", 0)? != RecordKind::Nothing || stored::state_in(&record)?.is_some() {
                     found = Some(record.header.ts);
                 }
             }
@@ -221,7 +221,7 @@ fn last_write(store: &Store, mut end: Lsn) -> Result<CommitTs, Error> {
 
 /// Returns the time up to which restored data has all writes of its origin. A later time would claim writes that the
 /// restore has lost.
-fn last_own_time(store: &Store, state: &LinkState) -> Result<Time, Error> {
+fn last_own_time(store: &Store, state: &LinkState) -> Result<LinkTime, Error> {
     let fork = store.tree().timeline().filter(|start| start.parent.0 == state.timeline).map(|start| start.fork);
     if let Some(Ok(view)) = fork.map(|fork| store.view_at(fork)) {
         return Ok(view.ts().0.saturating_add(state.ahead_us));
@@ -232,7 +232,7 @@ fn last_own_time(store: &Store, state: &LinkState) -> Result<Time, Error> {
     for next in items.scan(&view, b"", b"") {
         let item = next?.1.item;
         let own = (item.stamp.1 == state.origin).then_some(item.stamp.0);
-        last = own.into_iter().chain(item.parts.get(&state.origin).map(|part| part.last)).fold(last, Time::max);
+        last = own.into_iter().chain(item.parts.get(&state.origin).map(|part| part.last)).fold(last, LinkTime::max);
     }
     Ok(last)
 }
@@ -242,14 +242,17 @@ mod tests {
     use mainstay_proto::v1::LinkPosition;
 
     use super::*;
-    use crate::links::seen::{Seen, Times};
+    use crate::links::seen::{CausalContext, VersionVector};
 
     /// The state of a cluster that has had the origins from 1 to `count`.
     fn after(count: usize) -> LinkState {
-        let earlier_origins: Vec<Origin> = (1..).take(count).collect();
-        let times = Times(earlier_origins.iter().map(|origin| (*origin, 1)).collect());
-        let mut state = LinkState { origin: Origin::MAX, earlier_origins, ..LinkState::default() };
-        stored::set_seen(&mut state, &Seen { writes: Ranges([(Until::End, times)].into()), ..Seen::default() });
+        let earlier_origins: Vec<OriginId> = (1..).take(count).collect();
+        let times = VersionVector(earlier_origins.iter().map(|origin| (*origin, 1)).collect());
+        let mut state = LinkState { origin: OriginId::MAX, earlier_origins, ..LinkState::default() };
+        stored::set_seen(
+            &mut state,
+            &CausalContext { writes: RangeVectors([(RangeEnd::End, times)].into()), ..CausalContext::default() },
+        );
         state
     }
 

@@ -21,14 +21,14 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::compare::{self, PendingPage};
-use super::conflicts::{self, Additions};
-use super::held::Held;
-use super::record::{Builder, Change, Effects, Losers, Work};
-use super::seen::{Seen, Until};
+use super::conflicts::{self, ConflictAdditions};
+use super::held::HeldChanges;
+use super::record::{LoserPlacement, PullStats, PulledChange, RecordBuilder, RecordContent};
+use super::seen::{CausalContext, RangeEnd};
 use super::stored::{self, STATE};
-use super::{Link, Links, Progress, VERSION, message};
+use super::{Link, LinkManager, LinkProgress, VERSION, message};
 use crate::service::stamps::encoding::ItemReader;
-use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline};
+use crate::service::{AdmissionRequest, Code, Failure, RetryClass, RoleChecks, WriteSource, deadline};
 
 /// The puller waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -45,7 +45,7 @@ const AHEAD_MAX_US: u64 = 3653 * 86_400 * 1_000_000;
 /// Pulls from one cluster while this node is the primary of one epoch.
 #[derive(Debug)]
 pub struct Puller {
-    links: Arc<Links>,
+    links: Arc<LinkManager>,
     store: Arc<Store>,
     epoch: Epoch,
     own: LinkState,
@@ -53,7 +53,7 @@ pub struct Puller {
     link: Link,
     items: ItemReader,
     pending_page: Option<PendingPage>,
-    held: Option<Held>,
+    held: Option<HeldChanges>,
     /// The next key of a *check*: a comparison during which the link goes on following the log for all keys.
     check_from: Option<Bytes>,
     /// The log of the other cluster may lack deletes that this one needs, so the next call must begin with a comparison.
@@ -67,7 +67,7 @@ pub struct Puller {
     appended: Lsn,
 }
 
-impl Links {
+impl LinkManager {
     /// Creates the puller of a link.
     ///
     /// # Errors
@@ -139,7 +139,7 @@ impl Puller {
     }
 
     /// What this cluster has seen, with the messages that are held.
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> CausalContext {
         stored::with_own(stored::seen_with(&self.own, self.position()), &self.own, self.store.time())
     }
 
@@ -164,7 +164,7 @@ impl Puller {
             wants_conflicts: position.compare_from.as_ref().is_some_and(Bytes::is_empty),
             chain: position.chain.clone(),
             origins: origins.copied().collect(),
-            seen: stored::times(&self.seen().writes.of_all(&Until::START)),
+            seen: stored::times(&self.seen().writes.of_all(&RangeEnd::START)),
             own_timeline: self.own.timeline,
         })
     }
@@ -301,7 +301,7 @@ impl Puller {
         if message.restart || message.commit_ts_us != 0 {
             (at.lsn, at.commit_ts_us, at.chain) = (message.lsn, message.commit_ts_us, message.chain.to_vec().into());
         }
-        let report = |live: &mut Progress| live.readers.linked(at.state.as_ref()).map(|reader| reader.report);
+        let report = |live: &mut LinkProgress| live.readers.linked(at.state.as_ref()).map(|reader| reader.report);
         if let Some(report) = self.links.live(self.link.id, report) {
             (at.report, at.report_timeline) = (Some(report), self.own.timeline);
         }
@@ -329,14 +329,14 @@ impl Puller {
         &mut self,
         message: &mut FollowResponse,
         at: &mut LinkPosition,
-        seen: &Arc<Seen>,
-    ) -> Result<(Vec<Change>, u64), Failure> {
-        let change = |(key, item), is_replaced| Change { key, item, is_replaced, seen: Arc::clone(seen) };
+        seen: &Arc<CausalContext>,
+    ) -> Result<(Vec<PulledChange>, u64), Failure> {
+        let change = |(key, item), is_replaced| PulledChange { key, item, is_replaced, seen: Arc::clone(seen) };
         let changes = std::mem::take(&mut message.items).into_iter().map(|item| {
             let is_replaced = item.is_replaced;
             message::from_message(item).map(|state| change(state, is_replaced))
         });
-        let mut changes: Vec<Change> = changes.collect::<Result<_, _>>()?;
+        let mut changes: Vec<PulledChange> = changes.collect::<Result<_, _>>()?;
         let latest = self.store.time().0.saturating_add(AHEAD_MAX_US);
         if changes.iter().any(|change| change.item.as_ref().is_some_and(|item| item.newest() > latest)) {
             return Err(Failure::bad("the clock of the other cluster is more than ten years ahead"));
@@ -367,7 +367,7 @@ impl Puller {
         // While they wait, a third cluster could bring back a key whose delete this one has missed.
         let has_missed = || {
             let removed = stored::seen_at(at).removed;
-            !self.seen().writes.of_all(&Until::End).covers_all(&removed.of_all(&Until::START))
+            !self.seen().writes.of_all(&RangeEnd::End).covers_all(&removed.of_all(&RangeEnd::START))
         };
         self.link.position.compare_from.as_ref().is_some_and(Bytes::is_empty)
             && !self.own.joining
@@ -378,14 +378,15 @@ impl Puller {
     async fn apply(
         &mut self,
         message: &FollowResponse,
-        mut changes: Vec<Change>,
+        mut changes: Vec<PulledChange>,
         at: &LinkPosition,
         mut bytes: usize,
-    ) -> Result<Effects, Failure> {
+    ) -> Result<PullStats, Failure> {
         let is_due = self.must_acknowledge && self.stored.1.elapsed() >= ACKNOWLEDGE_INTERVAL;
         let mut must_store = is_due || message.restart || message.page.is_some();
         // After a failure, the next call continues from what was merged.
-        let mut held = self.held.take().or_else(|| (message.page.is_some() && self.can_hold(at)).then(Held::default));
+        let mut held =
+            self.held.take().or_else(|| (message.page.is_some() && self.can_hold(at)).then(HeldChanges::default));
         if let Some(held) = &mut held {
             changes.drain(..).for_each(|change| held.add(change));
             held.at = at.clone();
@@ -395,14 +396,15 @@ impl Puller {
             bytes += held.bytes;
             changes = held.into_changes();
         }
-        let mut effects = Effects::default();
+        let mut effects = PullStats::default();
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
-            let demand = Demand::new(Source::Link, bytes, deadline(None));
-            self.links.service.admit(&[demand]).await.remove(0)?;
+            let admission = AdmissionRequest::new(WriteSource::Link, bytes, deadline(None));
+            self.links.service.admit(&[admission]).await.remove(0)?;
             let (conflicts, is_last) = (&message.conflicts, held.is_none());
-            let work = Work { changes: &changes, conflicts, at, is_last, losers: Losers::WithWinners };
+            let content =
+                RecordContent { changes: &changes, conflicts, at, is_last, losers: LoserPlacement::WithWinners };
             block_in_place(|| {
-                self.write(work, must_store, &mut effects).and_then(|()| self.clarify(&effects.unclear))
+                self.write(content, must_store, &mut effects).and_then(|()| self.clarify(&effects.unclear))
             })?;
         }
         if effects.without_fields > 0 {
@@ -422,7 +424,7 @@ impl Puller {
             let find = |entry| Some((entry, conflicts::known_part(&self.store, &self.items, &self.own, entry)?));
             let known: Vec<_> = entries.iter().map(Vec::as_slice).filter_map(find).collect();
             let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-                let (mut batch, mut additions) = (Batch::new(), Additions::new(newest));
+                let (mut batch, mut additions) = (Batch::new(), ConflictAdditions::new(newest));
                 known.iter().try_for_each(|(entry, part)| additions.clarify(entry, *part))?;
                 additions.write(&mut batch)?;
                 Ok(((!batch.is_empty()).then_some(batch), ()))
@@ -434,33 +436,41 @@ impl Puller {
 
     /// Appends a record, or several if one would be too large. Merging a change again does no harm, so only the last one has
     /// to store the position.
-    fn write(&mut self, work: Work<'_>, must_store: bool, effects: &mut Effects) -> Result<(), Failure> {
+    fn write(&mut self, content: RecordContent<'_>, must_store: bool, effects: &mut PullStats) -> Result<(), Failure> {
         let builder =
-            Builder { links: &self.links, link: &self.link, items: &self.items, has_pulled: effects.pulled > 0 };
+            RecordBuilder { links: &self.links, link: &self.link, items: &self.items, has_pulled: effects.pulled > 0 };
         let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-            let Some((batch, effects, has_changed)) = builder.build(newest, work)? else { return Ok((None, None)) };
-            Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(effects)))
+            let Some((batch, effects, has_changed)) = builder.build(newest, content)? else { return Ok((None, None)) };
+            Ok(((has_changed || must_store && content.is_last).then_some(batch), Some(effects)))
         });
         let done = match done {
             // This keeps atomic writes whole, however large the values are that they replace.
-            Err(Error::Limit(_)) if work.losers == Losers::WithWinners => {
-                self.write(Work { losers: Losers::Alone, is_last: false, ..work }, false, effects)?;
-                return self.write(Work { losers: Losers::Written, ..work }, true, effects);
+            Err(Error::Limit(_)) if content.losers == LoserPlacement::WithWinners => {
+                self.write(RecordContent { losers: LoserPlacement::Alone, is_last: false, ..content }, false, effects)?;
+                return self.write(RecordContent { losers: LoserPlacement::Written, ..content }, true, effects);
             }
-            Err(Error::Limit(e)) if work.changes.len() + work.conflicts.len() < 2 => return Err(too_large(&e)),
+            Err(Error::Limit(e)) if content.changes.len() + content.conflicts.len() < 2 => return Err(too_large(&e)),
             Err(Error::Limit(_)) => {
-                let changes = work.changes.split_at(work.changes.len() / 2);
-                let conflicts = work.conflicts.split_at(work.conflicts.len().div_ceil(2));
-                self.write(Work { changes: changes.0, conflicts: conflicts.0, is_last: false, ..work }, true, effects)?;
-                return self.write(Work { changes: changes.1, conflicts: conflicts.1, ..work }, true, effects);
+                let changes = content.changes.split_at(content.changes.len() / 2);
+                let conflicts = content.conflicts.split_at(content.conflicts.len().div_ceil(2));
+                self.write(
+                    RecordContent { changes: changes.0, conflicts: conflicts.0, is_last: false, ..content },
+                    true,
+                    effects,
+                )?;
+                return self.write(
+                    RecordContent { changes: changes.1, conflicts: conflicts.1, ..content },
+                    true,
+                    effects,
+                );
             }
             done => done.map_err(|e| self.links.service.append_failed(e))?,
         };
         effects.add(done.result.ok_or_else(removed)?);
         // If nothing has changed, that may be due to records of another link, which are not committed yet.
         self.appended = self.appended.max(done.depends_on);
-        if done.position.is_some() && work.is_last {
-            (self.stored, self.must_acknowledge) = ((work.at.lsn, Instant::now()), false);
+        if done.position.is_some() && content.is_last {
+            (self.stored, self.must_acknowledge) = ((content.at.lsn, Instant::now()), false);
         }
         Ok(())
     }
@@ -472,5 +482,5 @@ fn keeps_removed(at: &LinkPosition) -> bool {
 }
 
 fn too_large(e: &impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Limit, Class::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
+    Failure::new(Code::Limit, RetryClass::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
 }

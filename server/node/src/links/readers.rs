@@ -5,17 +5,17 @@
 
 use mainstay_proto::v1::{FollowReport, FollowStart, LinkState};
 
-use crate::service::stamps::item::Origin;
+use crate::service::stamps::item::OriginId;
 
 /// Maximum number of clusters that read in the name of one link. A further one ends the call of a clone.
 const READERS_MAX: usize = 4;
 
 /// The newest call of one cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Reader {
+pub(super) struct LinkReader {
     /// 0 if the cluster runs release 0.3.0. Then its origin names it.
     timeline: u64,
-    origin: Origin,
+    origin: OriginId,
     call: u64,
     pub is_open: bool,
     /// Whether the cluster has seen nothing that the log of this one lacks.
@@ -23,13 +23,13 @@ pub(super) struct Reader {
     pub report: FollowReport,
 }
 
-impl Reader {
+impl LinkReader {
     pub(super) fn new(start: &FollowStart, call: u64, confirms_log: bool) -> Self {
         let (timeline, origin, report) = (start.own_timeline, start.origin, FollowReport::default());
         Self { timeline, origin, call, is_open: true, confirms_log, report }
     }
 
-    const fn is(&self, timeline: u64, origin: Origin) -> bool {
+    const fn is(&self, timeline: u64, origin: OriginId) -> bool {
         if self.timeline == 0 { self.origin == origin } else { self.timeline == timeline }
     }
 
@@ -40,11 +40,11 @@ impl Reader {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Readers(Vec<Reader>);
+pub(super) struct LinkReaders(Vec<LinkReader>);
 
-impl Readers {
+impl LinkReaders {
     /// Adds a call, which ends an earlier one of the same cluster.
-    pub(super) fn add(&mut self, reader: Reader, linked: Option<&LinkState>) {
+    pub(super) fn add(&mut self, reader: LinkReader, linked: Option<&LinkState>) {
         self.0.retain(|other| !other.is(reader.timeline, reader.origin));
         if self.0.len() >= READERS_MAX {
             self.0.remove(self.0.iter().position(|other| !other.is_linked(linked)).unwrap_or(0));
@@ -53,17 +53,17 @@ impl Readers {
     }
 
     /// Returns the reader of a call, unless the call has to end.
-    pub(super) fn of_call(&mut self, call: u64) -> Option<&mut Reader> {
+    pub(super) fn of_call(&mut self, call: u64) -> Option<&mut LinkReader> {
         self.0.iter_mut().find(|reader| reader.call == call)
     }
 
     /// Returns the reader that counts.
-    pub(super) fn linked(&self, linked: Option<&LinkState>) -> Option<&Reader> {
+    pub(super) fn linked(&self, linked: Option<&LinkState>) -> Option<&LinkReader> {
         self.0.iter().rfind(|reader| reader.is_linked(linked))
     }
 
     /// Forgets what was confirmed with any other origin. An open call repeats its report.
-    pub(super) fn doubt_other_origins(&mut self, origin: Origin) {
+    pub(super) fn doubt_other_origins(&mut self, origin: OriginId) {
         self.0.iter_mut().filter(|reader| reader.origin != origin).for_each(|reader| reader.report.lsn = 0);
     }
 

@@ -11,14 +11,14 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error};
 use mainstay_proto::v1::{LinkEntry, LinkPosition, LinkState, StoredLink};
 
-use super::conflicts::Additions;
-use super::decide::{Action, Decision, Facts, decide};
-use super::merge::Side;
-use super::seen::Seen;
+use super::conflicts::ConflictAdditions;
+use super::decide::{KeyFacts, MergeAction, MergeDecision, decide};
+use super::merge::KeyState;
+use super::seen::CausalContext;
 use super::stored::{self, STATE};
-use super::{Link, Links};
-use crate::service::stamps::encoding::{self, Content, Item, ItemReader, LocalItem, RESENT, TOMBSTONES};
-use crate::service::stamps::item::Origin;
+use super::{Link, LinkManager};
+use crate::service::stamps::encoding::{self, Item, ItemReader, LocalItem, PutContent, RESENT, TOMBSTONES};
+use crate::service::stamps::item::OriginId;
 use crate::service::system_keys::SystemKey;
 use crate::service::{detach_from_lease, put_next_version};
 
@@ -27,30 +27,30 @@ const ETCD_FIELD_BYTES: usize = 32;
 
 /// The state of a key in the other cluster.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct PulledChange {
     pub key: Bytes,
     pub item: Option<Item>,
     /// The other cluster has replaced the value since.
     pub is_replaced: bool,
     /// What it had seen when the key had this state.
-    pub seen: Arc<Seen>,
+    pub seen: Arc<CausalContext>,
 }
 
 /// The content of one record.
 #[derive(Clone, Copy)]
-pub(super) struct Work<'a> {
-    pub changes: &'a [Change],
+pub(super) struct RecordContent<'a> {
+    pub changes: &'a [PulledChange],
     pub conflicts: &'a [LinkEntry],
     /// The position of the message.
     pub at: &'a LinkPosition,
     /// Whether the record completes the message, and so stores the position and what was seen.
     pub is_last: bool,
-    pub losers: Losers,
+    pub losers: LoserPlacement,
 }
 
 /// Where the losers of conflicts go. If they do not fit into the record of their winners, they get earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Losers {
+pub(super) enum LoserPlacement {
     WithWinners,
     /// The record has nothing else.
     Alone,
@@ -60,7 +60,7 @@ pub(super) enum Losers {
 
 /// What records have done.
 #[derive(Debug, Default)]
-pub(super) struct Effects {
+pub(super) struct PullStats {
     pub pulled: u64,
     pub conflicts: u64,
     /// The values that were stored without the fields of their metadata.
@@ -69,7 +69,7 @@ pub(super) struct Effects {
     pub unclear: Vec<Vec<u8>>,
 }
 
-impl Effects {
+impl PullStats {
     pub(super) fn add(&mut self, more: Self) {
         self.pulled += more.pulled;
         self.conflicts += more.conflicts;
@@ -79,8 +79,8 @@ impl Effects {
 }
 
 /// Builds the records of a link.
-pub(super) struct Builder<'a> {
-    pub links: &'a Links,
+pub(super) struct RecordBuilder<'a> {
+    pub links: &'a LinkManager,
     /// Its position is that of the last message which was merged.
     pub link: &'a Link,
     pub items: &'a ItemReader,
@@ -88,59 +88,64 @@ pub(super) struct Builder<'a> {
     pub has_pulled: bool,
 }
 
-impl Builder<'_> {
+impl RecordBuilder<'_> {
     /// Returns a record, and whether it has more than the position. Returns `None` if the link was removed.
-    pub(super) fn build(&self, newest: &Newest, work: Work<'_>) -> Result<Option<(Batch, Effects, bool)>, Error> {
+    pub(super) fn build(
+        &self,
+        newest: &Newest,
+        content: RecordContent<'_>,
+    ) -> Result<Option<(Batch, PullStats, bool)>, Error> {
         let (view, now) = (newest.view().with_expired(), newest.time());
         let link = stored::get::<StoredLink>(&view, &self.link.key(SystemKey::Link))?.filter(|l| l.id == self.link.id);
         let Some((link, mut state)) = link.zip(stored::get::<LinkState>(&view, &STATE)?) else { return Ok(None) };
         let before = (state.ahead_us, state.joining);
         let mut seen = stored::seen_with(&state, &self.link.position);
         let my_seen = stored::with_own(seen.clone(), &state, now);
-        let (mut batch, mut effects, mut unchanged) = (Batch::new(), Effects::default(), true);
-        let mut conflicts = Additions::new(newest);
-        for Change { key, item, is_replaced, seen: their_seen } in work.changes {
+        let (mut batch, mut effects, mut unchanged) = (Batch::new(), PullStats::default(), true);
+        let mut conflicts = ConflictAdditions::new(newest);
+        for PulledChange { key, item, is_replaced, seen: their_seen } in content.changes {
             let local = self.items.get(&view, key)?;
-            let facts = Facts {
+            let facts = KeyFacts {
                 is_leased: local.as_ref().is_some_and(|local| local.is_leased),
                 is_from_before_join: state.joining && seen.writes.of(key).0.is_empty(),
                 is_replaced: *is_replaced,
             };
             let [my_times, their_times] = [&my_seen, their_seen].map(|s| (s.writes.of(key), s.removed.of(key)));
-            let mine = Side { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
-            let theirs = Side { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
-            let Some(Decision { merged, losers, action, goes_back }) = decide(now.0, &mine, &theirs, facts) else {
+            let mine =
+                KeyState { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
+            let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
+            let Some(MergeDecision { merged, losers, action, goes_back }) = decide(now.0, &mine, &theirs, facts) else {
                 continue;
             };
             state.ahead_us = state.ahead_us.max(item.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
             for loser in &losers {
-                let name = |origin| self.name_of(origin, &state, work.at);
+                let name = |origin| self.name_of(origin, &state, content.at);
                 let is_known = |stamp| mine.seen.covers(stamp) && theirs.seen.covers(stamp);
                 conflicts.add(key, loser, merged.as_ref(), name, is_known)?;
             }
             match action {
-                _ if work.losers == Losers::Alone => {}
-                Action::Store => {
+                _ if content.losers == LoserPlacement::Alone => {}
+                MergeAction::Store => {
                     let stored = merged.as_ref().map(fitted);
                     store_item(&mut batch, key, local.as_ref(), stored.as_deref(), now)?;
                     effects.pulled += 1;
                     effects.without_fields += u64::from(matches!(stored, Some(Cow::Owned(_))));
                     unchanged &= merged == *item;
                 }
-                Action::Resend => resend_item(&mut batch, key, merged.as_ref())?,
-                Action::Keep => {}
+                MergeAction::Resend => resend_item(&mut batch, key, merged.as_ref())?,
+                MergeAction::Keep => {}
             }
             unchanged &= !goes_back;
         }
-        work.conflicts.iter().try_for_each(|entry| conflicts.take_over(entry))?;
+        content.conflicts.iter().try_for_each(|entry| conflicts.take_over(entry))?;
         // The conflicts that a joining cluster gets are not new.
         effects.conflicts = if state.joining { 0 } else { conflicts.new };
         effects.unclear = conflicts.write(&mut batch)?;
         let has_changed = !batch.is_empty();
-        if work.is_last {
-            seen.extend(&stored::reached(work.at), &stored::seen_at(work.at));
+        if content.is_last {
+            seen.extend(&stored::reached(content.at), &stored::seen_at(content.at));
             stored::set_seen(&mut state, &seen);
-            state.joining &= work.at.compare_from.is_some();
+            state.joining &= content.at.compare_from.is_some();
         }
         if before != (state.ahead_us, state.joining) {
             self.links.service.stamps().forget_mode(newest);
@@ -149,22 +154,22 @@ impl Builder<'_> {
         if link.contact.as_ref() != Some(&self.link.contact) {
             self.link.put(&mut batch)?;
         }
-        if work.is_last {
+        if content.is_last {
             let position =
-                LinkPosition { unchanged, ..stored::after_pull(work.at, self.has_pulled || effects.pulled > 0) };
+                LinkPosition { unchanged, ..stored::after_pull(content.at, self.has_pulled || effects.pulled > 0) };
             stored::put(&mut batch, &self.link.key(SystemKey::LinkPosition), &position)?;
         }
         Ok(Some((batch, effects, has_changed)))
     }
 
     /// Returns the name of the cluster with an origin, or nothing if it is unknown.
-    fn name_of(&self, origin: Origin, own: &LinkState, at: &LinkPosition) -> String {
+    fn name_of(&self, origin: OriginId, own: &LinkState, at: &LinkPosition) -> String {
         let name = |state: &LinkState| {
             let has_it = [state.origin, state.old_origin].contains(&origin) || state.earlier_origins.contains(&origin);
             state.cluster.as_ref().filter(|_| has_it).map(|cluster| cluster.name.clone())
         };
         let of_others = || {
-            let find = |live: &super::Progress| name(live.position.as_ref()?.state.as_ref()?);
+            let find = |live: &super::LinkProgress| name(live.position.as_ref()?.state.as_ref()?);
             self.links.all_live(|all| all.values().find_map(find))
         };
         name(own).or_else(|| name(at.state.as_ref()?)).or_else(of_others).unwrap_or_default()
@@ -175,10 +180,10 @@ impl Builder<'_> {
 /// stop a link. The cluster that has written it keeps them.
 fn fitted(item: &Item) -> Cow<'_, Item> {
     match &item.value {
-        Some(Content { data, fields })
+        Some(PutContent { data, fields })
             if !fields.is_empty() && encoding::encode(item, |value| value.metadata.len()) > METADATA_BYTES_MAX =>
         {
-            Cow::Owned(Item { value: Some(Content { data: data.clone(), fields: Bytes::new() }), ..item.clone() })
+            Cow::Owned(Item { value: Some(PutContent { data: data.clone(), fields: Bytes::new() }), ..item.clone() })
         }
         _ => Cow::Borrowed(item),
     }

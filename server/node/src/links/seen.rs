@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::service::stamps::item::{Origin, Stamp, Time};
+use crate::service::stamps::item::{LinkTime, OriginId, Stamp};
 
 /// For each origin, the time up to which all its writes were taken into account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Times(pub BTreeMap<Origin, Time>);
+pub(super) struct VersionVector(pub BTreeMap<OriginId, LinkTime>);
 
-impl Times {
+impl VersionVector {
     /// Whether the write with this stamp was taken into account.
     #[must_use]
     pub(super) fn covers(&self, stamp: Stamp) -> bool {
@@ -18,12 +18,12 @@ impl Times {
 
     /// Whether all times of `other` were taken into account.
     #[must_use]
-    pub(super) fn covers_all(&self, other: &Times) -> bool {
+    pub(super) fn covers_all(&self, other: &VersionVector) -> bool {
         other.0.iter().all(|(origin, time)| self.covers(Stamp(*time, *origin)))
     }
 
     /// Raises each time to that of `other`.
-    pub(super) fn extend(&mut self, other: &Times) {
+    pub(super) fn extend(&mut self, other: &VersionVector) {
         for (origin, time) in &other.0 {
             let known = self.0.entry(*origin).or_default();
             *known = (*known).max(*time);
@@ -33,14 +33,14 @@ impl Times {
 
 /// The end of a range that starts with the first key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Until {
+pub(super) enum RangeEnd {
     /// All keys below this one.
     Key(Vec<u8>),
     /// All keys.
     End,
 }
 
-impl Until {
+impl RangeEnd {
     /// The range without keys.
     pub(super) const START: Self = Self::Key(Vec::new());
 
@@ -57,34 +57,34 @@ impl Until {
 /// Times for ranges of keys. Each entry counts for all keys of its range. Only a comparison that has not ended needs a second
 /// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ranges(pub BTreeMap<Until, Times>);
+pub(super) struct RangeVectors(pub BTreeMap<RangeEnd, VersionVector>);
 
-impl Ranges {
+impl RangeVectors {
     /// The writes of one origin up to a time, for all keys.
     #[must_use]
-    pub(super) fn all_keys(origin: Origin, time: Time) -> Self {
-        Self(BTreeMap::from([(Until::End, Times(BTreeMap::from([(origin, time)])))]))
+    pub(super) fn all_keys(origin: OriginId, time: LinkTime) -> Self {
+        Self(BTreeMap::from([(RangeEnd::End, VersionVector(BTreeMap::from([(origin, time)])))]))
     }
 
     /// The times that count for a key.
     #[must_use]
-    pub(super) fn of(&self, key: &[u8]) -> Cow<'_, Times> {
+    pub(super) fn of(&self, key: &[u8]) -> Cow<'_, VersionVector> {
         self.union(|until| until.contains(key))
     }
 
     /// The times that count for all keys below `end`.
     #[must_use]
-    pub(super) fn of_all(&self, end: &Until) -> Cow<'_, Times> {
+    pub(super) fn of_all(&self, end: &RangeEnd) -> Cow<'_, VersionVector> {
         self.union(|until| until >= end)
     }
 
     /// The keys for which a stamp is covered.
     #[must_use]
-    pub(super) fn end_of(&self, stamp: Stamp) -> Until {
-        self.0.iter().rfind(|(_, times)| times.covers(stamp)).map_or(Until::START, |(until, _)| until.clone())
+    pub(super) fn end_of(&self, stamp: Stamp) -> RangeEnd {
+        self.0.iter().rfind(|(_, times)| times.covers(stamp)).map_or(RangeEnd::START, |(until, _)| until.clone())
     }
 
-    fn union(&self, counts: impl Fn(&Until) -> bool) -> Cow<'_, Times> {
+    fn union(&self, counts: impl Fn(&RangeEnd) -> bool) -> Cow<'_, VersionVector> {
         let mut entries = self.0.iter().filter(|(until, _)| counts(until)).map(|(_, times)| times);
         let mut all = entries.next().map(Cow::Borrowed).unwrap_or_default();
         entries.for_each(|times| all.to_mut().extend(times));
@@ -92,12 +92,13 @@ impl Ranges {
     }
 
     /// Adds the times that `other` has for the keys below `end`.
-    pub(super) fn extend(&mut self, end: &Until, other: &Ranges) {
-        for (until, times) in other.0.iter().filter(|(until, _)| *end.min(until) > Until::START) {
+    pub(super) fn extend(&mut self, end: &RangeEnd, other: &RangeVectors) {
+        for (until, times) in other.0.iter().filter(|(until, _)| *end.min(until) > RangeEnd::START) {
             self.0.entry(end.min(until).clone()).or_default().extend(times);
         }
         // Remove what an entry for more keys contains.
-        let is_known = |(until, times): &(&Until, &Times)| self.union(|other| other > *until).covers_all(times);
+        let is_known =
+            |(until, times): &(&RangeEnd, &VersionVector)| self.union(|other| other > *until).covers_all(times);
         let known: Vec<_> = self.0.iter().filter(is_known).map(|(until, _)| until.clone()).collect();
         self.0.retain(|until, _| !known.contains(until));
     }
@@ -105,30 +106,30 @@ impl Ranges {
 
 /// What a cluster has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
-    pub writes: Ranges,
+pub(super) struct CausalContext {
+    pub writes: RangeVectors,
     /// The highest stamps of the tombstones that were removed, here or in another cluster. A tombstone stays until all linked
     /// clusters have seen it, so a cluster that has never forgotten anything has seen all of these.
-    pub removed: Ranges,
+    pub removed: RangeVectors,
 }
 
-impl Seen {
+impl CausalContext {
     /// Adds what another cluster has seen of the keys below `end`.
-    pub(super) fn extend(&mut self, end: &Until, other: &Seen) {
+    pub(super) fn extend(&mut self, end: &RangeEnd, other: &CausalContext) {
         self.writes.extend(end, &other.writes);
         self.removed.extend(end, &other.removed);
     }
 
     /// Whether adding `other` would count a removed tombstone as seen that may never have arrived, for a key below `end`.
     #[must_use]
-    pub(super) fn would_skip(&self, end: &Until, other: &Seen) -> bool {
+    pub(super) fn would_skip(&self, end: &RangeEnd, other: &CausalContext) -> bool {
         if other.removed.0.values().all(|times| self.writes.of_all(end).covers_all(times)) {
             return false;
         }
         let ends = [&self.writes, &other.writes, &other.removed].into_iter().flat_map(|ranges| ranges.0.keys());
-        ends.map(|until| until.min(end)).filter(|until| **until > Until::START).any(|until| {
+        ends.map(|until| until.min(end)).filter(|until| **until > RangeEnd::START).any(|until| {
             let (mine, theirs) = (self.writes.of_all(until), other.writes.of_all(until));
-            let is_skipped = |(origin, time): (&Origin, &Time)| {
+            let is_skipped = |(origin, time): (&OriginId, &LinkTime)| {
                 !mine.covers(Stamp(*time, *origin)) && theirs.0.get(origin) > mine.0.get(origin)
             };
             other.removed.of_all(until).0.iter().any(is_skipped)

@@ -25,15 +25,15 @@ use mainstay_tasks::block_in_place;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::readers::Reader;
+use super::readers::LinkReader;
 use super::stored::{self, operations};
-use super::{Link, Links, VERSION, compare, conflicts, message};
+use super::{Link, LinkManager, VERSION, compare, conflicts, message};
 use crate::service::stamps::encoding::{self, Item, ItemReader, RESENT, TOMBSTONES};
-use crate::service::stamps::item::{Origin, Stamp};
+use crate::service::stamps::item::{OriginId, Stamp};
 use crate::service::stamps::still_joining;
 use crate::service::system_keys::SystemKey;
 use crate::service::watch::read_log;
-use crate::service::{Class, Code, Failure, RoleChecks};
+use crate::service::{Code, Failure, RetryClass, RoleChecks};
 
 /// Maximum size of the records in one message, unless it has only one. That is about 1,000 small writes.
 const MESSAGE_BYTES: usize = 128 << 10;
@@ -44,7 +44,7 @@ const HEARTBEAT: Duration = Duration::from_millis(500);
 
 /// What a record means for a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum RecordKind {
     /// It changes no keys, or only removes expired values, which each cluster does by its own clock.
     Nothing,
     /// Its changes came from the reader.
@@ -53,12 +53,12 @@ pub(super) enum Meaning {
 }
 
 /// Returns what a record means for the cluster with this ID and origin.
-pub(super) fn meaning(record: &Record<'_>, cluster_id: &str, origin: Origin) -> Result<Meaning, Error> {
-    let mut meaning = Meaning::Nothing;
+pub(super) fn record_kind(record: &Record<'_>, cluster_id: &str, origin: OriginId) -> Result<RecordKind, Error> {
+    let mut meaning = RecordKind::Nothing;
     for op in operations(record) {
         match op? {
             Op::Delete { keyspace: Keyspace::SYSTEM, key: [kind, ..] } if *kind == SystemKey::Expiry as u8 => {
-                return Ok(Meaning::Nothing);
+                return Ok(RecordKind::Nothing);
             }
             // The position is the last operation of a record of pulled changes.
             Op::Put { keyspace: Keyspace::SYSTEM, key: [kind, from @ ..], envelope }
@@ -67,13 +67,13 @@ pub(super) fn meaning(record: &Record<'_>, cluster_id: &str, origin: Origin) -> 
                 let position: LinkPosition = stored::decode(envelope)?;
                 // A cluster with a new origin may need its own writes again.
                 let is_echo = position.unchanged && position.state.is_some_and(|state| state.origin == origin);
-                if is_echo && meaning == Meaning::Changes {
-                    meaning = Meaning::Echo;
+                if is_echo && meaning == RecordKind::Changes {
+                    meaning = RecordKind::Echo;
                 }
             }
             Op::Put { keyspace: Keyspace::USER | TOMBSTONES | RESENT, .. }
             | Op::Delete { keyspace: Keyspace::USER, .. } => {
-                meaning = Meaning::Changes;
+                meaning = RecordKind::Changes;
             }
             _ => {}
         }
@@ -83,7 +83,7 @@ pub(super) fn meaning(record: &Record<'_>, cluster_id: &str, origin: Origin) -> 
 
 /// Where the position of a reader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ReaderPosition {
     InLog,
     /// The log has a record with this LSN, but the reader has sent no hash.
     Unproven,
@@ -94,20 +94,22 @@ enum Place {
 }
 
 /// Finds the position of a reader by its hash \[I14\]. `end` is the last committed record.
-fn locate(store: &Store, start: &FollowStart, end: Lsn) -> Result<Place, Error> {
+fn locate(store: &Store, start: &FollowStart, end: Lsn) -> Result<ReaderPosition, Error> {
     let lsn = Lsn(start.lsn);
     if lsn == Lsn::ZERO || start.timeline != store.identity().timeline.0 {
-        return Ok(Place::Elsewhere);
+        return Ok(ReaderPosition::Elsewhere);
     }
     if lsn > end {
-        return Ok(Place::Forgotten);
+        return Ok(ReaderPosition::Forgotten);
     }
     match store.log().position_at(lsn) {
-        Err(Error::LogGone { .. }) => Ok(Place::Elsewhere),
-        Ok(_) if start.chain.is_empty() => Ok(Place::Unproven),
-        found => {
-            Ok(if found?.is_some_and(|at| start.chain == at.chain.0[..]) { Place::InLog } else { Place::Forgotten })
-        }
+        Err(Error::LogGone { .. }) => Ok(ReaderPosition::Elsewhere),
+        Ok(_) if start.chain.is_empty() => Ok(ReaderPosition::Unproven),
+        found => Ok(if found?.is_some_and(|at| start.chain == at.chain.0[..]) {
+            ReaderPosition::InLog
+        } else {
+            ReaderPosition::Forgotten
+        }),
     }
 }
 
@@ -119,7 +121,7 @@ fn has_seen_no_more(store: &Store, start: &FollowStart, state: &LinkState, epoch
 
 /// One call of a reader.
 struct Call<'a> {
-    links: &'a Links,
+    links: &'a LinkManager,
     store: Arc<Store>,
     start: FollowStart,
     number: u64,
@@ -141,7 +143,7 @@ struct Draft {
 }
 
 fn ended(why: &str) -> Failure {
-    Failure::new(Code::NotReady, Class::NotExecuted, why)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, why)
 }
 
 fn no_link() -> Failure {
@@ -150,7 +152,7 @@ fn no_link() -> Failure {
     )
 }
 
-impl Links {
+impl LinkManager {
     /// Serves a linked cluster until it stops reading. `is_allowed` checks its permission again and again.
     ///
     /// # Errors
@@ -175,10 +177,11 @@ impl Links {
             return Err(still_joining());
         }
         let (store, _, epoch_start) = self.driver.require_primary()?;
-        let (place, confirms_log, items) = block_in_place(|| {
-            let place = locate(store, &start, view.lsn())?;
-            let confirms_log = place == Place::InLog && has_seen_no_more(store, &start, &state, epoch_start);
-            Ok::<_, Error>((place, confirms_log, ItemReader::new(&view, state.old_origin)?))
+        let (position, confirms_log, items) = block_in_place(|| {
+            let position = locate(store, &start, view.lsn())?;
+            let confirms_log =
+                position == ReaderPosition::InLog && has_seen_no_more(store, &start, &state, epoch_start);
+            Ok::<_, Error>((position, confirms_log, ItemReader::new(&view, state.old_origin)?))
         })?;
         drop(view);
         let number = self.add_reader(store, &link, &start, confirms_log);
@@ -187,7 +190,7 @@ impl Links {
         let mut call = Call { links: self, store, start, number, group, items, reader, sent, removed, addresses, out };
         let (questions, asked) = mpsc::channel(1);
         let serve = async {
-            call.begin(place).await?;
+            call.begin(position).await?;
             call.stream_changes(asked, is_allowed).await
         };
         tokio::select! {
@@ -201,7 +204,7 @@ impl Links {
     /// Notes a call, and returns its number.
     fn add_reader(&self, store: &Store, link: &Link, start: &FollowStart, confirms_log: bool) -> u64 {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
-        let (mut reader, before) = (Reader::new(start, number, confirms_log), self.report_of(store, link));
+        let (mut reader, before) = (LinkReader::new(start, number, confirms_log), self.report_of(store, link));
         self.live(link.id, |live| {
             let linked = live.linked(link).cloned();
             if reader.is_linked(linked.as_ref()) {
@@ -246,22 +249,22 @@ impl Drop for Call<'_> {
 
 impl Call<'_> {
     /// Returns false if the call has to end.
-    fn change_reader(&self, change: impl FnOnce(&mut Reader)) -> bool {
+    fn change_reader(&self, change: impl FnOnce(&mut LinkReader)) -> bool {
         self.links.live(self.start.link_id, |live| live.readers.of_call(self.number).map(change).is_some())
     }
 
     /// Sends the first message and, before a comparison, the list of conflicts.
-    async fn begin(&mut self, place: Place) -> Result<(), Failure> {
+    async fn begin(&mut self, position: ReaderPosition) -> Result<(), Failure> {
         self.links.service.stamps().until_trusted().await?;
-        if place == Place::Forgotten {
+        if position == ReaderPosition::Forgotten {
             self.links.leave_origins(&self.start.origins).await?;
         }
         let (view, _, known) = self.links.current_links().await?;
         let doubted_from = self.links.live(self.start.link_id, |live| live.doubted_from);
-        let restart = match place {
-            Place::InLog => false,
-            Place::Unproven => doubted_from.is_some_and(|from| self.sent >= from),
-            Place::Forgotten | Place::Elsewhere => true,
+        let restart = match position {
+            ReaderPosition::InLog => false,
+            ReaderPosition::Unproven => doubted_from.is_some_and(|from| self.sent >= from),
+            ReaderPosition::Forgotten | ReaderPosition::Elsewhere => true,
         };
         self.addresses = self.links.member_addresses();
         let mut first = FollowResponse { restart, addresses: self.addresses.clone(), ..Default::default() };
@@ -403,13 +406,13 @@ impl Call<'_> {
 
     /// Adds a record, which is a part of `bytes`, to a message.
     fn add(&self, record: &Record<'_>, bytes: &Bytes, Draft { message, changed }: &mut Draft) -> Result<(), Error> {
-        let meaning = meaning(record, &self.start.cluster_id, self.start.origin)?;
-        message.had_writes |= meaning != Meaning::Nothing;
+        let kind = record_kind(record, &self.start.cluster_id, self.start.origin)?;
+        message.had_writes |= kind != RecordKind::Nothing;
         // An echo is only needed if it replaces a state that the message already has.
-        let is_wanted = |changed: &BTreeMap<_, _>, key: &[u8]| match meaning {
-            Meaning::Nothing => false,
-            Meaning::Echo => changed.contains_key(key),
-            Meaning::Changes => true,
+        let is_wanted = |changed: &BTreeMap<_, _>, key: &[u8]| match kind {
+            RecordKind::Nothing => false,
+            RecordKind::Echo => changed.contains_key(key),
+            RecordKind::Changes => true,
         };
         for op in operations(record) {
             let (key, item) = match op? {

@@ -11,8 +11,8 @@ use mainstay_proto::v1::{FindPrimaryResponse, LinkStatus, LinkedCluster, ListLin
 use mainstay_tasks::blocking;
 use tokio::time::Instant;
 
-use super::serve::{Meaning, meaning};
-use super::{Link, Links, Progress};
+use super::serve::{RecordKind, record_kind};
+use super::{Link, LinkManager, LinkProgress};
 use crate::service::{Failure, RoleChecks};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
@@ -39,7 +39,7 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
         for record in chunk.records() {
             let record = record?;
             read_ts = Some(record.header.ts);
-            if meaning(&record, &cluster.cluster_id, origin)? == Meaning::Changes {
+            if record_kind(&record, &cluster.cluster_id, origin)? == RecordKind::Changes {
                 (first, records) = (first.or(read_ts), records + 1);
             }
         }
@@ -49,7 +49,7 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
     Ok((first.or(read_ts.filter(|_| unread > 0)), records + unread))
 }
 
-fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkStatus {
+fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> LinkStatus {
     let missing = (confirmed > Lsn::ZERO).then(|| missing(store, link, confirmed).ok()).flatten();
     let is_comparing = link.position.compare_from.is_some() || live.comparison.is_some_and(|c| !c.finished);
     let is_read = live.reader(link).is_some_and(|reader| reader.is_open);
@@ -81,7 +81,7 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
     }
 }
 
-impl Links {
+impl LinkManager {
     /// Whether the cluster had a link or an invitation a moment ago. This reads nothing, and never waits.
     #[must_use]
     pub fn has_had_links(&self) -> bool {
@@ -136,7 +136,7 @@ impl Links {
         let Some(cluster) = cluster.filter(|_| !known.links.is_empty() && self.driver.require_primary().is_ok()) else {
             return FindPrimaryResponse::default();
         };
-        let has_all = |live: &mut Progress| live.caught_up.is_some_and(|at| at.elapsed() <= CAUGHT_UP);
+        let has_all = |live: &mut LinkProgress| live.caught_up.is_some_and(|at| at.elapsed() <= CAUGHT_UP);
         FindPrimaryResponse {
             cluster_id: cluster.cluster_id.clone(),
             cluster_number: cluster.number,

@@ -8,7 +8,7 @@ use mainstay_engine::{CommitTs, Result};
 use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTime, LinkedCluster, StoredLink};
 use prost::Message;
 
-use super::seen::{Ranges, Seen, Times, Until};
+use super::seen::{CausalContext, RangeEnd, RangeVectors, VersionVector};
 pub(super) use crate::service::stamps::state::{STATE, decode, get, has_forked, is_of, is_restored};
 use crate::service::system_keys::SystemKey;
 
@@ -82,26 +82,27 @@ pub(super) fn put(batch: &mut Batch, key: &[u8], message: &impl Message) -> Resu
 }
 
 /// Converts the end of a range of keys, which is empty if the range has no end.
-pub(super) fn until(end: &[u8]) -> Until {
-    if end.is_empty() { Until::End } else { Until::Key(end.to_vec()) }
+pub(super) fn until(end: &[u8]) -> RangeEnd {
+    if end.is_empty() { RangeEnd::End } else { RangeEnd::Key(end.to_vec()) }
 }
 
 /// What a cluster has seen of other origins.
-pub(super) fn seen(state: &LinkState) -> Seen {
-    let times = |entry: &LinkSeen| Times(entry.times.iter().map(|t| (t.origin, t.time)).collect());
-    let ranges = |entries: &[LinkSeen]| Ranges(entries.iter().map(|entry| (until(&entry.end), times(entry))).collect());
-    Seen { writes: ranges(&state.seen), removed: ranges(&state.removed) }
+pub(super) fn seen(state: &LinkState) -> CausalContext {
+    let times = |entry: &LinkSeen| VersionVector(entry.times.iter().map(|t| (t.origin, t.time)).collect());
+    let ranges =
+        |entries: &[LinkSeen]| RangeVectors(entries.iter().map(|entry| (until(&entry.end), times(entry))).collect());
+    CausalContext { writes: ranges(&state.seen), removed: ranges(&state.removed) }
 }
 
-pub(super) fn times(times: &Times) -> Vec<LinkTime> {
+pub(super) fn times(times: &VersionVector) -> Vec<LinkTime> {
     times.0.iter().map(|(origin, time)| LinkTime { origin: *origin, time: *time }).collect()
 }
 
-pub(super) fn set_seen(state: &mut LinkState, seen: &Seen) {
-    let entry = |(until, of_range): (&Until, &Times)| LinkSeen {
+pub(super) fn set_seen(state: &mut LinkState, seen: &CausalContext) {
+    let entry = |(until, of_range): (&RangeEnd, &VersionVector)| LinkSeen {
         end: match until {
-            Until::Key(end) => end.clone().into(),
-            Until::End => bytes::Bytes::new(),
+            RangeEnd::Key(end) => end.clone().into(),
+            RangeEnd::End => bytes::Bytes::new(),
         },
         times: times(of_range),
     };
@@ -110,14 +111,14 @@ pub(super) fn set_seen(state: &mut LinkState, seen: &Seen) {
 }
 
 /// Adds the writes of a cluster up to a commit timestamp to what it has seen.
-pub(super) fn with_own(mut seen: Seen, state: &LinkState, at: CommitTs) -> Seen {
-    seen.writes.extend(&Until::End, &Ranges::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
+pub(super) fn with_own(mut seen: CausalContext, state: &LinkState, at: CommitTs) -> CausalContext {
+    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
     seen
 }
 
 /// What a cluster has seen of other origins, and through a link up to a position. The position counts even if its messages
 /// changed nothing, and so were not stored.
-pub(super) fn seen_with(state: &LinkState, position: &LinkPosition) -> Seen {
+pub(super) fn seen_with(state: &LinkState, position: &LinkPosition) -> CausalContext {
     let mut seen = seen(state);
     seen.extend(&reached(position), &seen_at(position));
     seen
@@ -140,14 +141,14 @@ pub(super) fn operations<'a>(record: &Record<'a>) -> impl Iterator<Item = Result
 }
 
 /// What the other cluster had seen at a position.
-pub(super) fn seen_at(position: &LinkPosition) -> Seen {
+pub(super) fn seen_at(position: &LinkPosition) -> CausalContext {
     let of = |state| with_own(seen(state), state, CommitTs(position.commit_ts_us));
     position.state.as_ref().map(of).unwrap_or_default()
 }
 
 /// The keys for which a link follows the log. It still has to compare the others.
-pub(super) fn reached(position: &LinkPosition) -> Until {
-    position.compare_from.as_ref().map_or(Until::End, |key| Until::Key(key.to_vec()))
+pub(super) fn reached(position: &LinkPosition) -> RangeEnd {
+    position.compare_from.as_ref().map_or(RangeEnd::End, |key| RangeEnd::Key(key.to_vec()))
 }
 
 /// Returns a position that says how far its comparison has applied differences. Until it changes a key, all reads are whole.

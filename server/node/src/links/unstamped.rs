@@ -12,7 +12,7 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::LinkState;
 use mainstay_tasks::blocking;
 
-use super::Links;
+use super::LinkManager;
 use super::record::store_item;
 use super::stored::{self, STATE};
 use crate::service::Failure;
@@ -42,7 +42,7 @@ pub(super) fn may_exist(store: &Store, state: &LinkState) -> bool {
     has_put().unwrap_or(true)
 }
 
-impl Links {
+impl LinkManager {
     /// Stamps the values that the state asks for, if any.
     pub(super) async fn stamp_unstamped(&self, store: &Arc<Store>, epoch: Epoch) -> Result<(), Failure> {
         let view = store.view();

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::decide::{is_tombstone_needed, removal};
-use super::origin::Witness;
-use super::seen::{Ranges, Until};
+use super::origin::UptimeTracker;
+use super::seen::{RangeEnd, RangeVectors};
 use super::stored::{self, STATE};
-use super::{Link, Links, Progress, StoredLinks};
+use super::{Link, LinkManager, LinkProgress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
-use crate::service::{Failure, ReadAt, RoleChecks};
+use crate::service::{Failure, ReadOptions, RoleChecks};
 
 /// Time between two looks at the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ const PAUSE_FACTOR: u32 = 10;
 const RECORD_TOMBSTONES: usize = 256;
 const STEP_TOMBSTONES: usize = 8192;
 
-impl Links {
+impl LinkManager {
     /// The links of the cluster, as they change.
     #[must_use]
     pub fn stored_links(&self) -> watch::Receiver<Arc<StoredLinks>> {
@@ -53,8 +53,8 @@ impl Links {
                     () = work() => self.driver.until_role_ends(epoch).await,
                 }
                 // The next epoch may not have the records that led to these positions.
-                let restart = |live: &mut Progress| {
-                    *live = Progress { pulled: live.pulled, conflicts: live.conflicts, ..Progress::default() };
+                let restart = |live: &mut LinkProgress| {
+                    *live = LinkProgress { pulled: live.pulled, conflicts: live.conflicts, ..LinkProgress::default() };
                 };
                 self.all_live(|all| all.values_mut().for_each(restart));
             } else if role.changed().await.is_err() {
@@ -66,10 +66,10 @@ impl Links {
     /// Reads the stored links again and again, and retains the log that other clusters have not read. Replicas do this, too,
     /// so that a link needs no comparison after a failover. Never ends.
     pub async fn watch_links(&self) {
-        let mut witness = Witness::default();
+        let mut uptime = UptimeTracker::default();
         let mut read_at = None;
         loop {
-            witness.look(self);
+            uptime.look(self);
             if let Ok(store) = self.driver.require_store()
                 // The first link needs a write.
                 && (read_at != Some(store.applied().get()) || self.known.borrow().state.is_some())
@@ -97,7 +97,7 @@ impl Links {
     /// How far the other cluster of a link has read, as far as this node knows.
     pub(super) fn report_of(&self, store: &Store, link: &Link) -> FollowReport {
         let stored = |at: &LinkPosition| at.report.filter(|_| at.report_timeline == store.identity().timeline.0);
-        let report = |live: &mut Progress| {
+        let report = |live: &mut LinkProgress| {
             let reported = live.reader(link).map(|reader| reader.report);
             reported.or_else(|| stored(live.position.as_ref().unwrap_or(&link.position)))
         };
@@ -156,13 +156,14 @@ impl Links {
         self.store_state(|_, _, known| {
             let mut state = known.state.unwrap_or_default();
             let mut seen = stored::seen(&state);
-            let mut common = stored::with_own(seen.clone(), &state, view.ts()).writes.of_all(&Until::End).into_owned();
+            let mut common =
+                stored::with_own(seen.clone(), &state, view.ts()).writes.of_all(&RangeEnd::End).into_owned();
             for link in &known.links {
                 let theirs = stored::seen_at(&link.position).writes;
-                let theirs = theirs.of_all(&Until::End);
+                let theirs = theirs.of_all(&RangeEnd::End);
                 common.0.retain(|origin, time| theirs.0.get(origin).inspect(|t| *time = (*time).min(**t)).is_some());
             }
-            seen.removed.extend(&Until::End, &Ranges([(Until::End, common)].into()));
+            seen.removed.extend(&RangeEnd::End, &RangeVectors([(RangeEnd::End, common)].into()));
             stored::set_seen(&mut state, &seen);
             Ok(LinkState { keeps_removed: true, ..state })
         })
@@ -171,7 +172,7 @@ impl Links {
 
     /// Removes the tombstones that no linked cluster needs any more, and counts the others.
     async fn remove_tombstones(&self, epoch: Epoch) -> Result<(), Failure> {
-        let (view, _) = self.service.system_view(ReadAt::default()).await?;
+        let (view, _) = self.service.system_view(ReadOptions::default()).await?;
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
         for link in blocking(move || Ok::<_, Failure>(StoredLinks::read(&view)?.links)).await? {
@@ -200,7 +201,7 @@ struct Step {
 }
 
 /// `links` has, for each link, the keys that it has reached and what the other cluster has seen.
-fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Ranges)], start: &[u8]) -> Result<Step, Error> {
+fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();
     let view = store.view();
@@ -227,7 +228,7 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Ranges)], start: &[
             for (entry, stamp) in entries {
                 if newest.get_with(TOMBSTONES, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
                     batch.delete_in(TOMBSTONES, &entry.key)?;
-                    stamp.iter().for_each(|stamp| seen.removed.extend(&Until::End, &removal(&own, links, *stamp)));
+                    stamp.iter().for_each(|stamp| seen.removed.extend(&RangeEnd::End, &removal(&own, links, *stamp)));
                 }
             }
             if seen.removed != before {

@@ -7,11 +7,11 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::samples::Samples;
+use super::samples::SampleWriter;
 
 /// The counters of one caller.
 #[derive(Debug, Default)]
-pub struct Usage {
+pub struct CallerCounters {
     /// The label of the metrics. It contains no quotes and no backslashes.
     pub name: String,
     /// Requests that read or write keys, without the refused ones.
@@ -26,25 +26,25 @@ pub struct Usage {
 
 /// The counters of all callers. Those of a caller disappear when nobody holds them. Clones share the values.
 #[derive(Clone, Debug, Default)]
-pub struct Callers(Arc<Mutex<BTreeMap<String, Weak<Usage>>>>);
+pub struct CallerRegistry(Arc<Mutex<BTreeMap<String, Weak<CallerCounters>>>>);
 
-impl Callers {
+impl CallerRegistry {
     /// Returns the counters with this name.
     #[must_use]
-    pub fn usage(&self, name: String) -> Arc<Usage> {
+    pub fn usage(&self, name: String) -> Arc<CallerCounters> {
         let mut all = self.0.lock();
         all.retain(|_, usage| usage.strong_count() > 0);
         all.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let usage = Arc::new(Usage { name: name.clone(), ..Usage::default() });
+            let usage = Arc::new(CallerCounters { name: name.clone(), ..CallerCounters::default() });
             all.insert(name, Arc::downgrade(&usage));
             usage
         })
     }
 
-    pub(super) fn add(&self, m: &mut Samples<'_>) {
+    pub(super) fn add(&self, m: &mut SampleWriter<'_>) {
         let all: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
-        let mut add = |name, help, counter: fn(&Usage) -> &AtomicU64| {
-            let sample = |u: &Arc<Usage>| (vec![("caller", u.name.clone())], counter(u).load(Relaxed) as f64);
+        let mut add = |name, help, counter: fn(&CallerCounters) -> &AtomicU64| {
+            let sample = |u: &Arc<CallerCounters>| (vec![("caller", u.name.clone())], counter(u).load(Relaxed) as f64);
             m.counters(name, help, all.iter().map(sample));
         };
         add("caller_requests", "Requests of a caller that read or write keys", |u| &u.requests);
@@ -56,7 +56,7 @@ impl Callers {
 
 /// The counters of a caller as numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Used {
+pub struct CallerTotals {
     /// All requests.
     pub requests: f64,
     /// The bytes that count toward its quota.
@@ -68,13 +68,13 @@ pub struct Used {
 }
 
 /// Returns the counters of all callers from the text that a node exports.
-pub fn used(metrics: &str) -> BTreeMap<String, Used> {
+pub fn used(metrics: &str) -> BTreeMap<String, CallerTotals> {
     let samples = metrics.lines().filter_map(|line| {
         let (counter, rest) = line.strip_prefix("mainstay_caller_")?.split_once("_total{caller=\"")?;
         let (name, value) = rest.split_once("\"} ")?;
         Some((counter, name, value.parse::<f64>().ok()?))
     });
-    let mut all = BTreeMap::<String, Used>::new();
+    let mut all = BTreeMap::<String, CallerTotals>::new();
     for (counter, name, value) in samples {
         let used = all.entry(name.to_owned()).or_default();
         match counter {

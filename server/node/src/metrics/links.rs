@@ -3,9 +3,9 @@
 use mainstay_proto::v1::{LinkStatus, StatusResponse};
 use mainstay_status::links::{compared_keys, name};
 
-use super::samples::Samples;
+use super::samples::SampleWriter;
 
-pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
+pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     let Some(all) = s.links.as_ref().filter(|all| !all.links.is_empty()) else { return };
     let each = |value: fn(&LinkStatus) -> Option<f64>| {
         all.links.iter().filter_map(move |l| Some((vec![("link", name(l.cluster.as_ref()).to_owned())], value(l)?)))

@@ -25,13 +25,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-pub use callers::{Callers, Usage};
-use samples::Samples;
-pub use storage::{Disk, StorageFacts};
-use timer::Timer;
+pub use callers::{CallerCounters, CallerRegistry};
+use samples::SampleWriter;
+pub use storage::{DiskUsage, StorageFacts};
+use timer::DurationHistogram;
 
 use crate::codes::Code;
-use crate::events::Events;
+use crate::events::EventLog;
 use crate::limits;
 
 /// Pause between two measurements of the commit stages.
@@ -42,7 +42,7 @@ const STAGES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum RequestKind {
     /// A write of one or more keys.
     Write,
     /// A read of one or more keys.
@@ -53,7 +53,7 @@ pub enum Request {
     Watch,
 }
 
-impl Request {
+impl RequestKind {
     const ALL: [Self; 4] = [Self::Write, Self::Get, Self::Scan, Self::Watch];
 
     const fn as_str(self) -> &'static str {
@@ -80,27 +80,27 @@ impl EncodeLabelSet for RequestLabels {
 #[derive(Clone, Debug)]
 pub struct Metrics {
     /// The load of each caller.
-    pub callers: Callers,
+    pub callers: CallerRegistry,
     requests: Family<RequestLabels, Counter>,
-    /// The counter of successful requests, and their durations, for each [`Request`].
-    succeeded: [(Counter, Arc<Timer>); 4],
+    /// The counter of successful requests, and their durations, for each [`RequestKind`].
+    succeeded: [(Counter, Arc<DurationHistogram>); 4],
     /// Time from appending a record until it is durable here, committed, and visible to reads.
-    stages: [(&'static str, Arc<Timer>); 3],
+    stages: [(&'static str, Arc<DurationHistogram>); 3],
 }
 
 impl Default for Metrics {
     fn default() -> Self {
         let requests = Family::<RequestLabels, Counter>::default();
         let succeeded =
-            Request::ALL.map(|r| (requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")), Arc::default()));
+            RequestKind::ALL.map(|r| (requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")), Arc::default()));
         let stages = ["durable", "committed", "applied"].map(|stage| (stage, Arc::default()));
-        Self { callers: Callers::default(), requests, succeeded, stages }
+        Self { callers: CallerRegistry::default(), requests, succeeded, stages }
     }
 }
 
 impl Metrics {
     /// Records a finished request. `failed` is the code of its failure.
-    pub fn finished(&self, request: Request, took: Duration, failed: Option<Code>) {
+    pub fn finished(&self, request: RequestKind, took: Duration, failed: Option<Code>) {
         if let Some(code) = failed {
             self.requests.get_or_create(&RequestLabels(request.as_str(), code.as_str())).inc();
             return;
@@ -112,7 +112,7 @@ impl Metrics {
     }
 
     /// Returns the durations of all successful requests of a kind since the start of the node.
-    pub(crate) fn durations(&self, request: Request) -> SyncLatency {
+    pub(crate) fn durations(&self, request: RequestKind) -> SyncLatency {
         self.succeeded.get(request as usize).map(|(_, timer)| timer.read()).unwrap_or_default()
     }
 
@@ -153,15 +153,15 @@ impl Metrics {
         status: &mainstay_proto::v1::StatusResponse,
         storage: Option<&StorageFacts>,
         certificate_expires: Option<Timestamp>,
-        events: &Events,
+        events: &EventLog,
     ) -> String {
         let mut registry = Registry::with_prefix("mainstay");
         registry.register("requests", "Finished requests by operation and result", self.requests.clone());
-        let mut samples = Samples(&mut registry);
+        let mut samples = SampleWriter(&mut registry);
         samples.durations(
             "request_duration_seconds",
             "Duration of successful requests",
-            Request::ALL
+            RequestKind::ALL
                 .iter()
                 .zip(&self.succeeded)
                 .map(|(r, (_, t))| (vec![("operation", r.as_str().into())], t.read())),
@@ -259,7 +259,7 @@ mod tests {
         storage.scrub_age = Some(Duration::ZERO);
         let metrics = Metrics::default();
         let _caller = metrics.callers.usage("billing".to_owned());
-        metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH), &Events::default())
+        metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH), &EventLog::default())
     }
 
     #[test]
@@ -278,10 +278,10 @@ mod tests {
     #[test]
     fn durations_and_results_are_counted() {
         let metrics = Metrics::default();
-        metrics.finished(Request::Get, Duration::from_micros(100), None);
-        metrics.finished(Request::Get, Duration::from_secs(100), None);
-        metrics.finished(Request::Write, Duration::ZERO, Some(Code::DiskFull));
-        let text = metrics.text(&StatusResponse::default(), None, None, &Events::default());
+        metrics.finished(RequestKind::Get, Duration::from_micros(100), None);
+        metrics.finished(RequestKind::Get, Duration::from_secs(100), None);
+        metrics.finished(RequestKind::Write, Duration::ZERO, Some(Code::DiskFull));
+        let text = metrics.text(&StatusResponse::default(), None, None, &EventLog::default());
         for line in [
             "mainstay_requests_total{operation=\"get\",result=\"ok\"} 2",
             "mainstay_requests_total{operation=\"write\",result=\"DISK_FULL\"} 1",

@@ -4,11 +4,11 @@ use mainstay_proto::v1::{ArchiveStatus, RepositoryCheck, StatusResponse};
 use mainstay_status::facts::{Archive, NodeFacts, Primary, Replica};
 use mainstay_status::{Kind, Loss, judge_node, spares};
 
-use super::samples::Samples;
+use super::samples::SampleWriter;
 
 const ROLES: [&str; 6] = ["primary", "replica", "candidate", "joining", "witness", "standby"];
 
-pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
+pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     let is = |yes: bool| if yes { 1.0 } else { 0.0 };
     let label = |name, value: &str| vec![(name, value.to_owned())];
     m.gauges("build_info", "Version of this node; always 1", [(label("version", &s.version), 1.0)]);
@@ -57,7 +57,7 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
 }
 
 /// Adds what only a primary knows.
-fn add_primary(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary) {
+fn add_primary(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary) {
     m.gauge(
         "tolerated_failures",
         "Number of nodes that can fail now without loss and without an operator",
@@ -106,7 +106,7 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary) {
 }
 
 /// Adds what a failure would lose now.
-fn add_losses(m: &mut Samples<'_>, p: &Primary) {
+fn add_losses(m: &mut SampleWriter<'_>, p: &Primary) {
     let losses = [
         ("primary", Some(p.primary_loss())),
         ("all_nodes", Some(p.site_loss())),
@@ -129,7 +129,7 @@ fn add_losses(m: &mut Samples<'_>, p: &Primary) {
 }
 
 /// Adds what concerns mode `async` with a bound.
-fn add_bound(m: &mut Samples<'_>, s: &StatusResponse) {
+fn add_bound(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     m.gauge(
         "tolerated_failures_with_loss",
         "Mode async with loss auto: number of nodes that can fail now without an operator",
@@ -142,7 +142,7 @@ fn add_bound(m: &mut Samples<'_>, s: &StatusResponse) {
     );
 }
 
-fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary, archive: &Archive) {
+fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary, archive: &Archive) {
     let repository = &archive.repository;
     let help = "Age of the oldest committed record that is not archived";
     m.gauge("archive_lag_seconds", help, repository.lag_ms.map(seconds));
@@ -192,7 +192,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary, archive: &A
 }
 
 /// Adds what the audits have found, and the state of the copy.
-fn add_repositories(m: &mut Samples<'_>, archive: &ArchiveStatus) {
+fn add_repositories(m: &mut SampleWriter<'_>, archive: &ArchiveStatus) {
     let copy = archive.copy.as_ref();
     let checks = [("first", archive.check.as_ref()), ("copy", copy.and_then(|copy| copy.check.as_ref()))];
     let each = |value: fn(&RepositoryCheck) -> Option<f64>| {

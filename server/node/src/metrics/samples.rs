@@ -12,9 +12,9 @@ type Labels = Vec<(&'static str, String)>;
 
 /// Adds values to a registry. Metrics without a sample are left out: an absent value is better than a wrong one.
 #[derive(Debug)]
-pub(super) struct Samples<'a>(pub(super) &'a mut Registry);
+pub(super) struct SampleWriter<'a>(pub(super) &'a mut Registry);
 
-impl Samples<'_> {
+impl SampleWriter<'_> {
     /// Adds a value that can go up and down.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Into<Option<f64>>) {
         self.gauges(name, help, value.into().map(|v| (Vec::new(), v)));

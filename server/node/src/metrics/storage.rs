@@ -6,11 +6,11 @@ use mainstay_engine::space::Room;
 use mainstay_engine::store::{Store, StoreStats};
 use rustix::fs::statvfs;
 
-use super::samples::Samples;
+use super::samples::SampleWriter;
 
 /// The disk of the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskUsage {
     /// Free space in bytes.
     pub free: u64,
     /// Size in bytes.
@@ -64,12 +64,12 @@ impl StorageFacts {
 
     /// The disk of the data directory.
     #[must_use]
-    pub fn disk(&self) -> Disk {
+    pub fn disk(&self) -> DiskUsage {
         let free = self.stats.space.free_bytes;
-        Disk { free, size: self.disk_bytes.unwrap_or(0).max(free), refuses_writes: self.refuses_writes() }
+        DiskUsage { free, size: self.disk_bytes.unwrap_or(0).max(free), refuses_writes: self.refuses_writes() }
     }
 
-    pub(super) fn add(&self, m: &mut Samples<'_>) {
+    pub(super) fn add(&self, m: &mut SampleWriter<'_>) {
         let s = &self.stats;
         let tree = &self.stats.tree;
         m.gauge("disk_free_bytes", "Free space on the disk of the data directory", {
@@ -118,7 +118,7 @@ impl StorageFacts {
 }
 
 /// Adds the memory and the open files of the process, if the operating system tells them.
-pub(super) fn add_process(m: &mut Samples<'_>) {
+pub(super) fn add_process(m: &mut SampleWriter<'_>) {
     m.gauge(
         "process_resident_memory_bytes",
         "Memory of the process",

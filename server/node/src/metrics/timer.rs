@@ -8,13 +8,13 @@ use mainstay_engine::log::SyncLatency;
 
 /// Counts durations in buckets, each twice as wide as the one before.
 #[derive(Debug, Default)]
-pub(super) struct Timer {
+pub(super) struct DurationHistogram {
     buckets: [AtomicU64; 31],
     total_us: AtomicU64,
     max_us: AtomicU64,
 }
 
-impl Timer {
+impl DurationHistogram {
     pub(super) fn record(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = us.checked_ilog2().unwrap_or(0) as usize;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::body::Body;
 
-use super::{Channels, Tls};
+use super::{ChannelPool, Tls};
 
 /// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -25,9 +25,9 @@ const NODES_MAX: usize = 64;
 
 /// The URLs of a node by the names of its ports, as far as they exist and are known.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct Addresses(pub BTreeMap<String, Option<String>>);
+pub struct PortUrls(pub BTreeMap<String, Option<String>>);
 
-impl Addresses {
+impl PortUrls {
     /// Returns the URL of the port with this name.
     #[must_use]
     pub fn url(&self, port: &str) -> Option<String> {
@@ -35,13 +35,13 @@ impl Addresses {
     }
 }
 
-/// Finds the [`Addresses`] of nodes.
+/// Finds the [`PortUrls`] of nodes.
 #[derive(Debug)]
 pub struct AddressBook {
-    own: Addresses,
-    channels: Channels,
+    own: PortUrls,
+    channels: ChannelPool,
     /// The last answer of each node, and when it was last asked.
-    others: Mutex<BTreeMap<String, (Addresses, Instant)>>,
+    others: Mutex<BTreeMap<String, (PortUrls, Instant)>>,
 }
 
 impl AddressBook {
@@ -50,18 +50,18 @@ impl AddressBook {
 
     /// Creates a book that knows only this node.
     #[must_use]
-    pub fn new(own: Addresses, tls: Option<Arc<Tls>>) -> Self {
-        Self { own, channels: Channels::new(tls), others: Mutex::default() }
+    pub fn new(own: PortUrls, tls: Option<Arc<Tls>>) -> Self {
+        Self { own, channels: ChannelPool::new(tls), others: Mutex::default() }
     }
 
     /// The addresses of this node.
     #[must_use]
-    pub const fn own(&self) -> &Addresses {
+    pub const fn own(&self) -> &PortUrls {
         &self.own
     }
 
     /// Returns the addresses of the node with this peer address. If it does not answer, returns its last answer.
-    pub async fn of(&self, peer_addr: &str) -> Addresses {
+    pub async fn of(&self, peer_addr: &str) -> PortUrls {
         if let Some((known, asked)) = self.others().get(peer_addr)
             && asked.elapsed() < ASK_INTERVAL
         {
@@ -78,11 +78,11 @@ impl AddressBook {
         addresses
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<String, (Addresses, Instant)>> {
+    fn others(&self) -> MutexGuard<'_, BTreeMap<String, (PortUrls, Instant)>> {
         self.others.lock()
     }
 
-    async fn ask(&self, peer_addr: &str) -> Option<Addresses> {
+    async fn ask(&self, peer_addr: &str) -> Option<PortUrls> {
         let request = hyper::Request::get(Self::PATH).body(Body::empty()).ok()?;
         let response = self.channels.send(peer_addr, request).await.ok().filter(|r| r.status().is_success())?;
         let answer = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.ok()?;

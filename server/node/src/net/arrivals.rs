@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Interval, interval};
 
-use super::reservations::{Reservation, Reservations, Turn};
+use super::reservations::{MemoryReservation, ReaderAction, RequestMemory};
 use super::{Connection, MESSAGE_BYTES_MAX};
 use crate::limits::Limit;
 
@@ -35,14 +35,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The requests on all ports of a node that have not arrived completely. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Arrivals(Arc<Inner>);
+pub struct IncompleteRequests(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     bytes_max: usize,
     requests: Mutex<Requests>,
-    large: Reservations,
-    huge: Reservations,
+    large: RequestMemory,
+    huge: RequestMemory,
 }
 
 #[derive(Debug, Default)]
@@ -77,20 +77,20 @@ impl SpareWindow {
 
 /// A request that is arriving. It counts until this is dropped.
 #[derive(Debug)]
-pub struct Arrival {
-    all: Arrivals,
+pub struct IncompleteRequest {
+    all: IncompleteRequests,
     /// The key in `Requests::by_arrival`.
     last_part: Option<u64>,
     sender: Arc<Sender>,
     window: Option<Arc<SpareWindow>>,
     received: usize,
     length: usize,
-    reservation: Option<Reservation>,
+    reservation: Option<MemoryReservation>,
     /// Set while the request waits for its turn: its timer, and its part of the window.
     wait: Option<(Interval, Option<OwnedSemaphorePermit>)>,
 }
 
-impl Arrivals {
+impl IncompleteRequests {
     /// Creates the limit of a node with this memory limit.
     #[must_use]
     pub fn new(memory_limit: u64) -> Self {
@@ -99,15 +99,15 @@ impl Arrivals {
     }
 
     fn with(bytes_max: usize, large_bytes_max: usize) -> Self {
-        let [large, huge] = [large_bytes_max; 2].map(Reservations::new);
+        let [large, huge] = [large_bytes_max; 2].map(RequestMemory::new);
         Self(Arc::new(Inner { bytes_max, requests: Mutex::default(), large, huge }))
     }
 
     /// Starts to count a request.
     #[must_use]
-    pub fn register(&self, from: Option<&Connection>) -> Arrival {
+    pub fn register(&self, from: Option<&Connection>) -> IncompleteRequest {
         let (all, window) = (self.clone(), from.and_then(|connection| connection.window.clone()));
-        Arrival {
+        IncompleteRequest {
             all,
             last_part: None,
             sender: Arc::default(),
@@ -122,12 +122,12 @@ impl Arrivals {
     /// Counts a request of several MiB that has arrived, until the result is dropped. Further ones then wait before they are read,
     /// instead of being rejected by a later limit.
     #[must_use]
-    pub fn count_if_huge(&self, bytes: usize) -> Option<Reservation> {
+    pub fn count_if_huge(&self, bytes: usize) -> Option<MemoryReservation> {
         (bytes > HUGE_BYTES).then(|| self.0.huge.count(bytes))
     }
 }
 
-impl Arrival {
+impl IncompleteRequest {
     /// Records how much of the request is in memory now, and its whole length as far as that is known.
     pub fn update(&mut self, received: usize, length: usize) {
         (self.received, self.length) = (received, length);
@@ -154,21 +154,21 @@ impl Arrival {
         }
         // Register first, so that no wake-up is lost.
         self.sender.reader.register(cx.waker());
-        let turn = match self.length {
-            _ if self.sender.is_dropped.load(Relaxed) => Turn::Refuse,
+        let action = match self.length {
+            _ if self.sender.is_dropped.load(Relaxed) => ReaderAction::Refuse,
             length if length <= SMALL_BYTES_MAX || self.received < FIRST_BYTES => return Poll::Ready(true),
             length => {
                 let memory = if length > HUGE_BYTES { &self.all.0.huge } else { &self.all.0.large };
                 let request = || memory.request(length, Arc::clone(&self.sender.reader));
-                self.reservation.get_or_insert_with(request).turn(self.received)
+                self.reservation.get_or_insert_with(request).next_action(self.received)
             }
         };
-        if turn == Turn::Read {
+        if action == ReaderAction::Read {
             self.wait = None;
             self.count(0);
             return Poll::Ready(true);
         }
-        if turn == Turn::Wait
+        if action == ReaderAction::Wait
             && let Some(checks) = self.begin_wait()
         {
             while checks.poll_tick(cx).is_ready() {}
@@ -220,7 +220,7 @@ impl Arrival {
     }
 }
 
-impl Drop for Arrival {
+impl Drop for IncompleteRequest {
     fn drop(&mut self) {
         self.count(0);
     }
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn the_most_silent_sender_is_dropped_when_the_memory_is_full() {
-        let arrivals = Arrivals::with(100, 0);
+        let arrivals = IncompleteRequests::with(100, 0);
         let mut requests = [(); 3].map(|()| arrivals.register(None));
         // The first sender is active again after the second one.
         for (n, bytes) in [(0, 30), (1, 40), (0, 40), (2, 30)] {
@@ -245,14 +245,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_requests_wait_but_never_fill_the_window_of_their_connection() {
-        let arrivals = Arrivals::new(0);
+        let arrivals = IncompleteRequests::new(0);
         let shared = Connection { window: Some(Arc::new(SpareWindow::new((1 << 20, 4 << 20)))), ..Connection::fake() };
         let begin = |from, length| {
             let mut request = arrivals.register(from);
             request.update(FIRST_BYTES, length);
             request
         };
-        let poll = |request: &mut Arrival| request.poll_may_read(&mut Context::from_waker(std::task::Waker::noop()));
+        let poll =
+            |request: &mut IncompleteRequest| request.poll_may_read(&mut Context::from_waker(std::task::Waker::noop()));
         let (reads, waits, is_refused) = (Poll::Ready(true), Poll::Pending, Poll::Ready(false));
         let mut large = [16 << 20; 6].map(|length| begin(Some(&shared), length));
         assert_eq!(large.each_mut().map(poll), [reads, reads, waits, waits, waits, is_refused]);

@@ -31,7 +31,7 @@ const PRIORITY: u8 = 0x20;
 
 /// Converts the bytes that a client sends after its preface.
 #[derive(Default)]
-pub(crate) struct Adapter {
+pub(crate) struct AuthorityRewriter {
     /// Bytes that were not passed on yet. They start with a frame.
     held: Vec<u8>,
     /// Number of bytes of the current frame that need not be looked at.
@@ -41,9 +41,9 @@ pub(crate) struct Adapter {
     is_needless: bool,
 }
 
-impl std::fmt::Debug for Adapter {
+impl std::fmt::Debug for AuthorityRewriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Adapter").finish_non_exhaustive()
+        f.debug_struct("AuthorityRewriter").finish_non_exhaustive()
     }
 }
 
@@ -146,7 +146,7 @@ fn put_frames(out: &mut Vec<u8>, old: &[u8], mut block: &[u8]) {
     }
 }
 
-impl Adapter {
+impl AuthorityRewriter {
     /// Whether all further bytes can go to the HTTP server directly.
     pub(crate) const fn is_needless(&self) -> bool {
         self.is_needless
@@ -223,8 +223,8 @@ mod tests {
     use super::*;
 
     fn adapted(bytes: &[u8], part: usize) -> (Vec<u8>, bool) {
-        let mut adapter = Adapter::default();
-        (bytes.chunks(part).flat_map(|part| adapter.push(part).unwrap()).collect(), adapter.is_needless())
+        let mut rewriter = AuthorityRewriter::default();
+        (bytes.chunks(part).flat_map(|part| rewriter.push(part).unwrap()).collect(), rewriter.is_needless())
     }
 
     #[test]
@@ -240,12 +240,12 @@ mod tests {
             frames
         };
         let (most, more) = (request(FIELDS_MAX), request(FIELDS_MAX + 1));
-        let mut adapter = Adapter::default();
-        assert_eq!(adapter.push(&more).unwrap(), more, "the HTTP server answers a first request");
-        assert!(adapter.is_needless() && adapter.decoder.is_none());
-        let mut adapter = Adapter::default();
-        assert_ne!(adapter.push(&most).unwrap(), most);
-        assert!(adapter.push(&more).is_err());
+        let mut rewriter = AuthorityRewriter::default();
+        assert_eq!(rewriter.push(&more).unwrap(), more, "the HTTP server answers a first request");
+        assert!(rewriter.is_needless() && rewriter.decoder.is_none());
+        let mut rewriter = AuthorityRewriter::default();
+        assert_ne!(rewriter.push(&most).unwrap(), most);
+        assert!(rewriter.push(&more).is_err());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::validity::{Validity, has_passed};
+use super::validity::{CertificateValidity, has_passed};
 
 /// Organizational unit (OU) in the certificate of a node.
 pub const NODE_UNIT: &str = "mainstay-node";
@@ -17,7 +17,7 @@ pub const ADMIN_UNIT: &str = "mainstay-admin";
 
 /// What the owner of a certificate may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum CertificateKind {
     /// A node of the cluster.
     Node,
     /// An administrator.
@@ -28,16 +28,16 @@ pub enum Kind {
 
 /// The verified certificate of a caller.
 #[derive(Clone, Debug)]
-pub struct Certificate {
+pub struct CallerCertificate {
     /// The common name (CN).
     pub name: String,
     /// What the owner may be.
-    pub kind: Kind,
+    pub kind: CertificateKind,
     /// Whether it is still valid. Check this for each request.
-    pub validity: Arc<Validity>,
+    pub validity: Arc<CertificateValidity>,
 }
 
-impl Certificate {
+impl CallerCertificate {
     /// Reads the subject. Returns `None` if the certificate is malformed or has no name.
     pub(super) fn parse(der: &[u8], intermediates: &[CertificateDer<'_>]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
@@ -45,11 +45,11 @@ impl Certificate {
         let name = subject.iter_common_name().next()?.as_str().ok()?.to_owned();
         let unit = subject.iter_organizational_unit().next().and_then(|unit| unit.as_str().ok());
         let kind = match unit {
-            Some(NODE_UNIT) => Kind::Node,
-            Some(ADMIN_UNIT) => Kind::Admin,
-            _ => Kind::Client,
+            Some(NODE_UNIT) => CertificateKind::Node,
+            Some(ADMIN_UNIT) => CertificateKind::Admin,
+            _ => CertificateKind::Client,
         };
-        Some(Self { name, kind, validity: Arc::new(Validity::until(expiry(der, intermediates)?)) })
+        Some(Self { name, kind, validity: Arc::new(CertificateValidity::until(expiry(der, intermediates)?)) })
     }
 }
 

@@ -18,10 +18,10 @@ const CHANNELS_MAX: usize = 64;
 
 /// The connections of one part of the node. Parts do not share them, so that none can delay another.
 #[derive(Debug)]
-pub struct Channels {
+pub struct ChannelPool {
     tls: Option<Arc<Tls>>,
     token: Option<AdminToken>,
-    open: Mutex<Open>,
+    open: Mutex<OpenChannels>,
     stream_window: u32,
     connection_window: u32,
     /// Maximum size of the frames that arrive. `None` means the 16 KiB of HTTP/2.
@@ -29,7 +29,7 @@ pub struct Channels {
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct OpenChannels {
     by_addr: BTreeMap<String, Channel>,
     /// Version of the certificate that they use.
     certificate: u64,
@@ -37,9 +37,9 @@ struct Open {
 
 /// A connection that adds the node's token to each request, if it needs one.
 #[derive(Clone, Debug)]
-pub struct Identified(Channel, Option<AdminToken>);
+pub struct AuthenticatedChannel(Channel, Option<AdminToken>);
 
-impl Service<hyper::Request<Body>> for Identified {
+impl Service<hyper::Request<Body>> for AuthenticatedChannel {
     type Response = hyper::Response<Body>;
     type Error = tonic::transport::Error;
     type Future = tonic::transport::channel::ResponseFuture;
@@ -62,7 +62,7 @@ pub struct AddressError {
     source: tonic::transport::Error,
 }
 
-impl Channels {
+impl ChannelPool {
     /// Creates a set without connections.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
@@ -82,8 +82,8 @@ impl Channels {
         Self { token: token.filter(|_| tls.is_none()), ..Self::new(tls) }
     }
 
-    fn identified(&self, addr: &str) -> Result<Identified, AddressError> {
-        Ok(Identified(self.get(addr)?, self.token.clone()))
+    fn authenticated(&self, addr: &str) -> Result<AuthenticatedChannel, AddressError> {
+        Ok(AuthenticatedChannel(self.get(addr)?, self.token.clone()))
     }
 
     /// Sets how many bytes can arrive before they are read: for each response, and for each connection.
@@ -103,7 +103,7 @@ impl Channels {
     /// # Errors
     /// There is no response. The request may have arrived.
     pub async fn send(&self, addr: &str, request: hyper::Request<Body>) -> anyhow::Result<hyper::Response<Body>> {
-        let mut channel = self.identified(addr)?;
+        let mut channel = self.authenticated(addr)?;
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
         Ok(channel.call(request).await?)
     }
@@ -112,8 +112,8 @@ impl Channels {
     ///
     /// # Errors
     /// The address is malformed.
-    pub fn admin(&self, addr: &str) -> Result<AdminClient<Identified>, AddressError> {
-        Ok(AdminClient::new(self.identified(addr)?))
+    pub fn admin(&self, addr: &str) -> Result<AdminClient<AuthenticatedChannel>, AddressError> {
+        Ok(AdminClient::new(self.authenticated(addr)?))
     }
 
     /// Returns a future that is ready when the node has a new certificate or other CAs.
@@ -143,7 +143,7 @@ impl Channels {
             && open.certificate != *version
         {
             // New connections must use the new certificate. Calls in progress keep their connection.
-            *open = Open { certificate: *version, ..Open::default() };
+            *open = OpenChannels { certificate: *version, ..OpenChannels::default() };
         }
         if let Some(channel) = open.by_addr.get(addr) {
             return Ok(channel.clone());

@@ -39,19 +39,19 @@ pub fn calls_max(memory_limit: u64) -> (usize, usize) {
 
 /// The open connections of one or more ports.
 #[derive(Debug)]
-pub struct Places {
+pub struct ConnectionLimiter {
     max: usize,
     limit: Limit,
     free: Arc<Semaphore>,
-    open: Mutex<BTreeMap<u64, Arc<Activity>>>,
+    open: Mutex<BTreeMap<u64, Arc<ConnectionActivity>>>,
     /// Counts new connections and reads, to order them.
     clock: AtomicU64,
 }
 
 /// What the node knows about a connection.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
-    /// When the last bytes arrived, by `Places::clock`.
+pub(super) struct ConnectionActivity {
+    /// When the last bytes arrived, by `ConnectionLimiter::clock`.
     last: AtomicU64,
     /// Whether the caller has started to speak HTTP.
     is_open: AtomicBool,
@@ -67,14 +67,14 @@ pub(super) struct Activity {
 
 /// The place of an open connection. Dropping it frees the place.
 #[derive(Debug)]
-pub(super) struct Place {
-    places: Arc<Places>,
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     id: u64,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Creates `max` places. `limit` is reported when a connection loses its place.
     #[must_use]
     pub fn new(max: usize, limit: Limit) -> Arc<Self> {
@@ -87,7 +87,7 @@ impl Places {
         })
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Activity>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<ConnectionActivity>>> {
         self.open.lock()
     }
 
@@ -97,7 +97,7 @@ impl Places {
 
     /// Returns a place for a new connection. If there is none, closes the connection that has been silent for the
     /// longest time, and waits until its socket is closed.
-    pub(super) async fn take(self: &Arc<Self>) -> Place {
+    pub(super) async fn take(self: &Arc<Self>) -> ConnectionPermit {
         let free = Arc::clone(&self.free);
         let permit = match Arc::clone(&free).try_acquire_owned() {
             Ok(permit) => permit,
@@ -112,15 +112,16 @@ impl Places {
         };
         let id = self.tick();
         let had_room = self.free.available_permits() > self.max / 2;
-        let activity = Arc::new(Activity { last: AtomicU64::new(id), had_room, ..Activity::default() });
+        let activity =
+            Arc::new(ConnectionActivity { last: AtomicU64::new(id), had_room, ..ConnectionActivity::default() });
         self.open().insert(id, Arc::clone(&activity));
-        Place { places: Arc::clone(self), id, activity, _permit: permit }
+        ConnectionPermit { limiter: Arc::clone(self), id, activity, _permit: permit }
     }
 
     fn replace_most_silent(&self) {
         let mut open = self.open();
         let many_are_mute = open.values().filter(|a| !a.is_open.load(Relaxed)).count() > self.max / 8;
-        let rank = |a: &Activity| (many_are_mute && a.is_open.load(Relaxed), a.last.load(Relaxed));
+        let rank = |a: &ConnectionActivity| (many_are_mute && a.is_open.load(Relaxed), a.last.load(Relaxed));
         let Some((&id, _)) = open.iter().min_by_key(|(_, a)| rank(a)) else { return };
         if let Some(activity) = open.remove(&id) {
             activity.close();
@@ -129,7 +130,7 @@ impl Places {
     }
 }
 
-impl Activity {
+impl ConnectionActivity {
     /// Number of bytes written to the socket.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Relaxed)
@@ -156,9 +157,9 @@ impl Activity {
 
 /// A call that counts towards the limit of its connection until it is dropped.
 #[derive(Debug)]
-pub struct Call(Arc<Activity>);
+pub struct CallGuard(Arc<ConnectionActivity>);
 
-impl Call {
+impl CallGuard {
     /// Returns `None` if the connection has `max` calls already.
     #[must_use]
     pub fn start(connection: &super::Connection, max: usize) -> Option<Self> {
@@ -167,16 +168,16 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.calls.fetch_sub(1, Relaxed);
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Records that bytes have arrived.
     pub(super) fn heard(&self) {
-        self.activity.last.store(self.places.tick(), Relaxed);
+        self.activity.last.store(self.limiter.tick(), Relaxed);
     }
 
     /// Records that bytes were written to the socket.
@@ -190,7 +191,7 @@ impl Place {
     }
 
     /// What other parts of the node may know about the connection.
-    pub(super) fn activity(&self) -> Arc<Activity> {
+    pub(super) fn activity(&self) -> Arc<ConnectionActivity> {
         Arc::clone(&self.activity)
     }
 
@@ -200,9 +201,9 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.places.open().remove(&self.id);
+        self.limiter.open().remove(&self.id);
     }
 }
 
@@ -214,48 +215,48 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_replaces_the_most_silent_one() {
-        let places = Places::new(2, Limit::Connections);
-        let first = places.take().await;
-        let second = places.take().await;
+        let limiter = ConnectionLimiter::new(2, Limit::Connections);
+        let first = limiter.take().await;
+        let second = limiter.take().await;
         first.heard();
         let third = tokio::spawn({
-            let places = Arc::clone(&places);
-            async move { places.take().await }
+            let limiter = Arc::clone(&limiter);
+            async move { limiter.take().await }
         });
         poll_fn(|cx| second.poll_closed(cx)).await;
         assert!(!third.is_finished(), "the socket of the second connection is still open");
         drop(second);
         let third = third.await.unwrap();
-        for place in [&first, &third] {
-            assert!(poll_fn(|cx| Poll::Ready(place.poll_closed(cx))).await.is_pending());
+        for permit in [&first, &third] {
+            assert!(poll_fn(|cx| Poll::Ready(permit.poll_closed(cx))).await.is_pending());
         }
     }
 
     #[tokio::test]
     async fn only_the_first_half_of_the_connections_may_get_frames() {
-        let places = Places::new(7, Limit::Connections);
-        let all = futures::future::join_all([(); 5].map(|()| places.take())).await;
+        let limiter = ConnectionLimiter::new(7, Limit::Connections);
+        let all = futures::future::join_all([(); 5].map(|()| limiter.take())).await;
         assert_eq!(all.iter().map(|p| p.activity.had_room()).collect::<Vec<_>>(), [true, true, true, false, false]);
     }
 
     #[tokio::test]
     async fn connections_without_http_are_replaced_first() {
-        let places = Places::new(2, Limit::Connections);
-        let client = places.take().await;
-        let silent = places.take().await;
+        let limiter = ConnectionLimiter::new(2, Limit::Connections);
+        let client = limiter.take().await;
+        let silent = limiter.take().await;
         client.opened();
-        places.replace_most_silent();
+        limiter.replace_most_silent();
         poll_fn(|cx| silent.poll_closed(cx)).await;
         assert!(poll_fn(|cx| Poll::Ready(client.poll_closed(cx))).await.is_pending());
     }
 
     #[tokio::test]
     async fn the_newest_connection_has_time_for_its_first_bytes() {
-        let places = Places::new(16, Limit::Connections);
-        let idle = places.take().await;
+        let limiter = ConnectionLimiter::new(16, Limit::Connections);
+        let idle = limiter.take().await;
         idle.opened();
-        let health_check = places.take().await;
-        places.replace_most_silent();
+        let health_check = limiter.take().await;
+        limiter.replace_most_silent();
         poll_fn(|cx| idle.poll_closed(cx)).await;
         assert!(poll_fn(|cx| Poll::Ready(health_check.poll_closed(cx))).await.is_pending());
     }

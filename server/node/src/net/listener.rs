@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
-use super::limit::Places;
-use super::stream::{AcceptedStream, Bytes, Protocol, Socket};
-use super::{Certificate, Connection, H2, Port, Tls};
+use super::limit::ConnectionLimiter;
+use super::stream::{AcceptedStream, ByteStream, Protocol, Socket};
+use super::{CallerCertificate, Connection, H2, PortOptions, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,14 +50,14 @@ impl Listener {
     /// # Errors
     /// The runtime cannot watch the socket.
     pub fn new(
-        port: Port,
+        port: PortOptions,
         socket: std::net::TcpListener,
         tls: Option<Arc<Tls>>,
-        places: Arc<Places>,
+        limiter: Arc<ConnectionLimiter>,
     ) -> io::Result<Self> {
         let tcp = TcpListener::from_std(socket)?;
         let (tx, streams) = mpsc::channel(1);
-        let state = Arc::new(PortState { port, tls, places, rejections: Mutex::default() });
+        let state = Arc::new(PortState { port, tls, limiter, rejections: Mutex::default() });
         tokio::spawn(state.accept_all(tcp, tx));
         Ok(Self { streams })
     }
@@ -71,9 +71,9 @@ impl Listener {
 /// Everything that the tasks of a port share.
 #[derive(Debug)]
 struct PortState {
-    port: Port,
+    port: PortOptions,
     tls: Option<Arc<Tls>>,
-    places: Arc<Places>,
+    limiter: Arc<ConnectionLimiter>,
     rejections: Mutex<Rejections>,
 }
 
@@ -93,10 +93,10 @@ impl PortState {
             };
             match accepted {
                 Ok((tcp, remote)) => {
-                    let place = self.places.take().await;
+                    let position = self.limiter.take().await;
                     // Without TCP_NODELAY, a small response may wait for the delayed acknowledgement of the one before.
                     let _ = tcp.set_nodelay(true);
-                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, place }, remote, streams.clone()));
+                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, permit: position }, remote, streams.clone()));
                 }
                 // The caller gave up while it was waiting.
                 Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
@@ -127,7 +127,7 @@ impl PortState {
     /// change something.
     async fn check(self: &Arc<Self>, mut socket: Socket, remote: SocketAddr) -> io::Result<AcceptedStream> {
         let rejected = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
-        let activity = socket.place.activity();
+        let activity = socket.permit.activity();
         let uses_tls = socket.first_byte().await? == TLS_HANDSHAKE;
         let mut watching = JoinSet::new();
         let (mut bytes, certificate) = match &self.tls {
@@ -140,7 +140,7 @@ impl PortState {
                     }
                 };
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let certificate = chain.split_first().and_then(|(own, others)| Certificate::parse(own, others));
+                let certificate = chain.split_first().and_then(|(own, others)| CallerCertificate::parse(own, others));
                 if let Some(certificate) = &certificate {
                     if self.port.is_for_nodes {
                         tls.add_peer(remote.ip(), certificate);
@@ -177,11 +177,11 @@ impl PortState {
             _ => (Protocol::Http1, first),
         };
         match &bytes {
-            Either::Left(socket) => socket.place.opened(),
-            Either::Right(tls) => tls.get_ref().0.place.opened(),
+            Either::Left(socket) => socket.permit.opened(),
+            Either::Right(tls) => tls.get_ref().0.permit.opened(),
         }
-        let adapter = (protocol == Protocol::Http2 && !self.port.is_for_nodes).then(Box::default);
-        Ok(AcceptedStream { bytes, connection, protocol, unread: unread.into(), adapter, _watching: watching })
+        let rewriter = (protocol == Protocol::Http2 && !self.port.is_for_nodes).then(Box::default);
+        Ok(AcceptedStream { bytes, connection, protocol, unread: unread.into(), rewriter, _watching: watching })
     }
 
     /// Closes a connection when its certificate, which was valid at the time `at`, no longer is. That also ends its watches.
@@ -191,7 +191,9 @@ impl PortState {
         chain: Vec<CertificateDer<'static>>,
         at: UnixTime,
     ) {
-        let (Some(tls), Some(Certificate { validity, .. })) = (&self.tls, &connection.certificate) else { return };
+        let (Some(tls), Some(CallerCertificate { validity, .. })) = (&self.tls, &connection.certificate) else {
+            return;
+        };
         tokio::select! {
             () = tls.ca_removed(&chain, at) => validity.remove_ca(),
             // The certificates of all nodes often expire in the same minute, and that must not stop the cluster.
@@ -220,7 +222,7 @@ impl Default for Rejections {
 }
 
 /// Reads until the bytes are the preface of HTTP/2 or of frames, or cannot become one.
-async fn first_bytes(stream: &mut Bytes) -> io::Result<Vec<u8>> {
+async fn first_bytes(stream: &mut ByteStream) -> io::Result<Vec<u8>> {
     let (mut first, mut read) = ([0; PREFACE.len()], 0);
     while read < first.len() && [PREFACE, frames::PREFACE].iter().any(|p| p.starts_with(&first[..read])) {
         match stream.read(&mut first[read..]).await? {

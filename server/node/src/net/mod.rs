@@ -25,20 +25,20 @@ mod validity;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use addresses::{AddressBook, Addresses};
+pub use addresses::{AddressBook, PortUrls};
 pub use admin_token::AdminToken;
-pub use arrivals::{Arrival, Arrivals};
-pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT, host_names};
-pub use channels::{AddressError, Channels, Identified};
+pub use arrivals::{IncompleteRequest, IncompleteRequests};
+pub use certificate::{ADMIN_UNIT, CallerCertificate, CertificateKind, NODE_UNIT, host_names};
+pub use channels::{AddressError, AuthenticatedChannel, ChannelPool};
 pub use frames::spawn_for_call;
-pub use limit::{Call, Places, calls_max, connections_max};
+pub use limit::{CallGuard, ConnectionLimiter, calls_max, connections_max};
 pub use listener::Listener;
-pub use reply_budget::{Counted, ReplyBudget};
-pub use reservations::Reservation;
-pub use serve::{Http2, grpc_timeout, serve};
+pub use reply_budget::{ReplyBudget, ReplyMemoryGuard};
+pub use reservations::MemoryReservation;
+pub use serve::{Http2Options, grpc_timeout, serve};
 pub use tls::read;
 pub use tls::{Pem, Tls, TlsFiles};
-pub use validity::Validity;
+pub use validity::CertificateValidity;
 
 /// Maximum size of a message in bytes. The largest batch must fit.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
@@ -49,8 +49,8 @@ pub struct Connection {
     /// Address of the caller.
     pub remote: SocketAddr,
     /// The verified certificate of the caller, if it has one.
-    pub certificate: Option<Certificate>,
-    activity: Arc<limit::Activity>,
+    pub certificate: Option<CallerCertificate>,
+    activity: Arc<limit::ConnectionActivity>,
     /// Set for HTTP/2.
     window: Option<Arc<arrivals::SpareWindow>>,
 }
@@ -65,7 +65,7 @@ impl Connection {
 
 /// How a port treats new connections.
 #[derive(Clone, Copy, Debug)]
-pub struct Port {
+pub struct PortOptions {
     /// Name of the callers, for log lines.
     pub callers: &'static str,
     /// The protocols that TLS offers. If that is only [`H2`], a connection must start with the preface of HTTP/2.

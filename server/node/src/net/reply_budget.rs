@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::Connection;
-use super::limit::Activity;
+use super::limit::ConnectionActivity;
 use crate::limits::Limit;
 
 /// Minimum limit in bytes. The largest message must fit.
@@ -39,12 +39,12 @@ struct Inner {
     /// The requests that wait for memory. Only the first one is woken when there is some.
     queue: tokio::sync::Mutex<()>,
     released: Notify,
-    sent: Mutex<Sent>,
+    sent: Mutex<SentChunks>,
 }
 
 /// The chunks of answers that are on the way to their clients.
 #[derive(Debug, Default)]
-struct Sent {
+struct SentChunks {
     last: u64,
     chunks: BTreeMap<u64, Chunk>,
 }
@@ -52,24 +52,24 @@ struct Sent {
 #[derive(Debug)]
 struct Chunk {
     bytes: usize,
-    to: Arc<Activity>,
+    to: Arc<ConnectionActivity>,
 }
 
 /// Counts memory until it is dropped.
 #[derive(Debug)]
-pub struct Counted {
+pub struct ReplyMemoryGuard {
     answers: ReplyBudget,
     bytes: usize,
     chunk: Option<u64>,
 }
 
 /// Data that counts until it is dropped.
-struct Held {
+struct CountedBytes {
     data: Bytes,
-    _counted: Counted,
+    _counted: ReplyMemoryGuard,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -97,7 +97,7 @@ impl ReplyBudget {
         }))
     }
 
-    fn sent(&self) -> MutexGuard<'_, Sent> {
+    fn sent(&self) -> MutexGuard<'_, SentChunks> {
         self.0.sent.lock()
     }
 
@@ -122,7 +122,7 @@ impl ReplyBudget {
     }
 
     /// The same for an answer whose size is known. It counts before it is read, so others do not read theirs in vain.
-    pub async fn reserve(&self, bytes: usize) -> Counted {
+    pub async fn reserve(&self, bytes: usize) -> ReplyMemoryGuard {
         let _first = self.0.queue.lock().await;
         while self.are_too_many() {
             let before = self.written();
@@ -162,15 +162,15 @@ impl ReplyBudget {
 
     /// Counts memory that an answer needs.
     #[must_use]
-    pub fn count(&self, bytes: usize) -> Counted {
+    pub fn count(&self, bytes: usize) -> ReplyMemoryGuard {
         self.0.bytes.fetch_add(bytes, Relaxed);
-        Counted { answers: self.clone(), bytes, chunk: None }
+        ReplyMemoryGuard { answers: self.clone(), bytes, chunk: None }
     }
 
     /// Counts the memory of a whole answer until this part of it is dropped.
     #[must_use]
     pub fn count_with(&self, part: Bytes, bytes: usize) -> Bytes {
-        Bytes::from_owner(Held { data: part, _counted: self.count(bytes) })
+        Bytes::from_owner(CountedBytes { data: part, _counted: self.count(bytes) })
     }
 
     /// Copies a value, and counts the copy until it is dropped.
@@ -180,8 +180,8 @@ impl ReplyBudget {
             return Bytes::copy_from_slice(value);
         }
         // Count first, so that others do not copy at the same time.
-        let counted = self.count(value.len());
-        Bytes::from_owner(Held { data: Bytes::copy_from_slice(value), _counted: counted })
+        let guard = self.count(value.len());
+        Bytes::from_owner(CountedBytes { data: Bytes::copy_from_slice(value), _counted: guard })
     }
 
     /// Counts a chunk of an answer until the client has taken it.
@@ -196,17 +196,17 @@ impl ReplyBudget {
         self.track(self.count(0), value, to)
     }
 
-    fn track(&self, mut counted: Counted, data: Bytes, to: &Connection) -> Bytes {
+    fn track(&self, mut guard: ReplyMemoryGuard, data: Bytes, to: &Connection) -> Bytes {
         let mut sent = self.sent();
         sent.last += 1;
         let number = sent.last;
         sent.chunks.insert(number, Chunk { bytes: data.len(), to: Arc::clone(&to.activity) });
-        counted.chunk = Some(number);
-        Bytes::from_owner(Held { data, _counted: counted })
+        guard.chunk = Some(number);
+        Bytes::from_owner(CountedBytes { data, _counted: guard })
     }
 }
 
-impl Drop for Counted {
+impl Drop for ReplyMemoryGuard {
     fn drop(&mut self) {
         let all = &self.answers.0;
         let bytes_max = self.answers.0.bytes_max;
@@ -228,18 +228,18 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::net::limit::{Place, Places};
+    use crate::net::limit::{ConnectionLimiter, ConnectionPermit};
 
-    async fn connection(places: &Arc<Places>) -> (Place, Connection) {
-        let place = places.take().await;
-        let activity = place.activity();
-        (place, Connection { activity, ..Connection::fake() })
+    async fn connection(limiter: &Arc<ConnectionLimiter>) -> (ConnectionPermit, Connection) {
+        let permit = limiter.take().await;
+        let activity = permit.activity();
+        (permit, Connection { activity, ..Connection::fake() })
     }
 
     #[tokio::test]
     async fn a_large_answer_waits_until_clients_have_taken_others() {
         let answers = ReplyBudget::with(3 << 20, Duration::from_secs(3600));
-        let (_place, client) = connection(&Places::new(1, Limit::Connections)).await;
+        let (_place, client) = connection(&ConnectionLimiter::new(1, Limit::Connections)).await;
         let value = answers.hold(&vec![7; 2 << 20]);
         answers.until_few().now_or_never().expect("there is memory");
         let chunk = answers.send(value.clone(), &client);
@@ -257,9 +257,9 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_takes_nothing_loses_its_connection_when_others_need_the_memory() {
         let answers = ReplyBudget::with(1 << 20, Duration::from_millis(1));
-        let places = Places::new(2, Limit::Connections);
-        let (late, client) = connection(&places).await;
-        let (other, _) = connection(&places).await;
+        let limiter = ConnectionLimiter::new(2, Limit::Connections);
+        let (late, client) = connection(&limiter).await;
+        let (other, _) = connection(&limiter).await;
         let chunk = answers.send(vec![7; 1 << 20].into(), &client);
         // The HTTP server drops the answer when the connection is closed.
         let server = async {
@@ -273,19 +273,19 @@ mod tests {
     #[tokio::test]
     async fn a_slow_client_keeps_its_connection_if_it_holds_little_or_takes_something() {
         let answers = ReplyBudget::with(1 << 20, Duration::from_millis(1));
-        let places = Places::new(3, Limit::Connections);
-        let (slow, client) = connection(&places).await;
+        let limiter = ConnectionLimiter::new(3, Limit::Connections);
+        let (slow, client) = connection(&limiter).await;
         let small = answers.send(vec![7; 64 << 10].into(), &client);
-        let (steady, client) = connection(&places).await;
+        let (steady, client) = connection(&limiter).await;
         let large = answers.send(vec![7; 1 << 20].into(), &client);
-        let (late, client) = connection(&places).await;
+        let (late, client) = connection(&limiter).await;
         let chunk = answers.send(vec![7; 1 << 20].into(), &client);
         let before = answers.written();
         steady.wrote(256 << 10);
         answers.close_late(&before);
         poll_fn(|cx| late.poll_closed(cx)).await;
-        for place in [&slow, &steady] {
-            assert!(poll_fn(|cx| Poll::Ready(place.poll_closed(cx))).await.is_pending());
+        for permit in [&slow, &steady] {
+            assert!(poll_fn(|cx| Poll::Ready(permit.poll_closed(cx))).await.is_pending());
         }
         drop((small, large, chunk));
     }

@@ -19,7 +19,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The memory for large requests. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct Reservations(Arc<Mutex<Queue>>);
+pub(super) struct RequestMemory(Arc<Mutex<Queue>>);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -41,14 +41,14 @@ struct Request {
 
 /// The memory of a request, or its place in the queue.
 #[derive(Debug)]
-pub struct Reservation {
-    all: Reservations,
+pub struct MemoryReservation {
+    all: RequestMemory,
     number: u64,
 }
 
 /// What the reader of a request must do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum ReaderAction {
     Read,
     /// Ask again after a wake-up, and from time to time.
     Wait,
@@ -81,13 +81,13 @@ impl Queue {
     }
 }
 
-impl Reservations {
+impl RequestMemory {
     pub(super) fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Mutex::new(Queue { bytes_max, ..Queue::default() })))
     }
 
     /// Queues a request. `reader` is woken when it gets its memory, and when it loses it.
-    pub(super) fn request(&self, length: usize, reader: Arc<AtomicWaker>) -> Reservation {
+    pub(super) fn request(&self, length: usize, reader: Arc<AtomicWaker>) -> MemoryReservation {
         self.add(|queue, number| {
             let (length, due) = (length.min(queue.bytes_max), Some((Instant::now() + WAIT_MAX, 0)));
             queue.waiters.insert(number, Request { length, due, reader });
@@ -95,22 +95,22 @@ impl Reservations {
     }
 
     /// Counts a request that is in memory already, even beyond the limit.
-    pub(super) fn count(&self, length: usize) -> Reservation {
+    pub(super) fn count(&self, length: usize) -> MemoryReservation {
         self.add(|queue, number| queue.hold(number, Request { length, due: None, reader: Arc::default() }))
     }
 
-    fn add(&self, insert: impl FnOnce(&mut Queue, u64)) -> Reservation {
+    fn add(&self, insert: impl FnOnce(&mut Queue, u64)) -> MemoryReservation {
         let mut queue = self.0.lock();
         queue.last_number += 1;
         let number = queue.last_number;
         insert(&mut queue, number);
-        Reservation { all: self.clone(), number }
+        MemoryReservation { all: self.clone(), number }
     }
 }
 
-impl Reservation {
+impl MemoryReservation {
     /// Notes how many bytes have arrived, and says how to continue.
-    pub(super) fn turn(&self, received: usize) -> Turn {
+    pub(super) fn next_action(&self, received: usize) -> ReaderAction {
         let (mut queue, now) = (self.all.0.lock(), Instant::now());
         if queue.waiters.contains_key(&self.number) {
             queue.grant(now);
@@ -119,16 +119,16 @@ impl Reservation {
             if holder.due.is_some_and(|(_, before)| received >= before + PROGRESS_BYTES) {
                 holder.due = Some((now + SILENCE_MAX, received));
             }
-            return Turn::Read;
+            return ReaderAction::Read;
         }
         match queue.waiters.get(&self.number).and_then(|waiter| waiter.due) {
-            Some((due, _)) if now < due => Turn::Wait,
-            _ => Turn::Refuse,
+            Some((due, _)) if now < due => ReaderAction::Wait,
+            _ => ReaderAction::Refuse,
         }
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         let mut queue = self.all.0.lock();
         queue.remove(self.number);
@@ -140,42 +140,42 @@ impl Drop for Reservation {
 mod tests {
     use tokio::time::advance;
 
-    use super::Turn::{Read, Refuse, Wait};
+    use super::ReaderAction::{Read, Refuse, Wait};
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn requests_take_turns_and_a_silent_one_loses_its_memory_only_to_a_waiter() {
-        let all = Reservations::new(2_100_000);
+        let all = RequestMemory::new(2_100_000);
         let request = |length| all.request(length, Arc::default());
         let [steady, trickling] = [1_000_000; 2].map(request);
-        assert_eq!([steady.turn(0), trickling.turn(0)], [Read, Read]);
+        assert_eq!([steady.next_action(0), trickling.next_action(0)], [Read, Read]);
         advance(WAIT_MAX).await;
-        assert_eq!([steady.turn(40_000), trickling.turn(40_000)], [Read, Read]);
+        assert_eq!([steady.next_action(40_000), trickling.next_action(40_000)], [Read, Read]);
 
         let [third, fourth, small] = [1_000_000, 1_000_000, 100].map(request);
         advance(SILENCE_MAX / 2).await;
         assert_eq!(
-            [third.turn(0), small.turn(0), steady.turn(80_000), trickling.turn(70_000)],
+            [third.next_action(0), small.next_action(0), steady.next_action(80_000), trickling.next_action(70_000)],
             [Wait, Wait, Read, Read]
         );
         advance(SILENCE_MAX / 2).await;
         assert_eq!(
-            [third.turn(0), fourth.turn(0), steady.turn(80_000), trickling.turn(70_000)],
+            [third.next_action(0), fourth.next_action(0), steady.next_action(80_000), trickling.next_action(70_000)],
             [Read, Wait, Read, Refuse]
         );
         drop(steady);
-        assert_eq!([fourth.turn(0), small.turn(0)], [Read, Read]);
+        assert_eq!([fourth.next_action(0), small.next_action(0)], [Read, Read]);
         drop((trickling, third, fourth, small));
         assert_eq!(all.0.lock().bytes, 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_for_uncommitted_writes_but_not_forever() {
-        let all = Reservations::new(100);
+        let all = RequestMemory::new(100);
         let (_write, request) = (all.count(200), all.request(1, Arc::default()));
         advance(WAIT_MAX / 2).await;
-        assert_eq!(request.turn(0), Wait);
+        assert_eq!(request.next_action(0), Wait);
         advance(WAIT_MAX / 2).await;
-        assert_eq!(request.turn(0), Refuse);
+        assert_eq!(request.next_action(0), Refuse);
     }
 }

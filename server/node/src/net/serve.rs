@@ -32,7 +32,7 @@ const LINGER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_se
 
 /// How a port uses HTTP/2.
 #[derive(Clone, Copy, Debug)]
-pub struct Http2 {
+pub struct Http2Options {
     /// Maximum number of streams of a connection. A client that needs more waits without an error, so the node must refuse
     /// calls before that.
     pub streams: u32,
@@ -43,7 +43,7 @@ pub struct Http2 {
     pub pings: (Duration, Duration),
 }
 
-impl Http2 {
+impl Http2Options {
     fn builder(self) -> http2::Builder<Executor> {
         let mut builder = http2::Builder::new(Executor);
         builder
@@ -65,7 +65,7 @@ impl Http2 {
 }
 
 /// Serves requests until `end` is canceled.
-pub async fn serve(router: Router, mut listener: Listener, http2: Http2, end: CancellationToken) {
+pub async fn serve(router: Router, mut listener: Listener, http2: Http2Options, end: CancellationToken) {
     // Otherwise, each request would build the services of its route.
     let router = router.with_state(());
     let connections = TaskTracker::new();
@@ -85,7 +85,7 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2, end: Ca
     let _ = timeout(GRACE, connections.wait()).await;
 }
 
-async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2, end: CancellationToken) {
+async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2Options, end: CancellationToken) {
     let from = Connection { window: Some(SpareWindow::new(settings.windows).into()), ..stream.connection.clone() };
     let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
     let mut serving = pin!(settings.builder().serve_connection(TokioIo::new(stream), service));

@@ -12,14 +12,14 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use super::Connection;
-use super::authority::Adapter;
-use super::limit::Place;
+use super::authority::AuthorityRewriter;
+use super::limit::ConnectionPermit;
 
 /// A TCP connection that fails when the node needs its place or its memory, or no longer accepts its certificate.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) tcp: TcpStream,
-    pub(super) place: Place,
+    pub(super) permit: ConnectionPermit,
 }
 
 impl Socket {
@@ -27,15 +27,15 @@ impl Socket {
     pub(super) async fn first_byte(&mut self) -> io::Result<u8> {
         let mut first = [0];
         let read = poll_fn(|cx| {
-            self.check_place(cx)?;
+            self.check_permit(cx)?;
             self.tcp.poll_peek(cx, &mut ReadBuf::new(&mut first))
         });
         if read.await? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(first[0]) }
     }
 
     /// Fails if the connection must close. Otherwise, wakes the reader when that happens.
-    fn check_place(&self, cx: &Context<'_>) -> io::Result<()> {
-        match self.place.poll_closed(cx) {
+    fn check_permit(&self, cx: &Context<'_>) -> io::Result<()> {
+        match self.permit.poll_closed(cx) {
             Poll::Ready(()) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed by this node")),
             Poll::Pending => Ok(()),
         }
@@ -45,11 +45,11 @@ impl Socket {
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.check_place(cx)?;
+        this.check_permit(cx)?;
         let before = buf.filled().len();
         let read = Pin::new(&mut this.tcp).poll_read(cx, buf);
         if buf.filled().len() > before {
-            this.place.heard();
+            this.permit.heard();
         }
         read
     }
@@ -58,11 +58,11 @@ impl AsyncRead for Socket {
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         // A caller that does not read blocks writes, and then nothing reads either.
-        self.check_place(cx)?;
+        self.check_permit(cx)?;
         let this = self.get_mut();
         let written = Pin::new(&mut this.tcp).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = written {
-            this.place.wrote(bytes);
+            this.permit.wrote(bytes);
         }
         written
     }
@@ -72,11 +72,11 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_place(cx)?;
+        self.check_permit(cx)?;
         let this = self.get_mut();
         let written = Pin::new(&mut this.tcp).poll_write_vectored(cx, bufs);
         if let Poll::Ready(Ok(bytes)) = written {
-            this.place.wrote(bytes);
+            this.permit.wrote(bytes);
         }
         written
     }
@@ -86,7 +86,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_place(cx)?;
+        self.check_permit(cx)?;
         Pin::new(&mut self.get_mut().tcp).poll_flush(cx)
     }
 
@@ -96,7 +96,7 @@ impl AsyncWrite for Socket {
 }
 
 /// The bytes of a connection.
-pub(super) type Bytes = Either<Socket, Box<TlsStream<Socket>>>;
+pub(super) type ByteStream = Either<Socket, Box<TlsStream<Socket>>>;
 
 /// What a caller has started to speak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,13 +109,13 @@ pub(super) enum Protocol {
 /// A connection that a [`Listener`](super::Listener) has accepted and checked.
 #[derive(Debug)]
 pub(super) struct AcceptedStream {
-    pub(super) bytes: Bytes,
+    pub(super) bytes: ByteStream,
     pub(super) connection: Connection,
     pub(super) protocol: Protocol,
     /// What was read from `bytes`, but not by the HTTP server.
     pub(super) unread: bytes::Bytes,
     /// Removed if the first request does not need it.
-    pub(super) adapter: Option<Box<Adapter>>,
+    pub(super) rewriter: Option<Box<AuthorityRewriter>>,
     /// The task that closes the connection when its certificate is no longer valid. It ends with the connection.
     pub(super) _watching: JoinSet<()>,
 }
@@ -126,12 +126,12 @@ impl AsyncRead for AcceptedStream {
         while this.unread.is_empty() {
             let before = buf.filled().len();
             ready!(Pin::new(&mut this.bytes).poll_read(cx, buf))?;
-            let Some(adapter) = this.adapter.as_mut().filter(|_| buf.filled().len() > before) else {
+            let Some(rewriter) = this.rewriter.as_mut().filter(|_| buf.filled().len() > before) else {
                 return Poll::Ready(Ok(()));
             };
-            this.unread = adapter.push(&buf.filled()[before..])?.into();
+            this.unread = rewriter.push(&buf.filled()[before..])?.into();
             buf.set_filled(before);
-            this.adapter.take_if(|adapter| adapter.is_needless());
+            this.rewriter.take_if(|rewriter| rewriter.is_needless());
         }
         buf.put_slice(&this.unread.split_to(this.unread.len().min(buf.remaining())));
         if this.unread.is_empty() {

@@ -26,9 +26,9 @@ use tokio_rustls::TlsAcceptor;
 use tonic::transport::{Certificate as PemCertificate, ClientTlsConfig, Identity};
 
 use super::certificate::expiry;
-use super::validity::{Validity, has_passed};
-use super::{Certificate, Kind, Port};
-use crate::events::{self, Events};
+use super::validity::{CertificateValidity, has_passed};
+use super::{CallerCertificate, CertificateKind, PortOptions};
+use crate::events::{self, EventLog};
 
 /// Time between two checks for new certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ impl std::fmt::Debug for Pem {
 
 /// The node's certificate, ready to use.
 #[derive(Debug)]
-struct Loaded {
+struct LoadedCertificate {
     /// Number of certificates that were loaded before this one.
     version: u64,
     pem: Pem,
@@ -128,9 +128,9 @@ struct Loaded {
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
-    loaded: watch::Sender<Arc<Loaded>>,
+    loaded: watch::Sender<Arc<LoadedCertificate>>,
     /// The certificates of the open connections from other nodes, with the address and the name of each.
-    peers: Mutex<Vec<(IpAddr, String, Weak<Validity>)>>,
+    peers: Mutex<Vec<(IpAddr, String, Weak<CertificateValidity>)>>,
 }
 
 impl Tls {
@@ -171,7 +171,7 @@ impl Tls {
     }
 
     /// Remembers the certificate of another node while its connection is open.
-    pub(super) fn add_peer(&self, ip: IpAddr, certificate: &Certificate) {
+    pub(super) fn add_peer(&self, ip: IpAddr, certificate: &CallerCertificate) {
         let mut peers = self.peers.lock();
         peers.retain(|(_, _, validity)| validity.strong_count() > 0);
         peers.push((ip, certificate.name.clone(), Arc::downgrade(&certificate.validity)));
@@ -181,7 +181,7 @@ impl Tls {
     pub(super) async fn ca_removed(&self, chain: &[CertificateDer<'_>], at: UnixTime) {
         let Some((own, intermediates)) = chain.split_first() else { return };
         let is_removed =
-            |l: &Arc<Loaded>| l.version > 0 && l.callers.verify_client_cert(own, intermediates, at).is_err();
+            |l: &Arc<LoadedCertificate>| l.version > 0 && l.callers.verify_client_cert(own, intermediates, at).is_err();
         // This cannot fail, because `self` holds the sender.
         let _ = self.loaded.subscribe().wait_for(is_removed).await;
     }
@@ -203,7 +203,7 @@ impl Tls {
         (Arc::clone(&loaded.outgoing), loaded.version)
     }
 
-    pub(super) fn acceptor(&self, port: Port) -> TlsAcceptor {
+    pub(super) fn acceptor(&self, port: PortOptions) -> TlsAcceptor {
         let loaded = self.loaded.borrow();
         let mut config = if port.is_for_nodes { loaded.for_nodes.clone() } else { loaded.for_all.clone() };
         config.alpn_protocols = port.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -211,7 +211,7 @@ impl Tls {
     }
 
     /// Loads changed files, and warns before the certificate expires. Never ends.
-    pub async fn follow_files(&self, events: &Events) {
+    pub async fn follow_files(&self, events: &EventLog) {
         let mut rejected = None;
         let mut warned: Option<tokio::time::Instant> = None;
         loop {
@@ -248,7 +248,7 @@ impl Tls {
     }
 
     /// Uses these files from now on. Returns whether they are new.
-    fn replace(&self, read: &Result<Pem, String>, events: &Events) -> Result<bool, String> {
+    fn replace(&self, read: &Result<Pem, String>, events: &EventLog) -> Result<bool, String> {
         let pem = read.as_ref().map_err(Clone::clone)?;
         let old = Arc::clone(&self.loaded.borrow());
         if old.pem == *pem {
@@ -263,7 +263,7 @@ impl Tls {
     }
 }
 
-fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
+fn load(pem: &Pem, version: u64) -> anyhow::Result<LoadedCertificate> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = certificates(&pem.cert).context("the certificate file is malformed")?;
     let mut roots = RootCertStore::empty();
@@ -282,7 +282,7 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
         .ca_certificate(PemCertificate::from_pem(&pem.ca))
         .identity(Identity::from_pem(&pem.cert, &pem.key))
         .domain_name(ClientTls::NODE_NAME);
-    Ok(Loaded {
+    Ok(LoadedCertificate {
         version,
         pem: pem.clone(),
         callers,
@@ -304,7 +304,7 @@ fn check(
     roots: &Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,
 ) -> anyhow::Result<()> {
-    if Certificate::parse(own, intermediates).is_none_or(|c| c.kind != Kind::Node) {
+    if CallerCertificate::parse(own, intermediates).is_none_or(|c| c.kind != CertificateKind::Node) {
         bail!("it is not the certificate of a node; create one with `mainstay cert create-node`");
     }
     let name = ServerName::try_from(ClientTls::NODE_NAME).context("invalid name")?;
@@ -374,8 +374,8 @@ impl ClientCertVerifier for SubjectVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        match Certificate::parse(end_entity, intermediates) {
-            Some(c) if !self.is_for_nodes || c.kind == Kind::Node => Ok(verified),
+        match CallerCertificate::parse(end_entity, intermediates) {
+            Some(c) if !self.is_for_nodes || c.kind == CertificateKind::Node => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }

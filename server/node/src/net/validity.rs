@@ -13,12 +13,12 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of the certificate of one connection.
 #[derive(Debug)]
-pub struct Validity {
+pub struct CertificateValidity {
     expires: Timestamp,
     is_ca_removed: AtomicBool,
 }
 
-impl Validity {
+impl CertificateValidity {
     pub(super) const fn until(expires: Timestamp) -> Self {
         Self { expires, is_ca_removed: AtomicBool::new(false) }
     }

@@ -9,19 +9,19 @@ use mainstay_replication::core::Timeouts;
 use mainstay_replication::driver::Driver;
 
 use crate::config::Config;
-use crate::host::{Identified, Peers, Unidentified};
+use crate::host::{IdentifyError, PeerClient, PeerIdentity};
 
 /// The addresses that a node was started with.
-pub(super) struct Addresses<'a> {
+pub(super) struct NodeAddresses<'a> {
     pub(super) config: &'a Config,
-    pub(super) peers: &'a dyn Peers,
+    pub(super) peers: &'a dyn PeerClient,
     /// The address that this node gives to the others.
     pub(super) own: &'a str,
     /// The address that its port for peers is bound to.
     pub(super) bound: SocketAddr,
 }
 
-impl Addresses<'_> {
+impl NodeAddresses<'_> {
     /// Reports wrong addresses as the trouble of this node until it is a member. Never returns.
     pub(super) async fn warn_if_unreachable<T>(&self, driver: &Driver) -> T {
         let has_addresses = !self.config.peers.is_empty() || !self.config.join.is_empty();
@@ -45,7 +45,7 @@ impl Addresses<'_> {
         std::future::pending().await
     }
 
-    async fn ask(&self, addr: &str) -> Result<Identified, Unidentified> {
+    async fn ask(&self, addr: &str) -> Result<PeerIdentity, IdentifyError> {
         self.peers.identify(addr, 2 * Timeouts::SITE.timeout).await
     }
 

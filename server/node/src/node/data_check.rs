@@ -10,10 +10,10 @@ use mainstay_engine::store::Identity;
 use mainstay_replication::driver::{Driver, ExitReason};
 use mainstay_replication::rule::Part;
 
-use super::addresses::Addresses;
+use super::addresses::NodeAddresses;
 use crate::archive::Archive;
 use crate::config::Config;
-use crate::host::{Identified, Peers};
+use crate::host::{PeerClient, PeerIdentity};
 
 /// Maximum time that a starting node waits for answers of the other nodes. Also the pause before it asks them again.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -107,7 +107,7 @@ fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
 
 /// What the other nodes say about the data of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Others {
+pub(super) enum PeerVerdict {
     /// They are silent or empty. The node runs, and asks again.
     Unknown,
     /// It belongs to their cluster, or there is nothing to compare.
@@ -119,10 +119,10 @@ pub(super) enum Others {
 
 /// Checks with the other nodes that this node has the right data directory.
 #[derive(Clone)]
-pub(super) struct DataCheck<'a> {
+pub(super) struct DataDirectoryCheck<'a> {
     pub(super) config: &'a Config,
     pub(super) driver: Arc<Driver>,
-    pub(super) peers: &'a dyn Peers,
+    pub(super) peers: &'a dyn PeerClient,
     pub(super) own_addr: String,
     /// The address that the port for peers is bound to.
     pub(super) bound: SocketAddr,
@@ -130,10 +130,10 @@ pub(super) struct DataCheck<'a> {
     pub(super) identity: Option<Identity>,
 }
 
-impl DataCheck<'_> {
+impl DataDirectoryCheck<'_> {
     /// Returns the check of the addresses.
-    pub(super) fn addresses(&self) -> Addresses<'_> {
-        Addresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
+    pub(super) fn addresses(&self) -> NodeAddresses<'_> {
+        NodeAddresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
     }
 
     /// Repeats the check until another node agrees, and then compares the timelines of the members. Returns only if the
@@ -141,9 +141,9 @@ impl DataCheck<'_> {
     pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<ExitReason> {
         loop {
             match self.ask_others().await? {
-                Others::Unknown => tokio::time::sleep(ASK_TIMEOUT).await,
-                Others::Agree => break,
-                Others::Restored => return Ok(ExitReason::Replaced),
+                PeerVerdict::Unknown => tokio::time::sleep(ASK_TIMEOUT).await,
+                PeerVerdict::Agree => break,
+                PeerVerdict::Restored => return Ok(ExitReason::Replaced),
             }
         }
         loop {
@@ -179,10 +179,10 @@ impl DataCheck<'_> {
     async fn restored<'a>(
         &self,
         identity: Identity,
-        answers: &'a [(&'a String, Identified)],
-    ) -> Option<&'a (&'a String, Identified)> {
+        answers: &'a [(&'a String, PeerIdentity)],
+    ) -> Option<&'a (&'a String, PeerIdentity)> {
         let disk = self.driver.promise().disk;
-        let is_restored = |(addr, s): &(&String, Identified)| {
+        let is_restored = |(addr, s): &(&String, PeerIdentity)| {
             let is_strange = !s.disks.is_empty() && !s.disks.contains(&disk);
             self.config.join.contains(addr)
                 && s.cluster == identity.cluster
@@ -194,27 +194,27 @@ impl DataCheck<'_> {
         let members = configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.disk != disk);
         let asked = members.map(|m| self.peers.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
         let members = futures::future::join_all(asked).await;
-        let is_old = |s: &Identified| !s.is_self && s.timeline == identity.timeline;
+        let is_old = |s: &PeerIdentity| !s.is_self && s.timeline == identity.timeline;
         (!members.iter().flatten().any(is_old)).then_some(restored)
     }
 
     /// A witness has no timeline. Only the disks of the members show that its cluster was replaced.
-    async fn ask_as_witness(&self) -> anyhow::Result<Others> {
+    async fn ask_as_witness(&self) -> anyhow::Result<PeerVerdict> {
         let (promise, config) = (self.driver.promise(), self.config);
         let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(Part::Witness)) else {
-            return Ok(Others::Agree);
+            return Ok(PeerVerdict::Agree);
         };
         let named = config.peers.values().chain(&config.join).chain(old.everybody().map(|m| &m.addr));
         let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
         let ask = |addr, timeout| async move { Some((addr, self.peers.identify(addr, timeout).await.ok()?)) };
-        let is_old = |s: &Identified| old.everybody().any(|m| s.disks.contains(&m.disk));
+        let is_old = |s: &PeerIdentity| old.everybody().any(|m| s.disks.contains(&m.disk));
         let mut stranger = None;
         // A member that is only slow gets a second chance.
         for timeout in [ASK_TIMEOUT, ASK_MEMBERS_TIMEOUT] {
             let answers = futures::future::join_all(named.iter().map(|addr| ask(addr.as_str(), timeout))).await;
             let mut answers: Vec<_> = answers.into_iter().flatten().filter(|(_, s)| !s.is_self).collect();
             if answers.iter().any(|(_, s)| is_old(s)) {
-                return Ok(Others::Agree);
+                return Ok(PeerVerdict::Agree);
             }
             answers.retain(|(_, s)| !s.disks.is_empty() && s.cluster != ClusterId(0));
             stranger = answers.pop();
@@ -222,9 +222,9 @@ impl DataCheck<'_> {
                 break;
             }
         }
-        let Some((addr, s)) = stranger else { return Ok(Others::Unknown) };
+        let Some((addr, s)) = stranger else { return Ok(PeerVerdict::Unknown) };
         if config.replace_data == Some(s.timeline) {
-            return Ok(Others::Restored);
+            return Ok(PeerVerdict::Restored);
         }
         anyhow::bail!(
             "node {} at {addr} knows no member of the cluster in which this witness has voted. If it was restored from a backup \
@@ -235,7 +235,7 @@ impl DataCheck<'_> {
     }
 
     /// Fails if the directory belongs to another cluster, or if it is a copy and the node with the original is running.
-    pub(super) async fn ask_others(&self) -> anyhow::Result<Others> {
+    pub(super) async fn ask_others(&self) -> anyhow::Result<PeerVerdict> {
         let (Some(identity), config) = (self.identity, self.config) else { return self.ask_as_witness().await };
         let cluster = identity.cluster;
         let cluster_view = self.driver.cluster();
@@ -249,16 +249,16 @@ impl DataCheck<'_> {
         let asked =
             named.iter().map(|addr| async { Some((*addr, self.peers.identify(addr, ASK_TIMEOUT).await.ok()?)) });
         let answers = futures::future::join_all(asked).await.into_iter().flatten();
-        let is_foreign = |s: &Identified| s.cluster != cluster && s.cluster != ClusterId(0);
+        let is_foreign = |s: &PeerIdentity| s.cluster != cluster && s.cluster != ClusterId(0);
         // Through a mapped port or a proxy, this node can still reach itself. Another cluster counts only at a configured
         // address, because any node may have taken the former address of this one.
         let (ignored, answers): (Vec<_>, Vec<_>) =
             answers.partition(|(addr, s)| s.is_self || (is_foreign(s) && others.clone().all(|other| other != *addr)));
         if named.len() == ignored.len() {
-            return Ok(Others::Agree);
+            return Ok(PeerVerdict::Agree);
         }
         let data = config.data.display();
-        let is_same_node = |s: &Identified| s.node.0 == config.node_id && !is_foreign(s);
+        let is_same_node = |s: &PeerIdentity| s.node.0 == config.node_id && !is_foreign(s);
         if let Some((addr, _)) = answers.iter().find(|(addr, s)| Some(*addr) == original && is_same_node(s)) {
             anyhow::bail!(
                 "{data} is a copy: node {} is running at {addr}. If this directory is to replace that node, stop that node \
@@ -268,10 +268,10 @@ impl DataCheck<'_> {
         }
         // One node of this cluster is enough. Otherwise a single wrong node could keep all others from starting.
         if answers.iter().any(|(_, s)| s.cluster == cluster) {
-            let Some((addr, s)) = self.restored(identity, &answers).await else { return Ok(Others::Agree) };
+            let Some((addr, s)) = self.restored(identity, &answers).await else { return Ok(PeerVerdict::Agree) };
             // The other members may only be starting. So the operator decides whether the restored cluster is a mere clone.
             if config.replace_data == Some(s.timeline) {
-                return Ok(Others::Restored);
+                return Ok(PeerVerdict::Restored);
             }
             anyhow::bail!(
                 "{data} contains data of timeline {}, but node {} at {addr} was restored from a backup with the new timeline \
@@ -292,6 +292,6 @@ impl DataCheck<'_> {
         }
         // Of the nodes without data, only a member can agree, such as a witness.
         let disk = self.driver.promise().disk;
-        Ok(if answers.iter().any(|(_, s)| s.disks.contains(&disk)) { Others::Agree } else { Others::Unknown })
+        Ok(if answers.iter().any(|(_, s)| s.disks.contains(&disk)) { PeerVerdict::Agree } else { PeerVerdict::Unknown })
     }
 }

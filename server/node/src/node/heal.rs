@@ -17,7 +17,7 @@ use mainstay_replication::rule::Part;
 
 use crate::config::Config;
 use crate::directory;
-use crate::host::{Host, Identified, Peers};
+use crate::host::{Host, PeerClient, PeerIdentity};
 
 /// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
 const REJOIN: &str = "REJOIN";
@@ -68,7 +68,7 @@ async fn set_aside(
     identity: Option<Identity>,
 ) -> anyhow::Result<()> {
     let (env, dir, others) = (&host.env, &config.data, others(config, promise.as_ref()));
-    let is_own = |s: &Identified| match &promise {
+    let is_own = |s: &PeerIdentity| match &promise {
         Some(promise) => s.disks.contains(&promise.disk),
         None => identity == Some(Identity { cluster: s.cluster, timeline: s.timeline }),
     };
@@ -113,7 +113,11 @@ fn others<'a>(config: &'a Config, promise: Option<&'a Promise>) -> BTreeSet<&'a 
 }
 
 /// Waits until one of these nodes leads the cluster of this node.
-async fn primary(peers: &dyn Peers, addrs: &BTreeSet<&str>, is_own: impl Fn(&Identified) -> bool) -> Identified {
+async fn primary(
+    peers: &dyn PeerClient,
+    addrs: &BTreeSet<&str>,
+    is_own: impl Fn(&PeerIdentity) -> bool,
+) -> PeerIdentity {
     loop {
         // Also before the first question: the primary must no longer count what this node said before it stopped.
         tokio::time::sleep(Timeouts::SITE.timeout).await;

@@ -1,6 +1,6 @@
 //! Starts a node on a [`Host`], connects its parts, and stops it. It knows nothing of the process, so a simulation can run it.
 //!
-//! The caller locks the data directory. Then it calls [`Running::start`], [`Running::run`] and [`Running::close`], in this order.
+//! The caller locks the data directory. Then it calls [`RunningNode::start`], [`RunningNode::run`] and [`RunningNode::close`], in this order.
 
 mod addresses;
 mod data_check;
@@ -37,8 +37,8 @@ use crate::directory;
 use crate::events::Kind;
 use crate::host::Host;
 use crate::service::Service;
-use data_check::{DataCheck, Others, check_mode, check_owner, check_part, check_witness};
-use new_cluster::NewCluster;
+use data_check::{DataDirectoryCheck, PeerVerdict, check_mode, check_owner, check_part, check_witness};
+use new_cluster::ClusterFounder;
 
 /// Times from a signal until the last uploads are given up, and until the archive must have ended. The shipped services allow 60 s.
 const UPLOADS_TIMEOUT: Duration = Duration::from_secs(50);
@@ -52,7 +52,7 @@ const LEAD_TIMEOUT: Duration = ANSWER_TIMEOUT.saturating_add(Duration::from_secs
 const MODE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a node gets for one start, besides its host.
-pub(crate) struct Launch {
+pub(crate) struct LaunchOptions {
     /// Carries the messages of replication.
     pub(crate) transport: Arc<dyn Transport>,
     /// Runs its tasks.
@@ -64,12 +64,12 @@ pub(crate) struct Launch {
     /// A number that a copy of the data directory does not have.
     pub(crate) directory: u64,
     /// Set if the node has asked for this start.
-    pub(crate) restart: Option<Restart>,
+    pub(crate) restart: Option<RestartReason>,
 }
 
 /// Why a node must start again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Restart {
+pub(crate) enum RestartReason {
     /// Its data was replaced or set aside.
     NewData,
     /// It was a standby, and was promoted to replace its cluster.
@@ -78,29 +78,29 @@ pub(crate) enum Restart {
 
 /// How a node has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub(crate) enum NodeExit {
     Stopped,
-    Restart(Restart),
+    Restart(RestartReason),
 }
 
-impl From<ExitReason> for Exit {
+impl From<ExitReason> for NodeExit {
     fn from(reason: ExitReason) -> Self {
         match reason {
             ExitReason::Stopped => Self::Stopped,
-            ExitReason::Replaced => Self::Restart(Restart::NewData),
+            ExitReason::Replaced => Self::Restart(RestartReason::NewData),
         }
     }
 }
 
 /// What the supervisor of a node wants to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum LifecycleStage {
     Ready,
     Stopping,
 }
 
 /// A node that can take requests. Dropping it ends its tasks.
-pub(crate) struct Running<'a> {
+pub(crate) struct RunningNode<'a> {
     pub(crate) node: Node,
     pub(crate) driver: Arc<Driver>,
     /// Canceled when all tasks must end.
@@ -108,8 +108,8 @@ pub(crate) struct Running<'a> {
     config: &'a Config,
     is_restarted: bool,
     driving: JoinHandle<mainstay_engine::Result<ExitReason>>,
-    data_check: DataCheck<'a>,
-    new_cluster: Option<NewCluster<'a>>,
+    data_check: DataDirectoryCheck<'a>,
+    new_cluster: Option<ClusterFounder<'a>>,
     /// The result of [`stop::hand_over`].
     handed_over: Result<(), u64>,
     /// The result of the last uploads.
@@ -117,19 +117,19 @@ pub(crate) struct Running<'a> {
     _fetching: Option<FetchTask>,
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningNode<'_> {
     fn drop(&mut self) {
         self.end.cancel();
     }
 }
 
-impl<'a> Running<'a> {
+impl<'a> RunningNode<'a> {
     /// Checks the data, and starts replication. Returns `None` if the node has set its data aside instead, and must restart.
     pub(crate) async fn start(
         config: &'a Config,
         host: &'a Host,
         archive: Archive,
-        launch: Launch,
+        launch: LaunchOptions,
     ) -> anyhow::Result<Option<Self>> {
         host.events.open(&host.env, &config.data, config.node_id);
         let (tables, _fetching) = archive.open_tables(config, !heal::is_repair(config, &host.env))?;
@@ -150,19 +150,26 @@ impl<'a> Running<'a> {
         let own_addr = settings.start.addr.clone();
         let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;
         let (identity, peers) = (Identity::read(&env, &config.data)?, &*host.peers);
-        let data_check =
-            DataCheck { config, driver: Arc::clone(&driver), peers, own_addr, bound: launch.peer_addr, identity };
-        if needs_check && data_check.ask_others().await? == Others::Restored {
+        let data_check = DataDirectoryCheck {
+            config,
+            driver: Arc::clone(&driver),
+            peers,
+            own_addr,
+            bound: launch.peer_addr,
+            identity,
+        };
+        if needs_check && data_check.ask_others().await? == PeerVerdict::Restored {
             return set_data_aside(config, host, &driver).await.map(|()| None);
         }
         check_owner(config, &driver)?;
         check_witness(config, &driver, identity.is_some())?;
         check_part(config, &driver);
-        let new_cluster = NewCluster::prepare(config, host, &driver, &archive, identity.is_some());
+        let new_cluster = ClusterFounder::prepare(config, host, &driver, &archive, identity.is_some());
         if identity.is_some() && archive.standby().is_none() {
-            archive.ownership.hold_back(&driver, launch.restart == Some(Restart::Promoted));
+            archive.ownership.hold_back(&driver, launch.restart == Some(RestartReason::Promoted));
         }
-        let service = Service::new(config, Arc::clone(&driver), archive.terms.archived().clone(), host.events.clone());
+        let service =
+            Service::new(config, Arc::clone(&driver), archive.sessions.archived().clone(), host.events.clone());
         archive.ownership.inform(&driver, &service);
         let end = CancellationToken::new();
         Ok(Some(Self {
@@ -185,8 +192,8 @@ impl<'a> Running<'a> {
         &mut self,
         stop: &CancellationToken,
         mut tasks: Vec<JoinHandle<()>>,
-        announce: impl Fn(Stage),
-    ) -> anyhow::Result<Exit> {
+        announce: impl Fn(LifecycleStage),
+    ) -> anyhow::Result<NodeExit> {
         tasks.extend(self.start_tasks());
         let (data_check, new_cluster, archive) =
             (self.data_check.clone(), self.new_cluster.take(), self.node.archive.clone());
@@ -194,11 +201,11 @@ impl<'a> Running<'a> {
             spawn(archive::run(archive.clone(), Arc::clone(&self.driver), self.node.service.clone(), self.end.clone()));
         let addresses = data_check.addresses();
         let ended = tokio::select! {
-            ended = self.run_driver(stop, announce) => ended.map(Exit::from),
-            ended = data_check.repeat(&archive) => ended.map(Exit::from),
+            ended = self.run_driver(stop, announce) => ended.map(NodeExit::from),
+            ended = data_check.repeat(&archive) => ended.map(NodeExit::from),
             ended = addresses.warn_if_unreachable(&data_check.driver) => ended,
-            ended = check_new_cluster(new_cluster) => ended.map(Exit::from),
-            why = until_promoted(archive.standby()) => Ok(Exit::Restart(why)),
+            ended = check_new_cluster(new_cluster) => ended.map(NodeExit::from),
+            why = until_promoted(archive.standby()) => Ok(NodeExit::Restart(why)),
         };
         self.end.cancel();
         let stopping = async {
@@ -225,7 +232,7 @@ impl<'a> Running<'a> {
     }
 
     /// Closes the store. `ended` is the result of [`Self::run`].
-    pub(crate) async fn close(mut self, ended: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
+    pub(crate) async fn close(mut self, ended: anyhow::Result<NodeExit>) -> anyhow::Result<NodeExit> {
         let driver = &self.driver;
         if ended.is_err() && driver.store().is_none() && driver.cluster().configuration.is_none() {
             directory::clear(&self.node.host.env, &self.config.data);
@@ -261,7 +268,11 @@ impl<'a> Running<'a> {
 
     /// Waits for the end of the driver or for `stop`. Meanwhile, starts the store's workers as soon as there is a store,
     /// and says when the node is ready.
-    async fn run_driver(&mut self, stop: &CancellationToken, announce: impl Fn(Stage)) -> anyhow::Result<ExitReason> {
+    async fn run_driver(
+        &mut self,
+        stop: &CancellationToken,
+        announce: impl Fn(LifecycleStage),
+    ) -> anyhow::Result<ExitReason> {
         let (config, driver, node) = (self.config, &self.driver, &self.node);
         let events = &node.host.events;
         let mut ready = driver.ready();
@@ -278,7 +289,7 @@ impl<'a> Running<'a> {
             let needs_operator =
                 lead_by.is_some_and(|by| Instant::now() >= by || view.trouble.is_some() && had_members);
             if !announced && (!expects_to_lead || needs_operator || view.role == RoleName::Primary) {
-                announce(Stage::Ready);
+                announce(LifecycleStage::Ready);
                 let version = env!("CARGO_PKG_VERSION");
                 if !self.is_restarted {
                     signs::report_crash(events);
@@ -296,7 +307,7 @@ impl<'a> Running<'a> {
                 ended = &mut self.driving => return Ok(ended.context("replication ended unexpectedly")??),
                 () = stop.cancelled() => {
                     events.emit(Kind::Stopping, "the node stops, because it received a signal");
-                    announce(Stage::Stopping);
+                    announce(LifecycleStage::Stopping);
                     let _ = node.archive.deadline.set(Instant::now() + UPLOADS_TIMEOUT);
                     self.handed_over = stop::hand_over(driver, events).await;
                     stop::finish_writes(driver, &node.service.acks).await;
@@ -325,20 +336,20 @@ fn within<T>(runtime: &Handle, start: impl FnOnce() -> T) -> T {
     start()
 }
 
-async fn check_new_cluster(node: Option<NewCluster<'_>>) -> anyhow::Result<ExitReason> {
+async fn check_new_cluster(node: Option<ClusterFounder<'_>>) -> anyhow::Result<ExitReason> {
     match node {
         Some(node) => node.check().await,
         None => std::future::pending().await,
     }
 }
 
-async fn until_promoted(standby: Option<&Standby>) -> Restart {
+async fn until_promoted(standby: Option<&Standby>) -> RestartReason {
     let Some(standby) = standby else { return std::future::pending().await };
-    if standby.promoted().await { Restart::Promoted } else { Restart::NewData }
+    if standby.promoted().await { RestartReason::Promoted } else { RestartReason::NewData }
 }
 
 /// Returns this node's identity, and how it finds its cluster.
-fn replication_start(config: &Config, launch: &Launch, env: &Env, is_standby: bool) -> CoreOptions {
+fn replication_start(config: &Config, launch: &LaunchOptions, env: &Env, is_standby: bool) -> CoreOptions {
     let host = |addr: SocketAddr| match &config.advertise {
         Some(host) => format!("{host}:{}", addr.port()),
         None => addr.to_string(),

@@ -22,7 +22,7 @@ const LISTEN_TIME: Duration = Timeouts::SITE.read_lease.saturating_mul(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// An empty node that may create a cluster.
-pub(super) struct NewCluster<'a> {
+pub(super) struct ClusterFounder<'a> {
     config: &'a Config,
     host: &'a Host,
     driver: Arc<Driver>,
@@ -30,7 +30,7 @@ pub(super) struct NewCluster<'a> {
     copy: Option<Repository>,
 }
 
-impl<'a> NewCluster<'a> {
+impl<'a> ClusterFounder<'a> {
     /// Keeps the node from creating a cluster until [`Self::check`] allows it. Returns `None` if the node would not create one.
     /// Call this before the driver runs.
     pub(super) fn prepare(

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
 use crate::events::{Details, Kind};
-use crate::metrics::Disk;
+use crate::metrics::DiskUsage;
 
 /// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ struct Observer {
     /// For each of the [`FINDINGS`].
     findings: [Alarm; FINDINGS.len()],
     missing: BTreeMap<u64, Alarm>,
-    links: links::Links,
+    links: links::LinkAlarms,
     /// Number of [`DISK_STEPS`] that were reported.
     disk_steps: usize,
 }
@@ -136,7 +136,7 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
 type Events = Vec<(Kind, String)>;
 
 impl Observer {
-    fn compare(&mut self, s: StatusResponse, disk: Option<Disk>, now: Duration) -> Events {
+    fn compare(&mut self, s: StatusResponse, disk: Option<DiskUsage>, now: Duration) -> Events {
         let mut out = Vec::new();
         self.compare_role(&s, now, &mut out);
         match self.trouble.update(!s.trouble.is_empty(), now, MISSING_AFTER) {
@@ -198,7 +198,7 @@ impl Observer {
         }
     }
 
-    fn compare_disk(&mut self, disk: Disk, now: Duration, out: &mut Events) {
+    fn compare_disk(&mut self, disk: DiskUsage, now: Duration, out: &mut Events) {
         let used = disk.size.saturating_sub(disk.free).saturating_mul(100).checked_div(disk.size).unwrap_or(0);
         let steps = DISK_STEPS.iter().filter(|step| used >= **step).count();
         if steps > self.disk_steps {
@@ -398,7 +398,7 @@ mod tests {
         let mut o = Observer::default();
         let mut steps = Vec::new();
         for used in [10, 80, 81, 79, 80, 92, 96, 70, 80] {
-            let disk = Disk { free: 100 - used, size: 100, refuses_writes: false };
+            let disk = DiskUsage { free: 100 - used, size: 100, refuses_writes: false };
             let mut out = Vec::new();
             o.compare_disk(disk, Duration::ZERO, &mut out);
             steps.extend(out.iter().map(|_| used));

@@ -8,10 +8,10 @@ use mainstay_status::format::size::millis;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{Details, Events, HandOverCause, Kind};
+use crate::events::{Details, EventLog, HandOverCause, Kind};
 
 /// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
-pub(super) fn report_crash(events: &Events) {
+pub(super) fn report_crash(events: &EventLog) {
     let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
     let last = events.since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
     if last.is_some_and(|e| e.event == Kind::Started.as_str()) {
@@ -22,7 +22,7 @@ pub(super) fn report_crash(events: &Events) {
 /// Emits an event for each sign until `end` is canceled.
 pub(super) async fn report(
     mut signs: broadcast::Receiver<(Epoch, FailoverCause)>,
-    events: Events,
+    events: EventLog,
     end: CancellationToken,
 ) {
     loop {

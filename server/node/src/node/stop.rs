@@ -11,7 +11,7 @@ use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::events::{Details, Events, HandOverCause, Kind};
+use crate::events::{Details, EventLog, HandOverCause, Kind};
 use crate::service::{AckHistory, is_client_write};
 
 /// Maximum time that a stopping primary waits for another node to take over.
@@ -31,7 +31,7 @@ fn at_risk(driver: &Driver) -> u64 {
 }
 
 /// Hands over to another node if this one is the primary. If that fails, returns how many records an election has already put at risk.
-pub(super) async fn hand_over(driver: &Arc<Driver>, events: &Events) -> Result<(), u64> {
+pub(super) async fn hand_over(driver: &Arc<Driver>, events: &EventLog) -> Result<(), u64> {
     let role = driver.role().borrow().clone();
     if role.role != RoleName::Primary {
         // A primary that has stepped down keeps its records until another node leads.

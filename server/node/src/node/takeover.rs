@@ -11,7 +11,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::size::millis_up;
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{Details, Events, Kind};
+use crate::events::{Details, EventLog, Kind};
 
 /// Time between two checks whether the primary works.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -19,14 +19,14 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 
 /// Reports every takeover until `end` is canceled.
-pub(super) async fn measure(driver: Arc<Driver>, events: Events, end: CancellationToken) {
+pub(super) async fn measure(driver: Arc<Driver>, events: EventLog, end: CancellationToken) {
     tokio::select! {
         () = measure_all(&driver, &events) => {}
         () = end.cancelled() => {}
     }
 }
 
-async fn measure_all(driver: &Driver, events: &Events) {
+async fn measure_all(driver: &Driver, events: &EventLog) {
     let mut role = driver.role();
     let mut worked = None;
     let mut epoch = Epoch(0);

@@ -7,27 +7,30 @@ use futures::{StreamExt, TryStreamExt};
 use mainstay_proto::v1;
 
 use super::GrpcTransport;
-use crate::host::{BackupProgress, Identified, Peers, Unidentified};
-use crate::net::{AdminToken, Channels, Tls};
+use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity};
+use crate::net::{AdminToken, ChannelPool, Tls};
 
 /// Connections to the other nodes. Replication has its own ones, because they must belong to its runtime.
 #[derive(Debug)]
 pub struct GrpcPeers {
     to_peer_ports: GrpcTransport,
-    to_client_ports: Channels,
+    to_client_ports: ChannelPool,
 }
 
 impl GrpcPeers {
     /// Opens no connection yet.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>, token: Option<AdminToken>) -> Self {
-        Self { to_peer_ports: GrpcTransport::new(tls.clone()), to_client_ports: Channels::to_client_ports(tls, token) }
+        Self {
+            to_peer_ports: GrpcTransport::new(tls.clone()),
+            to_client_ports: ChannelPool::to_client_ports(tls, token),
+        }
     }
 }
 
 #[async_trait::async_trait]
-impl Peers for GrpcPeers {
-    async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
+impl PeerClient for GrpcPeers {
+    async fn identify(&self, addr: &str, timeout: Duration) -> Result<PeerIdentity, IdentifyError> {
         self.to_peer_ports.identify(addr, timeout).await
     }
 

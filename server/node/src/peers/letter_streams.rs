@@ -28,11 +28,11 @@ const STREAMS_MAX: usize = 64;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A message, and when it was queued.
-type Waiting = (Instant, Letter);
+type QueuedLetter = (Instant, Letter);
 
 /// The queue for each address, or `None` while its stream is being opened or has just ended.
 #[derive(Debug, Default)]
-pub(super) struct LetterStreams(Mutex<BTreeMap<String, Option<mpsc::Sender<Waiting>>>>);
+pub(super) struct LetterStreams(Mutex<BTreeMap<String, Option<mpsc::Sender<QueuedLetter>>>>);
 
 impl LetterStreams {
     /// Sends a message if a stream is open and has room. Otherwise, returns it.
@@ -86,7 +86,7 @@ impl LetterStreams {
 }
 
 /// Returns the messages that have not waited too long.
-fn fresh(waiting: mpsc::Receiver<Waiting>) -> impl Stream<Item = Letter> {
+fn fresh(waiting: mpsc::Receiver<QueuedLetter>) -> impl Stream<Item = Letter> {
     ReceiverStream::new(waiting).filter_map(|(queued, letter)| (queued.elapsed() < SEND_TIMEOUT).then_some(letter))
 }
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::wire;
-use crate::host::Identified;
+use crate::host::PeerIdentity;
 
 /// Implements `mainstay.v1.Peer`.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl Peer for PeerApi {
     type FetchCheckpointStream = BoxStream<v1::CheckpointChunk>;
 
     async fn deliver(&self, request: Request<v1::Letter>) -> Result<Response<v1::Delivered>, Status> {
-        let (letter, sender) = wire::letter(request.into_inner()).map_err(malformed)?;
+        let (letter, sender) = wire::decode_envelope(request.into_inner()).map_err(malformed)?;
         self.driver.receive(letter, sender);
         Ok(Response::new(v1::Delivered {}))
     }
@@ -51,7 +51,7 @@ impl Peer for PeerApi {
     ) -> Result<Response<Self::DeliverAllStream>, Status> {
         let driver = Arc::clone(&self.driver);
         let errors = request.into_inner().filter_map(move |letter| {
-            match letter.map(wire::letter) {
+            match letter.map(wire::decode_envelope) {
                 Ok(Ok((letter, sender))) => driver.receive(letter, sender),
                 // A newer node may have more kinds of messages.
                 Ok(Err(error)) => tracing::debug!(%error, "ignored a message from a node"),
@@ -64,10 +64,10 @@ impl Peer for PeerApi {
     }
 
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::Identity>, Status> {
-        let own = Identified::of(&self.driver);
+        let own = PeerIdentity::of(&self.driver);
         Ok(Response::new(v1::Identity {
             node_id: own.node.0,
-            cluster_id: if own.cluster.0 == 0 { Default::default() } else { wire::cluster_bytes(own.cluster).into() },
+            cluster_id: if own.cluster.0 == 0 { Default::default() } else { wire::encode_cluster(own.cluster).into() },
             process: *super::PROCESS,
             timeline: own.timeline.0,
             disks: own.disks.iter().map(|disk| disk.0).collect(),
@@ -88,7 +88,7 @@ impl Peer for PeerApi {
         let Ok(Some(Ok(v1::ReplicaMessage { message: Some(Message::Hello(hello)) }))) = first else {
             return Err(Status::invalid_argument("the first message of a replication stream must be a hello"));
         };
-        let hello = wire::hello(hello).map_err(malformed)?;
+        let hello = wire::decode_hello(hello).map_err(malformed)?;
         let (tx, rx) = mpsc::channel(64);
         let (failed, mut failure) = oneshot::channel();
         tokio::spawn(async move {
@@ -102,13 +102,13 @@ impl Peer for PeerApi {
                     }
                 };
                 let Some(Message::Ack(ack)) = message else { return };
-                if tx.send(wire::ack(ack)).await.is_err() {
+                if tx.send(wire::decode_ack(ack)).await.is_err() {
                     return;
                 }
             }
         });
         let messages = self.driver.serve_replica(hello, rx).await;
-        let down = ReceiverStream::new(messages).map(|m| Ok(wire::from_primary(m)));
+        let down = ReceiverStream::new(messages).map(|m| Ok(wire::encode_primary_message(m)));
         // Tell the replica why the stream ends, so that it opens a new connection if this one has changed a message.
         let end = std::iter::from_fn(move || failure.try_recv().ok().map(Err));
         Ok(Response::new(Box::pin(down.chain(tokio_stream::iter(end)))))
@@ -118,7 +118,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<v1::FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
-        let request = wire::checkpoint_request(request.get_ref()).map_err(malformed)?;
+        let request = wire::decode_checkpoint_request(request.get_ref()).map_err(malformed)?;
         let parts = self.driver.serve_checkpoint(request).await.map_err(Status::failed_precondition)?;
         let rate_limiter = self.rate_limiter.clone();
         let stream = ReceiverStream::new(parts).then(move |part| {
@@ -129,7 +129,7 @@ impl Peer for PeerApi {
                     // Otherwise, the records and acknowledgements on this thread would wait until megabytes were sent.
                     tokio::task::yield_now().await;
                 }
-                part.map(wire::from_checkpoint_part).map_err(Status::internal)
+                part.map(wire::encode_checkpoint_part).map_err(Status::internal)
             }
         });
         Ok(Response::new(Box::pin(stream)))

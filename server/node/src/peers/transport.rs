@@ -25,8 +25,8 @@ use tonic::transport::Channel;
 
 use super::letter_streams::{LetterStreams, SEND_TIMEOUT};
 use super::wire;
-use crate::host::{Identified, Unidentified};
-use crate::net::{AddressError, Channels, MESSAGE_BYTES_MAX, Tls};
+use crate::host::{IdentifyError, PeerIdentity};
+use crate::net::{AddressError, ChannelPool, MESSAGE_BYTES_MAX, Tls};
 
 /// Maximum number of messages in a queue between the network and the driver.
 const WINDOW: usize = 8;
@@ -47,7 +47,7 @@ pub struct GrpcTransport {
 
 #[derive(Debug)]
 struct Connections {
-    channels: Channels,
+    channels: ChannelPool,
     streams: Arc<LetterStreams>,
 }
 
@@ -93,7 +93,7 @@ impl GrpcTransport {
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
         Self {
-            connections: Arc::new(Connections { channels: Channels::new(tls.clone()), streams: Arc::default() }),
+            connections: Arc::new(Connections { channels: ChannelPool::new(tls.clone()), streams: Arc::default() }),
             tls,
             for_transfers: Handle::current(),
             insecure: Arc::default(),
@@ -104,17 +104,17 @@ impl GrpcTransport {
     ///
     /// # Errors
     /// Why there is no answer within `timeout`.
-    pub(super) async fn identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
-        let client = self.connections.client(addr).map_err(|_| Unidentified::Silent)?;
+    pub(super) async fn identify(&self, addr: &str, timeout: Duration) -> Result<PeerIdentity, IdentifyError> {
+        let client = self.connections.client(addr).map_err(|_| IdentifyError::Silent)?;
         let mut client = client.max_decoding_message_size(IDENTITY_BYTES_MAX);
         let answer = tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await;
         let why = |status: tonic::Status| match status.code() {
-            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => Unidentified::OtherPort,
-            _ => tls_failure(&status).map_or(Unidentified::Silent, Unidentified::Insecure),
+            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => IdentifyError::OtherPort,
+            _ => tls_failure(&status).map_or(IdentifyError::Silent, IdentifyError::Insecure),
         };
-        let answer = answer.map_err(|_| Unidentified::Silent)?.map_err(why)?.into_inner();
-        let cluster = wire::cluster(&answer.cluster_id).map_err(|_| Unidentified::OtherPort)?;
-        Ok(Identified {
+        let answer = answer.map_err(|_| IdentifyError::Silent)?.map_err(why)?.into_inner();
+        let cluster = wire::decode_cluster(&answer.cluster_id).map_err(|_| IdentifyError::OtherPort)?;
+        Ok(PeerIdentity {
             node: NodeId(answer.node_id),
             cluster,
             is_self: answer.process == *super::PROCESS,
@@ -175,7 +175,7 @@ where
 #[async_trait::async_trait]
 impl Transport for GrpcTransport {
     fn send(&self, addr: &str, letter: Envelope, sender: SenderInfo) {
-        let Some(letter) = self.connections.streams.offer(addr, wire::from_letter(&letter, sender)) else { return };
+        let Some(letter) = self.connections.streams.offer(addr, wire::encode_envelope(&letter, sender)) else { return };
         let renewed = self.connections.channels.renewed();
         let Ok(mut client) = self.connections.client(addr) else { return };
         let insecure = Arc::clone(&self.insecure);
@@ -204,15 +204,15 @@ impl Transport for GrpcTransport {
         let renewed = Box::pin(self.connections.channels.renewed());
         let mut client = self.connections.client(addr)?;
         let (tx, rx) = mpsc::channel::<Ack>(WINDOW);
-        let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::from_hello(&hello))) };
+        let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::encode_hello(&hello))) };
         let acks =
-            ReceiverStream::new(rx).map(|a| v1::ReplicaMessage { message: Some(Message::Ack(wire::from_ack(&a))) });
+            ReceiverStream::new(rx).map(|a| v1::ReplicaMessage { message: Some(Message::Ack(wire::encode_ack(&a))) });
         let up = tokio_stream::once(hello).chain(acks);
         let down = client.replicate(up).await.map_err(failed(&self.connections, addr))?.into_inner();
         // The replica connects again with new certificates. So it stops following a primary whose CA was removed, and `status`
         // shows at once if the two no longer accept each other.
         let down = futures::StreamExt::take_until(down, renewed);
-        Ok((tx, pump(&self.connections, addr, down, wire::primary_message)))
+        Ok((tx, pump(&self.connections, addr, down, wire::decode_primary_message)))
     }
 
     async fn fetch_checkpoint(
@@ -220,14 +220,14 @@ impl Transport for GrpcTransport {
         addr: &str,
         request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
-        let request = wire::from_checkpoint_request(&request);
+        let request = wire::encode_checkpoint_request(&request);
         let (tls, to) = (self.tls.clone(), addr.to_owned());
         let fetching = self.for_transfers.spawn(async move {
             // A connection belongs to the runtime that opens it.
             let own =
-                Arc::new(Connections { channels: Channels::new(tls).with_large_frames(), streams: Arc::default() });
+                Arc::new(Connections { channels: ChannelPool::new(tls).with_large_frames(), streams: Arc::default() });
             let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own, &to))?;
-            Ok(pump(&own, &to, stream.into_inner(), wire::checkpoint_part))
+            Ok(pump(&own, &to, stream.into_inner(), wire::decode_checkpoint_part))
         });
         fetching.await.map_err(|e| TransportError { addr: addr.to_owned(), what: e.to_string() })?
     }

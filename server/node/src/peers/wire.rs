@@ -16,38 +16,38 @@ use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 /// A message from another node cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: {0}")]
-pub(super) struct Malformed(&'static str);
+pub(super) struct MalformedMessage(&'static str);
 
-type Decoded<T> = Result<T, Malformed>;
+type DecodeResult<T> = Result<T, MalformedMessage>;
 
 /// Maximum length of an address in bytes.
 const ADDR_BYTES_MAX: usize = 256;
 
-fn fixed<const N: usize>(bytes: &[u8], what: &'static str) -> Decoded<[u8; N]> {
-    bytes.try_into().map_err(|_| Malformed(what))
+fn fixed<const N: usize>(bytes: &[u8], what: &'static str) -> DecodeResult<[u8; N]> {
+    bytes.try_into().map_err(|_| MalformedMessage(what))
 }
 
-pub(super) fn cluster_bytes(c: ClusterId) -> Vec<u8> {
+pub(super) fn encode_cluster(c: ClusterId) -> Vec<u8> {
     if c == ClusterId(0) { Vec::new() } else { c.0.to_be_bytes().to_vec() }
 }
 
-pub(super) fn cluster(bytes: &[u8]) -> Decoded<ClusterId> {
+pub(super) fn decode_cluster(bytes: &[u8]) -> DecodeResult<ClusterId> {
     if bytes.is_empty() {
         return Ok(ClusterId(0));
     }
     fixed::<16>(bytes, "cluster id").map(|b| ClusterId(u128::from_be_bytes(b)))
 }
 
-fn from_peer(p: PeerId) -> Option<v1::Node> {
+fn encode_peer(p: PeerId) -> Option<v1::Node> {
     Some(v1::Node { id: p.node.0, disk: p.disk.0 })
 }
 
-fn peer(node: Option<v1::Node>) -> Decoded<PeerId> {
-    let node = node.filter(|n| n.id != 0 && n.disk != 0).ok_or(Malformed("node without an id"))?;
+fn decode_peer(node: Option<v1::Node>) -> DecodeResult<PeerId> {
+    let node = node.filter(|n| n.id != 0 && n.disk != 0).ok_or(MalformedMessage("node without an id"))?;
     Ok(PeerId { node: NodeId(node.id), disk: DiskId(node.disk) })
 }
 
-fn from_configuration(c: Option<&Configuration>) -> bytes::Bytes {
+fn encode_configuration(c: Option<&Configuration>) -> bytes::Bytes {
     let mut out = Vec::new();
     if let Some(c) = c {
         c.encode(&mut out);
@@ -55,17 +55,17 @@ fn from_configuration(c: Option<&Configuration>) -> bytes::Bytes {
     out.into()
 }
 
-fn configuration(bytes: &[u8]) -> Decoded<Option<Configuration>> {
+fn decode_configuration(bytes: &[u8]) -> DecodeResult<Option<Configuration>> {
     if bytes.is_empty() {
         return Ok(None);
     }
     let mut c = Cursor::new(bytes);
-    let configuration = Configuration::decode(&mut c).map_err(|_| Malformed("configuration"))?;
-    c.finish().map_err(|_| Malformed("configuration"))?;
+    let configuration = Configuration::decode(&mut c).map_err(|_| MalformedMessage("configuration"))?;
+    c.finish().map_err(|_| MalformedMessage("configuration"))?;
     Ok(Some(configuration))
 }
 
-fn from_part(part: Part) -> i32 {
+fn encode_part(part: Part) -> i32 {
     match part {
         Part::Voter => v1::Part::Voter,
         Part::Witness => v1::Part::Witness,
@@ -76,7 +76,7 @@ fn from_part(part: Part) -> i32 {
     .into()
 }
 
-fn part_of(part: i32) -> Option<Part> {
+fn decode_part(part: i32) -> Option<Part> {
     match v1::Part::try_from(part).ok()? {
         v1::Part::Unknown => None,
         v1::Part::Voter => Some(Part::Voter),
@@ -87,48 +87,48 @@ fn part_of(part: i32) -> Option<Part> {
     }
 }
 
-const fn from_log_end(end: LogEnd) -> Option<v1::LogEnd> {
+const fn encode_log_end(end: LogEnd) -> Option<v1::LogEnd> {
     Some(v1::LogEnd { epoch: end.epoch.0, lsn: end.lsn.0 })
 }
 
-fn log_end(end: Option<v1::LogEnd>) -> LogEnd {
+fn decode_log_end(end: Option<v1::LogEnd>) -> LogEnd {
     end.map(|end| LogEnd { epoch: Epoch(end.epoch), lsn: Lsn(end.lsn) }).unwrap_or_default()
 }
 
-fn from_report(r: &NodeReport) -> v1::Report {
+fn encode_report(r: &NodeReport) -> v1::Report {
     v1::Report {
         epoch: r.epoch.0,
-        primary: r.primary.and_then(from_peer),
-        last: from_log_end(r.last),
-        committed: from_log_end(r.committed),
+        primary: r.primary.and_then(encode_peer),
+        last: encode_log_end(r.last),
+        committed: encode_log_end(r.committed),
         unfit: r.is_unfit,
         can_vouch: r.can_vouch,
         has_data: r.has_data,
         primary_alive: r.primary_alive,
-        part: r.part.map(from_part).unwrap_or_default(),
+        part: r.part.map(encode_part).unwrap_or_default(),
         client_addr: r.client_addr.clone(),
-        configuration: from_configuration(r.configuration.as_ref()),
+        configuration: encode_configuration(r.configuration.as_ref()),
     }
 }
 
-fn report(r: v1::Report) -> Decoded<NodeReport> {
+fn decode_report(r: v1::Report) -> DecodeResult<NodeReport> {
     Ok(NodeReport {
         epoch: Epoch(r.epoch),
-        primary: r.primary.map(|p| peer(Some(p))).transpose()?,
-        last: log_end(r.last),
-        committed: log_end(r.committed),
+        primary: r.primary.map(|p| decode_peer(Some(p))).transpose()?,
+        last: decode_log_end(r.last),
+        committed: decode_log_end(r.committed),
         is_unfit: r.unfit,
         can_vouch: r.can_vouch,
         has_data: r.has_data,
         primary_alive: r.primary_alive,
-        part: part_of(r.part),
-        client_addr: address(r.client_addr)?,
-        configuration: configuration(&r.configuration)?,
+        part: decode_part(r.part),
+        client_addr: decode_address(r.client_addr)?,
+        configuration: decode_configuration(&r.configuration)?,
     })
 }
 
-fn address(addr: String) -> Decoded<String> {
-    if addr.len() <= ADDR_BYTES_MAX { Ok(addr) } else { Err(Malformed("address")) }
+fn decode_address(addr: String) -> DecodeResult<String> {
+    if addr.len() <= ADDR_BYTES_MAX { Ok(addr) } else { Err(MalformedMessage("address")) }
 }
 
 fn nanos(d: Duration) -> u64 {
@@ -139,23 +139,23 @@ fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn from_letter(letter: &Envelope, sender: SenderInfo) -> v1::Letter {
+pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Letter {
     use v1::letter::Message as Wire;
     let message = match &letter.message {
         Message::Probe => Wire::Probe(v1::Probe {}),
-        Message::Report(r) => Wire::Report(from_report(r)),
+        Message::Report(r) => Wire::Report(encode_report(r)),
         Message::RequestVote { epoch, take_over } => {
             Wire::RequestVote(v1::RequestVote { epoch: epoch.0, take_over: take_over.map_or(0, |e| e.0) })
         }
         Message::Vote { epoch, granted, report } => {
-            Wire::Vote(v1::Vote { epoch: epoch.0, granted: *granted, report: Some(from_report(report)) })
+            Wire::Vote(v1::Vote { epoch: epoch.0, granted: *granted, report: Some(encode_report(report)) })
         }
         Message::Heartbeat { epoch, sent, configuration, sync_age, progress } => Wire::Heartbeat(v1::Heartbeat {
             commit_lsn: progress.commit.0,
             durable_lsn: progress.durable.0,
             epoch: epoch.0,
             sent_ns: nanos(*sent),
-            configuration: from_configuration(configuration.as_ref()),
+            configuration: encode_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
         Message::HeartbeatReply {
@@ -186,11 +186,11 @@ pub(super) fn from_letter(letter: &Envelope, sender: SenderInfo) -> v1::Letter {
         Message::Stale { epoch } => Wire::Stale(v1::Stale { epoch: epoch.0 }),
         Message::SteppedDown { epoch } => Wire::SteppedDown(v1::SteppedDown { epoch: epoch.0 }),
         Message::TakeOver { epoch } => Wire::TakeOver(v1::TakeOver { epoch: epoch.0 }),
-        Message::Join { part } => Wire::Join(v1::Join { part: from_part(*part) }),
+        Message::Join { part } => Wire::Join(v1::Join { part: encode_part(*part) }),
         Message::JoinRefused { why } => Wire::JoinRefused(v1::JoinRefused { why: why.clone() }),
     };
     v1::Letter {
-        from: from_peer(letter.from),
+        from: encode_peer(letter.from),
         from_addr: letter.from_addr.clone(),
         client_addr: letter.client_addr.clone(),
         zone: letter.zone.clone(),
@@ -203,23 +203,23 @@ pub(super) fn from_letter(letter: &Envelope, sender: SenderInfo) -> v1::Letter {
     }
 }
 
-pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, SenderInfo)> {
+pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, SenderInfo)> {
     use v1::letter::Message as Wire;
-    let message = match letter.message.ok_or(Malformed("empty message"))? {
+    let message = match letter.message.ok_or(MalformedMessage("empty message"))? {
         Wire::Probe(_) => Message::Probe,
-        Wire::Report(r) => Message::Report(report(r)?),
+        Wire::Report(r) => Message::Report(decode_report(r)?),
         Wire::RequestVote(r) => {
             Message::RequestVote { epoch: Epoch(r.epoch), take_over: (r.take_over != 0).then_some(Epoch(r.take_over)) }
         }
         Wire::Vote(v) => Message::Vote {
             epoch: Epoch(v.epoch),
             granted: v.granted,
-            report: report(v.report.ok_or(Malformed("vote without a report"))?)?,
+            report: decode_report(v.report.ok_or(MalformedMessage("vote without a report"))?)?,
         },
         Wire::Heartbeat(h) => Message::Heartbeat {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
-            configuration: configuration(&h.configuration)?,
+            configuration: decode_configuration(&h.configuration)?,
             progress: PrimaryProgress { commit: Lsn(h.commit_lsn), durable: Lsn(h.durable_lsn) },
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
@@ -240,41 +240,41 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, SenderInfo)> {
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },
         Wire::SteppedDown(s) => Message::SteppedDown { epoch: Epoch(s.epoch) },
         Wire::TakeOver(t) => Message::TakeOver { epoch: Epoch(t.epoch) },
-        Wire::Join(j) => Message::Join { part: part_of(j.part).ok_or(Malformed("part of a node"))? },
+        Wire::Join(j) => Message::Join { part: decode_part(j.part).ok_or(MalformedMessage("part of a node"))? },
         Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
     };
     let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
     let sender = SenderInfo { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
     let envelope = Envelope {
-        from: peer(letter.from)?,
-        from_addr: address(letter.from_addr)?,
-        client_addr: address(letter.client_addr)?,
-        zone: address(letter.zone)?,
+        from: decode_peer(letter.from)?,
+        from_addr: decode_address(letter.from_addr)?,
+        client_addr: decode_address(letter.client_addr)?,
+        zone: decode_address(letter.zone)?,
         to: (letter.to_disk != 0).then_some(DiskId(letter.to_disk)),
         message,
     };
     Ok((envelope, sender))
 }
 
-fn from_position(p: &Position) -> v1::LogPosition {
+fn encode_position(p: &Position) -> v1::LogPosition {
     v1::LogPosition { epoch: p.epoch.0, lsn: p.lsn.0, chain: p.chain.0.to_vec().into(), commit_ts_us: p.ts.0 }
 }
 
-fn position(p: Option<v1::LogPosition>) -> Decoded<Position> {
+fn decode_position(p: Option<v1::LogPosition>) -> DecodeResult<Position> {
     let Some(p) = p else { return Ok(Position::default()) };
     let chain = if p.chain.is_empty() { Chain::default() } else { Chain(fixed(&p.chain, "chain hash")?) };
     Ok(Position { epoch: Epoch(p.epoch), lsn: Lsn(p.lsn), chain, ts: CommitTs(p.commit_ts_us) })
 }
 
-pub(super) fn from_hello(h: &Hello) -> v1::Hello {
+pub(super) fn encode_hello(h: &Hello) -> v1::Hello {
     v1::Hello {
         protocol: h.protocol,
-        from: from_peer(h.from),
+        from: encode_peer(h.from),
         to_disk: h.to.0,
         epoch: h.epoch.0,
-        cluster_id: cluster_bytes(h.cluster).into(),
+        cluster_id: encode_cluster(h.cluster).into(),
         timeline: h.timeline.0,
-        last: Some(from_position(&h.last)),
+        last: Some(encode_position(&h.last)),
         last_epoch_start: h.last_epoch_start.0,
         fillers: h.fillers.iter().map(|run| v1::LsnRange { start: run.start.0, end: run.end.0 }).collect(),
         commit_lsn: h.commit.0,
@@ -282,15 +282,15 @@ pub(super) fn from_hello(h: &Hello) -> v1::Hello {
     }
 }
 
-pub(super) fn hello(h: v1::Hello) -> Decoded<Hello> {
+pub(super) fn decode_hello(h: v1::Hello) -> DecodeResult<Hello> {
     Ok(Hello {
         protocol: h.protocol,
-        from: peer(h.from)?,
+        from: decode_peer(h.from)?,
         to: DiskId(h.to_disk),
         epoch: Epoch(h.epoch),
-        cluster: cluster(&h.cluster_id)?,
+        cluster: decode_cluster(&h.cluster_id)?,
         timeline: TimelineId(h.timeline),
-        last: position(h.last)?,
+        last: decode_position(h.last)?,
         last_epoch_start: Lsn(h.last_epoch_start),
         fillers: h.fillers.iter().take(EPOCHS_MAX).map(|run| Lsn(run.start)..Lsn(run.end)).collect(),
         commit: Lsn(h.commit_lsn),
@@ -298,7 +298,7 @@ pub(super) fn hello(h: v1::Hello) -> Decoded<Hello> {
     })
 }
 
-pub(super) fn from_ack(a: &Ack) -> v1::ReplicaAck {
+pub(super) fn encode_ack(a: &Ack) -> v1::ReplicaAck {
     v1::ReplicaAck {
         epoch: a.epoch.0,
         durable_lsn: a.durable.0,
@@ -308,7 +308,7 @@ pub(super) fn from_ack(a: &Ack) -> v1::ReplicaAck {
     }
 }
 
-pub(super) fn ack(a: v1::ReplicaAck) -> Ack {
+pub(super) fn decode_ack(a: v1::ReplicaAck) -> Ack {
     Ack {
         epoch: Epoch(a.epoch),
         durable: Lsn(a.durable_lsn),
@@ -318,12 +318,12 @@ pub(super) fn ack(a: v1::ReplicaAck) -> Ack {
     }
 }
 
-pub(super) fn from_primary(m: PrimaryMessage) -> v1::PrimaryMessage {
+pub(super) fn encode_primary_message(m: PrimaryMessage) -> v1::PrimaryMessage {
     use v1::primary_message::Message;
     use v1::welcome::Next as WireNext;
     let message = match m {
         PrimaryMessage::Welcome(w) => Message::Welcome(v1::Welcome {
-            cluster_id: cluster_bytes(w.cluster).into(),
+            cluster_id: encode_cluster(w.cluster).into(),
             timeline: w.timeline.0,
             next: Some(match w.method {
                 CatchUpMethod::Stream(from) => WireNext::StreamFrom(from.0),
@@ -342,14 +342,14 @@ pub(super) fn from_primary(m: PrimaryMessage) -> v1::PrimaryMessage {
     v1::PrimaryMessage { message: Some(message) }
 }
 
-pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<PrimaryMessage> {
+pub(super) fn decode_primary_message(m: v1::PrimaryMessage) -> DecodeResult<PrimaryMessage> {
     use v1::primary_message::Message;
     use v1::welcome::Next as WireNext;
-    Ok(match m.message.ok_or(Malformed("empty message"))? {
+    Ok(match m.message.ok_or(MalformedMessage("empty message"))? {
         Message::Welcome(w) => PrimaryMessage::Welcome(Welcome {
-            cluster: cluster(&w.cluster_id)?,
+            cluster: decode_cluster(&w.cluster_id)?,
             timeline: TimelineId(w.timeline),
-            method: match w.next.ok_or(Malformed("welcome without a next step"))? {
+            method: match w.next.ok_or(MalformedMessage("welcome without a next step"))? {
                 WireNext::StreamFrom(from) => CatchUpMethod::Stream(Lsn(from)),
                 WireNext::TruncateTo(to) => CatchUpMethod::Truncate(Lsn(to)),
                 WireNext::NeedCheckpoint(_) => CatchUpMethod::Checkpoint,
@@ -365,37 +365,37 @@ pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<PrimaryMessage> 
     })
 }
 
-pub(super) fn from_checkpoint_request(r: &CheckpointRequest) -> v1::FetchCheckpointRequest {
+pub(super) fn encode_checkpoint_request(r: &CheckpointRequest) -> v1::FetchCheckpointRequest {
     let table_hashes = r.tables.iter().map(|hash| hash.to_vec().into()).collect();
     v1::FetchCheckpointRequest {
-        cluster_id: cluster_bytes(r.cluster).into(),
+        cluster_id: encode_cluster(r.cluster).into(),
         table_hashes,
         accepts_offer: r.accepts_offer,
     }
 }
 
-pub(super) fn checkpoint_request(r: &v1::FetchCheckpointRequest) -> Result<CheckpointRequest, Malformed> {
+pub(super) fn decode_checkpoint_request(r: &v1::FetchCheckpointRequest) -> Result<CheckpointRequest, MalformedMessage> {
     let tables = r.table_hashes.iter().take(REQUEST_TABLES_MAX).map(|hash| fixed(hash, "table hash"));
     Ok(CheckpointRequest {
-        cluster: cluster(&r.cluster_id)?,
+        cluster: decode_cluster(&r.cluster_id)?,
         tables: tables.collect::<Result<_, _>>()?,
         accepts_offer: r.accepts_offer,
     })
 }
 
-pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk {
+pub(super) fn encode_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk {
     use v1::checkpoint_chunk::Chunk;
     let chunk = match part {
         CheckpointPart::Offer(BaseOffer { cluster, base }) => Chunk::Offer(v1::BaseOffer {
-            cluster_id: cluster_bytes(cluster).into(),
+            cluster_id: encode_cluster(cluster).into(),
             base_id: base.to_be_bytes().to_vec().into(),
         }),
         CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes } => {
             Chunk::Start(v1::CheckpointStart {
-                position: Some(from_position(&position)),
+                position: Some(encode_position(&position)),
                 manifest: manifest.into(),
                 total_bytes,
-                cluster_id: cluster_bytes(cluster).into(),
+                cluster_id: encode_cluster(cluster).into(),
                 timeline: timeline.0,
                 end_lsn: end.0,
                 epochs: epochs.iter().map(|(epoch, lsn)| v1::LogEnd { epoch: epoch.0, lsn: lsn.0 }).collect(),
@@ -411,21 +411,21 @@ pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk 
     v1::CheckpointChunk { chunk: Some(chunk) }
 }
 
-pub(super) fn checkpoint_part(c: v1::CheckpointChunk) -> Result<CheckpointPart, Malformed> {
+pub(super) fn decode_checkpoint_part(c: v1::CheckpointChunk) -> Result<CheckpointPart, MalformedMessage> {
     use v1::checkpoint_chunk::Chunk;
-    Ok(match c.chunk.ok_or(Malformed("empty chunk"))? {
+    Ok(match c.chunk.ok_or(MalformedMessage("empty chunk"))? {
         Chunk::Offer(o) => CheckpointPart::Offer(BaseOffer {
-            cluster: cluster(&o.cluster_id)?,
+            cluster: decode_cluster(&o.cluster_id)?,
             base: u128::from_be_bytes(fixed(&o.base_id, "base id")?),
         }),
         Chunk::Start(s) => CheckpointPart::Start {
-            cluster: cluster(&s.cluster_id)?,
+            cluster: decode_cluster(&s.cluster_id)?,
             timeline: TimelineId(s.timeline),
-            position: position(s.position)?,
+            position: decode_position(s.position)?,
             end: Lsn(s.end_lsn),
             epochs: match s.epochs.len() {
                 0..=EPOCHS_MAX => s.epochs.iter().map(|e| (Epoch(e.epoch), Lsn(e.lsn))).collect(),
-                _ => return Err(Malformed("too many epochs")),
+                _ => return Err(MalformedMessage("too many epochs")),
             },
             manifest: s.manifest.to_vec(),
             total_bytes: s.total_bytes,

@@ -7,25 +7,25 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use futures::StreamExt;
 
-use crate::net::{Arrivals, Connection};
-use crate::service::{Class, Code, Failure};
+use crate::net::{Connection, IncompleteRequests};
+use crate::service::{Code, Failure, RetryClass};
 
-/// Returns the failure of a request that [`Arrivals`] has dropped.
+/// Returns the failure of a request that [`IncompleteRequests`] has dropped.
 pub(super) fn no_memory() -> Failure {
     let text = "the node has no memory for this request, because too many are arriving or it arrives too slowly; send it again";
-    Failure::new(Code::Overloaded, Class::NotExecuted, text)
+    Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)
 }
 
 /// Receives a body. Fails with `Limit` only if it is longer than `bytes_max`.
 pub(super) async fn receive(
-    arrivals: &Arrivals,
+    arrivals: &IncompleteRequests,
     from: Option<&Connection>,
     body: Body,
     bytes_max: usize,
 ) -> Result<Bytes, Failure> {
     let too_long = || {
         let text = format!("the body of the request is too long; the limit is {bytes_max} bytes");
-        Failure::new(Code::Limit, Class::NeverRetry, text)
+        Failure::new(Code::Limit, RetryClass::NeverRetry, text)
     };
     let announced = usize::try_from(body.size_hint().lower()).ok().filter(|n| *n <= bytes_max).ok_or_else(too_long)?;
     let mut arrival = arrivals.register(from);

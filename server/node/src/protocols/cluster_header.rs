@@ -14,7 +14,7 @@ use mainstay_engine::store::Identity;
 use parking_lot::RwLock;
 
 use super::native::status;
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Code, Failure, RetryClass, Service};
 
 const HEADER: HeaderName = HeaderName::from_static("mainstay-cluster");
 
@@ -85,10 +85,11 @@ impl ClusterHeader {
         let Some(own) = self.value() else {
             // A stream would stay open while this node gets the data of any cluster.
             let is_stream = path == "/mainstay.v1.Kv/Pipeline";
-            return is_stream.then(|| Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet"));
+            return is_stream
+                .then(|| Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no data yet"));
         };
         let text = "the request is for another cluster, or for another timeline of this cluster";
-        ids(&own).ne(ids(named)).then(|| Failure::new(Code::WrongCluster, Class::NotExecuted, text))
+        ids(&own).ne(ids(named)).then(|| Failure::new(Code::WrongCluster, RetryClass::NotExecuted, text))
     }
 }
 

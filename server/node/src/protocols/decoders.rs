@@ -14,9 +14,9 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use super::etcd::gateway::json;
 use super::forward::envelope::Envelope;
 use super::http::batch;
-use crate::net::authority::{self, Adapter};
+use crate::net::authority::{self, AuthorityRewriter};
 use crate::net::{Connection, MESSAGE_BYTES_MAX};
-use crate::service::metadata::{EtcdField, Portable};
+use crate::service::metadata::{EtcdMetadata, PortableMetadata};
 
 /// All decoders of this crate.
 #[must_use]
@@ -24,7 +24,7 @@ pub fn all() -> Vec<Decoder> {
     vec![
         Decoder::new("value_metadata", metadata, || {
             let mut field = vec![40, 2, b'h', b'i'];
-            EtcdField { create_revision: 7, version: 300, lease: u64::MAX }.write(&mut field);
+            EtcdMetadata { create_revision: 7, version: 300, lease: u64::MAX }.write(&mut field);
             vec![field]
         }),
         Decoder::new("forwarded_request", forwarded, || {
@@ -64,12 +64,12 @@ pub fn all() -> Vec<Decoder> {
 }
 
 fn metadata(bytes: &[u8]) -> bool {
-    let Ok(portable) = Portable::of(bytes) else { return false };
-    assert_eq!(Portable::of(&portable.fields).map(|again| again.fields).as_ref(), Ok(&portable.fields));
-    let Ok(field) = EtcdField::read(bytes, Lsn(1)) else { return false };
+    let Ok(portable) = PortableMetadata::of(bytes) else { return false };
+    assert_eq!(PortableMetadata::of(&portable.fields).map(|again| again.fields).as_ref(), Ok(&portable.fields));
+    let Ok(field) = EtcdMetadata::read(bytes, Lsn(1)) else { return false };
     let mut written = Vec::new();
     field.write(&mut written);
-    assert_eq!(EtcdField::read(&written, Lsn(1)), Ok(field));
+    assert_eq!(EtcdMetadata::read(&written, Lsn(1)), Ok(field));
     true
 }
 
@@ -98,8 +98,8 @@ fn etcd_json(bytes: &[u8]) -> bool {
 /// The result must not depend on how the network splits the bytes.
 fn headers(bytes: &[u8]) -> bool {
     let adapt = |part: usize| {
-        let mut adapter = Adapter::default();
-        bytes.chunks(part).map(|part| adapter.push(part).ok()).collect::<Option<Vec<_>>>().map(|parts| parts.concat())
+        let mut rewriter = AuthorityRewriter::default();
+        bytes.chunks(part).map(|part| rewriter.push(part).ok()).collect::<Option<Vec<_>>>().map(|parts| parts.concat())
     };
     let whole = adapt(usize::MAX);
     assert_eq!(whole, adapt(7));

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::http::same_site::CONSOLE_HEADER;
 use super::native::status;
-use crate::access::{Action, Caller, Gate, Login, unauthenticated};
+use crate::access::{AccessGate, Action, Caller, Credential, unauthenticated};
 use crate::net::Connection;
 use crate::service::{Code, Failure};
 
@@ -115,7 +115,7 @@ fn action(method: &Method, path: &str) -> Option<Action> {
 }
 
 /// Executes a request only if its caller may send it. Records administrative actions and refusals in the audit log.
-pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: Next) -> Response {
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if is_grpc && request.uri().path().starts_with("/mainstay.v1.") && !is_call(request.uri().path()) {
         return Status::unimplemented("this release does not know the call").into_http();
@@ -126,19 +126,22 @@ pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -
     let connection = request.extensions().get::<Connection>();
     let Some(action) = action(request.method(), request.uri().path()) else {
         // The port for clients has stricter limits for callers that it does not know.
-        let login = credentials.map_or(Login::None, |c| c.map_or(Login::Malformed, |(_, token)| Login::Token(token)));
-        let caller = gate.authenticate(login, connection, route);
+        let credential = credentials
+            .map_or(Credential::None, |c| c.map_or(Credential::Malformed, |(_, token)| Credential::Token(token)));
+        let caller = gate.authenticate(credential, connection, route);
         if is_grpc && caller.find_permissions().is_ok() {
             request.extensions_mut().insert(caller);
         }
         return next.run(request).await;
     };
-    let login = match credentials {
-        Some(Some((user, password))) => Box::pin(gate.log_in(&user, &password, connection)).await.map(Login::Token),
-        Some(None) => Ok(Login::Malformed),
-        None => Ok(Login::None),
+    let credential = match credentials {
+        Some(Some((user, password))) => {
+            Box::pin(gate.log_in(&user, &password, connection)).await.map(Credential::Token)
+        }
+        Some(None) => Ok(Credential::Malformed),
+        None => Ok(Credential::None),
     };
-    let caller = match login.and_then(|login| gate.enter(login, connection, route, action)) {
+    let caller = match credential.and_then(|credential| gate.enter(credential, connection, route, action)) {
         Ok(caller) => caller,
         Err(failure) if is_grpc => return status(failure).into_http(),
         // The console has its own form for a token.

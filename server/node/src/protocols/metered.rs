@@ -1,4 +1,4 @@
-//! Gets a [`Pass`] for each call of HTTP or gRPC that reads or writes keys, and counts its bytes.
+//! Gets a [`CallPermit`] for each call of HTTP or gRPC that reads or writes keys, and counts its bytes.
 //!
 //! This must run after the decision to forward a call, so that only the node that executes it counts it.
 
@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-use crate::access::{CallKind, Caller, Pass};
+use crate::access::{CallKind, CallPermit, Caller};
 use crate::service::Failure;
 
 fn kind(path: &str) -> Option<CallKind> {
@@ -34,36 +34,37 @@ fn kind(path: &str) -> Option<CallKind> {
 }
 
 /// Returns `None` for a call that does not count.
-fn admit<B>(request: &Request<B>) -> Result<Option<(CallKind, Pass)>, Failure> {
+fn admit<B>(request: &Request<B>) -> Result<Option<(CallKind, CallPermit)>, Failure> {
     let call = kind(request.uri().path()).zip(request.extensions().get::<Caller>());
     call.map(|(kind, caller)| Ok((kind, caller.admit(kind)?))).transpose()
 }
 
 /// Meters a request of the HTTP port.
 pub(super) async fn http(request: axum::extract::Request, next: Next) -> axum::response::Response {
-    let pass = match admit(&request) {
-        Ok(Some((_, pass))) => pass,
+    let permit = match admit(&request) {
+        Ok(Some((_, permit))) => permit,
         Ok(None) => return next.run(request).await,
         Err(failure) => return ([(axum::http::header::RETRY_AFTER, "1")], failure).into_response(),
     };
-    if !pass.wait.is_zero() {
-        sleep(pass.wait).await;
+    if !permit.wait.is_zero() {
+        sleep(permit.wait).await;
     }
-    let response = next.run(request.map(|body| axum::body::Body::new(Counted::new(body, pass.for_request())))).await;
-    response.map(|body| axum::body::Body::new(Counted::new(body, pass)))
+    let response =
+        next.run(request.map(|body| axum::body::Body::new(MeteredBody::new(body, permit.for_request())))).await;
+    response.map(|body| axum::body::Body::new(MeteredBody::new(body, permit)))
 }
 
 /// A gRPC service whose calls are metered, and the function that reports a failure in its protocol.
 #[derive(Clone, Debug)]
-pub struct Metered<S>(pub S, pub fn(Failure) -> Status);
+pub struct MeteredService<S>(pub S, pub fn(Failure) -> Status);
 
-impl<S: NamedService> NamedService for Metered<S> {
+impl<S: NamedService> NamedService for MeteredService<S> {
     const NAME: &'static str = S::NAME;
 }
 
 type GrpcBody = tonic::body::Body;
 
-impl<S> Service<Request<GrpcBody>> for Metered<S>
+impl<S> Service<Request<GrpcBody>> for MeteredService<S>
 where
     S: Service<Request<GrpcBody>, Response = Response<GrpcBody>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send + 'static,
@@ -77,39 +78,39 @@ where
     }
 
     fn call(&mut self, mut request: Request<GrpcBody>) -> Self::Future {
-        let (kind, pass) = match admit(&request) {
+        let (kind, permit) = match admit(&request) {
             Ok(Some(admitted)) => admitted,
             Ok(None) => return self.0.call(request).boxed(),
             Err(failure) => return std::future::ready(Ok((self.1)(failure).into_http())).boxed(),
         };
         if kind != CallKind::Pipeline {
-            request = request.map(|body| GrpcBody::new(Counted::new(body, pass.for_request())));
+            request = request.map(|body| GrpcBody::new(MeteredBody::new(body, permit.for_request())));
         }
-        let response = if pass.wait.is_zero() {
+        let response = if permit.wait.is_zero() {
             Either::Left(self.0.call(request))
         } else {
             // The call starts only after the wait, so that it takes no place that other callers could use.
             let mut service = self.0.clone();
-            Either::Right(sleep(pass.wait).then(move |()| service.call(request)).boxed())
+            Either::Right(sleep(permit.wait).then(move |()| service.call(request)).boxed())
         };
-        response.map(|response| Ok(response?.map(|body| GrpcBody::new(Counted::new(body, pass))))).boxed()
+        response.map(|response| Ok(response?.map(|body| GrpcBody::new(MeteredBody::new(body, permit))))).boxed()
     }
 }
 
 /// A body whose bytes count for its caller.
-struct Counted<B> {
+struct MeteredBody<B> {
     body: B,
-    pass: Pass,
+    permit: CallPermit,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-impl<B> Counted<B> {
-    const fn new(body: B, pass: Pass) -> Self {
-        Self { body, pass, pause: None }
+impl<B> MeteredBody<B> {
+    const fn new(body: B, permit: CallPermit) -> Self {
+        Self { body, permit, pause: None }
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -117,16 +118,16 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
         let this = self.get_mut();
         while let Some(pause) = &mut this.pause {
             ready!(pause.as_mut().poll(cx));
-            this.pause = this.pass.resume().map(|step| Box::pin(sleep(step)));
+            this.pause = this.permit.resume().map(|step| Box::pin(sleep(step)));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         match frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
-            Some(data) => this.pause = this.pass.transferred(data.len()).map(|step| Box::pin(sleep(step))),
+            Some(data) => this.pause = this.permit.transferred(data.len()).map(|step| Box::pin(sleep(step))),
             // The client may send its next request before this body is dropped.
-            None => this.pass.finish(),
+            None => this.permit.finish(),
         }
         if this.body.is_end_stream() {
-            this.pass.finish();
+            this.permit.finish();
         }
         Poll::Ready(frame)
     }

@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::system_keys::SystemKey;
-use super::{Class, Code, Failure, RoleChecks, Service};
-use crate::events::{Events, Kind};
+use super::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::events::{EventLog, Kind};
 
 const KEY: &[u8] = &[SystemKey::DropHistory as u8];
 /// Time between two checks for a request, or for the end of the work.
@@ -47,7 +47,7 @@ impl Service {
             applied = timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => matches!(applied, Ok(Ok(_))),
         };
         let text = "the request to drop the history is not committed, but may still be; it is safe to repeat it";
-        if is_committed { Ok(lsn) } else { Err(Failure::new(Code::Indeterminate, Class::Indeterminate, text)) }
+        if is_committed { Ok(lsn) } else { Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)) }
     }
 
     /// Gives up this node's history before `lsn` if its disk is nearly full, and waits for the space.
@@ -85,7 +85,7 @@ pub(super) fn dropped_before(view: &View) -> Result<Lsn, mainstay_engine::Error>
     Ok(view.get(Keyspace::SYSTEM, KEY)?.map_or(Lsn::ZERO, |request| request.lsn.min(view.history_floor().0)))
 }
 
-async fn drop_before(store: &Store, lsn: Lsn, events: &Events) {
+async fn drop_before(store: &Store, lsn: Lsn, events: &EventLog) {
     if store.dropped_history() >= lsn {
         return;
     }

@@ -9,7 +9,7 @@ use crate::limits::Limit;
 
 /// Tells the client whether the operation was executed, and whether it can retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum RetryClass {
     /// The operation was not executed. A retry is safe.
     NotExecuted,
     /// The operation may have been executed \[I1\].
@@ -18,14 +18,14 @@ pub enum Class {
     NeverRetry,
 }
 
-impl Class {
+impl RetryClass {
     /// The name in the protocol.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Class::NotExecuted => "not_executed",
-            Class::Indeterminate => "indeterminate",
-            Class::NeverRetry => "never_retry",
+            RetryClass::NotExecuted => "not_executed",
+            RetryClass::Indeterminate => "indeterminate",
+            RetryClass::NeverRetry => "never_retry",
         }
     }
 }
@@ -37,7 +37,7 @@ pub struct Failure {
     /// What went wrong.
     pub code: Code,
     /// Whether the operation was executed, and whether a retry is safe.
-    pub class: Class,
+    pub class: RetryClass,
     /// What happened, and what to do next.
     pub message: String,
     /// The primary's address for clients, or empty if unknown.
@@ -45,14 +45,14 @@ pub struct Failure {
     /// The current epoch, or 0 if unknown.
     pub epoch: u64,
     /// With `ConditionFailed`: the key whose condition was not met.
-    pub current: Option<Box<Current>>,
+    pub current: Option<Box<CurrentValue>>,
     /// With `BadRequest`: whether the session of a write has used its sequence number for something else.
-    pub is_number_taken: bool,
+    pub is_idempotency_conflict: bool,
 }
 
 /// The committed state of a key after a write was rejected because of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Current {
+pub struct CurrentValue {
     /// Number of the condition in the request, from 0.
     pub condition: u32,
     /// LSN of the record that set the value, or 0 if the key does not exist.
@@ -64,7 +64,7 @@ pub struct Current {
 impl Failure {
     /// Creates a failure that does not name the primary.
     #[must_use]
-    pub fn new(code: Code, class: Class, message: impl Into<String>) -> Self {
+    pub fn new(code: Code, class: RetryClass, message: impl Into<String>) -> Self {
         Self {
             code,
             class,
@@ -72,7 +72,7 @@ impl Failure {
             primary: String::new(),
             epoch: 0,
             current: None,
-            is_number_taken: false,
+            is_idempotency_conflict: false,
         }
     }
 
@@ -80,7 +80,7 @@ impl Failure {
     pub(crate) fn epoch_ended() -> Self {
         Self::new(
             Code::NotPrimary,
-            Class::NotExecuted,
+            RetryClass::NotExecuted,
             "a new epoch has started, and this node may no longer be the primary",
         )
     }
@@ -88,11 +88,11 @@ impl Failure {
     /// Creates the failure of a request that was not executed because of a limit, and tells the operator.
     pub(crate) fn at_limit(limit: Limit, message: impl Into<String>) -> Self {
         limit.reached();
-        Self::new(Code::Overloaded, Class::NotExecuted, message)
+        Self::new(Code::Overloaded, RetryClass::NotExecuted, message)
     }
 
     pub(crate) fn bad(message: impl Into<String>) -> Self {
-        Self::new(Code::BadRequest, Class::NeverRetry, message)
+        Self::new(Code::BadRequest, RetryClass::NeverRetry, message)
     }
 }
 
@@ -111,23 +111,23 @@ impl From<mainstay_tasks::AbortError> for Failure {
 impl From<Error> for Failure {
     fn from(e: Error) -> Self {
         let (code, class) = match &e {
-            Error::ConditionFailed(_) => (Code::ConditionFailed, Class::NeverRetry),
-            Error::Limit(_) => (Code::Limit, Class::NeverRetry),
-            Error::Malformed(_) => (Code::BadRequest, Class::NeverRetry),
-            Error::DiskFull { .. } | Error::ReplicaFull { .. } => (Code::DiskFull, Class::NotExecuted),
-            Error::Overloaded { .. } | Error::TooManyFiles { .. } => (Code::Overloaded, Class::NotExecuted),
-            Error::Indeterminate { .. } => (Code::Indeterminate, Class::Indeterminate),
+            Error::ConditionFailed(_) => (Code::ConditionFailed, RetryClass::NeverRetry),
+            Error::Limit(_) => (Code::Limit, RetryClass::NeverRetry),
+            Error::Malformed(_) => (Code::BadRequest, RetryClass::NeverRetry),
+            Error::DiskFull { .. } | Error::ReplicaFull { .. } => (Code::DiskFull, RetryClass::NotExecuted),
+            Error::Overloaded { .. } | Error::TooManyFiles { .. } => (Code::Overloaded, RetryClass::NotExecuted),
+            Error::Indeterminate { .. } => (Code::Indeterminate, RetryClass::Indeterminate),
             // The engine's advice is for a replica.
             Error::LogGone { asked, oldest } => {
                 let text = format!(
                     "LSN {asked} is no longer in the log, which starts at LSN {oldest}; read the data again, and watch from the LSN \
                      of that read"
                 );
-                return Self::new(Code::LogGone, Class::NeverRetry, text);
+                return Self::new(Code::LogGone, RetryClass::NeverRetry, text);
             }
-            Error::HistoryGone { .. } => (Code::HistoryGone, Class::NeverRetry),
-            Error::Corruption { .. } => (Code::Corruption, Class::NeverRetry),
-            _ => (Code::Stopped, Class::Indeterminate),
+            Error::HistoryGone { .. } => (Code::HistoryGone, RetryClass::NeverRetry),
+            Error::Corruption { .. } => (Code::Corruption, RetryClass::NeverRetry),
+            _ => (Code::Stopped, RetryClass::Indeterminate),
         };
         Self::new(code, class, e.to_string())
     }
@@ -166,9 +166,9 @@ mod tests {
             let text = e.to_string();
             let class = Failure::from(e).class;
             let same = match engine {
-                ErrorClass::NotExecuted => class == Class::NotExecuted,
-                ErrorClass::Indeterminate => class == Class::Indeterminate,
-                ErrorClass::NeverRetry => class == Class::NeverRetry,
+                ErrorClass::NotExecuted => class == RetryClass::NotExecuted,
+                ErrorClass::Indeterminate => class == RetryClass::Indeterminate,
+                ErrorClass::NeverRetry => class == RetryClass::NeverRetry,
             };
             assert!(same, "{text}: {class:?}, but the engine's class is {engine:?}");
         }

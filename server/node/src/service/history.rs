@@ -9,8 +9,8 @@ use mainstay_engine::{CommitTs, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::drop_history::dropped_before;
-use super::traffic::{Kind, Origin, Target, Trace};
-use super::{Failure, ReadAt, Service};
+use super::traffic::{Kind, OperationKeys, RequestSender, RequestTrace};
+use super::{Failure, ReadOptions, Service};
 
 /// Default and maximum number of changes in a response.
 const LIMIT: usize = 1000;
@@ -22,7 +22,7 @@ const VALUE_BYTES_MAX: usize = 256;
 
 /// The changes of some keys, from new to old.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct History {
+pub struct KeyHistory {
     /// The changes.
     pub changes: Vec<KeyChange>,
     /// Time since when no change is missing. `None` if the data has its whole history.
@@ -52,7 +52,7 @@ pub struct KeyChange {
 
 /// Which changes to return.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Selection {
+pub struct HistoryQuery {
     /// Only those from this time on.
     pub since: CommitTs,
     /// Their maximum number, or 0 for the default.
@@ -68,17 +68,17 @@ impl Service {
     /// This node is not the primary, or reading the data failed.
     pub async fn history(
         &self,
-        origin: Origin,
+        origin: RequestSender,
         start: &[u8],
         end: &[u8],
-        selection: Selection,
-    ) -> Result<History, Failure> {
-        let trace = self.trace(Kind::History, origin, [Target::Range(start, end)].into_iter().collect());
+        query: HistoryQuery,
+    ) -> Result<KeyHistory, Failure> {
+        let trace = self.trace(Kind::History, origin, [OperationKeys::Range(start, end)].into_iter().collect());
         let _timer = trace.timer();
         let result = async {
-            let (view, _) = self.view(ReadAt::default()).await?;
+            let (view, _) = self.view(ReadOptions::default()).await?;
             self.answers.until_few().await;
-            let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, selection, &trace)));
+            let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, query, &trace)));
             found.map_err(|e| self.read_failed(e))
         };
         let result = result.await;
@@ -87,8 +87,8 @@ impl Service {
     }
 }
 
-fn read(view: &View, start: &[u8], end: &[u8], selection: Selection, trace: &Trace) -> Result<History, Error> {
-    let Selection { since, limit, groups_deletes } = selection;
+fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &RequestTrace) -> Result<KeyHistory, Error> {
+    let HistoryQuery { since, limit, groups_deletes } = query;
     let limit = if limit == 0 { LIMIT } else { usize::try_from(limit).unwrap_or(LIMIT_MAX).min(LIMIT_MAX) };
     // The key of a group is `None`.
     let mut newest = BTreeMap::<(Lsn, Option<Vec<u8>>), KeyChange>::new();
@@ -135,5 +135,5 @@ fn read(view: &View, start: &[u8], end: &[u8], selection: Selection, trace: &Tra
     trace.returned_page(recent, changes.iter().map(|c| c.key.len() + c.value.as_ref().map_or(0, Vec::len)).sum());
     let (floor, ts) = view.history_floor();
     let complete_since = (floor > Lsn::ZERO).then_some(ts);
-    Ok(History { changes, complete_since, more })
+    Ok(KeyHistory { changes, complete_since, more })
 }

@@ -11,12 +11,12 @@ use mainstay_engine::limits::METADATA_BYTES_MAX;
 
 /// Tags of the fields that describe one write: 1 to 15 for links between clusters, and 16 to 31 for etcd.
 const OF_ONE_WRITE: RangeInclusive<u8> = 1..=31;
-/// Tag of [`EtcdField`].
+/// Tag of [`EtcdMetadata`].
 const ETCD: u8 = 16;
 
 /// What etcd's clients know about a key, besides its value and the revision of its last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EtcdField {
+pub struct EtcdMetadata {
     /// LSN of the record that created the key. In a field to be written, 0 stands for the record that contains it.
     pub create_revision: u64,
     /// Number of puts since the key was created, from 1.
@@ -25,7 +25,7 @@ pub struct EtcdField {
     pub lease: u64,
 }
 
-impl EtcdField {
+impl EtcdMetadata {
     /// The first version of a key without a lease. It is not stored.
     const FIRST: Self = Self { create_revision: 0, version: 1, lease: 0 };
 
@@ -73,14 +73,14 @@ impl EtcdField {
 
 /// What travels with a value when it is exported, or written again by an undo.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Portable {
+pub struct PortableMetadata {
     /// The lease of the key, or 0.
     pub lease: u64,
     /// The encoded fields that belong to the value.
     pub fields: Vec<u8>,
 }
 
-impl Portable {
+impl PortableMetadata {
     /// Returns the part of the metadata that travels.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl Portable {
                 put_slice(&mut fields, content);
             }
         }
-        Ok(Self { lease: EtcdField::read(metadata, Lsn::ZERO)?.lease, fields })
+        Ok(Self { lease: EtcdMetadata::read(metadata, Lsn::ZERO)?.lease, fields })
     }
 }
 

@@ -33,26 +33,27 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::config::Config;
-use crate::events::Events;
-use crate::metrics::{Metrics, Request};
-use crate::net::{Arrivals, ReplyBudget};
+use crate::events::EventLog;
+use crate::metrics::{Metrics, RequestKind};
+use crate::net::{IncompleteRequests, ReplyBudget};
 
-pub use failure::{Class, Code, Current, Failure, without_advice};
-pub use history::{History, KeyChange, Selection};
+pub use failure::{Code, CurrentValue, Failure, RetryClass, without_advice};
+pub use history::{HistoryQuery, KeyChange, KeyHistory};
 pub use lease::{
-    LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
+    LEASE_TTL_MAX, Lease, LeaseOwner, LeaseState, RevokeResult, detach as detach_from_lease, exists as lease_exists,
 };
 pub use mainstay_backup::author::is_client_write;
 pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::{DISK_READS_MAX, not_arrived};
-pub use read::{Entry, Range, ReadAt, SharedMemory};
+pub use read::{Entry, EntryArena, ReadOptions, ScanRange};
 pub(crate) use role::RoleChecks;
-pub use watch::{Change, Changed};
+pub use watch::{ChangeOperation, RecordChange};
 pub use write::{
-    Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Precondition, Rejected, ScannedRange, Source,
-    Unacknowledged, Write, Written, deadline, deadline_after, put_next_version,
+    AbortReason, Ack, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,
+    ScannedRange, TransactionResult, UnacknowledgedWrites, Write, WriteOutcome, WriteSource, deadline, deadline_after,
+    put_next_version,
 };
-pub(crate) use write::{AckHistory, Archiving};
+pub(crate) use write::{AckHistory, ArchiveState};
 
 /// Time that a client has to take an answer while others wait for memory.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,66 +68,66 @@ const MEMORY_PER_LARGE_READ: u64 = 128 << 20;
 
 /// Serves client operations on one node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Service(Arc<Parts>);
+pub struct Service(Arc<ServiceParts>);
 
 impl std::ops::Deref for Service {
-    type Target = Parts;
+    type Target = ServiceParts;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &ServiceParts {
         &self.0
     }
 }
 
 /// What the clones of a [`Service`] share.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ServiceParts {
     driver: Arc<Driver>,
     archived: Watermark,
     pub(crate) acks: Arc<AckHistory>,
     /// Ends the pause of the archiver when a request waits for it.
     upload_now: Arc<Notify>,
-    limits: Arc<write::Limits>,
-    sessions: Arc<write::Sessions>,
-    range_deletes: Mutex<write::RangeDeletes>,
-    leases: Arc<lease::Timers>,
+    limits: Arc<write::WriteLimits>,
+    sessions: Arc<write::RecentSessions>,
+    range_deletes: Mutex<write::RangeDeleteReporter>,
+    leases: Arc<lease::LeaseTimers>,
     scans: Arc<Semaphore>,
-    readers: read::Readers,
+    readers: read::ReadThreadPermits,
     /// Every long read runs within these permits.
     pub(crate) large_reads: LargeReads,
-    fetchers: write::Fetchers,
-    arrivals: Arrivals,
+    fetchers: write::FetchPool,
+    arrivals: IncompleteRequests,
     answers: ReplyBudget,
     streams: ReplyBudget,
-    feed: Arc<watch::Feed>,
+    feed: Arc<watch::WatchFeed>,
     /// Retains the log for watches that start in the past.
     retained: Arc<Mutex<Option<Slot>>>,
-    stamps: Arc<stamps::Stamps>,
+    stamps: Arc<stamps::StampState>,
     /// Set on a standby that has never had all archived writes.
     refuses_stale_reads: Arc<AtomicBool>,
     metrics: Metrics,
-    traffic: traffic::Traffic,
-    events: Events,
+    traffic: traffic::TrafficMonitor,
+    events: EventLog,
 }
 
 impl Service {
     /// Creates the service of a node. `archived` is the archiver's watermark.
     #[must_use]
-    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark, events: Events) -> Self {
+    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark, events: EventLog) -> Self {
         let memory_limit = config.memory_limit;
-        Self(Arc::new(Parts {
+        Self(Arc::new(ServiceParts {
             driver,
             archived,
             acks: Arc::default(),
             upload_now: Arc::default(),
-            limits: Arc::new(write::Limits::new(config)),
+            limits: Arc::new(write::WriteLimits::new(config)),
             sessions: Arc::default(),
             range_deletes: Mutex::default(),
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            readers: read::Readers::new(LONG_READS_MAX),
+            readers: read::ReadThreadPermits::new(LONG_READS_MAX),
             large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),
-            fetchers: write::Fetchers::default(),
-            arrivals: Arrivals::new(memory_limit),
+            fetchers: write::FetchPool::default(),
+            arrivals: IncompleteRequests::new(memory_limit),
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
@@ -135,7 +136,7 @@ impl Service {
             stamps: Arc::default(),
             refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
-            traffic: traffic::Traffic::default(),
+            traffic: traffic::TrafficMonitor::default(),
             events,
         }))
     }
@@ -160,13 +161,13 @@ impl Service {
     }
 
     /// What reads and writes know about the links of the cluster.
-    pub(crate) fn stamps(&self) -> &stamps::Stamps {
+    pub(crate) fn stamps(&self) -> &stamps::StampState {
         &self.stamps
     }
 
     /// The requests on all ports that have not arrived completely.
     #[must_use]
-    pub fn arrivals(&self) -> &Arrivals {
+    pub fn arrivals(&self) -> &IncompleteRequests {
         &self.arrivals
     }
 
@@ -188,7 +189,7 @@ impl Service {
     /// Those of the request.
     pub async fn counted<T>(
         &self,
-        request: Request,
+        request: RequestKind,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let began = self.driver.now();

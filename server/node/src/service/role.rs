@@ -6,7 +6,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::{Driver, RoleName};
 
-use super::{Class, Code, Failure};
+use super::{Code, Failure, RetryClass};
 
 /// Adds the checks of requests to the replication driver.
 pub(crate) trait RoleChecks {
@@ -24,7 +24,7 @@ impl RoleChecks for Driver {
     fn require_store(&self) -> Result<&Arc<Store>, Failure> {
         self.store().ok_or_else(|| {
             let why = self.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
-            Failure::new(Code::NotReady, Class::NotExecuted, format!("this node has no data yet: {why}"))
+            Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("this node has no data yet: {why}"))
         })
     }
 
@@ -42,7 +42,7 @@ impl RoleChecks for Driver {
         let trouble = role.trouble.map_or_else(String::new, |t| format!(" ({t})"));
         let mut f = Failure::new(
             Code::NotPrimary,
-            Class::NotExecuted,
+            RetryClass::NotExecuted,
             format!("this node is not the primary (its role is {}){known}{trouble}", role.role.as_str()),
         );
         f.primary = role.primary_client_addr.unwrap_or_default();

@@ -72,8 +72,8 @@ pub(crate) async fn read_json<T: DeserializeOwned>(
     key: &'static [u8],
 ) -> Result<Option<T>, Failure> {
     let store = Arc::clone(store);
-    let found = blocking(move || store.get(Keyspace::SYSTEM, key)).await?;
-    Ok(found.and_then(|found| serde_json::from_slice(Value::decode(&found.envelope).ok()?.data).ok()))
+    let status = blocking(move || store.get(Keyspace::SYSTEM, key)).await?;
+    Ok(status.and_then(|status| serde_json::from_slice(Value::decode(&status.envelope).ok()?.data).ok()))
 }
 
 /// Stores such a value, without admission and without waiting for the commit. Fails if this node is not the primary of `epoch`.

@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Demand, Failure, Operation, Outcome, ReadAt, Service, Source, Write, deadline};
-use crate::config::{Config, Layers};
-use crate::host::{BackupProgress, Host, Identified, Peers, RealBuckets, Unidentified};
+use super::{AdmissionRequest, Failure, Operation, ReadOptions, Service, Write, WriteOutcome, WriteSource, deadline};
+use crate::config::{Config, ConfigLayers};
+use crate::host::{BackupProgress, Host, IdentifyError, PeerClient, PeerIdentity, RealRepositoryOpener};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A key in the memtable.
@@ -78,23 +78,23 @@ impl Transport for NoPeers {
 }
 
 #[async_trait::async_trait]
-impl Peers for NoPeers {
-    async fn identify(&self, _: &str, _: Duration) -> Result<Identified, Unidentified> {
-        Err(Unidentified::Silent)
+impl PeerClient for NoPeers {
+    async fn identify(&self, _: &str, _: Duration) -> Result<PeerIdentity, IdentifyError> {
+        Err(IdentifyError::Silent)
     }
 
     async fn diagnose(&self, _: &str) -> anyhow::Result<mainstay_proto::v1::DiagnoseResponse> {
-        Err(Unidentified::Silent.into())
+        Err(IdentifyError::Silent.into())
     }
 
     async fn create_backup(&self, _: &str) -> anyhow::Result<BackupProgress> {
-        Err(Unidentified::Silent.into())
+        Err(IdentifyError::Silent.into())
     }
 }
 
 /// A host that reaches no other node.
 pub(crate) fn lone_host(env: Env) -> Host {
-    Host { env, peers: Arc::new(NoPeers), buckets: Arc::new(RealBuckets), events: Default::default() }
+    Host { env, peers: Arc::new(NoPeers), buckets: Arc::new(RealRepositoryOpener), events: Default::default() }
 }
 
 pub(crate) struct TestService {
@@ -110,7 +110,7 @@ pub(crate) struct TestService {
 impl TestService {
     /// Starts a primary that has the hot key and the cold ones.
     pub(crate) async fn start() -> Self {
-        let (fs, config) = (SimFs::new(1), Config::without_data(&Layers::defaults()).unwrap());
+        let (fs, config) = (SimFs::new(1), Config::without_data(&ConfigLayers::defaults()).unwrap());
         // When the log switches to direct writes, it reads its last block. A test must not hold back that read.
         fs.set_direct(false);
         #[expect(clippy::disallowed_methods, reason = "only the disk is simulated")]
@@ -153,12 +153,12 @@ impl TestService {
         this.driver.store().unwrap().tree().flush_all().unwrap();
         this.put(vec![HOT.to_owned()]).await;
         // This loads the index and the filter of the table.
-        this.service.get(&[cold(0)], ReadAt::default()).await.unwrap();
+        this.service.get(&[cold(0)], ReadOptions::default()).await.unwrap();
         this
     }
 
     /// Executes a write of a client in a task of its own.
-    pub(crate) fn write<'a>(&self, operations: impl IntoIterator<Item = Operation<'a>>) -> JoinHandle<Outcome> {
+    pub(crate) fn write<'a>(&self, operations: impl IntoIterator<Item = Operation<'a>>) -> JoinHandle<WriteOutcome> {
         let mut write = Write::new(Vec::new(), super::Ack::Committed, deadline(Some(TIMEOUT)), Default::default());
         operations.into_iter().for_each(|operation| write.add(operation, self.service.now()).unwrap());
         let service = self.service.clone();
@@ -167,7 +167,7 @@ impl TestService {
 
     async fn put(&self, keys: Vec<String>) {
         let put = self.service.transact::<_, Failure>(
-            Demand::new(Source::Client, 1, deadline(None)),
+            AdmissionRequest::new(WriteSource::Client, 1, deadline(None)),
             |_, batch: &mut Batch| {
                 Ok(keys.iter().try_for_each(|key| batch.put(key.as_bytes(), &[7; 300]).map(drop))?)
             },

@@ -11,7 +11,7 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::RoleName;
 use tokio::time::Instant;
 
-use super::{Class, Code, Failure, ReadAt, RoleChecks, Service};
+use super::{Code, Failure, ReadOptions, RetryClass, RoleChecks, Service};
 
 /// Default and maximum number of children in a response.
 const LIMIT: usize = 20;
@@ -34,10 +34,14 @@ impl Service {
         prefix: Bytes,
         separator: Bytes,
         limit: u32,
-        at: ReadAt,
+        at: ReadOptions,
     ) -> Result<v1::UsageResponse, Failure> {
         if self.role().borrow().role == RoleName::Witness && at.stale {
-            return Err(Failure::new(Code::Refused, Class::NeverRetry, "this node is a witness, which stores no keys"));
+            return Err(Failure::new(
+                Code::Refused,
+                RetryClass::NeverRetry,
+                "this node is a witness, which stores no keys",
+            ));
         }
         let ((view, _), store) = (self.view(at).await?, Arc::clone(self.driver.require_store()?));
         let limit = if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) };

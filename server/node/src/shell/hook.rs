@@ -42,7 +42,7 @@ const TRIAL: &str = "this node is a trial of a restore, so it runs no hook. If i
 
 /// Why an attempt has failed.
 #[derive(Debug, PartialEq, Eq)]
-enum Failed {
+enum HookError {
     Temporary(String),
     /// Another attempt would get the same answer.
     Final(String),
@@ -147,7 +147,7 @@ pub(super) fn call_for_events(
     end: CancellationToken,
 ) -> impl Future<Output = ()> + Send + use<> {
     let hook = config.hook.clone().map(|hook| (hook, host.events.subscribe()));
-    let chosen = config.hook_on.clone();
+    let filter = config.hook_on.clone();
     async move {
         let Some((hook, mut new)) = hook else { return };
         let client = OnceCell::new();
@@ -168,7 +168,7 @@ pub(super) fn call_for_events(
                     },
                 };
                 let failure = match received {
-                    Ok(event) if chosen.contains(&event) && gate.admits(&event) => {
+                    Ok(event) if filter.contains(&event) && gate.admits(&event) => {
                         let age = Duration::from_micros(host.now_us().saturating_sub(event.time_us));
                         let once = || attempt(&hook, &client, Notice::new(&event, &driver, &archive));
                         let Err(why) = retry(RETRY_FOR.saturating_sub(age), once).await else { continue };
@@ -200,14 +200,17 @@ pub(super) fn call_for_events(
 }
 
 /// Makes one attempt, and further ones that start within `time`. Returns why the last one failed.
-async fn retry<F: Future<Output = Result<(), Failed>>>(time: Duration, attempt: impl Fn() -> F) -> Result<(), String> {
+async fn retry<F: Future<Output = Result<(), HookError>>>(
+    time: Duration,
+    attempt: impl Fn() -> F,
+) -> Result<(), String> {
     let end = Instant::now() + time;
     let mut pause = FIRST_PAUSE;
     loop {
         let why = match timeout(ATTEMPT_TIMEOUT, attempt()).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(Failed::Final(why))) => return Err(why),
-            Ok(Err(Failed::Temporary(why))) => why,
+            Ok(Err(HookError::Final(why))) => return Err(why),
+            Ok(Err(HookError::Temporary(why))) => why,
             Err(_) => format!("it did not finish within {} s", ATTEMPT_TIMEOUT.as_secs()),
         };
         if Instant::now() + pause > end {
@@ -219,7 +222,7 @@ async fn retry<F: Future<Output = Result<(), Failed>>>(time: Duration, attempt: 
     }
 }
 
-async fn attempt(hook: &Hook, client: &OnceCell<reqwest::Client>, notice: Notice<'_>) -> Result<(), Failed> {
+async fn attempt(hook: &Hook, client: &OnceCell<reqwest::Client>, notice: Notice<'_>) -> Result<(), HookError> {
     let json = serde_json::to_value(notice).unwrap_or_default();
     match hook {
         Hook::Command(command) => execute(command, &json).await,
@@ -228,9 +231,9 @@ async fn attempt(hook: &Hook, client: &OnceCell<reqwest::Client>, notice: Notice
 }
 
 /// The processes of a command that has not finished. Dropping this kills them.
-struct Running(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Running {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             let _ = kill_process_group(group, Signal::KILL);
@@ -238,7 +241,7 @@ impl Drop for Running {
     }
 }
 
-async fn execute(command: &str, json: &serde_json::Value) -> Result<(), Failed> {
+async fn execute(command: &str, json: &serde_json::Value) -> Result<(), HookError> {
     let variables = json.as_object().into_iter().flatten().map(|(name, value)| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         (format!("MAINSTAY_HOOK_{}", name.to_uppercase()), if value.is_null() { String::new() } else { text })
@@ -247,9 +250,9 @@ async fn execute(command: &str, json: &serde_json::Value) -> Result<(), Failed> 
     shell.arg("-c").arg(command).envs(variables).process_group(0);
     // Otherwise, the command could tell systemd about the state of the node.
     shell.env_remove("NOTIFY_SOCKET").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    let failed = |e: std::io::Error| Failed::Temporary(format!("cannot run /bin/sh: {}", e.kind()));
+    let failed = |e: std::io::Error| HookError::Temporary(format!("cannot run /bin/sh: {}", e.kind()));
     let mut child = shell.spawn().map_err(failed)?;
-    let mut running = Running(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+    let mut running = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
     if let Some(mut input) = child.stdin.take() {
         // The command need not read its input.
         let _ = input.write_all(format!("{json}\n").as_bytes()).await;
@@ -260,13 +263,13 @@ async fn execute(command: &str, json: &serde_json::Value) -> Result<(), Failed> 
     match status.code() {
         Some(0) => Ok(()),
         Some(code @ (126 | 127)) => {
-            Err(Failed::Final(format!("the shell cannot find or run the command (exit code {code})")))
+            Err(HookError::Final(format!("the shell cannot find or run the command (exit code {code})")))
         }
-        _ => Err(Failed::Temporary(format!("the command ended with {status}"))),
+        _ => Err(HookError::Temporary(format!("the command ended with {status}"))),
     }
 }
 
-async fn new_client() -> Result<reqwest::Client, Failed> {
+async fn new_client() -> Result<reqwest::Client, HookError> {
     // A redirect would take the event to an address that the operator has not named.
     let builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
     // Reading the certificates of the system blocks.
@@ -275,17 +278,17 @@ async fn new_client() -> Result<reqwest::Client, Failed> {
         builder.build()
     });
     let client = built.await.ok().and_then(Result::ok);
-    client.ok_or_else(|| Failed::Final("cannot load the CA certificates of the system".to_owned()))
+    client.ok_or_else(|| HookError::Final("cannot load the CA certificates of the system".to_owned()))
 }
 
-async fn post(client: &reqwest::Client, url: &Url, json: &serde_json::Value) -> Result<(), Failed> {
+async fn post(client: &reqwest::Client, url: &Url, json: &serde_json::Value) -> Result<(), HookError> {
     let request = client.post(url.clone()).header("content-type", "application/json").body(json.to_string());
-    let status = request.send().await.map_err(|e| Failed::Temporary(without_url(&e)))?.status();
+    let status = request.send().await.map_err(|e| HookError::Temporary(without_url(&e)))?.status();
     let why = format!("the server answered with status {}", status.as_u16());
     match status.as_u16() {
         200..300 => Ok(()),
-        408 | 429 | 500.. => Err(Failed::Temporary(why)),
-        _ => Err(Failed::Final(why)),
+        408 | 429 | 500.. => Err(HookError::Temporary(why)),
+        _ => Err(HookError::Final(why)),
     }
 }
 
@@ -307,7 +310,7 @@ mod tests {
     use super::*;
 
     /// Returns the seconds at which the attempts start, and the result. Attempts without an answer never finish.
-    async fn attempts(time: Duration, answer: fn(usize) -> Option<Result<(), Failed>>) -> (Vec<u64>, bool) {
+    async fn attempts(time: Duration, answer: fn(usize) -> Option<Result<(), HookError>>) -> (Vec<u64>, bool) {
         let start = Instant::now();
         let starts = RefCell::new(Vec::new());
         let result = retry(time, || async {
@@ -324,11 +327,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_are_limited() {
-        let temporary = |_| Some(Err(Failed::Temporary(String::new())));
+        let temporary = |_| Some(Err(HookError::Temporary(String::new())));
         assert_eq!(attempts(RETRY_FOR, temporary).await, (vec![0, 1, 3, 7, 15, 31], false));
         assert_eq!(attempts(Duration::ZERO, temporary).await, (vec![0], false), "an old event has one attempt");
         assert_eq!(attempts(RETRY_FOR, |_| None).await, (vec![0, 21, 43], false));
         assert_eq!(attempts(RETRY_FOR, |n| (n == 2).then_some(Ok(()))).await, (vec![0, 21], true));
-        assert_eq!(attempts(RETRY_FOR, |_| Some(Err(Failed::Final(String::new())))).await, (vec![0], false));
+        assert_eq!(attempts(RETRY_FOR, |_| Some(Err(HookError::Final(String::new())))).await, (vec![0], false));
     }
 }

@@ -9,8 +9,8 @@ use axum::middleware::from_fn_with_state;
 use tokio_util::sync::CancellationToken;
 
 use super::servers::FOR_CLIENTS;
-use crate::access::Gate;
-use crate::console::{self, Trend};
+use crate::access::AccessGate;
+use crate::console::{self, TrendHistory};
 use crate::net::{self, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::forward::Forwarder;
@@ -23,7 +23,7 @@ pub(super) async fn serve(router: Router, listener: Listener, end: CancellationT
 }
 
 /// Returns everything that the port serves, with the checks of its callers.
-pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate, trend: Arc<Trend>) -> Router {
+pub(super) fn router(forwarder: &Arc<Forwarder>, gate: AccessGate, trend: Arc<TrendHistory>) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));

@@ -27,18 +27,18 @@ use crate::admin::{Endpoints, Node};
 use crate::archive::{Archive, Standby};
 use crate::config::Config;
 use crate::directory;
-use crate::host::{Host, RealBuckets};
+use crate::host::{Host, RealRepositoryOpener};
 use crate::net::{AdminToken, Tls};
-use crate::node::{Exit, Launch, Restart, Running, Stage, heal};
+use crate::node::{LaunchOptions, LifecycleStage, NodeExit, RestartReason, RunningNode, heal};
 use crate::peers::{GrpcPeers, GrpcTransport};
 use crate::protocols::links::follow_links;
 use ports::{HttpPort, bind_and_lock};
 pub use ports::{PORTS, PortEntry};
-use servers::Servers;
+use servers::ServerContext;
 
 /// The variable that tells a process that it has replaced the one before on purpose.
 const RESTARTED: &str = "MAINSTAY_RESTARTED";
-/// Its value for [`Restart::Promoted`].
+/// Its value for [`RestartReason::Promoted`].
 const PROMOTED: &str = "promoted";
 
 /// Runs a node until SIGTERM or SIGINT.
@@ -72,20 +72,20 @@ async fn run_until_signal(config: Config) -> anyhow::Result<()> {
     };
     match exit {
         // The new process would know nothing of a signal.
-        Exit::Restart(why) if !shell.stop.is_cancelled() => {
+        NodeExit::Restart(why) if !shell.stop.is_cancelled() => {
             tracing::info!("the data was replaced or promoted; restarting with it");
             Err(restart(why))
         }
-        Exit::Restart(_) | Exit::Stopped => Ok(()),
+        NodeExit::Restart(_) | NodeExit::Stopped => Ok(()),
     }
 }
 
 /// Replaces this process with a new one that has the same arguments, so that no thread and no open file of the old data
 /// remains. Returns only if that fails.
-fn restart(why: Restart) -> anyhow::Error {
+fn restart(why: RestartReason) -> anyhow::Error {
     use std::os::unix::process::CommandExt;
     let mut command = std::process::Command::new(crate::system::own_binary());
-    let why = if why == Restart::Promoted { PROMOTED } else { "1" };
+    let why = if why == RestartReason::Promoted { PROMOTED } else { "1" };
     let error = command.args(std::env::args_os().skip(1)).env(RESTARTED, why).exec();
     anyhow::Error::from(error).context("cannot restart with the new data; start the node again")
 }
@@ -146,12 +146,12 @@ impl Shell {
         let tls = config.tls.as_ref().map(Tls::load).transpose()?;
         let admin_token = config.admin_token_file.as_deref().map(AdminToken::read).transpose()?;
         let peers = Arc::new(GrpcPeers::new(tls.clone(), admin_token.clone()));
-        let host = Host { env, peers, buckets: Arc::new(RealBuckets), events: Default::default() };
+        let host = Host { env, peers, buckets: Arc::new(RealRepositoryOpener), events: Default::default() };
         crate::limits::report_to(&host.events);
         Ok(Self { config, host, tls, admin_token, stop })
     }
 
-    async fn run_node(&self) -> anyhow::Result<Exit> {
+    async fn run_node(&self) -> anyhow::Result<NodeExit> {
         let Self { config, host, tls, admin_token, stop } = self;
         let archive = Archive::new(config, host)?;
         let http = if Standby::needs_seed(config, &host.env)? { HttpPort::bind(config).await? } else { None };
@@ -159,11 +159,11 @@ impl Shell {
         let opening = archive.open_standby(config, &step);
         let opened = progress::before_ports(opening, step.subscribe(), http.as_ref(), tls.clone(), stop).await;
         if opened.transpose()?.is_none() {
-            return Ok(Exit::Stopped);
+            return Ok(NodeExit::Stopped);
         }
         let (listeners, _lock) = bind_and_lock(config, &host.env, http).await?;
         let peers_runtime = PeersRuntime::start().context("cannot start threads")?;
-        let launch = Launch {
+        let launch = LaunchOptions {
             transport: Arc::new(GrpcTransport::new(tls.clone())),
             runtime: peers_runtime.handle.clone(),
             client_addr: listeners.client_addr,
@@ -175,21 +175,21 @@ impl Shell {
             },
             directory: directory::fingerprint(&config.data),
             restart: std::env::var_os(RESTARTED)
-                .map(|why| if why == PROMOTED { Restart::Promoted } else { Restart::NewData }),
+                .map(|why| if why == PROMOTED { RestartReason::Promoted } else { RestartReason::NewData }),
         };
-        let Some(mut running) = Running::start(config, host, archive, launch).await? else {
-            return Ok(Exit::Restart(Restart::NewData));
+        let Some(mut running) = RunningNode::start(config, host, archive, launch).await? else {
+            return Ok(NodeExit::Restart(RestartReason::NewData));
         };
         let (ports, driver) = (listeners.describe(), Arc::clone(&running.driver));
-        let servers = Servers::new(config, running.node.clone(), Arc::clone(&driver), running.end.clone());
+        let servers = ServerContext::new(config, running.node.clone(), Arc::clone(&driver), running.end.clone());
         let mut tasks = servers.serve(listeners, &peers_runtime.handle)?;
         tasks.extend(self.start_tasks(&running));
         let announce = |stage| match stage {
-            Stage::Ready => {
+            LifecycleStage::Ready => {
                 print_ready_line(&driver, &ports);
                 systemd::ready();
             }
-            Stage::Stopping => systemd::stopping(),
+            LifecycleStage::Stopping => systemd::stopping(),
         };
         let ended = running.run(stop, tasks, announce).await;
         drop(peers_runtime);
@@ -197,7 +197,7 @@ impl Shell {
     }
 
     /// Starts the tasks that need more than the host. They end with the node.
-    fn start_tasks(&self, Running { node, driver, end, .. }: &Running<'_>) -> Vec<JoinHandle<()>> {
+    fn start_tasks(&self, RunningNode { node, driver, end, .. }: &RunningNode<'_>) -> Vec<JoinHandle<()>> {
         let (own, members) = (node.clone(), Arc::clone(driver));
         let reporting = progress::report(move || activity(&own, &members));
         let (tls, events) = (self.tls.clone(), self.host.events.clone());
@@ -223,14 +223,14 @@ impl Shell {
     }
 
     /// Answers health checks while a node with damaged data waits for its cluster.
-    async fn heal(&self, error: anyhow::Error) -> anyhow::Result<Exit> {
+    async fn heal(&self, error: anyhow::Error) -> anyhow::Result<NodeExit> {
         let healing = heal::after(error, &self.config, &self.host)?;
         let step = watch::Sender::new("the data is damaged; waiting for a primary to fetch it from".to_owned());
         // The node can repair itself without health checks.
         let http = HttpPort::bind(&self.config).await.unwrap_or_default();
         let healed =
             progress::before_ports(healing, step.subscribe(), http.as_ref(), self.tls.clone(), &self.stop).await;
-        Ok(healed.transpose()?.map_or(Exit::Stopped, |()| Exit::Restart(Restart::NewData)))
+        Ok(healed.transpose()?.map_or(NodeExit::Stopped, |()| NodeExit::Restart(RestartReason::NewData)))
     }
 }
 

@@ -11,16 +11,16 @@ use mainstay_engine::fs::LockGuard;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use super::servers::Servers;
+use super::servers::ServerContext;
 use crate::config::{Config, KEYS};
 use crate::directory;
 use crate::limits::Limit;
-use crate::net::{Addresses, H2, HTTP1, Listener, Places, Port, Tls};
+use crate::net::{ConnectionLimiter, H2, HTTP1, Listener, PortOptions, PortUrls, Tls};
 
 /// Everything that a node must know about one of its ports.
 #[derive(Debug)]
 pub struct PortEntry {
-    /// The setting with the address. Its last word names the port in the ready line and in [`Addresses`].
+    /// The setting with the address. Its last word names the port in the ready line and in [`PortUrls`].
     pub setting: &'static str,
     /// Returns the value of that setting.
     pub address: fn(&Config) -> Option<SocketAddr>,
@@ -28,9 +28,9 @@ pub struct PortEntry {
     fallback: Option<u16>,
     /// The scheme without TLS, if other nodes tell clients the URL of this port.
     scheme: Option<&'static str>,
-    pub(super) port: Port,
+    pub(super) port: PortOptions,
     /// Returns the work that serves the connections until the node stops.
-    pub(super) serve: fn(&Servers, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
+    pub(super) serve: fn(&ServerContext, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
 }
 
 const HTTP: &str = "listen.http";
@@ -46,32 +46,32 @@ pub static PORTS: &[PortEntry] = &[
         address: |config| Some(config.listen),
         fallback: None,
         scheme: None,
-        port: Port { callers: "clients", alpn: &[H2], is_for_nodes: false, has_frames: true },
-        serve: Servers::clients,
+        port: PortOptions { callers: "clients", alpn: &[H2], is_for_nodes: false, has_frames: true },
+        serve: ServerContext::clients,
     },
     PortEntry {
         setting: "listen.peer",
         address: |config| Some(config.peer_listen),
         fallback: None,
         scheme: None,
-        port: Port { callers: "peers", alpn: &[H2], is_for_nodes: true, has_frames: false },
-        serve: Servers::peers,
+        port: PortOptions { callers: "peers", alpn: &[H2], is_for_nodes: true, has_frames: false },
+        serve: ServerContext::peers,
     },
     PortEntry {
         setting: HTTP,
         address: |config| config.http_listen,
         fallback: Some(7402),
         scheme: Some("http"),
-        port: Port { callers: "HTTP", alpn: &[HTTP1], is_for_nodes: false, has_frames: false },
-        serve: Servers::http,
+        port: PortOptions { callers: "HTTP", alpn: &[HTTP1], is_for_nodes: false, has_frames: false },
+        serve: ServerContext::http,
     },
     PortEntry {
         setting: "listen.etcd",
         address: |config| config.etcd_listen,
         fallback: None,
         scheme: Some("http"),
-        port: Port { callers: "etcd clients", alpn: &[H2, HTTP1], is_for_nodes: false, has_frames: false },
-        serve: Servers::etcd,
+        port: PortOptions { callers: "etcd clients", alpn: &[H2, HTTP1], is_for_nodes: false, has_frames: false },
+        serve: ServerContext::etcd,
     },
 ];
 
@@ -137,7 +137,7 @@ impl HttpPort {
             self.entry.port,
             self.socket.try_clone()?,
             tls,
-            Places::new(HEALTH_CHECKS_MAX, Limit::Connections),
+            ConnectionLimiter::new(HEALTH_CHECKS_MAX, Limit::Connections),
         )
     }
 }
@@ -151,7 +151,7 @@ pub(super) struct Listeners {
 
 impl Listeners {
     /// Returns the URLs at which clients reach this node.
-    pub(super) fn addresses(&self, config: &Config) -> Addresses {
+    pub(super) fn addresses(&self, config: &Config) -> PortUrls {
         let host = |addr: SocketAddr| match &config.advertise {
             Some(host) if !addr.ip().is_loopback() => format!("{host}:{}", addr.port()),
             _ if addr.ip().is_unspecified() => SocketAddr::new(self.client_addr.ip(), addr.port()).to_string(),
@@ -161,7 +161,7 @@ impl Listeners {
         let urls = self.open.iter().filter_map(|(entry, addr, _)| {
             Some((entry.name().to_owned(), Some(format!("{}{secure}://{}", entry.scheme?, host(*addr)))))
         });
-        Addresses(urls.collect())
+        PortUrls(urls.collect())
     }
 
     /// Returns the ports for the ready line: those of every node, and the others. Each one starts with a space.

@@ -23,33 +23,38 @@ use tonic_health::server::HealthService;
 
 use super::http;
 use super::ports::Listeners;
-use crate::access::{Accounts, Gate};
+use crate::access::{AccessGate, AccountManager};
 use crate::admin::Node;
 use crate::config::Config;
-use crate::console::Trend;
+use crate::console::TrendHistory;
 use crate::limits::Limit;
-use crate::net::{AddressBook, Http2, Listener, MESSAGE_BYTES_MAX, Places, calls_max, connections_max, serve};
+use crate::net::{
+    AddressBook, ConnectionLimiter, Http2Options, Listener, MESSAGE_BYTES_MAX, calls_max, connections_max, serve,
+};
 use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
-use crate::protocols::etcd::{self, Etcd};
+use crate::protocols::etcd::{self, EtcdApi};
 use crate::protocols::forward::{self, Forwarder};
 use crate::protocols::links::LinksApi;
-use crate::protocols::metered::Metered;
+use crate::protocols::metered::MeteredService;
 use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
-use crate::protocols::native::{self, Limits, health};
+use crate::protocols::native::{self, ClientLimits, health};
 use crate::protocols::{self, guard};
 
-type Serving = anyhow::Result<BoxFuture<'static, ()>>;
+type ServeResult = anyhow::Result<BoxFuture<'static, ()>>;
 
 /// Maximum number of connections of other nodes. Each opens a few.
 const PEER_CONNECTIONS: usize = 64;
 
-const FOR_PEERS: Http2 =
-    Http2 { streams: 4096, windows: (4 << 20, 16 << 20), pings: (Duration::from_secs(2), Duration::from_secs(4)) };
+const FOR_PEERS: Http2Options = Http2Options {
+    streams: 4096,
+    windows: (4 << 20, 16 << 20),
+    pings: (Duration::from_secs(2), Duration::from_secs(4)),
+};
 
-pub(super) const FOR_CLIENTS: Http2 = Http2 {
+pub(super) const FOR_CLIENTS: Http2Options = Http2Options {
     // In addition to the calls for keys. So a client gets an error at their limit, and can still ask for the status.
     streams: 1024,
     // A node has many clients, and each could fill its windows with requests that have to wait. Twelve large ones may wait for
@@ -60,39 +65,39 @@ pub(super) const FOR_CLIENTS: Http2 = Http2 {
 };
 
 /// What the ports of a node share.
-pub(super) struct Servers {
+pub(super) struct ServerContext {
     pub(super) node: Node,
-    pub(super) gate: Gate,
+    pub(super) gate: AccessGate,
     /// Canceled when the node stops.
     pub(super) end: CancellationToken,
     driver: Arc<Driver>,
-    accounts: Accounts,
+    accounts: AccountManager,
     forwarder: Arc<Forwarder>,
     /// The connections of all ports for clients.
-    places: Arc<Places>,
-    grpc: Http2,
-    limits: Limits,
+    limiter: Arc<ConnectionLimiter>,
+    grpc: Http2Options,
+    limits: ClientLimits,
     health: HealthServer<HealthService>,
     web: Router,
-    trend: Arc<Trend>,
-    etcd: Etcd,
+    trend: Arc<TrendHistory>,
+    etcd: EtcdApi,
     etcd_services: Router,
     transfer_limit: u64,
     history_window: Duration,
 }
 
-impl Servers {
+impl ServerContext {
     pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
         let service = &node.service;
-        let accounts = Accounts::new(service.clone());
-        let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), node.host.env.clone());
+        let accounts = AccountManager::new(service.clone());
+        let gate = AccessGate::new(accounts.clone(), config, node.admin_token.as_ref(), node.host.env.clone());
         let calls = calls_max(config.memory_limit);
-        let limits = Limits::new(service.arrivals(), calls, service.answers(), service.streams());
+        let limits = ClientLimits::new(service.arrivals(), calls, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));
-        let trend = Trend::new(node.clone());
+        let trend = TrendHistory::new(node.clone());
         let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
-        let etcd = Etcd::new(node.clone(), gate.clone(), Arc::clone(&forwarder), config.memory_limit, end.clone());
+        let etcd = EtcdApi::new(node.clone(), gate.clone(), Arc::clone(&forwarder), config.memory_limit, end.clone());
         let (health, reporting) = health::service(node.clone(), end.clone());
         tokio::spawn(reporting);
         Self {
@@ -106,8 +111,8 @@ impl Servers {
             driver,
             accounts,
             forwarder,
-            places: Places::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
-            grpc: Http2 { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
+            limiter: ConnectionLimiter::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
+            grpc: Http2Options { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
             limits,
             web,
             trend,
@@ -124,17 +129,18 @@ impl Servers {
         let mut tasks = Vec::new();
         for (entry, _, socket) in listeners.open {
             let _entered = entry.port.is_for_nodes.then(|| peers.enter());
-            let places = match entry.port.is_for_nodes {
-                true => Places::new(PEER_CONNECTIONS, Limit::PeerConnections),
-                false => Arc::clone(&self.places),
+            let limiter = match entry.port.is_for_nodes {
+                true => ConnectionLimiter::new(PEER_CONNECTIONS, Limit::PeerConnections),
+                false => Arc::clone(&self.limiter),
             };
-            let listener = Listener::new(entry.port, socket, self.node.tls.clone(), places).context("cannot listen")?;
+            let listener =
+                Listener::new(entry.port, socket, self.node.tls.clone(), limiter).context("cannot listen")?;
             tasks.push(tokio::spawn((entry.serve)(self, listener)?));
         }
         Ok(tasks)
     }
 
-    pub(super) fn clients(&self, listener: Listener) -> Serving {
+    pub(super) fn clients(&self, listener: Listener) -> ServeResult {
         let Self { node, limits, end, .. } = self;
         let kv = KvApi { service: node.service.clone(), links: Arc::clone(&node.links), end: end.clone() };
         let kv =
@@ -147,7 +153,7 @@ impl Servers {
             let routes = routes.layer(from_fn_with_state(self.gate.clone(), guard::check));
             routes.layer(from_fn_with_state(header.clone(), cluster_header::check))
         };
-        let services = Routes::new(Metered(limits.data(kv), native::status))
+        let services = Routes::new(MeteredService(limits.data(kv), native::status))
             .add_service(limits.administration(AdminServer::new(AdminApi(node.clone()))))
             .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone(), self.gate.clone()))))
             .add_service(limits.administration(links))
@@ -164,7 +170,7 @@ impl Servers {
         Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
     }
 
-    pub(super) fn peers(&self, listener: Listener) -> Serving {
+    pub(super) fn peers(&self, listener: Listener) -> ServeResult {
         let rate_limiter = RateLimiter::new(self.transfer_limit);
         let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), rate_limiter, end: self.end.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -174,17 +180,17 @@ impl Servers {
         Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
     }
 
-    pub(super) fn http(&self, listener: Listener) -> Serving {
+    pub(super) fn http(&self, listener: Listener) -> ServeResult {
         let serving = http::serve(self.web.clone(), listener, self.end.clone());
         let recording = Arc::clone(&self.trend).record(self.end.clone());
         Ok(futures::future::join(serving, recording).map(drop).boxed())
     }
 
-    pub(super) fn etcd(&self, listener: Listener) -> Serving {
+    pub(super) fn etcd(&self, listener: Listener) -> ServeResult {
         let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?
             .route("/metrics", axum::routing::get_service(self.web.clone()));
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.
-        let http2 = Http2 { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
+        let http2 = Http2Options { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
         let serving = serve(router, listener, http2, self.end.clone());
         let retaining = self.node.service.clone().retain_log(self.history_window, self.end.clone());
         Ok(futures::future::join(serving, retaining).map(drop).boxed())

@@ -8,7 +8,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_tasks::sim;
 use tokio::time::{sleep, timeout};
 
-use super::world::{Live, TIMEOUT, World};
+use super::world::{LiveNode, TIMEOUT, World};
 use super::{ms, secs};
 use crate::service::{Ack, Operation, RoleChecks, Write, deadline};
 
@@ -46,7 +46,7 @@ impl World {
     /// Sends one write to a node. Returns its number in the ledger.
     pub(super) fn try_put(self: &Arc<Self>, n: u64, ack: Ack) -> impl Future<Output = Result<usize, String>> + use<> {
         let world = Arc::clone(self);
-        let answer = self.ask(n, async move |Live { node, driver }| {
+        let answer = self.ask(n, async move |LiveNode { node, driver }| {
             let (service, key) = (&node.service, format!("{:016x}", sim::below(u64::MAX)));
             let mut write = Write::new(Vec::new(), ack, deadline(Some(WRITE_TIMEOUT)), Default::default());
             write.add(Operation::Put(key.as_bytes(), &[b'v'; 50], None), service.now()).unwrap();
@@ -96,10 +96,10 @@ impl World {
     }
 
     /// Tells the ledger what a node confirms as archived. Any client could have waited for that.
-    pub(super) async fn note_confirmations(self: Arc<Self>, Live { node, driver }: Live) {
+    pub(super) async fn note_confirmations(self: Arc<Self>, LiveNode { node, driver }: LiveNode) {
         let (archive, mut seen) = (&node.archive, Lsn::ZERO);
-        while let Ok(end) = archive.terms.archived().reached(seen.next()).await {
-            let repository = archive.settings.repository().filter(|_| archive.terms.bases().start().is_some());
+        while let Ok(end) = archive.sessions.archived().reached(seen.next()).await {
+            let repository = archive.settings.repository().filter(|_| archive.sessions.bases().start().is_some());
             self.ledger.lock().confirm(driver.store().unwrap(), end, repository.as_ref().map(|r| r.url()));
             seen = end;
         }

@@ -25,12 +25,12 @@ use tokio::time::timeout;
 use super::bucket::FIRST;
 use super::secs;
 use super::world::{DIR, TIMEOUT, World, env, new_disk, now_us, peer_addr};
-use crate::admin::Forced;
+use crate::admin::PromotionResult;
 use crate::archive::StoredSettings;
 
 /// The arguments of `restore`.
 #[derive(Clone, Copy)]
-pub(super) struct Restore<'a> {
+pub(super) struct RestoreArgs<'a> {
     pub(super) url: &'a str,
     pub(super) target: Target<'a>,
     pub(super) timeline: Option<TimelineId>,
@@ -38,12 +38,12 @@ pub(super) struct Restore<'a> {
     pub(super) failed_us: Option<u64>,
 }
 
-pub(super) const LATEST: Restore<'_> =
-    Restore { url: FIRST, target: Target::Latest, timeline: None, new_cluster: false, failed_us: None };
+pub(super) const LATEST: RestoreArgs<'_> =
+    RestoreArgs { url: FIRST, target: Target::Latest, timeline: None, new_cluster: false, failed_us: None };
 
 /// The result of a restore.
 #[derive(Debug)]
-pub(super) struct Restored {
+pub(super) struct RestoreOutcome {
     /// With any problems, the exit code is 3.
     pub(super) plan: RestorePlan,
     /// The numbers of the writes that it has.
@@ -109,7 +109,7 @@ impl World {
             let claim = format!("false comfort: status: {} lacks only the last {ms} ms", repository.url());
             // A new timeline may not have arrived yet.
             let known = repository.timelines_by_age().await.unwrap_or_default();
-            let own = Restore {
+            let own = RestoreArgs {
                 timeline: [start.timeline, start.parent].into_iter().find(|own| known.contains(own)),
                 ..LATEST
             };
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    async fn restore_from(&self, repository: &Repository, args: Restore<'_>) -> Result<Restored, String> {
+    async fn restore_from(&self, repository: &Repository, args: RestoreArgs<'_>) -> Result<RestoreOutcome, String> {
         let planned = ends("restore", plan(repository, args.target, args.timeline)).await?;
         let keys: Vec<_> = self.ledger.lock().writes.iter().map(|write| write.key.clone()).collect();
         let found = Arc::new(Mutex::new(BTreeSet::new()));
@@ -136,11 +136,11 @@ impl World {
             ..RestoreOptions::default()
         };
         let (plan, summary) = ends("restore", restore(repository, &planned, Path::new(DIR), &options)).await?;
-        Ok(Restored { plan, summary, writes: writes.lock().clone() })
+        Ok(RestoreOutcome { plan, summary, writes: writes.lock().clone() })
     }
 
     /// The same, and checks that the latest state has all that was promised before, unless the restore warns.
-    async fn checked_restore(&self, repository: &Repository, args: Restore<'_>) -> Result<Restored, String> {
+    async fn checked_restore(&self, repository: &Repository, args: RestoreArgs<'_>) -> Result<RestoreOutcome, String> {
         let promised = self.ledger.lock().promised(args.url);
         let restored = self.restore_from(repository, args).await?;
         if args.target != Target::Latest || args.timeline.is_some() || !restored.plan.problems.is_empty() {
@@ -152,12 +152,12 @@ impl World {
     }
 
     /// Returns what a restore would give at this moment.
-    pub(super) async fn try_restore(self: &Arc<Self>, args: Restore<'_>) -> Result<Restored, String> {
+    pub(super) async fn try_restore(self: &Arc<Self>, args: RestoreArgs<'_>) -> Result<RestoreOutcome, String> {
         self.checked_restore(&self.frozen(args.url, env(&new_disk())), args).await
     }
 
     /// Restores to an empty disk of a machine.
-    pub(super) async fn restore(self: &Arc<Self>, n: u64, args: Restore<'_>) -> Restored {
+    pub(super) async fn restore(self: &Arc<Self>, n: u64, args: RestoreArgs<'_>) -> RestoreOutcome {
         let flags = [(args.new_cluster, " --new-cluster"), (args.failed_us.is_some(), " --failed-at")];
         let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
         self.tell(format!("restore {} to {} on {n}{flags}", args.url, args.target));
@@ -186,7 +186,7 @@ impl World {
         n: u64,
         destroyed: &[u64],
         failed_us: Option<u64>,
-    ) -> Result<Forced, String> {
+    ) -> Result<PromotionResult, String> {
         let (status, began_us) = (self.status(&[n]).await, now_us());
         self.ledger.lock().recovering_us = Some(began_us);
         let (destroyed, failed_at_us) = (destroyed.to_vec(), failed_us.unwrap_or(0));
@@ -265,7 +265,7 @@ impl World {
         match verified.findings.first() {
             Some(found) => assert!(is_damaged, "false alarm: verify {url}: {} {}", found.object, found.problem),
             None if is_damaged => {
-                drop(self.try_restore(Restore { url, ..LATEST }).await.expect("false comfort: verify"))
+                drop(self.try_restore(RestoreArgs { url, ..LATEST }).await.expect("false comfort: verify"))
             }
             None => {}
         }

@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::world::{Live, World};
+use super::world::{LiveNode, World};
 use super::{ms, secs};
-use crate::host::{BackupProgress, Buckets, Identified, Peers, Unidentified};
+use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, RepositoryOpener};
 
 const LATENCY_MAX: Duration = ms(2);
 /// After this time without an answer, a connection is given up.
@@ -62,7 +62,7 @@ impl Network {
     async fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         addr: &str,
-        request: impl FnOnce(Live) -> F,
+        request: impl FnOnce(LiveNode) -> F,
     ) -> anyhow::Result<T> {
         let to = machine_at(addr);
         sleep(ms(1)).await;
@@ -137,11 +137,11 @@ impl Transport for Network {
 }
 
 #[async_trait]
-impl Peers for Network {
-    async fn identify(&self, addr: &str, longest: Duration) -> Result<Identified, Unidentified> {
-        let answer = timeout(longest, self.call(addr, async |to| Identified::of(&to.driver))).await;
-        let Ok(Ok(identified)) = answer else { return Err(Unidentified::Silent) };
-        Ok(Identified { is_self: machine_at(addr) == self.from, ..identified })
+impl PeerClient for Network {
+    async fn identify(&self, addr: &str, longest: Duration) -> Result<PeerIdentity, IdentifyError> {
+        let answer = timeout(longest, self.call(addr, async |to| PeerIdentity::of(&to.driver))).await;
+        let Ok(Ok(identified)) = answer else { return Err(IdentifyError::Silent) };
+        Ok(PeerIdentity { is_self: machine_at(addr) == self.from, ..identified })
     }
 
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse> {
@@ -154,7 +154,7 @@ impl Peers for Network {
     }
 }
 
-impl Buckets for Network {
+impl RepositoryOpener for Network {
     fn open(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
         assert!(key.is_none(), "encryption does not follow a seed");
         Ok(self.world.repository(url, Some(self.from), self.env.clone()))

@@ -11,10 +11,10 @@ use mainstay_tasks::sim;
 use tokio::time::sleep;
 
 use super::bucket::FIRST;
-use super::commands::{LATEST, Restore, has};
+use super::commands::{LATEST, RestoreArgs, has};
 use super::secs;
 use super::world::{EAST, TIMEOUT, WEST, World, new_disk, now_us, peer_addr};
-use crate::admin::Forced;
+use crate::admin::PromotionResult;
 
 /// The objective of a cluster, unless its story sets another one.
 pub(super) const RTO: Duration = secs(180);
@@ -60,7 +60,7 @@ impl World {
     }
 
     /// Restores a cluster on other machines, starts it with or without `--take-over`, and waits until it archives.
-    pub(super) async fn replace(self: &Arc<Self>, nodes: &[u64], args: Restore<'_>, takes_over: bool) {
+    pub(super) async fn replace(self: &Arc<Self>, nodes: &[u64], args: RestoreArgs<'_>, takes_over: bool) {
         nodes.iter().for_each(|n| self.replace_disk(*n, new_disk()));
         self.restore(nodes[0], args).await;
         self.set(nodes, &[&format!("node.take_over={takes_over}")]);
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Repeats `cluster promote --accept-loss` on these nodes until one accepts it.
-    pub(super) async fn promote(&self, nodes: &[u64], destroyed: &[u64], failed_us: Option<u64>) -> Forced {
+    pub(super) async fn promote(&self, nodes: &[u64], destroyed: &[u64], failed_us: Option<u64>) -> PromotionResult {
         let flag = if failed_us.is_some() { " --failed-at" } else { "" };
         self.tell(format!("promote {nodes:?} --destroyed {destroyed:?}{flag}"));
         let mut refusal = String::new();
@@ -148,7 +148,9 @@ impl World {
     }
 
     async fn check_restore(self: &Arc<Self>, url: &str) {
-        self.try_restore(Restore { url, ..LATEST }).await.unwrap_or_else(|why| panic!("false alarm: restore: {why}"));
+        self.try_restore(RestoreArgs { url, ..LATEST })
+            .await
+            .unwrap_or_else(|why| panic!("false alarm: restore: {why}"));
     }
 
     /// Checks all that must hold once one cluster is left, and nothing hinders it. Returns the report since a time.
@@ -168,8 +170,10 @@ impl World {
 
     /// Waits until the primary has a base backup, which a dead prune can delay, and has completed the records of the one before.
     pub(super) async fn until_evidence(&self, nodes: &[u64]) {
-        self.until("a base backup", || self.live(self.primary(nodes)?)?.node.archive.terms.bases().newest().cloned())
-            .await;
+        self.until("a base backup", || {
+            self.live(self.primary(nodes)?)?.node.archive.sessions.bases().newest().cloned()
+        })
+        .await;
         sleep(secs(30)).await;
     }
 

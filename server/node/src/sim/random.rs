@@ -7,7 +7,7 @@ use mainstay_tasks::sim::{self, chance, delay};
 use tokio::time::sleep;
 
 use super::bucket::{Behavior, COPY, FIRST};
-use super::commands::{LATEST, Restore, sees_other_cluster};
+use super::commands::{LATEST, RestoreArgs, sees_other_cluster};
 use super::ledger::SLACK_US;
 use super::procedures::RTO;
 use super::world::{EAST, WEST, World, now_us};
@@ -118,7 +118,7 @@ impl Story<'_> {
     async fn replace(&mut self, target: Target<'_>) -> Vec<u64> {
         let (new, failed_us) = (self.other_region(), self.w.begin_outage().filter(|_| chance(70)));
         self.w.rest();
-        self.w.replace(&new, Restore { url: &self.url, target, failed_us, ..LATEST }, chance(70)).await;
+        self.w.replace(&new, RestoreArgs { url: &self.url, target, failed_us, ..LATEST }, chance(70)).await;
         self.recent_us = now_us();
         std::mem::replace(&mut self.nodes, new)
     }
@@ -220,7 +220,7 @@ impl Story<'_> {
     /// Starts a trial with the files of production. The operator may forget `--new-cluster`.
     async fn try_out(&self) {
         let (w, trial) = (self.w, &self.other_region()[..1]);
-        w.restore(trial[0], Restore { url: &self.url, new_cluster: chance(50), ..LATEST }).await;
+        w.restore(trial[0], RestoreArgs { url: &self.url, new_cluster: chance(50), ..LATEST }).await;
         w.form(trial);
         w.put(trial, Ack::Committed).await;
         delay(secs(120)).await;
@@ -299,8 +299,8 @@ impl Story<'_> {
         delay(secs(5)).await;
         w.promote(nodes, &[], None).await;
         // If the node has led meanwhile, it needs a base backup of its own, which a dead prune delays.
-        let (promoted_us, base) = (now_us(), || w.live(nodes[0])?.node.archive.terms.bases().start().cloned());
-        let own = Restore { url: &self.url, timeline: w.timeline(nodes[0]), ..LATEST };
+        let (promoted_us, base) = (now_us(), || w.live(nodes[0])?.node.archive.sessions.bases().start().cloned());
+        let own = RestoreArgs { url: &self.url, timeline: w.timeline(nodes[0]), ..LATEST };
         if w.within(secs(55), base).await.is_none() && w.try_restore(own).await.is_err() {
             w.until("a base backup", base).await;
             w.ledger.lock().unrestorable_us.push(promoted_us..now_us() + SLACK_US);

@@ -23,10 +23,10 @@ use super::network::Network;
 use super::{ms, secs};
 use crate::admin::{Endpoints, Node};
 use crate::archive::Archive;
-use crate::config::{Config, Layers, Origin};
+use crate::config::{Config, ConfigLayers, ValueOrigin};
 use crate::directory;
 use crate::host::Host;
-use crate::node::{Exit, Launch, Restart, Running, heal};
+use crate::node::{LaunchOptions, NodeExit, RestartReason, RunningNode, heal};
 
 /// The numbers of the machines, which are also those of their nodes.
 pub(super) const EAST: [u64; 3] = [1, 2, 3];
@@ -72,13 +72,13 @@ pub(super) struct Machine {
     pub(super) process: Arc<Process>,
     /// How that has ended by itself. An error stands for the exit code 1.
     pub(super) exit: Option<Result<(), String>>,
-    live: Option<Live>,
+    live: Option<LiveNode>,
     stop: CancellationToken,
 }
 
 /// A node whose ports are open.
 #[derive(Clone)]
-pub(super) struct Live {
+pub(super) struct LiveNode {
     pub(super) node: Node,
     pub(super) driver: Arc<Driver>,
 }
@@ -171,11 +171,11 @@ impl World {
     }
 
     pub(super) fn config(&self, n: u64) -> Config {
-        let mut layers = Layers::defaults();
+        let mut layers = ConfigLayers::defaults();
         for (key, value) in &self.machine(n).settings {
-            layers.set(key, value.clone(), Origin::Flag(key.clone())).unwrap();
+            layers.set(key, value.clone(), ValueOrigin::Flag(key.clone())).unwrap();
         }
-        layers.set("node.id", n.to_string(), Origin::Default).unwrap();
+        layers.set("node.id", n.to_string(), ValueOrigin::Default).unwrap();
         Config {
             data: DIR.into(),
             // A few hundred writes fill a segment and a table.
@@ -188,12 +188,12 @@ impl World {
     }
 
     /// Only look at a node. [`World::ask`] lets it act.
-    pub(super) fn live(&self, n: u64) -> Option<Live> {
+    pub(super) fn live(&self, n: u64) -> Option<LiveNode> {
         self.machine(n).live.clone()
     }
 
     /// Starts a request in the process of a node. It has no result if that has ended or ends.
-    pub(super) fn ask<T: Send + 'static, F: Future<Output = T> + Send + 'static, R: FnOnce(Live) -> F>(
+    pub(super) fn ask<T: Send + 'static, F: Future<Output = T> + Send + 'static, R: FnOnce(LiveNode) -> F>(
         &self,
         n: u64,
         request: R,
@@ -214,7 +214,7 @@ impl World {
         nodes.iter().filter(|n| self.process(**n).is_killed()).for_each(|n| self.start_process(*n, None));
     }
 
-    fn start_process(self: &Arc<Self>, n: u64, restart: Option<Restart>) {
+    fn start_process(self: &Arc<Self>, n: u64, restart: Option<RestartReason>) {
         let (world, process, stop) =
             (Arc::clone(self), Process::new(format!("node {n}"), || ()), CancellationToken::new());
         let mut machine = self.machine(n);
@@ -226,7 +226,7 @@ impl World {
             let exit = world.run_node(n, restart, &stop).await.map_err(|e| format!("{e:#}"));
             world.end_process(n);
             match exit {
-                Ok(Exit::Restart(why)) if !stop.is_cancelled() => world.start_process(n, Some(why)),
+                Ok(NodeExit::Restart(why)) if !stop.is_cancelled() => world.start_process(n, Some(why)),
                 exit => {
                     world.machine(n).exit =
                         Some(exit.map(drop).inspect_err(|why| world.tell(format!("node {n} fails: {why}"))))
@@ -239,9 +239,9 @@ impl World {
     async fn run_node(
         self: &Arc<Self>,
         n: u64,
-        restart: Option<Restart>,
+        restart: Option<RestartReason>,
         stop: &CancellationToken,
-    ) -> anyhow::Result<Exit> {
+    ) -> anyhow::Result<NodeExit> {
         let (mut config, env) = (self.config(n), self.boot(n));
         let network = Arc::new(Network { world: Arc::clone(self), from: n, env: env.clone() });
         let host = Host {
@@ -253,7 +253,7 @@ impl World {
         heal::rejoin(&mut config, &host.env)?;
         directory::has_node(&host.env, &config.data)?;
         let _lock = directory::lock(&host.env, &config.data)?;
-        let launch = Launch {
+        let launch = LaunchOptions {
             transport: network,
             runtime: tokio::runtime::Handle::current(),
             client_addr: SocketAddr::new(peer_addr(n).ip(), 7400),
@@ -262,10 +262,10 @@ impl World {
             directory: n,
             restart,
         };
-        let Some(mut running) = Running::start(&config, &host, Archive::new(&config, &host)?, launch).await? else {
-            return Ok(Exit::Restart(Restart::NewData));
+        let Some(mut running) = RunningNode::start(&config, &host, Archive::new(&config, &host)?, launch).await? else {
+            return Ok(NodeExit::Restart(RestartReason::NewData));
         };
-        let live = Live { node: running.node.clone(), driver: Arc::clone(&running.driver) };
+        let live = LiveNode { node: running.node.clone(), driver: Arc::clone(&running.driver) };
         self.machine(n).live = Some(live.clone());
         mainstay_tasks::spawn(Arc::clone(self).note_commits(Arc::clone(&live.driver)));
         mainstay_tasks::spawn(Arc::clone(self).note_confirmations(live));

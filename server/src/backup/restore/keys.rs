@@ -12,7 +12,7 @@ use mainstay_client::Metadata;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Env};
 use mainstay_node::codes::Exit;
-use mainstay_node::service::metadata::Portable;
+use mainstay_node::service::metadata::PortableMetadata;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, time};
 use mainstay_tasks::spawn_blocking;
@@ -77,7 +77,8 @@ fn print_keys(keys: &RestoredKeys, stop: &CancellationToken) -> anyhow::Result<(
             expired += 1;
             continue;
         }
-        let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;
+        let PortableMetadata { lease, fields } =
+            PortableMetadata::of(value.metadata).map_err(mainstay_engine::Error::from)?;
         write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
         printed += 1;
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::{Arg, Command, CommandFactory};
 use mainstay_cli::Cli;
-use mainstay_node::config::{Config, KEYS, Layers, Origin};
+use mainstay_node::config::{Config, ConfigLayers, KEYS, ValueOrigin};
 
 use crate::support::web::{get, request};
 use crate::support::{Scratch, TestNode, mainstay, until};
@@ -37,9 +37,9 @@ fn setting_accepts(path: &str, value: &str) -> bool {
     // Some settings need one of these.
     let others =
         [("archive.repository", "file:///backups"), ("copy.repository", "file:///copy"), ("replication.mode", "async")];
-    let mut layers = Layers::defaults();
+    let mut layers = ConfigLayers::defaults();
     for (path, value) in others.into_iter().chain([(path, value)]) {
-        layers.set(path, value.to_owned(), Origin::Flag("--set".into())).unwrap();
+        layers.set(path, value.to_owned(), ValueOrigin::Flag("--set".into())).unwrap();
     }
     Config::without_data(&layers).is_ok()
 }

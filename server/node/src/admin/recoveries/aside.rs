@@ -15,13 +15,13 @@ use mainstay_tasks::spawn_blocking;
 use crate::service::is_client_write;
 
 /// Is shown each record of a file.
-type See<'a> = &'a mut dyn FnMut(&Record<'_>);
+type RecordVisitor<'a> = &'a mut dyn FnMut(&Record<'_>);
 
 /// The files that were counted last, and for which recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counted(Option<(TimelineId, Vec<PathBuf>)>);
+pub(super) struct CountedFiles(Option<(TimelineId, Vec<PathBuf>)>);
 
-impl Counted {
+impl CountedFiles {
     /// Counts the writes, unless the files are the same as at the last call.
     pub(super) async fn count(&mut self, store: &Arc<Store>, recovery: &Recovery) -> Option<LostWrites> {
         let (store, recovery, before) = (Arc::clone(store), recovery.clone(), self.clone());
@@ -34,7 +34,7 @@ impl Counted {
                 return None;
             }
             // The part of a file before any damage still counts. Two files can have the same writes.
-            let in_one = |read: &dyn Fn(See<'_>) -> Result<()>| {
+            let in_one = |read: &dyn Fn(RecordVisitor<'_>) -> Result<()>| {
                 let mut lost = None;
                 let _ = read(&mut |record| {
                     if recovery.lacks(record) && is_client_write(record) {
@@ -57,7 +57,7 @@ impl Counted {
 }
 
 /// Reads the segments of a data directory's log that can have records after `after`.
-fn read_log(fs: &dyn Fs, dir: &Path, after: Lsn, see: See<'_>) -> Result<()> {
+fn read_log(fs: &dyn Fs, dir: &Path, after: Lsn, see: RecordVisitor<'_>) -> Result<()> {
     let files = log_files(fs, &dir.join("log"))?;
     let segments: Vec<_> = files.iter().filter_map(|file| Some((&file.path, file.header()?))).collect();
     let first = segments.iter().rposition(|(_, header)| header.base.lsn <= after).unwrap_or(0);

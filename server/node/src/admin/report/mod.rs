@@ -26,7 +26,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
 
 use super::Node;
-use crate::archive::test_restore::Tested;
+use crate::archive::test_restore::TestRestoreResult;
 use crate::archive::{Archive, BaseBackupState};
 use crate::service::without_advice;
 
@@ -106,10 +106,10 @@ async fn state(node: &Node) -> v1::StatusResponse {
         set_position(store, &mut out);
         let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
         out.acknowledged_lsn = early.unwrap_or_default().max(driver.acknowledged().get()).0;
-        out.archived_lsn = archive.terms.archived().get().0;
+        out.archived_lsn = archive.sessions.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
-            needed = needed_log(store, archiver, archive.terms.archived().get());
-            lag_ms = archive_lag_ms(store, archive.terms.archived().get(), archiver, disk_query).await;
+            needed = needed_log(store, archiver, archive.sessions.archived().get());
+            lag_ms = archive_lag_ms(store, archive.sessions.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
         out.damaged_files = damaged.len() as u64;
@@ -127,7 +127,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         repository,
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
-        no_base: leads && matches!(archive.terms.bases(), BaseBackupState::None),
+        no_base: leads && matches!(archive.sessions.bases(), BaseBackupState::None),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
         ..archive_status(archive, s)
@@ -144,15 +144,15 @@ async fn state(node: &Node) -> v1::StatusResponse {
 fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
     v1::ArchiveStatus {
         diverged: archive.ownership.is_ahead_of_log(),
-        archived_lsn: archive.terms.archived().get().0,
+        archived_lsn: archive.sessions.archived().get().0,
         last_error: s.last_error.unwrap_or_default(),
-        base_ts_us: archive.terms.bases().ts().0,
+        base_ts_us: archive.sessions.bases().ts().0,
         gone: s.state == ArchiverState::NoRepository,
-        test_restore: archive.terms.tested().map(test_restore),
+        test_restore: archive.sessions.test_results().map(test_restore),
         rpo_ms: archive.settings.objectives().0,
         rto_ms: archive.settings.objectives().1,
         predicted_rto_ms: archive.evidence.predicted_ms().unwrap_or(0),
-        oldest_restorable_us: archive.terms.oldest_moment().map_or(0, |ts| ts.0),
+        oldest_restorable_us: archive.sessions.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
         address: archive.settings.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
         ..Default::default()
@@ -223,7 +223,7 @@ fn remote_data(r: RemainingFetch) -> v1::RemoteData {
     }
 }
 
-fn test_restore(t: Tested) -> v1::TestRestore {
+fn test_restore(t: TestRestoreResult) -> v1::TestRestore {
     v1::TestRestore { ended_us: t.at_us, took_ms: t.ms, percent: t.percent, error: t.error }
 }
 

@@ -40,7 +40,7 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
 /// Says what endangers the backups of this node, although they work now.
 pub(super) async fn warnings(node: &Node) -> Vec<String> {
     let archive = &node.archive;
-    let audits = [archive.terms.checked(), archive.copy_status().map(|copy| copy.checked)];
+    let audits = [archive.sessions.audit_status(), archive.copy_status().map(|copy| copy.checked)];
     let mut out: Vec<_> = audits.into_iter().filter_map(|checked| checked?.old_key).collect();
     let directories: Vec<_> = [archive.settings.repository(), archive.settings.copy()]
         .into_iter()
@@ -55,10 +55,10 @@ pub(super) async fn warnings(node: &Node) -> Vec<String> {
 }
 
 async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
-    let mut exposed = node.archive.terms.exposed(store, false);
+    let mut exposed = node.archive.sessions.exposed(store, false);
     if exposed.is_none() && status.archived_lsn > 0 {
         let (this, log) = (node.clone(), Arc::clone(store));
-        exposed = node.disk_query.query(move || this.archive.terms.exposed(&log, true)).await;
+        exposed = node.disk_query.query(move || this.archive.sessions.exposed(&log, true)).await;
     }
     match exposed {
         Some(exposed) => v1::Exposure { age_ms: exposed.ts().map(|ts| age_ms(store, ts)), unknown: false },
@@ -70,10 +70,10 @@ async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -
 pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveStatus) {
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
-    out.check = archive.terms.checked().map(|checked| check(store, checked));
-    out.left_behind = archive.terms.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
-    out.failing = archive.terms.failing();
-    out.unused_points = archive.terms.unused_points();
+    out.check = archive.sessions.audit_status().map(|checked| check(store, checked));
+    out.left_behind = archive.sessions.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
+    out.failing = archive.sessions.failing();
+    out.unused_points = archive.sessions.unused_points();
     out.notes = archive.settings.notes();
     out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };
@@ -98,6 +98,6 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
         gap_first: gap_first.0,
         gap_last: gap_last.0,
         check: Some(check(store, copy.checked)),
-        test_restore: copy.tested.map(test_restore),
+        test_restore: copy.test_result.map(test_restore),
     });
 }

@@ -38,7 +38,7 @@ const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --t
 
 /// What a primary may upload.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::archive) enum Permit {
+pub(in crate::archive) enum UploadPermission {
     /// Everything.
     Owner(Arc<Fence>),
     /// Only the writes of its clients, because this timeline has fenced it.
@@ -72,11 +72,11 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
 }
 
 /// The claim of this node to one repository.
-pub(in crate::archive) struct Claiming<'a> {
+pub(in crate::archive) struct ClaimTask<'a> {
     ownership: &'a Ownership,
     copy: &'a CopyTimelines,
     /// What this node may upload, once it has compared its log with the repository.
-    permit: watch::Sender<Option<(Epoch, Permit)>>,
+    permit: watch::Sender<Option<(Epoch, UploadPermission)>>,
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     repository: &'a Repository,
@@ -88,7 +88,7 @@ pub(in crate::archive) struct Claiming<'a> {
     lacks_of_copy: Option<(Epoch, Lsn)>,
 }
 
-impl<'a> Claiming<'a> {
+impl<'a> ClaimTask<'a> {
     pub(in crate::archive) fn new(
         ownership: &'a Ownership,
         copy: &'a CopyTimelines,
@@ -110,7 +110,7 @@ impl<'a> Claiming<'a> {
         }
     }
 
-    pub(in crate::archive) fn permits(&self) -> watch::Receiver<Option<(Epoch, Permit)>> {
+    pub(in crate::archive) fn permits(&self) -> watch::Receiver<Option<(Epoch, UploadPermission)>> {
         self.permit.subscribe()
     }
 
@@ -121,7 +121,7 @@ impl<'a> Claiming<'a> {
         loop {
             if std::mem::replace(&mut own, store.identity().timeline) != own {
                 // What was found about another cluster does not hold for a new timeline.
-                ownership.found.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
+                ownership.status.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
                 began = driver.now();
             }
             let (view, in_copy) = (roles.borrow_and_update().clone(), copy.newer_than(own));
@@ -158,7 +158,7 @@ impl<'a> Claiming<'a> {
 
     /// Whether the old cluster is silent, and this node only waits to see the store work.
     pub(in crate::archive) fn is_about_to_take_over(&self) -> bool {
-        matches!(self.ownership.found.borrow().verdict, Some(Verdict::Waiting(_))) && self.claimant.is_owner_silent()
+        matches!(self.ownership.status.borrow().verdict, Some(Verdict::Waiting(_))) && self.claimant.is_owner_silent()
     }
 
     /// Claims the repository for an epoch that this node has led, although it stops. Returns `None` if a later primary or another
@@ -166,11 +166,13 @@ impl<'a> Claiming<'a> {
     ///
     /// # Errors
     /// Why this node cannot archive.
-    pub(in crate::archive) async fn claim_last(&mut self, led: &RoleView) -> Result<Option<Permit>, String> {
+    pub(in crate::archive) async fn claim_last(&mut self, led: &RoleView) -> Result<Option<UploadPermission>, String> {
         loop {
             match (self.claim(led).await.map_err(|e| e.to_string())?, self.claimant.fence()) {
-                (Verdict::Current | Verdict::Disputed(_), Some(fence)) => return Ok(Some(Permit::Owner(fence))),
-                (Verdict::Fenced(owned, _), _) => return Ok(Some(Permit::Fenced(owned))),
+                (Verdict::Current | Verdict::Disputed(_), Some(fence)) => {
+                    return Ok(Some(UploadPermission::Owner(fence)));
+                }
+                (Verdict::Fenced(owned, _), _) => return Ok(Some(UploadPermission::Fenced(owned))),
                 (Verdict::Contested | Verdict::Waiting(WaitReason::Answer), _) => tokio::time::sleep(RETRY_PAUSE).await,
                 (Verdict::Replaced(_) | Verdict::Foreign(_) | Verdict::Waiting(_), _) => return Ok(None),
                 (Verdict::Behind(epoch, _), _) if epoch > led.epoch && !self.ownership.is_ahead_of_log() => {
@@ -319,8 +321,10 @@ impl<'a> Claiming<'a> {
         let leads = view.role == RoleName::Primary;
         let (claim, obstacle) = self.consequences(&verdict, leads);
         let permit = match verdict {
-            Verdict::Current | Verdict::Disputed(_) | Verdict::Gone => self.claimant.fence().map(Permit::Owner),
-            Verdict::Fenced(owned, _) => Some(Permit::Fenced(owned)),
+            Verdict::Current | Verdict::Disputed(_) | Verdict::Gone => {
+                self.claimant.fence().map(UploadPermission::Owner)
+            }
+            Verdict::Fenced(owned, _) => Some(UploadPermission::Fenced(owned)),
             _ => None,
         };
         if let Verdict::Behind(epoch, lsn) = verdict {
@@ -332,7 +336,7 @@ impl<'a> Claiming<'a> {
         let is_silent = matches!(verdict, Verdict::Replaced(_) | Verdict::Fenced(_, None))
             && view.role == RoleName::Replica
             && view.primary.is_some();
-        self.ownership.found.send_modify(|s| {
+        self.ownership.status.send_modify(|s| {
             s.other_cluster = other_cluster(&verdict).filter(|_| !is_silent);
             s.is_behind = leads && matches!(verdict, Verdict::Behind(..));
             (s.verdict, s.obstacle) = (Some(verdict), obstacle.or(error));
@@ -346,7 +350,7 @@ impl<'a> Claiming<'a> {
         if self.claimant.fence().is_some() {
             return LONG_RETRY_PAUSE;
         }
-        let ownership = &self.ownership.found;
+        let ownership = &self.ownership.status;
         if self.claimant.is_latest() {
             self.publish(view, Verdict::Current, Some(error.to_string()));
             return if error.is_transient() { RETRY_PAUSE } else { LONG_RETRY_PAUSE };

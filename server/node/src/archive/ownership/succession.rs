@@ -18,14 +18,14 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_tasks::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{ANSWER_TIMEOUT, Found, Ownership};
+use super::{ANSWER_TIMEOUT, Ownership, OwnershipStatus};
 use crate::archive::promotion::PROMOTION_TIMEOUT;
-use crate::archive::settings::{Active, Stored};
-use crate::service::{Archiving, Class, Code, Failure, Service};
+use crate::archive::settings::{ActiveSettings, StoredSettings};
+use crate::service::{ArchiveState, Code, Failure, RetryClass, Service};
 
 /// Where the data of this node comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::archive) enum Origin {
+pub(in crate::archive) enum DataOrigin {
     /// Its cluster has written it, or has become the successor.
     #[default]
     Own,
@@ -36,17 +36,21 @@ pub(in crate::archive) enum Origin {
 }
 
 /// Returns the origin of data whose stored settings are `record`. That is `None` if they cannot be read.
-pub(in crate::archive) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>>, is_own: bool) -> Origin {
+pub(in crate::archive) async fn origin_of(
+    store: &Arc<Store>,
+    record: Option<Option<&StoredSettings>>,
+    is_own: bool,
+) -> DataOrigin {
     let own = store.identity().timeline;
     let has_parent = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0) || t.timeline != own);
     let was_backed_up = match record {
-        _ if is_own || !has_parent => return Origin::Own,
+        _ if is_own || !has_parent => return DataOrigin::Own,
         None => None,
         Some(Some(stored)) => Some(stored.has_repository()),
         // Releases before 0.4.0 stored no settings.
         Some(None) => remembers_any(store).await,
     };
-    was_backed_up.map_or(Origin::Unknown, |was| if was { Origin::Restored } else { Origin::Own })
+    was_backed_up.map_or(DataOrigin::Unknown, |was| if was { DataOrigin::Restored } else { DataOrigin::Own })
 }
 
 /// Returns the record that a recovery has left for this node, if its timeline has begun.
@@ -71,7 +75,10 @@ pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
         kept_epoch: last.epoch,
         kept_until_us,
         last_sign_us,
-        ..Stored::with_objectives(timeout(PROMOTION_TIMEOUT, Stored::of(store)).await.ok().flatten().as_ref(), recovery)
+        ..StoredSettings::with_objectives(
+            timeout(PROMOTION_TIMEOUT, StoredSettings::of(store)).await.ok().flatten().as_ref(),
+            recovery,
+        )
     };
     let store = Arc::clone(store);
     if let Ok(Err(error)) = spawn_blocking(move || recovery.leave_in(&*store.env().fs, store.dir())).await {
@@ -81,14 +88,16 @@ pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
 
 impl Ownership {
     /// Notes where the data comes from. A failed read does not take back what is known.
-    pub(in crate::archive) fn set_origin(&self, origin: Origin) {
-        let is_news = |s: &mut Found| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
-        self.found.send_if_modified(is_news);
+    pub(in crate::archive) fn set_origin(&self, origin: DataOrigin) {
+        let is_news = |s: &mut OwnershipStatus| {
+            origin != DataOrigin::Unknown && std::mem::replace(&mut s.origin, origin) != origin
+        };
+        self.status.send_if_modified(is_news);
     }
 
     /// What the operator has said about the cluster whose data this node continues.
     pub(super) fn decision(&self, driver: &Driver) -> OperatorDecision {
-        let before = self.found.borrow().decided_after;
+        let before = self.status.borrow().decided_after;
         match before.zip(driver.store()) {
             Some((before, store)) if before != store.identity().timeline => OperatorDecision::Promoted,
             _ if self.takes_over => OperatorDecision::TakeOver,
@@ -99,7 +108,7 @@ impl Ownership {
     /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
     pub(super) fn succession(&self, driver: &Driver) -> Option<SuccessionVerdict> {
         let (decision, has_repository) = (self.decision(driver), self.settings.repository().is_some());
-        let ownership = self.found.borrow();
+        let ownership = self.status.borrow();
         let judge = |repository| judge(SuccessionFacts { repository, copy: None, decision });
         let judged = match ownership.verdict {
             _ if !ownership.is_decided() => judge(RepositoryState::Unanswered),
@@ -110,7 +119,7 @@ impl Ownership {
         };
         // A promoted node stores its settings before the repository can show that the old cluster is still writing.
         let meets_other = matches!(judged, SuccessionVerdict::Undecided(WaitReason::Quiet(_) | WaitReason::Stop(_)));
-        (ownership.origin == Origin::Restored || meets_other).then_some(judged)
+        (ownership.origin == DataOrigin::Restored || meets_other).then_some(judged)
     }
 
     /// Whether this node may act for its cluster, as far as a restore is concerned.
@@ -120,40 +129,40 @@ impl Ownership {
 
     /// Whether an operator expects the writes of this cluster in the repository: it is no trial, and is not known to be replaced.
     pub(in crate::archive) fn must_archive(&self, driver: &Driver) -> bool {
-        let is_in_service = self.found.borrow().is_in_service();
+        let is_in_service = self.status.borrow().is_in_service();
         is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != OperatorDecision::None)
     }
 
     /// Tells the writes of this node what the archive can do for them.
     pub(crate) fn inform(&self, driver: &Driver, service: &Service) {
         let succession = self.succession(driver);
-        let is_fenced = matches!(self.found.borrow().verdict, Some(Verdict::Fenced(..)));
-        let Active { repository, backups, .. } = &*self.settings.active();
+        let is_fenced = matches!(self.status.borrow().verdict, Some(Verdict::Fenced(..)));
+        let ActiveSettings { repository, backups, .. } = &*self.settings.active();
         let archiving = match (repository, succession) {
-            (None, _) | (_, Some(SuccessionVerdict::Trial)) => Archiving::Off,
-            (_, Some(SuccessionVerdict::Undecided(_))) => Archiving::Undecided,
-            _ if is_fenced => Archiving::Fenced,
-            (_, Some(SuccessionVerdict::Successor) | None) => Archiving::On,
+            (None, _) | (_, Some(SuccessionVerdict::Trial)) => ArchiveState::Off,
+            (_, Some(SuccessionVerdict::Undecided(_))) => ArchiveState::Undecided,
+            _ if is_fenced => ArchiveState::Fenced,
+            (_, Some(SuccessionVerdict::Successor) | None) => ArchiveState::On,
         };
-        service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != Archiving::Off));
+        service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != ArchiveState::Off));
     }
 
     /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
     pub(in crate::archive) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
-        let mut ownership = self.found.subscribe();
-        let is_known = |s: &Found| match s.verdict {
+        let mut ownership = self.status.subscribe();
+        let is_known = |s: &OwnershipStatus| match s.verdict {
             Some(Verdict::Waiting(WaitReason::Quiet(_))) => false,
             Some(Verdict::Waiting(WaitReason::Answer)) => s.obstacle.is_some(),
             Some(_) => true,
-            None => s.origin == Origin::Own || s.obstacle.is_some(),
+            None => s.origin == DataOrigin::Own || s.obstacle.is_some(),
         };
         let _ = timeout(QUIET_TIME + QUIET_TIME / 4, ownership.wait_for(is_known)).await;
         let ownership = ownership.borrow().clone();
         let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
         let class = match ownership.is_in_service() {
-            _ if matches!(ownership.verdict, Some(Verdict::Fenced(..))) => Class::NeverRetry,
-            Some(false) => Class::NeverRetry,
-            None if !self.is_settled(driver) => Class::NotExecuted,
+            _ if matches!(ownership.verdict, Some(Verdict::Fenced(..))) => RetryClass::NeverRetry,
+            Some(false) => RetryClass::NeverRetry,
+            None if !self.is_settled(driver) => RetryClass::NotExecuted,
             Some(true) | None => return Ok(()),
         };
         Err(Failure::new(Code::Archive, class, ownership.obstacle.unwrap_or_else(other)))
@@ -161,8 +170,8 @@ impl Ownership {
 
     /// Waits until it is known whether this node is restored. A node that cannot open its data must still report that.
     pub(crate) async fn until_origin_is_known(&self) {
-        let mut ownership = self.found.subscribe();
-        let _ = timeout(ANSWER_TIMEOUT, ownership.wait_for(|s| s.origin != Origin::Unknown)).await;
+        let mut ownership = self.status.subscribe();
+        let _ = timeout(ANSWER_TIMEOUT, ownership.wait_for(|s| s.origin != DataOrigin::Unknown)).await;
     }
 
     /// Whether this node is a trial of a restore.
@@ -172,17 +181,17 @@ impl Ownership {
 
     /// Whether the hook may get any event. A restored node runs it only as the successor.
     pub(crate) fn may_run_hook(&self, driver: &Driver) -> bool {
-        let is_restored = self.found.borrow().origin == Origin::Restored;
+        let is_restored = self.status.borrow().origin == DataOrigin::Restored;
         !self.is_trial(driver) && (!is_restored || self.is_settled(driver))
     }
 
     /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
     /// the repository.
     pub(crate) fn may_announce(&self, driver: &Driver) -> bool {
-        let ownership = self.found.borrow().clone();
+        let ownership = self.status.borrow().clone();
         let is_confirmed = || self.decision(driver) == OperatorDecision::Promoted || driver.followed_until().is_some();
         ownership.is_in_service().unwrap_or_else(is_confirmed)
-            && ownership.origin != Origin::Unknown
+            && ownership.origin != DataOrigin::Unknown
             && self.is_settled(driver)
     }
 
@@ -195,7 +204,7 @@ impl Ownership {
     #[must_use]
     pub fn hook_waits_for_repository(&self, driver: &Driver) -> bool {
         let is_held = self.hook_is_held.load(Ordering::Relaxed) && driver.role().borrow().role == RoleName::Primary;
-        let ownership = self.found.borrow();
+        let ownership = self.status.borrow();
         is_held && !ownership.is_decided() && ownership.obstacle.is_some()
     }
 }

@@ -10,12 +10,12 @@ use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
 
-use super::{BackupSettings, Stored, shown, successor};
+use super::{BackupSettings, StoredSettings, shown, successor};
 use crate::archive::ownership::{Ownership, origin_of};
 use crate::config::{COPY, REPOSITORY};
-use crate::events::{Events, Kind};
+use crate::events::{EventLog, Kind};
 use crate::service::system_keys::{read_json, write_json};
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Time between two looks at the stored settings.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -25,15 +25,15 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A change that this node has tried to store. Only the data tells whether it took effect, because a write that has failed may still
 /// be committed, for example by the next primary.
 struct Change {
-    old: Stored,
-    new: Stored,
+    old: StoredSettings,
+    new: StoredSettings,
 }
 
 impl Change {
     /// Emits the event if the data has the new values. Returns the change if its outcome is still unknown.
-    async fn report_if_stored(self, store: &Arc<Store>, events: &Events) -> Option<Self> {
+    async fn report_if_stored(self, store: &Arc<Store>, events: &EventLog) -> Option<Self> {
         let Self { old, new } = &self;
-        let Some(stored) = Stored::of(store).await.filter(|stored| stored.values != old.values) else {
+        let Some(stored) = StoredSettings::of(store).await.filter(|stored| stored.values != old.values) else {
             return Some(self);
         };
         let paths: BTreeSet<_> = old.values.keys().chain(new.values.keys()).collect();
@@ -51,27 +51,27 @@ impl Change {
 }
 
 /// Writes the record, and waits until it is committed.
-async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Stored) -> Result<(), Failure> {
+async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &StoredSettings) -> Result<(), Failure> {
     let lsn = write_json(store, epoch, KEY, stored).await?;
     tokio::select! {
         biased;
         () = driver.until_role_ends(epoch) => {}
         Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => return Ok(()),
     }
-    Err(Failure::new(Code::Indeterminate, Class::Indeterminate, "the settings may not be stored; try again"))
+    Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, "the settings may not be stored; try again"))
 }
 
 /// What the task works with.
-pub(in crate::archive) struct Following<'a> {
+pub(in crate::archive) struct SettingsTask<'a> {
     pub settings: &'a BackupSettings,
     /// It learns from the stored settings whether the data was restored.
     pub ownership: &'a Ownership,
     pub driver: &'a Driver,
     pub service: &'a Service,
-    pub events: &'a Events,
+    pub events: &'a EventLog,
 }
 
-impl Following<'_> {
+impl SettingsTask<'_> {
     /// Runs until the future is dropped.
     pub(in crate::archive) async fn run(&self, store: &Arc<Store>) {
         let Self { driver, service, .. } = *self;
@@ -120,12 +120,13 @@ impl Following<'_> {
     }
 
     /// Reads the stored settings and uses them. Returns them, and whether they belong to this cluster, unless they cannot be used.
-    pub(in crate::archive) async fn load(&self, store: &Arc<Store>) -> Option<(Option<Stored>, bool)> {
+    pub(in crate::archive) async fn load(&self, store: &Arc<Store>) -> Option<(Option<StoredSettings>, bool)> {
         let Self { driver, service, .. } = *self;
         let own = &self.settings.own;
-        let record = read_json::<Stored>(store, KEY).await.ok();
-        let is_own =
-            |s: &&Stored| s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0);
+        let record = read_json::<StoredSettings>(store, KEY).await.ok();
+        let is_own = |s: &&StoredSettings| {
+            s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0)
+        };
         let found = record.as_ref().map(Option::as_ref);
         self.ownership.set_origin(origin_of(store, found, found.flatten().as_ref().is_some_and(is_own)).await);
         // After a failed read, the node keeps the settings that it has.
@@ -162,7 +163,13 @@ impl Following<'_> {
     }
 
     /// Stores the settings of this node. Returns what that changes, even if it is not committed yet.
-    async fn store(&self, store: &Arc<Store>, epoch: Epoch, old: Option<Stored>, is_own: bool) -> Option<Change> {
+    async fn store(
+        &self,
+        store: &Arc<Store>,
+        epoch: Epoch,
+        old: Option<StoredSettings>,
+        is_own: bool,
+    ) -> Option<Change> {
         let values = self.settings.active.borrow().values.clone();
         let kept = old.as_ref().filter(|_| is_own);
         let url = values.get(REPOSITORY)?;
@@ -181,7 +188,7 @@ impl Following<'_> {
         let preferred_zones =
             cluster.configuration.as_ref().map(|c| c.rule.policy.preferred_zones.clone()).unwrap_or_default();
         let moved_us = kept.and_then(|old| old.moved_to(url, store));
-        let new = Stored(SettingsRecord {
+        let new = StoredSettings(SettingsRecord {
             timeline,
             disks,
             key_id,
@@ -208,14 +215,14 @@ impl Following<'_> {
                 "node {} would go on with its own repository; first restart all nodes without archive.repository (--repository)",
                 driver.me()
             );
-            return Err(Failure::new(Code::Refused, Class::NotExecuted, text));
+            return Err(Failure::new(Code::Refused, RetryClass::NotExecuted, text));
         }
         let _one = self.settings.storing.lock().await;
         write(
             driver,
             store,
             epoch,
-            &Stored(SettingsRecord { timeline: store.identity().timeline.0, ..SettingsRecord::default() }),
+            &StoredSettings(SettingsRecord { timeline: store.identity().timeline.0, ..SettingsRecord::default() }),
         )
         .await?;
         self.load(store).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_replication::rule::{CommitRule, Mode};
 use mainstay_status::format::text::shell_word;
 
-use super::Stored;
+use super::StoredSettings;
 use crate::config::{COPY, COPY_KEEP, KEEP, REPOSITORY, default_text};
 
 /// Which repository of the old cluster a URL names.
@@ -30,7 +30,7 @@ pub(super) fn mode_arguments(rule: &CommitRule) -> String {
     }
 }
 
-impl Stored {
+impl StoredSettings {
     fn source(&self, url: &str) -> Source {
         match (self.is_at(REPOSITORY, url), self.is_at(COPY, url)) {
             (true, false) => Source::First,
@@ -128,7 +128,10 @@ mod tests {
     #[test]
     fn a_separate_key_of_the_copy_is_named() {
         let with = |key: &str| {
-            Stored(SettingsRecord { copy_key_id: key.to_owned(), ..stored(&[(REPOSITORY, FIRST), (COPY, SECOND)]).0 })
+            StoredSettings(SettingsRecord {
+                copy_key_id: key.to_owned(),
+                ..stored(&[(REPOSITORY, FIRST), (COPY, SECOND)]).0
+            })
         };
         assert_eq!(with("").omissions(FIRST), None);
         assert!(with("ab12").omissions(FIRST).unwrap().contains("ab12"));

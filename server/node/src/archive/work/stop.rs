@@ -17,9 +17,9 @@ use mainstay_tasks::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::Work;
-use crate::archive::Terms;
-use crate::archive::ownership::Claiming;
+use super::ArchiveTasks;
+use crate::archive::OwnerSessions;
+use crate::archive::ownership::ClaimTask;
 use crate::service::is_client_write;
 
 /// Number of attempts, and the pause between them. Each request is repeated, too.
@@ -42,21 +42,21 @@ pub(super) struct ArchiveEnd {
 }
 
 impl ArchiveEnd {
-    pub(super) fn of(terms: &Terms, epoch: Epoch) -> Self {
-        let has_base = terms.bases().start().is_some() && terms.status().state != ArchiverState::NoRepository;
-        let damage = terms.checked().and_then(|checked| Some(checked.damage?.what));
-        Self { epoch, lsn: terms.archived().get(), has_base, damage }
+    pub(super) fn of(sessions: &OwnerSessions, epoch: Epoch) -> Self {
+        let has_base = sessions.bases().start().is_some() && sessions.status().state != ArchiverState::NoRepository;
+        let damage = sessions.audit_status().and_then(|checked| Some(checked.damage?.what));
+        Self { epoch, lsn: sessions.archived().get(), has_base, damage }
     }
 }
 
-impl Work<'_> {
+impl ArchiveTasks<'_> {
     /// Archives the rest of the log, if a signal stops this node.
     ///
     /// # Errors
     /// A restore may lack acknowledged writes, and no other node is known to archive them.
     pub(super) async fn archive_rest(
         &self,
-        claiming: &mut Claiming<'_>,
+        claim_task: &mut ClaimTask<'_>,
         repository: &Repository,
         end: ArchiveEnd,
         stop: &CancellationToken,
@@ -72,7 +72,7 @@ impl Work<'_> {
             // A stop must not make a trial the successor, so this does not finish the wait.
             let fork = self.store.tree().timeline().map_or(Lsn::ZERO, |start| start.fork);
             anyhow::ensure!(
-                !(claiming.is_about_to_take_over() && self.may_have_write(fork, committed).await),
+                !(claim_task.is_about_to_take_over() && self.may_have_write(fork, committed).await),
                 "this node has stopped just before it took over {}, so its writes are not archived. Unless it is a trial, start it \
                  again with --take-over",
                 repository.url()
@@ -81,7 +81,7 @@ impl Work<'_> {
         }
         let finishing = async {
             let end = match roles.iter().find(|role| role.epoch_start <= committed) {
-                Some(role) => self.upload_rest(claiming, repository, (role, end), deadline, stop).await?,
+                Some(role) => self.upload_rest(claim_task, repository, (role, end), deadline, stop).await?,
                 None => Some(end),
             };
             let Some(end) = end else { return Ok(()) };
@@ -99,30 +99,30 @@ impl Work<'_> {
     /// Uploads the committed writes in the name of `role`. Returns `None` if a later primary or another cluster is responsible.
     async fn upload_rest(
         &self,
-        claiming: &mut Claiming<'_>,
+        claim_task: &mut ClaimTask<'_>,
         repository: &Repository,
         (role, mut end): (&RoleView, ArchiveEnd),
         deadline: Instant,
         stop: &CancellationToken,
     ) -> Result<Option<ArchiveEnd>, String> {
-        let (terms, committed) = (&self.archive.terms, self.store.committed().get());
+        let (sessions, committed) = (&self.archive.sessions, self.store.committed().get());
         let deadline = match self.may_have_write(end.lsn, committed).await {
             true => deadline,
             false if end.epoch == role.epoch => return Ok(Some(end)),
             false => deadline.min(Instant::now() + IDLE_TIMEOUT),
         };
-        let mut why = terms.status().last_error;
+        let mut why = sessions.status().last_error;
         let is_responsible = async {
             for _ in 0..ATTEMPTS {
                 let mut source = self.source(repository, role.epoch);
                 source.options.stop_timeout = Duration::MAX;
-                match claiming.claim_last(role).await {
+                match claim_task.claim_last(role).await {
                     Ok(None) => return false,
                     Ok(Some(permit)) => {
-                        terms.end(self.service);
+                        sessions.end(self.service);
                         let new = self.upload(source, permit, stop).await;
                         (end.lsn, end.has_base) = (end.lsn.max(new.lsn), new.has_base);
-                        why = terms.status().last_error;
+                        why = sessions.status().last_error;
                     }
                     Err(error) => why = Some(error),
                 }
@@ -136,7 +136,7 @@ impl Work<'_> {
         if timeout_at(deadline, Box::pin(is_responsible)).await == Ok(false) {
             return Ok(None);
         }
-        end.lsn = end.lsn.max(terms.archived().get());
+        end.lsn = end.lsn.max(sessions.archived().get());
         if self.may_have_write(end.lsn, committed).await {
             return Err(why.unwrap_or_else(|| "the uploads have failed, or did not end in time".to_owned()));
         }

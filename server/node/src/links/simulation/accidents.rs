@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Lsn, Record};
 use super::rules::Rule;
 use super::world::{KEYS, OLD, Op, PLAIN, World, Write};
-use crate::service::stamps::item::{Origin, Stamp};
+use crate::service::stamps::item::{OriginId, Stamp};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Accident {
@@ -54,7 +54,7 @@ pub(super) struct History {
     /// Values that arrived after their own cluster had replaced them.
     pub(super) outdated: Ids,
     /// Origins to which a reader has proved that they have forgotten something.
-    pub(super) noticed: BTreeSet<Origin>,
+    pub(super) noticed: BTreeSet<OriginId>,
 }
 
 impl History {

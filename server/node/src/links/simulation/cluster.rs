@@ -3,30 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use crate::links::seen::{Ranges, Seen, Until};
-use crate::service::stamps::item::{self, Origin, Payload, Stamp, Time};
+use crate::links::seen::{CausalContext, RangeEnd, RangeVectors};
+use crate::service::stamps::item::{self, LinkTime, OriginId, Payload, Stamp};
 
 pub(super) type Key = u8;
 pub(super) type Lsn = u64;
 /// Number of a write in the ledger.
 pub(super) type Id = usize;
-pub(super) type Item = item::Item<Value>;
+pub(super) type Item = item::StampedItem<Value>;
 /// A version that lost, by its key and stamp.
-pub(super) type Conflict = (Key, Stamp, Lost);
+pub(super) type Conflict = (Key, Stamp, LostVersion);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lost {
+pub(super) enum LostVersion {
     Delete,
     Value(Id),
     /// The increments of an origin from the stamp up to this time.
-    Increments(Time),
+    Increments(LinkTime),
 }
 
 /// Returns the entries for the list of conflicts.
 pub(super) fn conflicts_of(key: Key, loser: &Item) -> impl Iterator<Item = Conflict> {
-    let lost = loser.value.map_or(Lost::Delete, |value| Lost::Value(value.id));
+    let lost = loser.value.map_or(LostVersion::Delete, |value| LostVersion::Value(value.id));
     let write = (loser.stamp != Stamp::default()).then_some((key, loser.stamp, lost));
-    let parts = loser.parts.iter().map(move |(origin, p)| (key, Stamp(p.first, *origin), Lost::Increments(p.last)));
+    let parts =
+        loser.parts.iter().map(move |(origin, p)| (key, Stamp(p.first, *origin), LostVersion::Increments(p.last)));
     write.into_iter().chain(parts)
 }
 
@@ -78,12 +79,12 @@ impl Ids {
 #[derive(Clone, Default)]
 pub(super) struct Link {
     /// Position in the log of the other cluster, and the timeline that this log belongs to.
-    pub(super) timeline: Origin,
+    pub(super) timeline: OriginId,
     pub(super) at: Lsn,
     /// The record at this position. Its address stands for its hash.
     pub(super) record: Option<Rc<Record>>,
     /// What the other cluster had seen at this position.
-    pub(super) seen: Seen,
+    pub(super) seen: CausalContext,
     /// The link follows the log for all keys below this one. It still has to compare the others.
     pub(super) reached: Key,
     /// State of the other cluster that is on its way.
@@ -98,39 +99,39 @@ pub(super) type Change = (Key, Option<Item>, Option<Id>);
 #[derive(Default)]
 pub(super) struct Record {
     pub(super) changes: Vec<Change>,
-    pub(super) seen: Seen,
+    pub(super) seen: CausalContext,
     /// The cluster that sent these changes, and its origin, if all of them were pulled as they are.
-    pub(super) pulled_from: Option<(usize, Origin)>,
+    pub(super) pulled_from: Option<(usize, OriginId)>,
     pub(super) conflicts: BTreeSet<Conflict>,
     pub(super) knows: Ids,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Cluster {
-    pub(super) origin: Origin,
+    pub(super) origin: OriginId,
     /// The origin that the cluster drew when it joined or was restored.
-    pub(super) timeline: Origin,
+    pub(super) timeline: OriginId,
     /// The origin of values without a stamp.
-    pub(super) old_origin: Origin,
+    pub(super) old_origin: OriginId,
     pub(super) lsn: Lsn,
     pub(super) log: BTreeMap<Lsn, Rc<Record>>,
     /// Records up to here can no longer be read.
     pub(super) released: Lsn,
     /// Whether writes get stamps, because the cluster has or had a link.
     pub(super) stamps: bool,
-    pub(super) commit: Time,
+    pub(super) commit: LinkTime,
     /// Added to commit timestamps to get the time of a stamp.
-    pub(super) ahead: Time,
+    pub(super) ahead: LinkTime,
     /// Time of our newest stamp.
-    pub(super) own: Time,
+    pub(super) own: LinkTime,
     pub(super) items: BTreeMap<Key, Item>,
     /// The keys whose value has a lease. Their items are tombstones.
     pub(super) leased: BTreeSet<Key>,
-    pub(super) seen: Seen,
+    pub(super) seen: CausalContext,
     pub(super) links: Vec<Option<Link>>,
     /// The part of `seen`, `links` and `ahead` that is in the log, and so survives a crash.
-    pub(super) logged: (Seen, Vec<Option<Link>>),
-    pub(super) logged_ahead: Time,
+    pub(super) logged: (CausalContext, Vec<Option<Link>>),
+    pub(super) logged_ahead: LinkTime,
     pub(super) conflicts: BTreeSet<Conflict>,
     /// For the checks: the newest write of each key, and all writes that were taken into account.
     pub(super) last: BTreeMap<Key, Id>,
@@ -139,9 +140,9 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Adds our own writes to what we have seen.
-    pub(super) fn with_own(&self, seen: &Seen) -> Seen {
+    pub(super) fn with_own(&self, seen: &CausalContext) -> CausalContext {
         let mut seen = seen.clone();
-        seen.writes.extend(&Until::End, &Ranges::all_keys(self.origin, self.own));
+        seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(self.origin, self.own));
         seen
     }
 

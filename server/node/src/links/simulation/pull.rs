@@ -6,9 +6,9 @@ use std::rc::Rc;
 use super::cluster::{Change, Conflict, Ids, Item, Key, Link, Lsn, Record, Value, conflicts_of};
 use super::rules::Rule;
 use super::world::{KEYS, NUMBERS, Op, World};
-use crate::links::decide::{Action, Decision, Facts, is_tombstone_needed, removal};
-use crate::links::merge::Side;
-use crate::links::seen::{Ranges, Seen, Until};
+use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, is_tombstone_needed, removal};
+use crate::links::merge::KeyState;
+use crate::links::seen::{CausalContext, RangeEnd, RangeVectors};
 use crate::service::stamps::item::Stamp;
 
 /// What a cluster has taken from the records and the page of one message.
@@ -23,17 +23,23 @@ struct Received {
 }
 
 /// The keys for which a link follows the log.
-fn reached(link: &Link) -> Until {
+fn reached(link: &Link) -> RangeEnd {
     match link.reached {
-        0 => Until::START,
-        KEYS => Until::End,
-        key => Until::Key(vec![key]),
+        0 => RangeEnd::START,
+        KEYS => RangeEnd::End,
+        key => RangeEnd::Key(vec![key]),
     }
 }
 
 impl World {
     /// Merges the state that another cluster has of a key.
-    fn merge(&mut self, d: usize, change: &Change, seen: &Seen, is_replaced: bool) -> Option<Decision<Value>> {
+    fn merge(
+        &mut self,
+        d: usize,
+        change: &Change,
+        seen: &CausalContext,
+        is_replaced: bool,
+    ) -> Option<MergeDecision<Value>> {
         let (key, theirs, last) = change;
         let (rules, mut theirs) = (self.rules, theirs.clone());
         if let (false, Some(theirs)) = (rules.has(Rule::PullKeepsStamp), &mut theirs) {
@@ -56,19 +62,19 @@ impl World {
         let mine = cluster.items.get(key).cloned();
         let known = cluster.with_own(&cluster.seen);
         let times = [&known.writes, &known.removed, &seen.writes, &seen.removed].map(|ranges| ranges.of(&[*key]));
-        let here = Side { item: mine.as_ref(), seen: &times[0], removed: &times[1] };
-        let there = Side { item: theirs.as_ref(), seen: &times[2], removed: &times[3] };
-        let facts = Facts { is_leased: cluster.leased.contains(key), is_replaced, ..Facts::default() };
+        let here = KeyState { item: mine.as_ref(), seen: &times[0], removed: &times[1] };
+        let there = KeyState { item: theirs.as_ref(), seen: &times[2], removed: &times[3] };
+        let facts = KeyFacts { is_leased: cluster.leased.contains(key), is_replaced, ..KeyFacts::default() };
         let decision = rules.decide(cluster.commit, &here, &there, facts)?;
         if let Some(value) = theirs.as_ref().and_then(|item| item.value).filter(|_| is_replaced) {
             self.history.outdated.insert(value.id);
         }
         self.check_decision(d, *key, theirs.as_ref(), &decision);
         let cluster = &mut self.clusters[d];
-        if self.trace && (decision.action != Action::Keep || !decision.losers.is_empty()) {
+        if self.trace && (decision.action != MergeAction::Keep || !decision.losers.is_empty()) {
             println!("{:7} cluster {d}, key {key}: {mine:?} and {theirs:?} become {decision:?}", self.now);
         }
-        if decision.action == Action::Store {
+        if decision.action == MergeAction::Store {
             let merged = decision.merged.clone();
             let stamp = |item: &Option<Item>| item.as_ref().map_or(Stamp::default(), |item| item.stamp);
             if let Some(last) = last.filter(|_| stamp(&merged) != stamp(&mine)) {
@@ -88,15 +94,15 @@ impl World {
     }
 
     /// Merges a change, and notes what the next record needs of it.
-    fn take(&mut self, d: usize, change: &Change, seen: &Seen, is_replaced: bool, received: &mut Received) {
+    fn take(&mut self, d: usize, change: &Change, seen: &CausalContext, is_replaced: bool, received: &mut Received) {
         let (key, theirs, _) = change;
-        let Some(Decision { merged, losers, action, goes_back }) = self.merge(d, change, seen, is_replaced) else {
+        let Some(MergeDecision { merged, losers, action, goes_back }) = self.merge(d, change, seen, is_replaced) else {
             return;
         };
-        if action == Action::Store {
+        if action == MergeAction::Store {
             received.resent.remove(key);
             received.theirs.insert(*key, theirs.clone());
-        } else if action == Action::Resend {
+        } else if action == MergeAction::Resend {
             received.resent.insert(*key, merged);
         }
         received.goes_back |= goes_back;
@@ -144,7 +150,7 @@ impl World {
         }
 
         for (lsn, record) in records {
-            let would_skip = |seen: &Seen| seen.would_skip(&reached(&link), &record.seen);
+            let would_skip = |seen: &CausalContext| seen.would_skip(&reached(&link), &record.seen);
             let cluster = &self.clusters[d];
             if rules.has(Rule::MissedTombstonesAreCompared) && would_skip(&cluster.with_own(&cluster.seen)) {
                 link = self.clusters[s].comparison();
@@ -210,10 +216,10 @@ impl World {
     }
 
     /// Adds what another cluster has seen, for the keys that the link has reached.
-    fn learn(&mut self, d: usize, link: &Link, seen: &Seen, knows: &Ids) {
+    fn learn(&mut self, d: usize, link: &Link, seen: &CausalContext, knows: &Ids) {
         let (rules, cluster) = (self.rules, &mut self.clusters[d]);
         if link.reached == KEYS || rules.has(Rule::ComparedKeysCount) {
-            let end = if rules.has(Rule::OtherKeysDoNotCount) { reached(link) } else { Until::End };
+            let end = if rules.has(Rule::OtherKeysDoNotCount) { reached(link) } else { RangeEnd::End };
             cluster.seen.writes.extend(&end, &seen.writes);
         }
         if rules.has(Rule::RemovalsArePassedOn) {
@@ -231,7 +237,7 @@ impl World {
         let (rules, cluster) = (self.rules, &mut self.clusters[c]);
         let compared = |link: &Link| match rules.has(Rule::TombstoneWaitsForComparison) {
             true => reached(link),
-            false => Until::End,
+            false => RangeEnd::End,
         };
         let links = cluster.links.iter().flatten().map(|link| (compared(link), link.seen.writes.clone()));
         let (links, now) = (Vec::from_iter(links), cluster.commit);
@@ -249,9 +255,9 @@ impl World {
         for (key, stamp) in &unneeded {
             let removed = match rules.has(Rule::RemovalCountsForSeenKeys) {
                 true => removal(&own, &links, *stamp),
-                false => Ranges::all_keys(stamp.1, stamp.0),
+                false => RangeVectors::all_keys(stamp.1, stamp.0),
             };
-            cluster.seen.removed.extend(&Until::End, &removed);
+            cluster.seen.removed.extend(&RangeEnd::End, &removed);
             cluster.items.remove(key);
         }
         if !unneeded.is_empty() {

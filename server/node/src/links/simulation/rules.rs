@@ -1,9 +1,9 @@
 //! The rules of linked clusters that a simulation can leave out.
 
 use super::cluster::{Item, Value};
-use crate::links::decide::{Action, Decision, Facts, decide};
-use crate::links::merge::Side;
-use crate::links::seen::Times;
+use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, decide};
+use crate::links::merge::KeyState;
+use crate::links::seen::VersionVector;
 use crate::service::stamps::item::Stamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
@@ -105,23 +105,23 @@ impl Rules {
     pub(super) fn decide(
         self,
         now: u64,
-        mine: &Side<'_, Value>,
-        theirs: &Side<'_, Value>,
-        facts: Facts,
-    ) -> Option<Decision<Value>> {
-        let (nothing, unseen) = (Times::default(), Times([(0, u64::MAX)].into()));
-        let (mut mine, mut theirs) = (Side { ..*mine }, Side { ..*theirs });
+        mine: &KeyState<'_, Value>,
+        theirs: &KeyState<'_, Value>,
+        facts: KeyFacts,
+    ) -> Option<MergeDecision<Value>> {
+        let (nothing, unseen) = (VersionVector::default(), VersionVector([(0, u64::MAX)].into()));
+        let (mut mine, mut theirs) = (KeyState { ..*mine }, KeyState { ..*theirs });
         if !self.has(Rule::GoneWins) {
             (mine.seen, theirs.seen) = (&nothing, &nothing);
         }
         if !self.has(Rule::AbsenceNeedsMissedDelete) {
             (mine.removed, theirs.removed) = (&unseen, &unseen);
         }
-        let facts = Facts { is_leased: facts.is_leased && self.has(Rule::LeaseOutlastsDelete), ..facts };
+        let facts = KeyFacts { is_leased: facts.is_leased && self.has(Rule::LeaseOutlastsDelete), ..facts };
         let Some(mut decision) = decide(now, &mine, &theirs, facts) else {
-            let unleased = decide(now, &mine, &theirs, Facts::default())?;
-            let action = if unleased.goes_back { Action::Resend } else { Action::Keep };
-            return (!self.has(Rule::KnownTombstoneIsIgnored)).then_some(Decision { action, ..unleased });
+            let unleased = decide(now, &mine, &theirs, KeyFacts::default())?;
+            let action = if unleased.goes_back { MergeAction::Resend } else { MergeAction::Keep };
+            return (!self.has(Rule::KnownTombstoneIsIgnored)).then_some(MergeDecision { action, ..unleased });
         };
         if !self.has(Rule::AbsentIsListed) {
             let winner = decision.merged.as_ref().map_or(Stamp::default(), |winner| winner.stamp);
@@ -129,11 +129,11 @@ impl Rules {
         }
         if !self.has(Rule::ForgottenIsSentAgain) {
             decision.goes_back = !decision.losers.is_empty() && self.has(Rule::WinnerIsSent);
-            if decision.action == Action::Resend && !decision.goes_back {
-                decision.action = Action::Keep;
+            if decision.action == MergeAction::Resend && !decision.goes_back {
+                decision.action = MergeAction::Keep;
             }
         }
-        let Decision { merged, losers, action, .. } = &mut decision;
+        let MergeDecision { merged, losers, action, .. } = &mut decision;
         let is_only_parts = |item: &mut Item| item.stamp == Stamp::default();
         match (self.without, merged) {
             (Some(Rule::OriginBreaksTies), Some(winner)) => {
@@ -141,20 +141,22 @@ impl Rules {
                 if let Some(loser) = losers.first_mut().filter(is_mine).filter(|l| l.stamp.0 == winner.stamp.0) {
                     std::mem::swap(winner, loser);
                     std::mem::swap(&mut winner.parts, &mut loser.parts);
-                    *action = Action::Resend;
+                    *action = MergeAction::Resend;
                 }
             }
             (Some(Rule::LostIncrementsAreListed), _) => losers.retain_mut(|loser| !is_only_parts(loser)),
             (Some(Rule::PartsNeedLastingNumber), Some(winner)) if winner.value.is_some_and(|value| value.is_text) => {
                 if let Some(loser) = losers.pop_if(is_only_parts) {
-                    (winner.parts, *action) = (loser.parts, Action::Store);
+                    (winner.parts, *action) = (loser.parts, MergeAction::Store);
                 }
             }
             (Some(Rule::NumberBeginsAfterExpiry), Some(winner)) => {
                 let has_expiry = |item: &&Item| item.stamp == winner.stamp && item.expiry.is_some();
                 if let Some(expiring) = mine.item.into_iter().chain(theirs.item).find(has_expiry) {
-                    (*winner, *action) =
-                        (expiring.clone(), if mine.item == Some(expiring) { Action::Keep } else { Action::Store });
+                    (*winner, *action) = (
+                        expiring.clone(),
+                        if mine.item == Some(expiring) { MergeAction::Keep } else { MergeAction::Store },
+                    );
                 }
             }
             _ => {}

@@ -2,15 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::{Id, Item, Key, Lost, Lsn, Value, shown};
+use super::cluster::{Id, Item, Key, LostVersion, Lsn, Value, shown};
 use super::rules::Rule;
 use super::world::{DAY, KEYS, LOCK, MIXED, NUMBERS, OLD, Op, PLAIN, World, Write};
-use crate::links::decide::Decision;
+use crate::links::decide::MergeDecision;
 use crate::service::stamps::item::Stamp;
 
 impl World {
     /// Only a cluster that has forgotten something, or lacked a link, may remove a value by absence. It must list the value.
-    pub(super) fn check_decision(&mut self, d: usize, key: Key, theirs: Option<&Item>, decision: &Decision<Value>) {
+    pub(super) fn check_decision(
+        &mut self,
+        d: usize,
+        key: Key,
+        theirs: Option<&Item>,
+        decision: &MergeDecision<Value>,
+    ) {
         let (cluster, history, merged) = (&self.clusters[d], &mut self.history, decision.merged.as_ref());
         if let Some(value) = merged.and_then(|item| item.value) {
             history.held.entry(d).or_default().insert(value.id);
@@ -56,7 +62,7 @@ impl World {
         let parts = self.clusters[0].items.get(&MIXED).into_iter().flat_map(|item| &item.parts);
         let mut explained: Vec<_> = parts.map(|(origin, part)| (*origin, part.first..=part.last)).collect();
         for (key, first, lost) in self.clusters.iter().flat_map(|c| &c.conflicts) {
-            if let (MIXED, Lost::Increments(last)) = (*key, lost) {
+            if let (MIXED, LostVersion::Increments(last)) = (*key, lost) {
                 explained.push((first.1, first.0..=*last));
             }
         }
@@ -90,8 +96,9 @@ impl World {
         let survived: BTreeSet<Id> = self.clusters.iter().flat_map(|c| c.knows.iter()).collect();
         self.check_increments(&survived)?;
         let conflicts = self.clusters.iter().flat_map(|c| &c.conflicts);
-        let conflicts: BTreeSet<Id> =
-            conflicts.filter_map(|(.., lost)| if let Lost::Value(id) = lost { Some(*id) } else { None }).collect();
+        let conflicts: BTreeSet<Id> = conflicts
+            .filter_map(|(.., lost)| if let LostVersion::Value(id) = lost { Some(*id) } else { None })
+            .collect();
         for key in 0..KEYS {
             let all: Vec<_> = self.clusters.iter().map(|c| c.items.get(&key).and_then(shown)).collect();
             let found = all[0];

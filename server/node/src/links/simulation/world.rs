@@ -6,8 +6,8 @@ use std::ops::Range;
 use super::accidents::{ACCIDENTS, Accident, History};
 use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Record, Value, shown};
 use super::rules::{Rule, Rules};
-use crate::links::seen::{Ranges, Seen};
-use crate::service::stamps::item::{Origin, Stamp, Time};
+use crate::links::seen::{CausalContext, RangeVectors};
+use crate::service::stamps::item::{LinkTime, OriginId, Stamp};
 
 pub(super) const PLAIN: Range<Key> = 0..5;
 /// Keys that are only incremented.
@@ -17,7 +17,7 @@ pub(super) const MIXED: Key = 7;
 /// Puts with and without a lease, and deletes.
 pub(super) const LOCK: Key = 8;
 pub(super) const KEYS: Key = 9;
-pub(super) const DAY: Time = 100_000;
+pub(super) const DAY: LinkTime = 100_000;
 /// The stamp of values in a cluster that has never had a link.
 pub(super) const OLD: Stamp = Stamp(1, 0);
 
@@ -31,7 +31,7 @@ pub(super) const GROUPS: [(&str, &[(usize, usize)]); 3] = [
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Op {
     /// With a time to live.
-    Put(Option<Time>),
+    Put(Option<LinkTime>),
     PutText,
     PutLeased,
     Delete,
@@ -74,11 +74,11 @@ impl Rng {
             _ if NUMBERS.contains(&key) => Op::Add(by),
             0..=4 if key == MIXED => Op::Add(by),
             5 if key == MIXED => Op::PutText,
-            6 if key == MIXED => Op::Put(Some(1 + self.below(200) as Time)),
+            6 if key == MIXED => Op::Put(Some(1 + self.below(200) as LinkTime)),
             7 if key == MIXED => Op::Delete,
             3..=7 if key == LOCK => Op::PutLeased,
             0..=2 => Op::Delete,
-            3..=5 => Op::Put(Some(1 + self.below(200) as Time)),
+            3..=5 => Op::Put(Some(1 + self.below(200) as LinkTime)),
             _ => Op::Put(None),
         }
     }
@@ -87,14 +87,14 @@ impl Rng {
 pub(super) struct World {
     pub(super) rules: Rules,
     pub(super) rng: Rng,
-    pub(super) now: Time,
+    pub(super) now: LinkTime,
     /// How far the clock of each cluster is from the true time, plus a day.
-    pub(super) skew: Vec<Time>,
+    pub(super) skew: Vec<LinkTime>,
     pub(super) clusters: Vec<Cluster>,
     pub(super) pairs: &'static [(usize, usize)],
     pub(super) cut: BTreeSet<(usize, usize)>,
     pub(super) backups: Vec<(usize, Cluster)>,
-    pub(super) origins: Origin,
+    pub(super) origins: OriginId,
     pub(super) ledger: Vec<Write>,
     pub(super) history: History,
     pub(super) accidents: &'static [Accident],
@@ -120,11 +120,11 @@ impl World {
         let (count, pairs) = (topology + 2, GROUPS[topology].1);
         let mut rng = Rng(seed);
         let clusters = (0..count).map(|c| {
-            let origin = c as Origin + 1;
-            let (links, logged) = (vec![None; count], (Seen::default(), vec![None; count]));
+            let origin = c as OriginId + 1;
+            let (links, logged) = (vec![None; count], (CausalContext::default(), vec![None; count]));
             Cluster { origin, timeline: origin, links, logged, lsn: 10, released: 10, ..Cluster::default() }
         });
-        let (clusters, skew) = (clusters.collect(), (0..count).map(|_| DAY - 30 + rng.below(60) as Time).collect());
+        let (clusters, skew) = (clusters.collect(), (0..count).map(|_| DAY - 30 + rng.below(60) as LinkTime).collect());
         let (cut, backups, history, ledger) = (BTreeSet::new(), Vec::new(), History::default(), Vec::new());
         let (now, origins, harsh) = (100, 100, !seed.is_multiple_of(4));
         let accidents = if rules.allow_accidents() { ACCIDENTS[(seed / 4) as usize % ACCIDENTS.len()] } else { &[] };
@@ -164,7 +164,7 @@ impl World {
     }
 
     /// Returns the time for the stamps of the next record.
-    pub(super) fn tick(&mut self, c: usize) -> Time {
+    pub(super) fn tick(&mut self, c: usize) -> LinkTime {
         let clock = self.now + self.skew[c];
         let cluster = &mut self.clusters[c];
         cluster.commit = clock.max(cluster.commit + 1);
@@ -289,12 +289,12 @@ impl World {
             // All values from before the first link get the same stamp. `a` does not have to write them again.
             self.origins += 1;
             let cluster = &mut self.clusters[a];
-            (cluster.old_origin, cluster.seen.writes) = (self.origins, Ranges::all_keys(self.origins, OLD.0));
+            (cluster.old_origin, cluster.seen.writes) = (self.origins, RangeVectors::all_keys(self.origins, OLD.0));
             cluster.items.values_mut().for_each(|item| item.stamp = Stamp(OLD.0, self.origins));
         }
         if new && self.rules.has(Rule::JoinWithoutData) {
             self.origins += 1;
-            let (links, logged) = (vec![None; n], (Seen::default(), vec![None; n]));
+            let (links, logged) = (vec![None; n], (CausalContext::default(), vec![None; n]));
             let Cluster { lsn, commit, stamps, .. } = self.clusters[b];
             self.history.rejoined |= stamps;
             let (origin, timeline, old_origin) = (self.origins, self.origins, self.clusters[a].old_origin);
@@ -325,7 +325,7 @@ impl World {
     }
 
     fn step(&mut self) {
-        self.now += 1 + self.rng.below(20) as Time;
+        self.now += 1 + self.rng.below(20) as LinkTime;
         if self.is_link_missing() && self.rng.one_in(15) {
             self.link();
         }
@@ -363,7 +363,7 @@ impl World {
             98 => {
                 // Mostly small errors, sometimes a whole day.
                 let error = if self.rng.one_in(4) { 2 * DAY } else { 60 };
-                self.skew[c] = DAY - error / 2 + self.rng.below(error as usize) as Time;
+                self.skew[c] = DAY - error / 2 + self.rng.below(error as usize) as LinkTime;
             }
             99 if self.rng.one_in(10) => {
                 let (a, b) = self.pairs[self.rng.below(self.pairs.len())];

@@ -15,14 +15,14 @@ const CONFLICTS_EVERY: Duration = Duration::from_secs(60);
 
 /// What was reported about each link.
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct LinkAlarms {
     /// That it is down, and that it compares.
     alarms: BTreeMap<String, [Alarm; 2]>,
     /// The number of its conflicts, and when. Like that number, this outlasts the role.
     conflicts: BTreeMap<String, (u64, Option<Duration>)>,
 }
 
-impl Links {
+impl LinkAlarms {
     pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
         if s.role != "primary" {
             self.alarms.clear();

@@ -5,14 +5,14 @@ use mainstay_proto::etcd::auth_server::Auth;
 use mainstay_proto::etcd::{AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
 use tonic::{Request, Response, Status};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::{Error, status};
 use super::guard::AUTHENTICATE;
-use crate::access::{Login, SUSPENDED};
+use crate::access::{Credential, SUSPENDED};
 use crate::service::Code;
 
 #[tonic::async_trait]
-impl Auth for Etcd {
+impl Auth for EtcdApi {
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         Ok(Response::new(AuthStatusResponse {
             header: self.header_now(),
@@ -31,7 +31,7 @@ impl Auth for Etcd {
         let (AuthenticateRequest { name, password }, from) = (request.get_ref(), request.extensions().get());
         let token = self.gate.log_in(name, password.as_bytes(), from).await.map_err(status)?;
         let text = String::from_utf8_lossy(&token).into_owned();
-        match self.gate.authenticate(Login::Token(token), from, AUTHENTICATE).check_token_of(name) {
+        match self.gate.authenticate(Credential::Token(token), from, AUTHENTICATE).check_token_of(name) {
             Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: text })),
             // The password is right. With the code `Unauthenticated`, clients would log in again without end.
             Err(failure) if failure.message == SUSPENDED => {

@@ -5,11 +5,11 @@ use mainstay_proto::etcd::{Member, MemberListRequest, MemberListResponse};
 use mainstay_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::Error;
 
 #[tonic::async_trait]
-impl Cluster for Etcd {
+impl Cluster for EtcdApi {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         let status = self.node.report().await;
         if status.members.is_empty() {

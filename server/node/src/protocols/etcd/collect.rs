@@ -10,7 +10,7 @@ use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{KeyValue, RangeRequest, RangeResponse};
 
 use super::error::Error;
-use super::keys::{Span, decode};
+use super::keys::{KeySpan, decode};
 use crate::service::Service;
 
 /// Maximum number of keys that are read after a complete page, only to count them. `count` is then a lower bound.
@@ -34,7 +34,7 @@ pub fn check(request: &RangeRequest) -> Result<(), Error> {
 
 /// Builds the answer to a request from the keys in its range.
 #[derive(Debug)]
-pub struct Collector<'a> {
+pub struct RangeCollector<'a> {
     request: &'a RangeRequest,
     limit: usize,
     /// Whether the keys arrive in the order of the answer.
@@ -57,7 +57,7 @@ pub struct Collector<'a> {
     pub(super) part_bytes: usize,
 }
 
-impl<'a> Collector<'a> {
+impl<'a> RangeCollector<'a> {
     /// Starts an answer that may need `bytes_max` bytes of memory.
     #[must_use]
     pub fn new(request: &'a RangeRequest, bytes_max: usize) -> Self {
@@ -133,12 +133,12 @@ impl<'a> Collector<'a> {
     /// Those of [`Self::push`], or reading failed.
     pub fn read(&mut self, service: &Service, view: &View) -> Result<u64, Error> {
         let (request, mut passed_over) = (self.request, 0);
-        match Span::new(&request.key, &request.range_end) {
-            Span::One(key) => {
+        match KeySpan::new(&request.key, &request.range_end) {
+            KeySpan::One(key) => {
                 let found = view.get_with(Keyspace::USER, key, |lsn, envelope| self.push(key, lsn, envelope));
                 found.map_err(|e| service.read_failed(e))?.transpose()?;
             }
-            Span::Between(start, end) => {
+            KeySpan::Between(start, end) => {
                 self.is_ordered = request.sort_target() == SortTarget::Key;
                 let reverse = self.is_ordered && request.sort_order() == SortOrder::Descend;
                 let mut scan = view.scan(Keyspace::USER, start, end, reverse);
@@ -147,7 +147,7 @@ impl<'a> Collector<'a> {
                 {}
                 passed_over = scan.passed_over();
             }
-            Span::Nothing => {}
+            KeySpan::Nothing => {}
         }
         Ok(self.count as u64 + passed_over)
     }

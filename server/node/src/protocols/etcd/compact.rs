@@ -10,11 +10,11 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_proto::etcd::CompactionResponse;
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::Error;
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Demand};
+use crate::service::{AbortReason, AdmissionRequest};
 
 const KEY: &[u8] = &[SystemKey::CompactRevision as u8];
 
@@ -22,7 +22,7 @@ fn decode(envelope: &[u8]) -> Result<Lsn, Malformed> {
     Cursor::new(Value::decode(envelope)?.data).u64().map(Lsn)
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Returns the revision of the last `Compact` call.
     pub(super) fn compact_revision(&self) -> Result<Option<Lsn>, Error> {
         Ok(self.service().system_value(KEY)?.as_deref().map(decode).transpose()?)
@@ -51,15 +51,15 @@ impl Etcd {
 
     pub(super) async fn compact_to(&self, caller: &Caller, revision: i64) -> Result<CompactionResponse, Error> {
         // It affects the readers of all keys.
-        caller.authorize(Action::Write, [Keys::Prefix(b"")])?;
+        caller.authorize(Action::Write, [KeyScope::Prefix(b"")])?;
         let lsn = Lsn(u64::try_from(revision).map_err(|_| Error::Compacted)?);
-        let decided = self.service().transact(Demand::control(), move |newest, batch| {
+        let decided = self.service().transact(AdmissionRequest::control(), move |newest, batch| {
             let before = newest.get_with(Keyspace::SYSTEM, KEY, |_, envelope| decode(envelope))?;
             if before.transpose().map_err(mainstay_engine::Error::from)? >= Some(lsn) {
-                return Err(Abort::Refused(Error::Compacted));
+                return Err(AbortReason::Refused(Error::Compacted));
             }
             if lsn > newest.view().lsn() {
-                return Err(Abort::Refused(Error::FutureRevision));
+                return Err(AbortReason::Refused(Error::FutureRevision));
             }
             batch
                 .put_with(Keyspace::SYSTEM, KEY, &Value::plain(&lsn.0.to_le_bytes()))

@@ -5,7 +5,7 @@ use mainstay_engine::codec::Malformed;
 use tonic::{Code as Grpc, Status};
 
 use super::large::READ_AT;
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
 /// requests that were not executed \[I1\].
@@ -88,7 +88,7 @@ impl From<Failure> for Error {
 
 impl From<Malformed> for Error {
     fn from(e: Malformed) -> Self {
-        Failure::new(Code::Corruption, Class::NeverRetry, format!("a stored value is damaged: {e}")).into()
+        Failure::new(Code::Corruption, RetryClass::NeverRetry, format!("a stored value is damaged: {e}")).into()
     }
 }
 
@@ -97,7 +97,7 @@ impl From<Malformed> for Error {
 pub fn status(failure: Failure) -> Status {
     tracing::debug!(code = failure.code.as_str(), why = failure.message, "an etcd request failed");
     let error = match failure.code {
-        _ if failure.class == Class::Indeterminate => Error::TimedOut,
+        _ if failure.class == RetryClass::Indeterminate => Error::TimedOut,
         Code::NotPrimary | Code::NotReady => return Status::unavailable(NOT_EXECUTED),
         Code::Overloaded | Code::QuotaExceeded => Error::TooManyRequests,
         Code::DiskFull => Error::NoSpace,
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn clients_never_repeat_a_write_whose_outcome_is_unknown() {
         for code in Code::ALL {
-            let status = status(Failure::new(*code, Class::Indeterminate, ""));
+            let status = status(Failure::new(*code, RetryClass::Indeterminate, ""));
             assert_eq!(status.message(), "etcdserver: request timed out");
         }
         assert_eq!(status(Failure::epoch_ended()).message(), NOT_EXECUTED);

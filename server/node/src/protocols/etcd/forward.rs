@@ -25,17 +25,17 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::{NOT_EXECUTED, status};
-use super::frames::{Frames, PREFIX_BYTES};
-use super::large::{Delivery, READ_AT};
+use super::frames::{MessageReader, PREFIX_BYTES};
+use super::large::{DeliveryMode, READ_AT};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::protocols::body::receive;
-use crate::protocols::forward::{Effect, Forwarded, PRIMARY_TIMEOUT, Protocol};
-use crate::service::{Class, Code, Failure};
+use crate::protocols::forward::{ForwardableProtocol, ForwardedMarker, PRIMARY_TIMEOUT, RequestEffect};
+use crate::service::{Code, Failure, RetryClass};
 
-pub(crate) const PROTOCOL: Protocol = Protocol {
+pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
     name: "etcd",
     is_not_executed: |response| {
         Status::from_header_map(response.headers()).is_some_and(|s| s.message() == NOT_EXECUTED)
@@ -56,11 +56,13 @@ const KEEP_ALIVE_PAUSE: Duration = Duration::from_millis(50);
 static KEEP_ALIVE_STREAMS: Semaphore = Semaphore::const_new(16_384);
 
 /// Lets the primary answer the calls that need it.
-pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Response {
+pub(super) async fn to_primary(etcd: EtcdApi, request: Request, next: Next) -> Response {
     let effect = match request.uri().path() {
         WATCH => return next.run(request.map(|body| after_catching_up(etcd, body))).await,
         // Also on the primary, because the stream can outlast its role.
-        KEEP_ALIVE if request.extensions().get::<Forwarded>().is_none() => return keep_alive(etcd, request, next),
+        KEEP_ALIVE if request.extensions().get::<ForwardedMarker>().is_none() => {
+            return keep_alive(etcd, request, next);
+        }
         _ if etcd.forwarder.is_local(&request) => return next.run(request).await,
         "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/HashKV" => {
             etcd.forwarder.catch_up().await;
@@ -70,7 +72,7 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
         | RANGE_STREAM
         | "/etcdserverpb.Lease/LeaseTimeToLive"
         | "/etcdserverpb.Lease/LeaseLeases"
-        | "/v3electionpb.Election/Leader" => Effect::Read,
+        | "/v3electionpb.Election/Leader" => RequestEffect::Read,
         "/etcdserverpb.KV/Put"
         | "/etcdserverpb.KV/DeleteRange"
         | "/etcdserverpb.KV/Txn"
@@ -79,15 +81,15 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
         | "/etcdserverpb.Lease/LeaseRevoke"
         | "/v3lockpb.Lock/Unlock"
         | "/v3electionpb.Election/Proclaim"
-        | "/v3electionpb.Election/Resign" => Effect::Write,
-        "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Effect::WriteAndWait,
+        | "/v3electionpb.Election/Resign" => RequestEffect::Write,
+        "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => RequestEffect::WriteAndWait,
         _ => return next.run(request).await,
     };
     // Boxed, so that calls at the primary do not pay for the size of this future.
     Box::pin(single(&etcd, effect, request, next)).await.unwrap_or_else(|failure| status(failure).into_http())
 }
 
-async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Result<Response, Failure> {
+async fn single(etcd: &EtcdApi, effect: RequestEffect, request: Request, next: Next) -> Result<Response, Failure> {
     let (mut head, body) = request.into_parts();
     let body =
         receive(etcd.service().arrivals(), head.extensions.get(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?;
@@ -98,20 +100,20 @@ async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Re
             etcd.forwarder.catch_up().await;
             return Ok(next.run(Request::from_parts(head, body.into())).await);
         }
-        if head.extensions.get::<Delivery>().is_none() {
+        if head.extensions.get::<DeliveryMode>().is_none() {
             head.headers.insert(READ_AT, 0.into());
             let response = etcd.forwarder.send(&PROTOCOL, effect, &head, body.clone(), &next).await?;
             let Some(lsn) = read_at(&response) else { return Ok(response) };
             // The data is then at least as new as that of the primary was during this call.
             if timeout(PRIMARY_TIMEOUT, etcd.service().until_applied(lsn)).await.is_ok() {
-                head.extensions.insert(Delivery::CaughtUp);
+                head.extensions.insert(DeliveryMode::CaughtUp);
                 return Ok(next.run(Request::from_parts(head, body.into())).await);
             }
             head.headers.remove(READ_AT);
         }
     }
     let response = etcd.forwarder.send(&PROTOCOL, effect, &head, body, &next).await?;
-    let behind = || Failure::new(Code::NotReady, Class::NotExecuted, "this node lacks the data for the range");
+    let behind = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node lacks the data for the range");
     if read_at(&response).is_some() { Err(behind()) } else { Ok(response) }
 }
 
@@ -121,7 +123,7 @@ fn read_at(response: &Response) -> Option<Lsn> {
 }
 
 /// Delays each request of a stream until this node has caught up.
-fn after_catching_up(etcd: Etcd, body: Body) -> Body {
+fn after_catching_up(etcd: EtcdApi, body: Body) -> Body {
     Body::from_stream(body.into_data_stream().then(move |part| {
         let etcd = etcd.clone();
         async move {
@@ -132,7 +134,7 @@ fn after_catching_up(etcd: Etcd, body: Body) -> Body {
 }
 
 /// Sends each keep-alive of a stream as a call of its own. So the stream stays open when the primary changes.
-fn keep_alive(etcd: Etcd, request: Request, next: Next) -> Response {
+fn keep_alive(etcd: EtcdApi, request: Request, next: Next) -> Response {
     let Ok(place) = KEEP_ALIVE_STREAMS.try_acquire() else {
         return status(Failure::at_limit(Limit::Forwarding, "too many streams of keep-alives")).into_http();
     };
@@ -140,7 +142,7 @@ fn keep_alive(etcd: Etcd, request: Request, next: Next) -> Response {
     head.headers.remove(CONTENT_LENGTH);
     let head = Arc::new(head);
     let end = etcd.end.clone();
-    let answers = Frames::new(body, KEEP_ALIVE_BYTES_MAX)
+    let answers = MessageReader::new(body, KEEP_ALIVE_BYTES_MAX)
         .into_stream()
         .map_ok(move |request| keep_alive_once(etcd.clone(), Arc::clone(&head), request, next.clone()))
         .try_buffered(KEEP_ALIVES_AT_ONCE)
@@ -165,11 +167,11 @@ fn keep_alive(etcd: Etcd, request: Request, next: Next) -> Response {
 }
 
 /// Fails if there is no primary for some time. The client then tries another node, before its lease ends.
-async fn keep_alive_once(etcd: Etcd, head: Arc<Parts>, request: Bytes, next: Next) -> Result<Bytes, Status> {
+async fn keep_alive_once(etcd: EtcdApi, head: Arc<Parts>, request: Bytes, next: Next) -> Result<Bytes, Status> {
     let end = Instant::now() + PRIMARY_TIMEOUT;
     loop {
-        let response = etcd.forwarder.send(&PROTOCOL, Effect::Read, &head, request.clone(), &next).await;
-        let failed = match Frames::of_response(response.map_err(status)?)?.next().await {
+        let response = etcd.forwarder.send(&PROTOCOL, RequestEffect::Read, &head, request.clone(), &next).await;
+        let failed = match MessageReader::of_response(response.map_err(status)?)?.next().await {
             Ok(Some(answer)) => return Ok(answer),
             // A primary that stops ends its streams.
             Ok(None) => Status::unavailable(NOT_EXECUTED),

@@ -19,13 +19,13 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
 }
 
 /// The messages of a body.
-pub(super) struct Frames {
+pub(super) struct MessageReader {
     body: Body,
     buffer: BytesMut,
     bytes_max: usize,
 }
 
-impl Frames {
+impl MessageReader {
     /// Reads a body whose messages have at most `bytes_max` bytes.
     pub(super) fn new(body: Body, bytes_max: usize) -> Self {
         Self { body, buffer: BytesMut::new(), bytes_max }

@@ -8,8 +8,8 @@ use axum::response::{IntoResponse, Response};
 use tonic::Status;
 
 use super::error::{Error, status, verbatim};
-use super::{Etcd, forward, unsupported};
-use crate::access::{Action, Caller, Login};
+use super::{EtcdApi, forward, unsupported};
+use crate::access::{Action, Caller, Credential};
 use crate::net::Connection;
 use crate::protocols::guard::{is_call, route};
 use crate::service::{Code, Failure};
@@ -32,7 +32,7 @@ fn action(service: &str, method: &str) -> Action {
 }
 
 /// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
-pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: Next) -> Response {
+pub(super) async fn check(State(etcd): State<EtcdApi>, mut request: Request, next: Next) -> Response {
     // gRPC would report an unknown path with status 200, which other clients take for success.
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if request.method() != Method::POST || !is_grpc {
@@ -55,8 +55,8 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
         return Status::unimplemented("mainstay: unknown service or method").into_http();
     }
     let action = action(service, method);
-    let login = login(request.headers());
-    let has_token = login != Login::None;
+    let credential = credential(request.headers());
+    let has_token = credential != Credential::None;
     let connection = request.extensions().get::<Connection>();
     let refusal = |failure: Failure| {
         if failure.code != Code::Unauthenticated || has_token {
@@ -68,7 +68,7 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
             Error::NoUser.into()
         }
     };
-    let caller = match etcd.gate.enter(login, connection, route(path), action) {
+    let caller = match etcd.gate.enter(credential, connection, route(path), action) {
         Ok(caller) => caller,
         Err(failure) => return refusal(failure).into_http(),
     };
@@ -94,11 +94,11 @@ pub(super) fn needs_primary(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-pub(super) fn login(headers: &HeaderMap) -> Login {
+pub(super) fn credential(headers: &HeaderMap) -> Credential {
     let value = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).filter(|value| !value.is_empty());
-    value.map_or(Login::None, |value| {
+    value.map_or(Credential::None, |value| {
         let token = value.as_bytes();
-        Login::Token(token.strip_prefix(b"Bearer ").unwrap_or(token).to_vec())
+        Credential::Token(token.strip_prefix(b"Bearer ").unwrap_or(token).to_vec())
     })
 }
 

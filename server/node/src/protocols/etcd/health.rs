@@ -10,15 +10,15 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use serde_json::json;
 
-use super::{Etcd, VERSION};
-use crate::protocols::http::query::Query;
+use super::{EtcdApi, VERSION};
+use crate::protocols::http::query::QueryParameters;
 
 /// Maximum age of the data of a healthy node.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(3);
 /// Time after its start in which a node waits for a primary before it says that there is none.
 const START_PATIENCE: Duration = Duration::from_secs(5);
 
-pub(super) fn router(etcd: Etcd) -> Router {
+pub(super) fn router(etcd: EtcdApi) -> Router {
     let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION }).to_string();
     Router::new()
         .route("/version", get(([(CONTENT_TYPE, "application/json")], version)))
@@ -30,7 +30,7 @@ pub(super) fn router(etcd: Etcd) -> Router {
         .with_state(etcd)
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Whether this node has a primary, or had one a moment ago. An ordinary failover or restart must not end the watches of an
     /// apiserver.
     pub(super) async fn has_primary(&self) -> bool {
@@ -46,23 +46,23 @@ impl Etcd {
 }
 
 /// Returns why this node is not ready, if it is not.
-async fn problem(etcd: &Etcd) -> Option<String> {
+async fn problem(etcd: &EtcdApi) -> Option<String> {
     let failed = etcd.node.checks().await.into_iter().find_map(|(name, problem)| Some(format!("{name}: {}", problem?)));
     // A replica names its last primary until there is another one. Only the age of its data shows that the primary works.
     let is_current = etcd.service().data_age().is_some_and(|age| age <= AGE_MAX);
     failed.or_else(|| (!is_current).then(|| "primary: this node has no recent data from a primary".to_owned()))
 }
 
-async fn health(State(etcd): State<Etcd>, uri: Uri) -> impl IntoResponse {
+async fn health(State(etcd): State<EtcdApi>, uri: Uri) -> impl IntoResponse {
     // Liveness probes ask this way. A restart would not help a node that lacks a primary.
-    let is_local = Query::all(&uri).switch("serializable") == Ok(true);
+    let is_local = QueryParameters::all(&uri).switch("serializable") == Ok(true);
     let problem = if is_local { None } else { problem(&etcd).await };
     let status = if problem.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let answer = json!({ "health": problem.is_none().to_string(), "reason": problem.unwrap_or_default() });
     (status, [(CONTENT_TYPE, "application/json")], answer.to_string())
 }
 
-async fn ready(State(etcd): State<Etcd>) -> (StatusCode, String) {
+async fn ready(State(etcd): State<EtcdApi>) -> (StatusCode, String) {
     match problem(&etcd).await {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{problem}\n")),

@@ -6,13 +6,13 @@ use mainstay_engine::codec::Malformed;
 use mainstay_engine::value::Value;
 use mainstay_proto::etcd::KeyValue;
 
-use crate::access::Keys;
-use crate::service::metadata::EtcdField;
-use crate::service::traffic::Target;
+use crate::access::KeyScope;
+use crate::service::metadata::EtcdMetadata;
+use crate::service::traffic::OperationKeys;
 
 /// The keys that the fields `key` and `range_end` of a request select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Span<'a> {
+pub enum KeySpan<'a> {
     /// One key.
     One(&'a [u8]),
     /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
@@ -21,7 +21,7 @@ pub enum Span<'a> {
     Nothing,
 }
 
-impl<'a> Span<'a> {
+impl<'a> KeySpan<'a> {
     /// Interprets the two fields.
     #[must_use]
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
@@ -58,20 +58,20 @@ impl<'a> Span<'a> {
     }
 
     /// Returns the keys for the busiest keys and the slow requests.
-    pub(super) const fn target(self) -> Option<Target<'a>> {
+    pub(super) const fn target(self) -> Option<OperationKeys<'a>> {
         match self {
-            Self::One(key) => Some(Target::Key(key)),
-            Self::Between(start, end) => Some(Target::Range(start, end)),
+            Self::One(key) => Some(OperationKeys::Key(key)),
+            Self::Between(start, end) => Some(OperationKeys::Range(start, end)),
             Self::Nothing => None,
         }
     }
 
     /// Returns the keys that a caller needs permission for.
     #[must_use]
-    pub const fn keys(&self) -> Option<Keys<'a>> {
+    pub const fn keys(&self) -> Option<KeyScope<'a>> {
         match *self {
-            Self::One(key) => Some(Keys::Prefix(key)),
-            Self::Between(start, end) => Some(Keys::Range(start, end)),
+            Self::One(key) => Some(KeyScope::Prefix(key)),
+            Self::Between(start, end) => Some(KeyScope::Range(start, end)),
             Self::Nothing => None,
         }
     }
@@ -95,7 +95,7 @@ pub fn key_value(key: &[u8], lsn: Lsn, envelope: &[u8]) -> Result<KeyValue, Malf
 /// Returns a [`KeyValue`] without key and value, and the value. Copies nothing.
 pub(super) fn decode(lsn: Lsn, envelope: &[u8]) -> Result<(KeyValue, &[u8]), Malformed> {
     let value = Value::decode(envelope)?;
-    let field = EtcdField::read(value.metadata, lsn)?;
+    let field = EtcdMetadata::read(value.metadata, lsn)?;
     let numbers = KeyValue {
         create_revision: revision(Lsn(field.create_revision)),
         mod_revision: revision(lsn),

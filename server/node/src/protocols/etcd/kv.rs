@@ -9,18 +9,18 @@ use mainstay_proto::etcd::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::guard::caller;
-use super::large::{Delivery, has_parts};
+use super::large::{DeliveryMode, has_parts};
 use super::range::traced;
 
 #[tonic::async_trait]
-impl Kv for Etcd {
+impl Kv for EtcdApi {
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let caller = caller(&request)?;
-        let delivery = Delivery::of(request.extensions(), request.metadata().as_ref());
+        let delivery = DeliveryMode::of(request.extensions(), request.metadata().as_ref());
         let request = request.into_inner();
         let trace = self.trace_range(&caller, &request);
         let (response, large) = traced(&trace, self.answer_range(&caller, request, delivery, &trace)).await?;
@@ -33,7 +33,7 @@ impl Kv for Etcd {
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
         let caller = caller(&request)?;
-        let delivery = Delivery::of(request.extensions(), request.metadata().as_ref());
+        let delivery = DeliveryMode::of(request.extensions(), request.metadata().as_ref());
         let request = request.into_inner();
         if !has_parts(&request) {
             return Err(Status::unimplemented("mainstay: RangeStream returns keys only in ascending order"));

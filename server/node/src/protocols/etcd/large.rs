@@ -24,12 +24,12 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-use super::Etcd;
-use super::collect::{Collector, returned_bytes};
+use super::EtcdApi;
+use super::collect::{RangeCollector, returned_bytes};
 use super::error::Error;
 use super::frames::prefix;
-use super::range::Read;
-use crate::protocols::forward::Forwarded;
+use super::range::PreparedRange;
+use crate::protocols::forward::ForwardedMarker;
 
 /// Size from which a part is sent, in bytes.
 const PART_BYTES: usize = 512 << 10;
@@ -43,7 +43,7 @@ pub(super) const READ_AT: &str = "mainstay-read-at";
 
 /// How the answer to a request gets to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(super) enum DeliveryMode {
     /// In parts, as the client takes them.
     Direct,
     /// The same, at a replica that has reached the LSN which the primary has named.
@@ -54,9 +54,9 @@ pub(super) enum Delivery {
     Whole,
 }
 
-impl Delivery {
+impl DeliveryMode {
     pub(super) fn of(extensions: &Extensions, headers: &HeaderMap) -> Self {
-        match extensions.get::<Forwarded>() {
+        match extensions.get::<ForwardedMarker>() {
             Some(_) if headers.contains_key(READ_AT) => Self::ByReplica,
             Some(_) => Self::Whole,
             None => extensions.get().copied().unwrap_or(Self::Direct),
@@ -71,20 +71,20 @@ pub(super) fn has_parts(request: &RangeRequest) -> bool {
 
 /// A range that is read in parts.
 #[derive(Clone)]
-pub(super) struct Parts {
-    pub(super) etcd: Etcd,
-    pub(super) rest: Read,
+pub(super) struct RangePartReader {
+    pub(super) etcd: EtcdApi,
+    pub(super) rest: PreparedRange,
     pub(super) header: Option<ResponseHeader>,
     /// Number of keys in the earlier parts.
     pub(super) counted: i64,
 }
 
-impl Parts {
+impl RangePartReader {
     /// Reads the next part. Only the last one has a header. Also returns the number of entries that it has read.
     async fn next(&mut self) -> Result<(RangeResponse, u64), Error> {
         let rest = self.rest.clone();
-        let read = move |etcd: &Etcd| {
-            let mut collector = Collector::new(&rest.request, usize::MAX);
+        let read = move |etcd: &EtcdApi| {
+            let mut collector = RangeCollector::new(&rest.request, usize::MAX);
             (collector.part_bytes, collector.known_count) = (PART_BYTES, rest.known_count);
             let examined = collector.read(etcd.service(), &rest.view)?;
             let is_last = !collector.is_only_a_part() || rest.request.range_end.is_empty();
@@ -95,7 +95,7 @@ impl Parts {
         };
         let (part, is_last, examined) = self.etcd.in_turn(&self.etcd.ranges.medium, read).await?;
         self.counted += part.count;
-        let Read { request, view, known_count, .. } = &mut self.rest;
+        let PreparedRange { request, view, known_count, .. } = &mut self.rest;
         let Some(last) = part.kvs.last().filter(|_| !is_last) else {
             self.etcd.ranges.keep_count(view.lsn(), request, &part);
             return Ok((RangeResponse { header: self.header, count: self.counted, ..part }, examined));
@@ -139,13 +139,13 @@ impl Parts {
     }
 
     /// Returns the answer to a `Range` call, or `None` if no client would accept it.
-    pub(super) async fn measure(self) -> Result<Option<Large>, Error> {
+    pub(super) async fn measure(self) -> Result<Option<LargeResponse>, Error> {
         let (mut first, mut bytes) = (self.clone(), 0);
         while bytes <= MESSAGE_BYTES_MAX {
             let (part, _) = first.next().await?;
             bytes += part.encoded_len();
             if part.header.is_some() && bytes <= MESSAGE_BYTES_MAX {
-                return Ok(Some(Large { parts: self, bytes }));
+                return Ok(Some(LargeResponse { parts: self, bytes }));
             }
         }
         Ok(None)
@@ -154,12 +154,12 @@ impl Parts {
 
 /// In the extensions of a response: the message that replaces its body.
 #[derive(Clone)]
-pub(super) struct Large {
-    parts: Parts,
+pub(super) struct LargeResponse {
+    parts: RangePartReader,
     bytes: usize,
 }
 
-impl Large {
+impl LargeResponse {
     fn into_body(self) -> Body {
         let parts = self.parts.into_stream().map_ok(|part| Bytes::from(part.encode_to_vec()));
         let data = stream::iter([Ok(Bytes::copy_from_slice(&prefix(self.bytes)))]).chain(parts).map_ok(Frame::data);
@@ -170,15 +170,17 @@ impl Large {
     }
 }
 
-/// A gRPC service whose responses can be [`Large`].
+/// A gRPC service whose responses can be [`LargeResponse`].
 #[derive(Clone, Debug)]
-pub(super) struct InParts<S>(pub(super) S);
+pub(super) struct LargeResponseService<S>(pub(super) S);
 
-impl<S: NamedService> NamedService for InParts<S> {
+impl<S: NamedService> NamedService for LargeResponseService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>> Service<Request<Body>> for InParts<S> {
+impl<S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>> Service<Request<Body>>
+    for LargeResponseService<S>
+{
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = MapOk<S::Future, fn(Response<Body>) -> Response<Body>>;
@@ -189,7 +191,7 @@ impl<S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>> S
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         self.0.call(request).map_ok(|mut response| {
-            if let Some(large) = response.extensions_mut().remove::<Large>() {
+            if let Some(large) = response.extensions_mut().remove::<LargeResponse>() {
                 *response.body_mut() = large.into_body();
             }
             response

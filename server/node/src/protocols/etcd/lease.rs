@@ -12,10 +12,10 @@ use mainstay_proto::etcd::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::{Error, status};
 use super::guard::caller;
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::service::LEASE_TTL_MAX;
 
 /// A shorter time to live is raised to this many seconds, as in etcd.
@@ -27,10 +27,10 @@ const fn seconds(time: Duration) -> i64 {
     time.as_secs().cast_signed()
 }
 
-impl Etcd {
+impl EtcdApi {
     async fn keep_alive(self, caller: Caller, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Each request is checked again, so that the stream ends with the permission.
-        caller.authorize(Action::Write, [Keys::Lease(id.cast_unsigned())]).map_err(status)?;
+        caller.authorize(Action::Write, [KeyScope::Lease(id.cast_unsigned())]).map_err(status)?;
         let renewed = self.service().renew_lease(id.cast_unsigned()).await.map_err(status)?;
         // An ended lease is not an error, because the stream serves other leases, too.
         let ttl = renewed.result.map_or(0, |lease| seconds(lease.ttl));
@@ -39,7 +39,7 @@ impl Etcd {
 }
 
 #[tonic::async_trait]
-impl Lease for Etcd {
+impl Lease for EtcdApi {
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
@@ -82,7 +82,7 @@ impl Lease for Etcd {
         let mut response =
             LeaseTimeToLiveResponse { header: self.header(found.lsn), id, ttl: -1, ..Default::default() };
         if let Some(state) = found.result {
-            caller.authorize(Action::Read, state.keys.iter().map(|key| Keys::Prefix(key))).map_err(status)?;
+            caller.authorize(Action::Read, state.keys.iter().map(|key| KeyScope::Prefix(key))).map_err(status)?;
             response.ttl = seconds(state.remaining);
             response.granted_ttl = seconds(state.ttl);
             response.keys = state.keys.into_iter().map(Into::into).collect();
@@ -92,7 +92,7 @@ impl Lease for Etcd {
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
         // The list has the leases of all users.
-        caller(&request)?.authorize(Action::Read, [Keys::Prefix(b"")]).map_err(status)?;
+        caller(&request)?.authorize(Action::Read, [KeyScope::Prefix(b"")]).map_err(status)?;
         let ids = self.service().lease_ids().await.map_err(status)?;
         let leases = ids.result.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(Response::new(LeaseLeasesResponse { header: self.header(ids.lsn), leases }))

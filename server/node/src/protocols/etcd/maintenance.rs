@@ -18,12 +18,12 @@ use super::error::{Error, status};
 use super::guard::caller;
 use super::health::AGE_MAX;
 use super::keys::revision;
-use super::{Etcd, VERSION};
+use super::{EtcdApi, VERSION};
 use crate::metrics::StorageFacts;
 use crate::service::Service;
 
 #[tonic::async_trait]
-impl Maintenance for Etcd {
+impl Maintenance for EtcdApi {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let request = request.into_inner();
         let mut alarms = match request.action() {

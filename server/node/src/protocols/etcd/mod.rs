@@ -46,9 +46,9 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthService;
 
 use super::forward::Forwarder;
-use super::metered::Metered;
-use super::native::Limits;
-use crate::access::Gate;
+use super::metered::MeteredService;
+use super::native::ClientLimits;
+use crate::access::AccessGate;
 use crate::admin::Node;
 use crate::limits::Limit;
 use crate::metrics;
@@ -62,44 +62,44 @@ pub const VERSION: &str = "3.6.0";
 
 /// Implements all services of etcd. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Etcd(Arc<State>);
+pub struct EtcdApi(Arc<EtcdState>);
 
 /// What the services share.
 #[derive(Debug)]
-pub struct State {
+pub struct EtcdState {
     node: Node,
-    gate: Gate,
+    gate: AccessGate,
     /// Canceled when the node stops.
     pub end: CancellationToken,
     forwarder: Arc<Forwarder>,
-    ranges: range::Ranges,
+    ranges: range::RangeLimits,
     started: Instant,
 }
 
-impl Deref for Etcd {
-    type Target = State;
+impl Deref for EtcdApi {
+    type Target = EtcdState;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &EtcdState {
         &self.0
     }
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Creates the services of a node.
     #[must_use]
     pub(crate) fn new(
         node: Node,
-        gate: Gate,
+        gate: AccessGate,
         forwarder: Arc<Forwarder>,
         memory_limit: u64,
         end: CancellationToken,
     ) -> Self {
-        Self(Arc::new(State {
+        Self(Arc::new(EtcdState {
             node,
             gate,
             end,
             forwarder,
-            ranges: range::Ranges::new(memory_limit),
+            ranges: range::RangeLimits::new(memory_limit),
             started: Instant::now(),
         }))
     }
@@ -128,7 +128,7 @@ impl Etcd {
     async fn counted<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let began = Instant::now();
         let result = work.await;
-        self.service().metrics().finished(metrics::Request::Write, began.elapsed(), failure_of(&result));
+        self.service().metrics().finished(metrics::RequestKind::Write, began.elapsed(), failure_of(&result));
         Ok(Response::new(result?))
     }
 }
@@ -143,19 +143,19 @@ fn failure_of<T>(result: &Result<T, Error>) -> Option<Code> {
 }
 
 /// Returns everything that the port serves: the gRPC `services` of [`router`], the gateway to them, and the health checks.
-pub(crate) fn with_http(etcd: &Etcd, services: Router) -> anyhow::Result<Router> {
+pub(crate) fn with_http(etcd: &EtcdApi, services: Router) -> anyhow::Result<Router> {
     Ok(gateway::router(etcd, &services)?.merge(health::router(etcd.clone())).merge(services))
 }
 
 /// Returns the gRPC services, with the check of callers and the limits.
-pub fn router(etcd: &Etcd, limits: &Limits, health: HealthServer<HealthService>) -> Router {
+pub fn router(etcd: &EtcdApi, limits: &ClientLimits, health: HealthServer<HealthService>) -> Router {
     let limits = limits.reporting_with(error::status);
     let kv = KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    Routes::new(Metered(limits.data(large::InParts(kv)), error::status))
-        .add_service(Metered(limits.data(LeaseServer::new(etcd.clone())), error::status))
-        .add_service(Metered(limits.data(WatchServer::new(etcd.clone())), error::status))
-        .add_service(Metered(limits.data(LockServer::new(etcd.clone())), error::status))
-        .add_service(Metered(limits.data(ElectionServer::new(etcd.clone())), error::status))
+    Routes::new(MeteredService(limits.data(large::LargeResponseService(kv)), error::status))
+        .add_service(MeteredService(limits.data(LeaseServer::new(etcd.clone())), error::status))
+        .add_service(MeteredService(limits.data(WatchServer::new(etcd.clone())), error::status))
+        .add_service(MeteredService(limits.data(LockServer::new(etcd.clone())), error::status))
+        .add_service(MeteredService(limits.data(ElectionServer::new(etcd.clone())), error::status))
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))

@@ -15,15 +15,15 @@ use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::collect::{Collector, check, returned_bytes};
+use super::collect::{RangeCollector, check, returned_bytes};
 use super::error::Error;
-use super::keys::{Span, revision};
-use super::large::{Delivery, Large, Parts, has_parts};
-use super::{Etcd, failure_of};
+use super::keys::{KeySpan, revision};
+use super::large::{DeliveryMode, LargeResponse, RangePartReader, has_parts};
+use super::{EtcdApi, failure_of};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
-use crate::service::traffic::{Kind, Trace};
-use crate::service::{Failure, ReadAt};
+use crate::service::traffic::{Kind, RequestTrace};
+use crate::service::{Failure, ReadOptions};
 
 /// Maximum number of keys that a call reads without a thread of its own.
 const SMALL_KEYS: usize = 128;
@@ -38,20 +38,20 @@ const LISTS_MAX: usize = 64;
 
 /// What the `Range` calls of a node share.
 #[derive(Debug)]
-pub(super) struct Ranges {
+pub(super) struct RangeLimits {
     /// Maximum size of an answer, in bytes.
     pub(super) bytes_max: usize,
     pub(super) medium: Arc<Semaphore>,
     pub(super) large: Arc<Semaphore>,
     /// Each page of a list counts all remaining keys. Counting them again would make a list quadratic.
-    lists: Mutex<VecDeque<(Rest, usize)>>,
+    lists: Mutex<VecDeque<(ContinuationKey, usize)>>,
 }
 
 /// Identifies the rest of a list by a hash of its revision, start and end.
 #[derive(Debug, PartialEq, Eq)]
-struct Rest(blake3::Hash);
+struct ContinuationKey(blake3::Hash);
 
-impl Rest {
+impl ContinuationKey {
     fn new(lsn: Lsn, start: &[u8], end: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         Self(
@@ -60,7 +60,7 @@ impl Rest {
     }
 }
 
-impl Ranges {
+impl RangeLimits {
     pub(super) fn new(memory_limit: u64) -> Self {
         Self {
             // The largest value must fit, and clients accept at most 2 GiB.
@@ -73,7 +73,7 @@ impl Ranges {
 
     /// Returns the number of keys in the range if the previous page has counted them.
     fn take_count(&self, lsn: Lsn, request: &RangeRequest) -> Option<usize> {
-        let rest = is_page(request).then(|| Rest::new(lsn, &request.key, &request.range_end))?;
+        let rest = is_page(request).then(|| ContinuationKey::new(lsn, &request.key, &request.range_end))?;
         let mut lists = self.lists.lock();
         let at = lists.iter().position(|(other, _)| *other == rest)?;
         lists.remove(at).map(|(_, count)| count)
@@ -82,7 +82,7 @@ impl Ranges {
     /// Remembers the number of keys after a page.
     pub(super) fn keep_count(&self, lsn: Lsn, request: &RangeRequest, page: &RangeResponse) {
         let Some(last) = page.kvs.last().filter(|_| page.more && is_page(request)) else { return };
-        let rest = Rest::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
+        let rest = ContinuationKey::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
         let mut lists = self.lists.lock();
         lists.truncate(LISTS_MAX - 1);
         lists.push_front((rest, usize::try_from(page.count).unwrap_or(0).saturating_sub(page.kvs.len())));
@@ -98,7 +98,7 @@ fn is_page(r: &RangeRequest) -> bool {
 }
 
 /// Counts and times a read up to its response. Parts that are sent later add their own time.
-pub(super) async fn traced<T>(trace: &Trace, read: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+pub(super) async fn traced<T>(trace: &RequestTrace, read: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let _timer = trace.timer();
     let result = read.await;
     // The replica counts it.
@@ -112,16 +112,16 @@ pub(super) async fn traced<T>(trace: &Trace, read: impl Future<Output = Result<T
 
 /// A call that is ready to be read.
 #[derive(Clone)]
-pub(super) struct Read {
+pub(super) struct PreparedRange {
     pub(super) request: RangeRequest,
     pub(super) view: View,
     pub(super) known_count: usize,
-    pub(super) trace: Arc<Trace>,
+    pub(super) trace: Arc<RequestTrace>,
 }
 
-impl Read {
-    fn attempt(&self, etcd: &Etcd, keys_max: usize, bytes_max: usize) -> Result<RangeResponse, Error> {
-        let mut collector = Collector::new(&self.request, bytes_max);
+impl PreparedRange {
+    fn attempt(&self, etcd: &EtcdApi, keys_max: usize, bytes_max: usize) -> Result<RangeResponse, Error> {
+        let mut collector = RangeCollector::new(&self.request, bytes_max);
         collector.keys_max = keys_max;
         collector.known_count = self.known_count;
         // Kubernetes asks for 10,000 objects of any size, and could not start if that failed.
@@ -131,9 +131,9 @@ impl Read {
     }
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Returns the answer of a collector. Its memory counts until it is dropped.
-    pub(super) fn finish(&self, collector: Collector<'_>) -> RangeResponse {
+    pub(super) fn finish(&self, collector: RangeCollector<'_>) -> RangeResponse {
         let bytes = collector.bytes();
         let mut response = collector.finish();
         if let Some(first) = response.kvs.first_mut().filter(|_| bytes > ReplyBudget::SMALL) {
@@ -142,9 +142,9 @@ impl Etcd {
         response
     }
 
-    pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<Trace> {
+    pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<RequestTrace> {
         let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
-        let target = Span::new(&request.key, &request.range_end).target();
+        let target = KeySpan::new(&request.key, &request.range_end).target();
         Arc::new(self.service().trace(kind, caller.origin(), target.into_iter().collect()))
     }
 
@@ -153,34 +153,34 @@ impl Etcd {
         &self,
         caller: &Caller,
         request: RangeRequest,
-        delivery: Delivery,
-        trace: &Arc<Trace>,
-    ) -> Result<(Read, Lsn), Error> {
+        delivery: DeliveryMode,
+        trace: &Arc<RequestTrace>,
+    ) -> Result<(PreparedRange, Lsn), Error> {
         check(&request)?;
-        let span = Span::new(&request.key, &request.range_end);
+        let span = KeySpan::new(&request.key, &request.range_end);
         caller.authorize(Action::Read, span.keys())?;
-        let at = ReadAt { stale: request.serializable, ..ReadAt::default() };
+        let at = ReadOptions { stale: request.serializable, ..ReadOptions::default() };
         let (mut view, _) =
-            self.service().view(ReadAt { stale: at.stale || delivery == Delivery::CaughtUp, ..at }).await?;
+            self.service().view(ReadOptions { stale: at.stale || delivery == DeliveryMode::CaughtUp, ..at }).await?;
         let newest = view.lsn();
         if request.revision > revision(newest) {
             return Err(Error::FutureRevision);
         }
         if request.revision > 0 {
             view = self.read_small(&request.revision, |etcd, revision| etcd.view_at(*revision)).await?;
-        } else if let Span::Between(start, end) = span {
+        } else if let KeySpan::Between(start, end) = span {
             self.service().check_whole_range(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
-        Ok((Read { request, view, known_count, trace: Arc::clone(trace) }, newest))
+        Ok((PreparedRange { request, view, known_count, trace: Arc::clone(trace) }, newest))
     }
 
-    fn parts(&self, rest: Read, newest: Lsn, delivery: Delivery) -> Result<Parts, Error> {
+    fn parts(&self, rest: PreparedRange, newest: Lsn, delivery: DeliveryMode) -> Result<RangePartReader, Error> {
         match delivery {
-            Delivery::Direct | Delivery::CaughtUp => {
-                Ok(Parts { etcd: self.clone(), rest, header: self.header(newest), counted: 0 })
+            DeliveryMode::Direct | DeliveryMode::CaughtUp => {
+                Ok(RangePartReader { etcd: self.clone(), rest, header: self.header(newest), counted: 0 })
             }
-            Delivery::ByReplica | Delivery::Whole => Err(Error::ReadAt(newest)),
+            DeliveryMode::ByReplica | DeliveryMode::Whole => Err(Error::ReadAt(newest)),
         }
     }
 
@@ -189,9 +189,9 @@ impl Etcd {
         &self,
         caller: &Caller,
         request: RangeRequest,
-        delivery: Delivery,
-        trace: &Arc<Trace>,
-    ) -> Result<Parts, Error> {
+        delivery: DeliveryMode,
+        trace: &Arc<RequestTrace>,
+    ) -> Result<RangePartReader, Error> {
         let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
         self.parts(read, newest, delivery)
     }
@@ -200,7 +200,7 @@ impl Etcd {
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
         let trace = self.trace_range(caller, &request);
         trace.skip_metrics();
-        Ok(traced(&trace, self.answer_range(caller, request, Delivery::Whole, &trace)).await?.0)
+        Ok(traced(&trace, self.answer_range(caller, request, DeliveryMode::Whole, &trace)).await?.0)
     }
 
     /// Executes `Range`. The response is empty if there is a large one.
@@ -208,9 +208,9 @@ impl Etcd {
         &self,
         caller: &Caller,
         request: RangeRequest,
-        delivery: Delivery,
-        trace: &Arc<Trace>,
-    ) -> Result<(RangeResponse, Option<Large>), Error> {
+        delivery: DeliveryMode,
+        trace: &Arc<RequestTrace>,
+    ) -> Result<(RangeResponse, Option<LargeResponse>), Error> {
         let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
         let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
         let small = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
@@ -226,7 +226,7 @@ impl Etcd {
             result = in_turn(&self.ranges.medium, MEDIUM_BYTES).await;
         }
         if matches!(result, Err(Error::ResponseTooLarge)) {
-            if delivery != Delivery::Whole
+            if delivery != DeliveryMode::Whole
                 && has_parts(&read.request)
                 && let Some(large) = Box::pin(self.parts(read.clone(), newest, delivery)?.measure()).await?
             {
@@ -275,7 +275,7 @@ mod tests {
 
     use super::super::txn::unconditional;
     use super::*;
-    use crate::access::{Accounts, Gate, Login};
+    use crate::access::{AccessGate, AccountManager, Credential};
     use crate::admin::Node;
     use crate::archive::Archive;
     use crate::protocols::forward::Forwarder;
@@ -286,10 +286,10 @@ mod tests {
         let TestService { service, driver, config, host, fs, .. } = &TestService::start().await;
         let archive = Archive::new(config, host).unwrap();
         let node = Node::new(config, host, Arc::clone(driver), service.clone(), archive, Default::default());
-        let gate = Gate::new(Accounts::new(service.clone()), config, None, host.env.clone());
-        let caller = gate.authenticate(Login::None, None, "test");
+        let gate = AccessGate::new(AccountManager::new(service.clone()), config, None, host.env.clone());
+        let caller = gate.authenticate(Credential::None, None, "test");
         let etcd =
-            Etcd::new(node.clone(), gate, Arc::new(Forwarder::new(node)), config.memory_limit, Default::default());
+            EtcdApi::new(node.clone(), gate, Arc::new(Forwarder::new(node)), config.memory_limit, Default::default());
         let count = |key: String, in_transaction: bool| {
             let (etcd, caller, range) =
                 (etcd.clone(), caller.clone(), RangeRequest { key: key.into(), ..Default::default() });

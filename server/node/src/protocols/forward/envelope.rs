@@ -11,8 +11,8 @@ use bytes::Bytes;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Forwarded, Protocol};
-use crate::net::{Connection, Kind};
+use super::{ForwardableProtocol, ForwardedMarker};
+use crate::net::{CertificateKind, Connection};
 use crate::service::Service;
 
 /// Headers that concern only the connection to the first node, which has checked them.
@@ -21,7 +21,7 @@ const LOCAL_HEADERS: [&str; 7] =
 
 #[derive(Message)]
 pub(crate) struct Envelope {
-    /// See [`Protocol::name`].
+    /// See [`ForwardableProtocol::name`].
     #[prost(string, tag = "1")]
     pub(super) protocol: String,
     /// The cluster of the sender. A witness does not know it.
@@ -62,7 +62,7 @@ pub(super) fn cluster(service: &Service) -> Option<Vec<u8>> {
 impl Envelope {
     pub(crate) fn new(
         cluster: Option<Vec<u8>>,
-        protocol: &Protocol,
+        protocol: &ForwardableProtocol,
         from: &Connection,
         head: &Parts,
         body: Bytes,
@@ -80,7 +80,7 @@ impl Envelope {
             body,
             remote: from.remote.to_string(),
             certificate: from.certificate.as_ref().map(|c| c.name.clone()),
-            is_admin: from.certificate.as_ref().is_some_and(|c| c.kind != Kind::Client),
+            is_admin: from.certificate.as_ref().is_some_and(|c| c.kind != CertificateKind::Client),
         }
     }
 
@@ -111,14 +111,14 @@ impl Envelope {
         connection.remote = self.remote.parse().ok()?;
         connection.certificate = connection.certificate.zip(self.certificate).map(|(mut certificate, name)| {
             certificate.name = name;
-            certificate.kind = if self.is_admin { Kind::Admin } else { Kind::Client };
+            certificate.kind = if self.is_admin { CertificateKind::Admin } else { CertificateKind::Client };
             certificate
         });
         let mut request = Request::builder().method(self.method.as_str()).uri(self.path_and_query);
         for header in self.headers {
             request = request.header(header.name, header.value);
         }
-        let request = request.extension(Forwarded).extension(connection);
+        let request = request.extension(ForwardedMarker).extension(connection);
         request.body(Body::from(self.body)).ok()
     }
 }

@@ -11,7 +11,7 @@ mod serve;
 use axum::http::HeaderName;
 use axum::response::Response;
 
-pub(crate) use send::{Effect, Forwarder, PRIMARY_TIMEOUT};
+pub(crate) use send::{Forwarder, PRIMARY_TIMEOUT, RequestEffect};
 pub(crate) use serve::router;
 
 /// The path on the port for clients that takes forwarded requests.
@@ -25,7 +25,7 @@ const COMMITTED: HeaderName = HeaderName::from_static("mainstay-forwarded-lsn");
 
 /// A protocol whose requests can be forwarded.
 #[derive(Debug)]
-pub(crate) struct Protocol {
+pub(crate) struct ForwardableProtocol {
     /// The name by which the primary finds the router.
     pub(super) name: &'static str,
     /// Whether a response proves that its request was not executed.
@@ -34,7 +34,7 @@ pub(crate) struct Protocol {
 
 /// Marks a request that another node has forwarded.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Forwarded;
+pub(super) struct ForwardedMarker;
 
 /// Returns a body that is in memory. gRPC has its status in the trailers.
 fn whole(data: bytes::Bytes, trailers: Option<axum::http::HeaderMap>) -> axum::body::Body {

@@ -23,11 +23,11 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::{Envelope, cluster};
-use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
+use super::{CHECKSUM, COMMITTED, ForwardableProtocol, ForwardedMarker, LENGTH, PATH, whole};
 use crate::admin::Node;
 use crate::limits::Limit;
-use crate::net::{Channels, Connection, MESSAGE_BYTES_MAX, ReplyBudget};
-use crate::service::{Class, Code, Failure, deadline};
+use crate::net::{ChannelPool, Connection, MESSAGE_BYTES_MAX, ReplyBudget};
+use crate::service::{Code, Failure, RetryClass, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
 pub(crate) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ const REFUSED: &str =
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum RequestEffect {
     /// It changes no data, so it can always be sent again.
     Read,
     /// It can be sent again only if it was provably not executed.
@@ -58,7 +58,7 @@ pub(crate) enum Effect {
 }
 
 /// The reason why an attempt has no response.
-enum Miss {
+enum AttemptError {
     NotExecuted(String),
     Unknown(String),
 }
@@ -67,7 +67,7 @@ enum Miss {
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     node: Node,
-    channels: Channels,
+    channels: ChannelPool,
     places: Semaphore,
     /// Requests of several MiB take turns, so that they neither exceed `places` nor use them up.
     huge: Semaphore,
@@ -106,7 +106,7 @@ impl Forwarder {
         let role = self.node.service.role();
         let role = role.borrow();
         role.role == RoleName::Primary && !role.is_handing_over
-            || request.extensions().get::<Forwarded>().is_some()
+            || request.extensions().get::<ForwardedMarker>().is_some()
             || self.node.archive.standby().is_some()
     }
 
@@ -125,22 +125,22 @@ impl Forwarder {
     /// No primary took the request in time, too many are in progress, or the outcome is unknown.
     pub(crate) async fn send(
         &self,
-        protocol: &Protocol,
-        effect: Effect,
+        protocol: &ForwardableProtocol,
+        effect: RequestEffect,
         head: &Parts,
         body: Bytes,
         local: &Next,
     ) -> Result<Response, Failure> {
         let service = &self.node.service;
         let from = head.extensions.get::<Connection>().ok_or_else(|| Failure::bad("the request has no connection"))?;
-        let huge = service.arrivals().count_if_huge(body.len()).filter(|_| effect != Effect::WriteAndWait);
+        let huge = service.arrivals().count_if_huge(body.len()).filter(|_| effect != RequestEffect::WriteAndWait);
         let _turn = match huge {
             Some(_) => Some(timeout_at(deadline(None), self.huge.acquire()).await.map_err(|_| overloaded())?),
             None => None,
         };
         let envelope = Envelope::new(cluster(service), protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
-        let waiting = if effect == Effect::WriteAndWait { places } else { 0 };
+        let waiting = if effect == RequestEffect::WriteAndWait { places } else { 0 };
         let _waiting = self.waiting.try_acquire_many(waiting).map_err(|_| overloaded())?;
         let _places = self.places.try_acquire_many(places).map_err(|_| overloaded())?;
         let end = Instant::now() + PRIMARY_TIMEOUT;
@@ -163,19 +163,19 @@ impl Forwarder {
                 }
                 Some(addr) => match self.attempt(addr, role.epoch, envelope.clone(), effect, from, end).await {
                     Ok(response) => return Ok(response),
-                    Err(Miss::Unknown(why)) if effect != Effect::Read => {
+                    Err(AttemptError::Unknown(why)) if effect != RequestEffect::Read => {
                         let text =
                             format!("the request was forwarded to the primary, and its outcome is unknown: {why}");
-                        return Err(Failure::new(Code::Indeterminate, Class::Indeterminate, text));
+                        return Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text));
                     }
-                    Err(Miss::Unknown(why) | Miss::NotExecuted(why)) => why,
+                    Err(AttemptError::Unknown(why) | AttemptError::NotExecuted(why)) => why,
                 },
             };
             if is_hopeless || Instant::now() + PAUSE >= end {
                 let primary = role.primary_client_addr.filter(|_| role.role != RoleName::Primary).unwrap_or_default();
                 let at = if primary.is_empty() { String::new() } else { format!(" at {primary}") };
                 let text = format!("this node cannot forward the request to the primary{at}: {why}");
-                let failure = Failure::new(Code::NotPrimary, Class::NotExecuted, text);
+                let failure = Failure::new(Code::NotPrimary, RetryClass::NotExecuted, text);
                 return Err(Failure { primary, epoch: role.epoch.0, ..failure });
             }
             let _ = timeout(PAUSE, roles.changed()).await;
@@ -189,10 +189,10 @@ impl Forwarder {
         addr: &str,
         epoch: Epoch,
         envelope: Bytes,
-        effect: Effect,
+        effect: RequestEffect,
         from: &Connection,
         end: Instant,
-    ) -> Result<Response, Miss> {
+    ) -> Result<Response, AttemptError> {
         let unsent = Arc::new(Mutex::new(Some(envelope)));
         let take = move || unsent.lock().take();
         let take_back = take.clone();
@@ -203,17 +203,17 @@ impl Forwarder {
         let give_up = async {
             let _ = timeout_at(end, replaced()).await;
             if take_back().is_some() {
-                return Miss::NotExecuted("it does not accept the connection".to_owned());
+                return AttemptError::NotExecuted("it does not accept the connection".to_owned());
             }
             let late = deadline(None) + ANSWER_MARGIN;
             match effect {
-                Effect::Read => timeout_at(late, replaced()).await.unwrap_or_default(),
+                RequestEffect::Read => timeout_at(late, replaced()).await.unwrap_or_default(),
                 // After a switchover, the old primary still reports the outcomes of its writes.
-                Effect::Write => sleep_until(late).await,
+                RequestEffect::Write => sleep_until(late).await,
                 // The pings of the connection notice a primary that has failed.
-                Effect::WriteAndWait => std::future::pending().await,
+                RequestEffect::WriteAndWait => std::future::pending().await,
             }
-            Miss::Unknown("it did not answer in time".to_owned())
+            AttemptError::Unknown("it did not answer in time".to_owned())
         };
         let result = tokio::select! {
             biased;
@@ -221,33 +221,40 @@ impl Forwarder {
             miss = give_up => Err(miss),
         };
         match result {
-            Err(Miss::Unknown(why)) if take_back().is_some() => Err(Miss::NotExecuted(why)),
+            Err(AttemptError::Unknown(why)) if take_back().is_some() => Err(AttemptError::NotExecuted(why)),
             other => other,
         }
     }
 
-    async fn exchange(&self, addr: &str, epoch: Epoch, body: Body, from: &Connection) -> Result<Response, Miss> {
+    async fn exchange(
+        &self,
+        addr: &str,
+        epoch: Epoch,
+        body: Body,
+        from: &Connection,
+    ) -> Result<Response, AttemptError> {
         let request = Request::post(PATH).body(tonic::body::Body::new(body));
-        let request = request.map_err(|e| Miss::NotExecuted(e.to_string()))?;
+        let request = request.map_err(|e| AttemptError::NotExecuted(e.to_string()))?;
         let response = self.channels.send(addr, request).await;
-        let response = response.map_err(|e| Miss::Unknown(format!("the connection failed ({})", e.root_cause())))?;
+        let response =
+            response.map_err(|e| AttemptError::Unknown(format!("the connection failed ({})", e.root_cause())))?;
         let (mut head, body) = response.into_parts();
         let Some(length) = head.headers.remove(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok()) else {
             if tonic::Status::from_header_map(&head.headers).is_some_and(|s| s.code() == tonic::Code::Unimplemented) {
                 self.old_epoch.store(epoch.0, Relaxed);
-                return Err(Miss::NotExecuted(TOO_OLD.to_owned()));
+                return Err(AttemptError::NotExecuted(TOO_OLD.to_owned()));
             }
             if head.status == StatusCode::UNAUTHORIZED {
                 if !self.is_refused.swap(true, Relaxed) {
                     tracing::warn!(addr, "cannot forward requests to the primary: {REFUSED}");
                 }
-                return Err(Miss::NotExecuted(REFUSED.to_owned()));
+                return Err(AttemptError::NotExecuted(REFUSED.to_owned()));
             }
             if !head.status.is_client_error() {
-                return Err(Miss::Unknown(format!("it answered with status {}", head.status)));
+                return Err(AttemptError::Unknown(format!("it answered with status {}", head.status)));
             }
             let why = axum::body::to_bytes(Body::new(body), REFUSAL_BYTES_MAX).await.unwrap_or_default();
-            return Err(Miss::NotExecuted(String::from_utf8_lossy(&why).trim().to_owned()));
+            return Err(AttemptError::NotExecuted(String::from_utf8_lossy(&why).trim().to_owned()));
         };
         // Take the whole answer, so that a slow client holds memory here and does not block the common connection.
         let answers = self.node.service.answers();
@@ -255,7 +262,7 @@ impl Forwarder {
             answers.until_few().await;
         }
         let _arriving = answers.count(length);
-        let damaged = || Miss::Unknown("its answer did not arrive intact".to_owned());
+        let damaged = || AttemptError::Unknown("its answer did not arrive intact".to_owned());
         let body = Limited::new(body, length).collect().await.map_err(|_| damaged())?;
         let trailers = body.trailers().cloned();
         let data = body.to_bytes();

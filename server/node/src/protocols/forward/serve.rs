@@ -16,10 +16,10 @@ use tonic::codegen::Service as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
-use super::{CHECKSUM, COMMITTED, LENGTH, PATH, Protocol, whole};
+use super::{CHECKSUM, COMMITTED, ForwardableProtocol, LENGTH, PATH, whole};
 use crate::access::{Action, Caller};
 use crate::admin::Node;
-use crate::net::{Connection, Kind, MESSAGE_BYTES_MAX};
+use crate::net::{CertificateKind, Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
 
 /// The largest message must fit, with its headers.
@@ -30,11 +30,11 @@ const DAMAGED: (StatusCode, &str) = (StatusCode::BAD_REQUEST, "the request did n
 
 struct Receiver {
     node: Node,
-    routers: Vec<(&'static Protocol, Router)>,
+    routers: Vec<(&'static ForwardableProtocol, Router)>,
 }
 
 /// Returns the path that other nodes use on the port for clients. Each of the `routers` must check its callers.
-pub(crate) fn router(node: Node, routers: Vec<(&'static Protocol, Router)>) -> Router {
+pub(crate) fn router(node: Node, routers: Vec<(&'static ForwardableProtocol, Router)>) -> Router {
     Router::new().route(PATH, post(execute)).with_state(Arc::new(Receiver { node, routers }))
 }
 
@@ -46,7 +46,7 @@ async fn execute(
 ) -> Result<Response, (StatusCode, &'static str)> {
     // Without TLS, the request has no certificate, so only its own token counts. But the sender names its address.
     let is_node = match receiver.node.tls {
-        Some(_) => connection.certificate.as_ref().is_some_and(|c| c.kind == Kind::Node),
+        Some(_) => connection.certificate.as_ref().is_some_and(|c| c.kind == CertificateKind::Node),
         None => sender.authorize(Action::Administer, []).is_ok(),
     };
     if !is_node {

@@ -15,11 +15,11 @@ use mainstay_status::format::text::unbase64;
 use serde::de::{Error as _, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::failure::Refused;
+use super::failure::HttpError;
 use super::kv::parse_tag;
-use super::query::Query;
+use super::query::QueryParameters;
 use super::write::{execute, position, receive};
-use crate::access::{Caller, Keys};
+use crate::access::{Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
 use crate::service::{Failure, Operation, prefix_end};
@@ -94,7 +94,7 @@ enum Op {
 }
 
 /// What an operation does with its key.
-pub(crate) enum Change {
+pub(crate) enum KeyOperation {
     Put(Vec<u8>, Option<Duration>),
     Increment(i64),
     Delete,
@@ -108,22 +108,23 @@ pub(super) async fn batch(
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Refused> {
-    Query::new(&uri, &[])?;
+) -> Result<Response, HttpError> {
+    QueryParameters::new(&uri, &[])?;
     if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
         return Err(Failure::bad("a batch has its conditions in the body, not in If-Match or If-None-Match").into());
     }
     let (conditions, changes) = parse(&receive(&node, Some(&connection), body).await?)?;
-    let operations: Vec<_> = changes.iter().map(|(key, change)| (Keys::Prefix(key), operation(key, change))).collect();
+    let operations: Vec<_> =
+        changes.iter().map(|(key, change)| (KeyScope::Prefix(key), operation(key, change))).collect();
     let written = execute(&node, &caller, &headers, conditions, &operations).await?;
     let answer = serde_json::json!({ "lsn": written.position.lsn.0, "incremented": written.incremented });
     Ok((position(&written), [(CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response())
 }
 
 /// The conditions of a batch, and its keys with their changes.
-type Parsed = (Vec<Condition>, Vec<(Vec<u8>, Change)>);
+type ParsedBatch = (Vec<Condition>, Vec<(Vec<u8>, KeyOperation)>);
 
-pub(crate) fn parse(json: &[u8]) -> Result<Parsed, Failure> {
+pub(crate) fn parse(json: &[u8]) -> Result<ParsedBatch, Failure> {
     // The message can quote the input, so limit its length.
     let invalid = |e: serde_json::Error| Failure::bad(format!("the body is not a valid batch: {:.300}", e.to_string()));
     let batch: Batch = serde_json::from_slice(json).map_err(invalid)?;
@@ -148,28 +149,28 @@ fn condition(json: JsonCondition) -> Result<Condition, String> {
     Ok(Condition { keyspace: Keyspace::USER, key, expect })
 }
 
-fn change(json: JsonOperation) -> Result<(Vec<u8>, Change), String> {
+fn change(json: JsonOperation) -> Result<(Vec<u8>, KeyOperation), String> {
     let key = bytes("key", json.key, json.key_base64)?.filter(|key| !key.is_empty());
     let key = key.ok_or("the key is missing or empty")?;
     let ttl = json.ttl.as_deref().map(super::query::parse_duration).transpose()?;
     let change = match (json.op, bytes("value", json.value, json.value_base64)?, ttl, json.by) {
-        (Op::Put, Some(value), ttl, None) => Change::Put(value, ttl),
+        (Op::Put, Some(value), ttl, None) => KeyOperation::Put(value, ttl),
         (Op::Put, ..) => return Err("a put takes key, value and optionally ttl".into()),
-        (Op::Increment, None, None, by) => Change::Increment(by.unwrap_or(1)),
+        (Op::Increment, None, None, by) => KeyOperation::Increment(by.unwrap_or(1)),
         (Op::Increment, ..) => return Err("an increment takes key and optionally by".into()),
-        (Op::Delete, None, None, None) => Change::Delete,
-        (Op::DeletePrefix, None, None, None) => Change::DeleteUpTo(prefix_end(&key)),
+        (Op::Delete, None, None, None) => KeyOperation::Delete,
+        (Op::DeletePrefix, None, None, None) => KeyOperation::DeleteUpTo(prefix_end(&key)),
         (Op::Delete | Op::DeletePrefix, ..) => return Err("a delete takes only a key".into()),
     };
     Ok((key, change))
 }
 
-fn operation<'a>(key: &'a [u8], change: &'a Change) -> Operation<'a> {
+fn operation<'a>(key: &'a [u8], change: &'a KeyOperation) -> Operation<'a> {
     match change {
-        Change::Put(value, ttl) => Operation::Put(key, value, *ttl),
-        Change::Increment(by) => Operation::Increment(key, *by),
-        Change::Delete => Operation::Delete(key),
-        Change::DeleteUpTo(end) => Operation::DeleteRange(key, end),
+        KeyOperation::Put(value, ttl) => Operation::Put(key, value, *ttl),
+        KeyOperation::Increment(by) => Operation::Increment(key, *by),
+        KeyOperation::Delete => Operation::Delete(key),
+        KeyOperation::DeleteUpTo(end) => Operation::DeleteRange(key, end),
     }
 }
 

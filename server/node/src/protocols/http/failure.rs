@@ -6,11 +6,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// The body of every failed request.
 #[derive(Clone, Default, Serialize)]
-pub(super) struct Refusal {
+pub(super) struct ErrorBody {
     error: String,
     code: &'static str,
     /// Client address of the primary, if the request must go there.
@@ -29,7 +29,7 @@ pub(super) struct Refusal {
     next: Option<&'static str>,
 }
 
-impl Refusal {
+impl ErrorBody {
     /// Returns the response. It has the refusal in its extensions, so that a layer can complete it.
     pub(super) fn respond(self, status: StatusCode) -> Response {
         let text = serde_json::to_string(&self).unwrap_or_default() + "\n";
@@ -38,23 +38,23 @@ impl Refusal {
 }
 
 /// A failure and its status, which can be more specific than that of its code.
-pub(super) struct Refused(pub(super) StatusCode, pub(super) Failure);
+pub(super) struct HttpError(pub(super) StatusCode, pub(super) Failure);
 
-impl From<Failure> for Refused {
+impl From<Failure> for HttpError {
     fn from(failure: Failure) -> Self {
         let status = match failure.class {
             // An unknown outcome is reported as by a gateway that gets no answer.
-            Class::Indeterminate => StatusCode::GATEWAY_TIMEOUT,
+            RetryClass::Indeterminate => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::from_u16(failure.code.meaning().http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
         };
         Self(status, failure)
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let Self(status, failure) = self;
-        let refusal = Refusal {
+        let refusal = ErrorBody {
             error: failure.message,
             code: failure.code.as_str(),
             primary: failure.primary,
@@ -69,7 +69,7 @@ impl IntoResponse for Refused {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        Refused::from(self).into_response()
+        HttpError::from(self).into_response()
     }
 }
 
@@ -89,7 +89,7 @@ fn advice(code: Code) -> Option<&'static str> {
 
 /// Returns a response for a request that did not get to the service.
 pub(super) fn refuse(status: StatusCode, code: &'static str, error: impl Into<String>) -> Response {
-    Refusal { error: error.into(), code, ..Refusal::default() }.respond(status)
+    ErrorBody { error: error.into(), code, ..ErrorBody::default() }.respond(status)
 }
 
 /// Answers a request for a path that does not exist. Its code differs from that of a missing key.

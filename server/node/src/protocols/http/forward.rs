@@ -7,22 +7,24 @@ use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::failure::{Refusal, Refused};
-use super::query::Query;
+use super::failure::{ErrorBody, HttpError};
+use super::query::QueryParameters;
 use super::write::receive;
 use crate::admin::Node;
-use crate::protocols::forward::{Effect, Forwarder, Protocol};
+use crate::protocols::forward::{ForwardableProtocol, Forwarder, RequestEffect};
 
-pub(crate) const PROTOCOL: Protocol =
-    Protocol { name: "http", is_not_executed: |response| response.status() == StatusCode::SERVICE_UNAVAILABLE };
+pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
+    name: "http",
+    is_not_executed: |response| response.status() == StatusCode::SERVICE_UNAVAILABLE,
+};
 
 /// Lets the primary answer a request, unless it is a read that accepts older data.
 pub(super) async fn to_primary(
     State(forwarder): State<Arc<Forwarder>>,
     request: Request,
     next: Next,
-) -> Result<Response, Refused> {
-    if Query::all(request.uri()).read_at()?.stale {
+) -> Result<Response, HttpError> {
+    if QueryParameters::all(request.uri()).read_at()?.stale {
         return Ok(next.run(request).await);
     }
     let node = forwarder.node();
@@ -31,11 +33,11 @@ pub(super) async fn to_primary(
     } else {
         let (head, body) = request.into_parts();
         let body = receive(node, head.extensions.get(), body).await?;
-        let effect = if head.method.is_safe() { Effect::Read } else { Effect::Write };
+        let effect = if head.method.is_safe() { RequestEffect::Read } else { RequestEffect::Write };
         forwarder.send(&PROTOCOL, effect, &head, body, &next).await.into_response()
     };
     // The service knows only the address for native clients, which is of no use to this caller.
-    match response.extensions_mut().remove::<Refusal>() {
+    match response.extensions_mut().remove::<ErrorBody>() {
         Some(mut refusal) if !refusal.primary.is_empty() => {
             refusal.primary_http = http_url(node, &refusal.primary).await;
             Ok(refusal.respond(response.status()))

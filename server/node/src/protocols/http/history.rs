@@ -7,12 +7,12 @@ use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
-use super::query::Query;
+use super::query::QueryParameters;
 use super::scan::field;
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Class, Code, Failure, KeyChange, Selection, prefix_end};
+use crate::service::{Code, Failure, HistoryQuery, KeyChange, RetryClass, prefix_end};
 
 /// Default and maximum number of changes in a response.
 const CHANGES: u32 = 100;
@@ -24,7 +24,7 @@ pub(super) async fn history(
     Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let query = Query::new(&uri, &["key", "prefix", "limit"])?;
+    let query = QueryParameters::new(&uri, &["key", "prefix", "limit"])?;
     let (start, end) = match (query.bytes("key"), query.bytes("prefix")) {
         (Some(key), None) => (key, [key, &[0]].concat()),
         (None, Some(prefix)) => (prefix, prefix_end(prefix)),
@@ -32,10 +32,15 @@ pub(super) async fn history(
     };
     let limit = query.number("limit")?.unwrap_or(CHANGES);
     if !(1..=CHANGES_MAX).contains(&limit) {
-        return Err(Failure::new(Code::Limit, Class::NeverRetry, format!("limit must be between 1 and {CHANGES_MAX}")));
+        return Err(Failure::new(
+            Code::Limit,
+            RetryClass::NeverRetry,
+            format!("limit must be between 1 and {CHANGES_MAX}"),
+        ));
     }
-    caller.authorize(Action::Read, [Keys::Range(start, &end)])?;
-    let found = node.service.history(caller.origin(), start, &end, Selection { limit, ..Selection::default() }).await?;
+    caller.authorize(Action::Read, [KeyScope::Range(start, &end)])?;
+    let found =
+        node.service.history(caller.origin(), start, &end, HistoryQuery { limit, ..HistoryQuery::default() }).await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();
     let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];

@@ -15,10 +15,10 @@ use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 
 use super::LSN;
-use super::failure::{Refused, refuse};
-use super::query::{Query, decode};
+use super::failure::{HttpError, refuse};
+use super::query::{QueryParameters, decode};
 use super::write::{execute, position, receive};
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
 use crate::service::{Failure, Operation};
@@ -45,9 +45,9 @@ pub(super) async fn read(
     Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let at = Query::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
+    let at = QueryParameters::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
-    caller.authorize(Action::Read, [Keys::Prefix(&key)])?;
+    caller.authorize(Action::Read, [KeyScope::Prefix(&key)])?;
     let (found, lsn, _) = node.service.get_for(caller.origin(), &[key], at).await?;
     let Some(entry) = found.into_iter().next() else {
         let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");
@@ -71,8 +71,8 @@ pub(super) async fn put(
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Refused> {
-    let ttl = Query::new(&uri, &["ttl"])?.duration("ttl")?;
+) -> Result<Response, HttpError> {
+    let ttl = QueryParameters::new(&uri, &["ttl"])?.duration("ttl")?;
     let value = receive(&node, Some(&connection), body).await?;
     let key = key(&uri)?;
     write(&node, &caller, &headers, &key, Operation::Put(&key, &value, ttl)).await
@@ -83,8 +83,8 @@ pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Refused> {
-    Query::new(&uri, &[])?;
+) -> Result<Response, HttpError> {
+    QueryParameters::new(&uri, &[])?;
     let key = key(&uri)?;
     write(&node, &caller, &headers, &key, Operation::Delete(&key)).await
 }
@@ -94,8 +94,8 @@ pub(super) async fn increment(
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Refused> {
-    let by = Query::new(&uri, &["increment"])?.number("increment")?;
+) -> Result<Response, HttpError> {
+    let by = QueryParameters::new(&uri, &["increment"])?.number("increment")?;
     let by = by.ok_or_else(|| Failure::bad("a POST to a key needs ?increment=N; use PUT to write a value"))?;
     let key = key(&uri)?;
     write(&node, &caller, &headers, &key, Operation::Increment(&key, by)).await
@@ -107,10 +107,11 @@ async fn write(
     headers: &HeaderMap,
     key: &[u8],
     operation: Operation<'_>,
-) -> Result<Response, Refused> {
+) -> Result<Response, HttpError> {
     let condition =
         expectation(headers)?.map(|expect| Condition { keyspace: Keyspace::USER, key: key.to_vec(), expect });
-    let written = execute(node, caller, headers, Vec::from_iter(condition), &[(Keys::Prefix(key), operation)]).await?;
+    let written =
+        execute(node, caller, headers, Vec::from_iter(condition), &[(KeyScope::Prefix(key), operation)]).await?;
     let version = (operation != Operation::Delete(key)).then(|| [(ETAG, tag(written.position.lsn))]);
     Ok(match written.incremented.first() {
         Some(sum) => (position(&written), version, sum.to_string()).into_response(),

@@ -8,13 +8,13 @@ use axum::http::Uri;
 use mainstay_engine::Lsn;
 use mainstay_status::format::time;
 
-use crate::service::{Failure, ReadAt};
+use crate::service::{Failure, ReadOptions};
 
 /// The parameters after the `?` of an address.
 #[derive(Debug)]
-pub(crate) struct Query(Vec<(String, Vec<u8>)>);
+pub(crate) struct QueryParameters(Vec<(String, Vec<u8>)>);
 
-impl Query {
+impl QueryParameters {
     /// Reads the parameters. An unknown one is an error, because it would otherwise have no effect.
     pub(crate) fn new(uri: &Uri, known: &[&str]) -> Result<Self, Failure> {
         let Self(pairs) = Self::all(uri);
@@ -60,14 +60,14 @@ impl Query {
     }
 
     /// Returns what the parameters `stale`, `max_lag`, `settled` and `lsn` require of a read.
-    pub(super) fn read_at(&self) -> Result<ReadAt, Failure> {
+    pub(super) fn read_at(&self) -> Result<ReadOptions, Failure> {
         let max_lag = self.duration("max_lag")?;
         let settled = self.switch("settled")?;
         let stale = self.switch("stale")? || max_lag.is_some();
         if settled && stale {
             return Err(Failure::bad("a settled read takes neither stale nor max_lag"));
         }
-        Ok(ReadAt { stale, max_lag, settled, lsn: self.number("lsn")?.map(Lsn), ..ReadAt::default() })
+        Ok(ReadOptions { stale, max_lag, settled, lsn: self.number("lsn")?.map(Lsn), ..ReadOptions::default() })
     }
 
     /// Returns a duration such as `5s`.
@@ -86,7 +86,7 @@ impl Query {
     }
 }
 
-impl fmt::Display for Query {
+impl fmt::Display for QueryParameters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, (name, value)) in self.0.iter().enumerate() {
             let value: String = url::form_urlencoded::byte_serialize(value).collect();
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn unknown_and_malformed_parameters_are_rejected() {
         let uri = |text: &str| text.parse::<Uri>().unwrap();
-        let query = Query::new(&uri("/x?ttl=1m%2030s"), &["ttl"]).unwrap();
+        let query = QueryParameters::new(&uri("/x?ttl=1m%2030s"), &["ttl"]).unwrap();
         assert_eq!(query.duration("ttl").unwrap(), Some(Duration::from_secs(90)));
-        assert_eq!(Query::new(&uri("/x"), &["ttl"]).unwrap().duration("ttl").unwrap(), None);
-        assert!(Query::new(&uri("/x?tll=1m"), &["ttl"]).unwrap_err().message.contains("expected ttl"));
-        assert!(Query::new(&uri("/x?ttl=1"), &["ttl"]).unwrap().duration("ttl").is_err());
+        assert_eq!(QueryParameters::new(&uri("/x"), &["ttl"]).unwrap().duration("ttl").unwrap(), None);
+        assert!(QueryParameters::new(&uri("/x?tll=1m"), &["ttl"]).unwrap_err().message.contains("expected ttl"));
+        assert!(QueryParameters::new(&uri("/x?ttl=1"), &["ttl"]).unwrap().duration("ttl").is_err());
     }
 }

@@ -12,11 +12,11 @@ use mainstay_status::format::text::base64;
 use serde_json::{Map, Value, json};
 
 use super::LSN;
-use super::query::Query;
-use crate::access::{Action, Caller, Keys};
+use super::query::QueryParameters;
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::{Connection, ReplyBudget};
-use crate::service::{Class, Code, Entry, Failure, Range, ReadAt, prefix_end};
+use crate::service::{Code, Entry, Failure, ReadOptions, RetryClass, ScanRange, prefix_end};
 
 pub(super) const PATH: &str = "/v1/scan";
 const PARAMETERS: [&str; 10] =
@@ -41,9 +41,9 @@ pub(super) async fn scan(
     Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let mut query = Query::new(&uri, &PARAMETERS)?;
+    let mut query = QueryParameters::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
-    caller.authorize(Action::Read, [Keys::Range(&range.start, &range.end)])?;
+    caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
     let page = page(&node, &caller, &range, query.read_at()?).await?;
     let answers = node.service.answers();
     if page.bytes > ReplyBudget::SMALL {
@@ -68,23 +68,23 @@ pub(super) async fn scan(
 }
 
 /// Returns the keys that have the prefix and lie between the start and the end.
-fn range(query: &Query) -> Result<Range, Failure> {
+fn range(query: &QueryParameters) -> Result<ScanRange, Failure> {
     let limit = query.number("limit")?.unwrap_or(ENTRIES);
     if !(1..=ENTRIES_MAX).contains(&limit) {
         let text = format!("limit must be between 1 and {ENTRIES_MAX}; next_page in the answer leads to more");
-        return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+        return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
     }
     let key = |name| query.bytes(name).unwrap_or_default().to_vec();
     let start = key("start").max(key("prefix"));
     let end = [key("end"), prefix_end(&key("prefix"))].into_iter().filter(|end| !end.is_empty()).min();
     let end = end.map(|end| end.max(start.clone())).unwrap_or_default();
-    Ok(Range { start, end, limit, reverse: query.switch("reverse")?, keys_only: query.switch("keys_only")? })
+    Ok(ScanRange { start, end, limit, reverse: query.switch("reverse")?, keys_only: query.switch("keys_only")? })
 }
 
-async fn page(node: &Node, caller: &Caller, range: &Range, at: ReadAt) -> Result<Page, Failure> {
+async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) -> Result<Page, Failure> {
     // One more entry shows whether there is another page.
     let (mut parts, lsn) =
-        node.service.scan(caller.origin(), Range { limit: range.limit + 1, ..range.clone() }, at).await?;
+        node.service.scan(caller.origin(), ScanRange { limit: range.limit + 1, ..range.clone() }, at).await?;
     let mut page = Page { lsn, ..Page::default() };
     while let Some(part) = parts.recv().await {
         for mut entry in part? {

@@ -6,9 +6,9 @@ use axum::http::Uri;
 use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
 
-use super::query::Query;
+use super::query::QueryParameters;
 use super::scan::field;
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
 use crate::service::Failure;
@@ -19,9 +19,9 @@ pub(super) async fn usage(
     Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let query = Query::new(&uri, &["prefix", "separator", "limit", "stale"])?;
+    let query = QueryParameters::new(&uri, &["prefix", "separator", "limit", "stale"])?;
     let (prefix, separator) = (query.bytes("prefix").unwrap_or_default(), query.bytes("separator").unwrap_or(b"/"));
-    caller.authorize(Action::Read, [Keys::Prefix(prefix)])?;
+    caller.authorize(Action::Read, [KeyScope::Prefix(prefix)])?;
     let limit = query.number("limit")?.unwrap_or(0);
     let usage = node.service.usage(prefix.to_vec().into(), separator.to_vec().into(), limit, query.read_at()?).await?;
     let answer = mainstay_status::usage::json(&usage, field);

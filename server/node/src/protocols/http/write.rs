@@ -7,12 +7,12 @@ use mainstay_engine::limits::VALUE_BYTES_MAX;
 use mainstay_engine::store::WriteId;
 
 use super::LSN;
-use super::failure::Refused;
-use crate::access::{Action, Caller, Keys};
+use super::failure::HttpError;
+use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
 use crate::protocols::body;
-use crate::service::{Ack, Code, Failure, Operation, Precondition, Write, Written, deadline};
+use crate::service::{Ack, AcknowledgedWrite, Code, Failure, Operation, Precondition, Write, deadline};
 
 /// Whether the write may have fewer copies than the mode intends.
 const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
@@ -24,9 +24,9 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
 /// Receives the body of a request.
-pub(super) async fn receive(node: &Node, from: Option<&Connection>, body: Body) -> Result<bytes::Bytes, Refused> {
+pub(super) async fn receive(node: &Node, from: Option<&Connection>, body: Body) -> Result<bytes::Bytes, HttpError> {
     body::receive(node.service.arrivals(), from, body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
-        Code::Limit => Refused(StatusCode::PAYLOAD_TOO_LARGE, failure),
+        Code::Limit => HttpError(StatusCode::PAYLOAD_TOO_LARGE, failure),
         _ => failure.into(),
     })
 }
@@ -37,10 +37,10 @@ pub(super) async fn execute(
     caller: &Caller,
     headers: &HeaderMap,
     conditions: Vec<Condition>,
-    operations: &[(Keys<'_>, Operation<'_>)],
-) -> Result<Written, Refused> {
+    operations: &[(KeyScope<'_>, Operation<'_>)],
+) -> Result<AcknowledgedWrite, HttpError> {
     let keys = operations.iter().map(|(keys, _)| *keys);
-    caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
+    caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| KeyScope::Prefix(&c.key))))?;
     let (ack, replicated) = level(headers)?;
     let conditions = conditions.into_iter().map(Precondition::Key).collect();
     let mut write = Write::new(conditions, ack, deadline(None), id(caller, headers)?);
@@ -56,16 +56,16 @@ pub(super) async fn execute(
     let keys = operations.iter().map(|(_, operation)| operation.target().0).collect();
     node.service.write_for(origin, keys, write).await.map_err(|failure| {
         // This caller knows nothing of sessions.
-        if failure.is_number_taken {
+        if failure.is_idempotency_conflict {
             let text = "this idempotency-key belongs to a different request; use a new one for each request";
-            return Refused(StatusCode::UNPROCESSABLE_ENTITY, Failure::bad(text));
+            return HttpError(StatusCode::UNPROCESSABLE_ENTITY, Failure::bad(text));
         }
         failure.into()
     })
 }
 
 /// Returns the headers that say where a write is in the log, and how safe it is.
-pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 4] {
+pub(super) fn position(written: &AcknowledgedWrite) -> [(HeaderName, HeaderValue); 4] {
     let degraded = HeaderValue::from_static(if written.degraded { "true" } else { "false" });
     let level = HeaderValue::from_static(written.level);
     [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level), (DEGRADED, degraded)]

@@ -18,7 +18,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use super::MESSAGE_BYTES_MAX;
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of addresses that one round learns from the nodes that it asks.
@@ -28,12 +28,12 @@ const WINDOW_BYTES: u32 = 8 << 20;
 
 /// A connection that tells when a piece of an answer arrives. On a slow line, a whole message can take minutes.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct LinkConnection {
     channel: Channel,
     progress: Arc<Notify>,
 }
 
-impl Service<Request<Body>> for Line {
+impl Service<Request<Body>> for LinkConnection {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -53,7 +53,7 @@ impl Service<Request<Body>> for Line {
 }
 
 /// Returns a client for one node. `ca` is empty if the cluster does not use TLS.
-pub(super) fn dial(address: &str, ca: &[u8], progress: Arc<Notify>) -> Result<LinksClient<Line>, Failure> {
+pub(super) fn dial(address: &str, ca: &[u8], progress: Arc<Notify>) -> Result<LinksClient<LinkConnection>, Failure> {
     let failed = |e| Failure::bad(format!("cannot connect to {address}: {:#}", anyhow::Error::new(e)));
     let scheme = if ca.is_empty() { "http" } else { "https" };
     let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(failed)?;
@@ -70,16 +70,16 @@ pub(super) fn dial(address: &str, ca: &[u8], progress: Arc<Notify>) -> Result<Li
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .connect_lazy();
-    Ok(LinksClient::new(Line { channel, progress }).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    Ok(LinksClient::new(LinkConnection { channel, progress }).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Converts the error of a call. Its code is `NotPrimary` if the node is not the primary.
 pub(super) fn failure(address: &str, status: &Status) -> Failure {
     let detail = ErrorDetail::decode(status.details()).unwrap_or_default();
     let (code, class) = match detail.class.as_str() {
-        _ if detail.code == Code::NotPrimary.as_str() => (Code::NotPrimary, Class::NotExecuted),
-        "never_retry" => (Code::BadRequest, Class::NeverRetry),
-        _ => (Code::NotReady, Class::NotExecuted),
+        _ if detail.code == Code::NotPrimary.as_str() => (Code::NotPrimary, RetryClass::NotExecuted),
+        "never_retry" => (Code::BadRequest, RetryClass::NeverRetry),
+        _ => (Code::NotReady, RetryClass::NotExecuted),
     };
     let why = match tls_failure(status) {
         _ if !detail.code.is_empty() => status.message().to_owned(),
@@ -106,11 +106,11 @@ pub(super) fn add_primary(addresses: &mut Vec<String>, contact: &LinkContact, fa
 
 /// The failure of a call that has taken too long.
 pub(super) fn no_answer(address: &str) -> Failure {
-    Failure::new(Code::NotReady, Class::NotExecuted, format!("{address} does not answer"))
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("{address} does not answer"))
 }
 
 /// Returns the failure that says more about a cluster. Most of its nodes only say that they are not the primary.
 pub(super) fn more_telling(old: Option<Failure>, new: Failure) -> Failure {
-    let rank = |f: &Failure| (f.class == Class::NeverRetry, f.code != Code::NotPrimary);
+    let rank = |f: &Failure| (f.class == RetryClass::NeverRetry, f.code != Code::NotPrimary);
     old.filter(|old| rank(old) >= rank(&new)).unwrap_or(new)
 }

@@ -16,8 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
 use super::dial::{add_primary, dial, failure, more_telling, no_answer};
-use crate::links::{Links, Puller};
-use crate::service::{Class, Code, Failure};
+use crate::links::{LinkManager, Puller};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Time between two rounds over the addresses of a cluster. It is longer if the cluster has refused the link.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Pulls from all linked clusters whenever this node is the primary, until `end` is canceled.
-pub async fn follow_links(links: Arc<Links>, end: CancellationToken) {
+pub async fn follow_links(links: Arc<LinkManager>, end: CancellationToken) {
     tokio::select! {
         () = end.cancelled() => {}
         () = links.watch_links() => {}
@@ -40,7 +40,7 @@ pub async fn follow_links(links: Arc<Links>, end: CancellationToken) {
     }
 }
 
-async fn follow_all(links: &Arc<Links>) {
+async fn follow_all(links: &Arc<LinkManager>) {
     let mut known = links.stored_links();
     let mut tasks = BTreeMap::new();
     loop {
@@ -56,7 +56,7 @@ async fn follow_all(links: &Arc<Links>) {
 }
 
 /// Follows one cluster. Never ends.
-async fn follow(links: Arc<Links>, id: u64) {
+async fn follow(links: Arc<LinkManager>, id: u64) {
     links.note_link_down(id, String::new());
     let mut puller = loop {
         match links.puller(id).await {
@@ -93,7 +93,7 @@ async fn follow(links: Arc<Links>, id: u64) {
             if links.note_link_down(id, failure.message.clone()) {
                 tracing::warn!(link = name, error = %failure, "cannot read from a linked cluster; trying again");
             }
-            let is_lasting = failure.class == Class::NeverRetry || failure.code == Code::DiskFull;
+            let is_lasting = failure.class == RetryClass::NeverRetry || failure.code == Code::DiskFull;
             sleep(if is_lasting { REFUSED_PAUSE } else { RETRY_PAUSE }).await;
         }
     }
@@ -156,7 +156,7 @@ impl<'a> Call<'a> {
             message = self.messages.message() => message,
             () = silence => return Err(no_answer(address)),
         };
-        let ended = || Failure::new(Code::NotReady, Class::NotExecuted, format!("{address} has ended the call"));
+        let ended = || Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("{address} has ended the call"));
         message.map_err(|status| failure(address, &status))?.ok_or_else(ended)
     }
 

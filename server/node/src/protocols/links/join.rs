@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::dial::{add_primary, dial, failure, more_telling, no_answer};
 use super::{ACCEPT_BYTES_MAX, LinksApi};
 use crate::access::{Role, secret};
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Maximum time to look for the primary of the inviting cluster, and to wait for one of its answers.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<(String, 
             }
         }
         let worst = worst.unwrap_or_else(|| Failure::bad("it has no address"));
-        if worst.class == Class::NeverRetry || Instant::now() >= end {
+        if worst.class == RetryClass::NeverRetry || Instant::now() >= end {
             // The client must not take this for a failure of the cluster that it has called.
             return Err(Failure::bad(format!("cannot join the inviting cluster: {worst}")));
         }
@@ -58,7 +58,7 @@ impl LinksApi {
         let ca = self.node.tls.as_ref().map(|tls| tls.ca()).unwrap_or_default();
         if ca.len() > ACCEPT_BYTES_MAX / 2 {
             let text = format!("for a link, the file with the CA can have at most {} bytes", ACCEPT_BYTES_MAX / 2);
-            return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+            return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
         }
         Ok(LinkContact {
             checks_users: Some(self.node.checks_users),
@@ -145,7 +145,7 @@ impl LinksApi {
         };
         store.await.map_err(|failure| {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");
-            Failure::new(Code::Indeterminate, Class::Indeterminate, text)
+            Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)
         })?;
         self.warn_of_open_cluster(&inviter.name, Some(&contact));
         Ok(JoinLinkResponse { link: inviter.name, kept_data: plan.keeps_data })

@@ -13,9 +13,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::guard;
 use super::native::{noted, status};
-use crate::access::{Accounts, Action};
+use crate::access::{AccountManager, Action};
 use crate::admin::Node;
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 pub use follow::follow_links;
 
 /// Maximum size of a message between clusters. The largest record must fit, with a stamp for each of its keys.
@@ -31,7 +31,7 @@ pub struct LinksApi {
     /// The node.
     pub node: Node,
     /// The users. Each link has one.
-    pub accounts: Accounts,
+    pub accounts: AccountManager,
     /// Canceled when the node stops.
     pub end: CancellationToken,
 }
@@ -56,7 +56,9 @@ impl v1::links_server::Links for LinksApi {
         let api = self.clone();
         let joined = tokio::spawn(async move { api.join_group(request).await }).await;
         answer(
-            joined.unwrap_or_else(|_| Err(Failure::new(Code::Stopped, Class::Indeterminate, "the node is stopping"))),
+            joined.unwrap_or_else(|_| {
+                Err(Failure::new(Code::Stopped, RetryClass::Indeterminate, "the node is stopping"))
+            }),
         )
     }
 

@@ -12,8 +12,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{kv, noted, status};
-use crate::access::{Action, Keys};
-use crate::admin::{Lost, Node};
+use crate::access::{Action, KeyScope};
+use crate::admin::{LostWritesFile, Node};
 use crate::protocols::guard;
 use crate::service::{Failure, without_advice};
 
@@ -40,7 +40,7 @@ impl Admin for AdminApi {
 
     async fn traffic(&self, request: Request<v1::TrafficRequest>) -> Result<Response<v1::TrafficResponse>, Status> {
         let caller = guard::caller(request.extensions()).map_err(status)?;
-        caller.authorize(Action::Read, [Keys::ALL]).map_err(status)?;
+        caller.authorize(Action::Read, [KeyScope::ALL]).map_err(status)?;
         let traffic = self.0.service.report_traffic(request.into_inner().separator, self.0.host.now_us());
         traffic.await.map(Response::new).map_err(status)
     }
@@ -204,7 +204,7 @@ impl Admin for AdminApi {
     }
 }
 
-fn lost_writes(l: Lost) -> v1::LostWrites {
+fn lost_writes(l: LostWritesFile) -> v1::LostWrites {
     v1::LostWrites {
         path: l.path.display().to_string(),
         first_lsn: l.from.0,

@@ -13,27 +13,27 @@ use super::status;
 use crate::access::Caller;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::protocols::body::receive;
-use crate::protocols::forward::{Effect, Forwarder, Protocol};
-use crate::service::{Class, Code};
+use crate::protocols::forward::{ForwardableProtocol, Forwarder, RequestEffect};
+use crate::service::{Code, RetryClass};
 
 /// A client asks for forwarding with this header.
 const HEADER: &str = "mainstay-forward";
 
-pub(crate) const PROTOCOL: Protocol = Protocol {
+pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
     name: "native",
     is_not_executed: |response| {
         let detail = Status::from_header_map(response.headers()).and_then(|s| ErrorDetail::decode(s.details()).ok());
-        detail.is_some_and(|d| d.code == Code::NotPrimary.as_str() && d.class == Class::NotExecuted.as_str())
+        detail.is_some_and(|d| d.code == Code::NotPrimary.as_str() && d.class == RetryClass::NotExecuted.as_str())
     },
 };
 
 /// Returns `None` for a call that is never forwarded, such as a stream.
-fn effect(path: &str) -> Option<Effect> {
+fn effect(path: &str) -> Option<RequestEffect> {
     match path.strip_prefix("/mainstay.v1.")?.split_once('/')? {
         ("Kv", "FindPrimary" | "Get" | "History" | "Usage" | "KeepLeaseAlive")
         | ("Users", "ListUsers")
-        | ("Links", "ListLinks" | "ListConflicts") => Some(Effect::Read),
-        ("Kv", "Write" | "GrantLease" | "RevokeLease") | ("Users", _) => Some(Effect::Write),
+        | ("Links", "ListLinks" | "ListConflicts") => Some(RequestEffect::Read),
+        ("Kv", "Write" | "GrantLease" | "RevokeLease") | ("Users", _) => Some(RequestEffect::Write),
         _ => None,
     }
 }

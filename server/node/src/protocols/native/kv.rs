@@ -18,17 +18,17 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{pipeline, status};
-use crate::access::{Action, Caller, Keys};
-use crate::links::Links;
-use crate::metrics::Request as Call;
+use crate::access::{Action, Caller, KeyScope};
+use crate::links::LinkManager;
+use crate::metrics::RequestKind as Call;
 use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::protocols::streaming;
-use crate::service::traffic::{KeySummary, Origin};
-use crate::service::watch::Seen;
+use crate::service::traffic::{KeySummary, RequestSender};
+use crate::service::watch::SeenRecord;
 use crate::service::{
-    Ack, Change, Changed, Entry, Failure, Lease, Operation, Precondition, Range, ReadAt, ScannedRange, Selection,
-    Service, Write, Written, deadline,
+    Ack, AcknowledgedWrite, ChangeOperation, Entry, Failure, HistoryQuery, Lease, Operation, Precondition, ReadOptions,
+    RecordChange, ScanRange, ScannedRange, Service, Write, deadline,
 };
 
 /// Implements `mainstay.v1.Kv`.
@@ -37,7 +37,7 @@ pub struct KvApi {
     /// The node's service.
     pub service: Service,
     /// The links of the cluster.
-    pub links: Arc<Links>,
+    pub links: Arc<LinkManager>,
     /// Canceled when the node stops.
     pub end: CancellationToken,
 }
@@ -63,19 +63,19 @@ fn condition(c: v1::Condition) -> Result<Precondition, Failure> {
 }
 
 /// Returns the consistency and the position of a get.
-pub(super) fn get_at(r: &v1::GetRequest) -> Result<ReadAt, Failure> {
+pub(super) fn get_at(r: &v1::GetRequest) -> Result<ReadOptions, Failure> {
     let at = read_at(r.consistency, r.at_lsn, r.max_lag_ms, r.settled)?;
-    Ok(ReadAt { time: (r.at_time_us != 0).then_some(CommitTs(r.at_time_us)), ..at })
+    Ok(ReadOptions { time: (r.at_time_us != 0).then_some(CommitTs(r.at_time_us)), ..at })
 }
 
-fn read_at(consistency: i32, at_lsn: u64, max_lag_ms: u64, settled: bool) -> Result<ReadAt, Failure> {
+fn read_at(consistency: i32, at_lsn: u64, max_lag_ms: u64, settled: bool) -> Result<ReadOptions, Failure> {
     let consistency = v1::Consistency::try_from(consistency).map_err(|_| Failure::bad("unknown consistency"))?;
     let stale = consistency == v1::Consistency::Stale;
     let max_lag = (max_lag_ms != 0).then(|| Duration::from_millis(max_lag_ms));
     if stale && settled {
         return Err(Failure::bad("a stale read cannot wait for the outcome of all writes; read from the primary"));
     }
-    Ok(ReadAt { stale, max_lag, settled, lsn: (at_lsn != 0).then_some(Lsn(at_lsn)), time: None })
+    Ok(ReadOptions { stale, max_lag, settled, lsn: (at_lsn != 0).then_some(Lsn(at_lsn)), time: None })
 }
 
 fn lease(l: Lease) -> Response<v1::Lease> {
@@ -83,28 +83,28 @@ fn lease(l: Lease) -> Response<v1::Lease> {
 }
 
 /// Returns the keys that a read needs.
-pub(super) fn read_keys(r: &v1::GetRequest) -> impl Iterator<Item = Keys<'_>> {
-    r.keys.iter().map(|key| Keys::Prefix(key))
+pub(super) fn read_keys(r: &v1::GetRequest) -> impl Iterator<Item = KeyScope<'_>> {
+    r.keys.iter().map(|key| KeyScope::Prefix(key))
 }
 
 /// Returns the keys that a write needs, with those of its conditions.
-pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = Keys<'_>> {
+pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = KeyScope<'_>> {
     let operations = r.operations.iter().filter_map(|operation| {
         Some(match operation.op.as_ref()? {
-            Op::Put(p) => Keys::Prefix(&p.key),
-            Op::Increment(i) => Keys::Prefix(&i.key),
-            Op::Delete(d) => Keys::Prefix(&d.key),
-            Op::DeleteRange(d) => Keys::Range(&d.start, &d.end),
+            Op::Put(p) => KeyScope::Prefix(&p.key),
+            Op::Increment(i) => KeyScope::Prefix(&i.key),
+            Op::Delete(d) => KeyScope::Prefix(&d.key),
+            Op::DeleteRange(d) => KeyScope::Range(&d.start, &d.end),
         })
     });
     let mut last = 0;
     let leases = r.operations.iter().filter_map(move |operation| match &operation.op {
-        Some(Op::Put(p)) if std::mem::replace(&mut last, p.lease) != p.lease => Some(Keys::Lease(p.lease)),
+        Some(Op::Put(p)) if std::mem::replace(&mut last, p.lease) != p.lease => Some(KeyScope::Lease(p.lease)),
         _ => None,
     });
     let conditions = r.conditions.iter().map(|condition| match &condition.range {
-        Some(range) => Keys::Range(&condition.key, &range.end),
-        None => Keys::Prefix(&condition.key),
+        Some(range) => KeyScope::Range(&condition.key, &range.end),
+        None => KeyScope::Prefix(&condition.key),
     });
     conditions.chain(operations).chain(leases)
 }
@@ -119,7 +119,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 pub(super) fn write(
     service: &Service,
     r: v1::WriteRequest,
-    (caller, origin): (&Caller, &Origin),
+    (caller, origin): (&Caller, &RequestSender),
     deadline: Instant,
     now: CommitTs,
     keys: &mut KeySummary,
@@ -164,7 +164,7 @@ pub(super) fn write(
     Ok(write)
 }
 
-pub(super) fn written(w: Written) -> v1::WriteResponse {
+pub(super) fn written(w: AcknowledgedWrite) -> v1::WriteResponse {
     v1::WriteResponse {
         commit_lsn: w.commit.0,
         epoch: w.position.epoch.0,
@@ -178,7 +178,7 @@ pub(super) fn written(w: Written) -> v1::WriteResponse {
 }
 
 /// Returns an upper bound for the age of stale data. Call this before the read, so that the data is at least that fresh.
-pub(super) fn age(service: &Service, at: ReadAt) -> Option<Duration> {
+pub(super) fn age(service: &Service, at: ReadOptions) -> Option<Duration> {
     if at.stale { service.data_age() } else { None }
 }
 
@@ -199,20 +199,22 @@ fn key_value(e: Entry) -> v1::KeyValue {
     }
 }
 
-pub(super) fn event(c: Change) -> v1::WatchEvent {
+pub(super) fn event(c: RecordChange) -> v1::WatchEvent {
     let operations = c.operations.into_iter().map(|o| {
         let op = match o {
-            Changed::Put(key, value) => {
+            ChangeOperation::Put(key, value) => {
                 // At least 1, because 0 means that the key does not expire.
                 let ttl_ms = value.expiry.map_or(0, |e| e.0.saturating_sub(c.ts.0).div_ceil(1000).max(1));
                 Op::Put(v1::Put { key, value: value.data, ttl_ms, ..Default::default() })
             }
-            Changed::Delete(key) => Op::Delete(v1::Delete { key }),
-            Changed::DeleteRange(range) => Op::DeleteRange(v1::DeleteRange { start: range.start, end: range.end }),
+            ChangeOperation::Delete(key) => Op::Delete(v1::Delete { key }),
+            ChangeOperation::DeleteRange(range) => {
+                Op::DeleteRange(v1::DeleteRange { start: range.start, end: range.end })
+            }
         };
         v1::Operation { op: Some(op) }
     });
-    let history = c.seen.map(Seen::encode).unwrap_or_default();
+    let history = c.seen.map(SeenRecord::encode).unwrap_or_default();
     v1::WatchEvent { lsn: c.lsn.0, epoch: c.epoch.0, commit_ts_us: c.ts.0, operations: operations.collect(), history }
 }
 
@@ -246,14 +248,14 @@ impl Kv for KvApi {
 
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::Lease> {
         let (caller, r) = (caller(&request)?, request.into_inner());
-        caller.authorize(Action::Write, [Keys::Lease(r.id)]).map_err(status)?;
+        caller.authorize(Action::Write, [KeyScope::Lease(r.id)]).map_err(status)?;
         let owner = caller.lease_owner().map_err(status)?;
         self.service.ensure_lease(r.id, Duration::from_millis(r.ttl_ms), owner).await.map(lease).map_err(status)
     }
 
     async fn keep_lease_alive(&self, request: Request<v1::KeepLeaseAliveRequest>) -> Answer<v1::Lease> {
         let id = request.get_ref().id;
-        caller(&request)?.authorize(Action::Write, [Keys::Lease(id)]).map_err(status)?;
+        caller(&request)?.authorize(Action::Write, [KeyScope::Lease(id)]).map_err(status)?;
         self.service.keep_lease_alive(id).await.map(lease).map_err(status)
     }
 
@@ -289,10 +291,10 @@ impl Kv for KvApi {
         let origin = caller.origin();
         let start = r.start.clone();
         let end = r.end.clone();
-        let check = move || caller.authorize(Action::Read, [Keys::Range(&start, &end)]).map_err(status);
+        let check = move || caller.authorize(Action::Read, [KeyScope::Range(&start, &end)]).map_err(status);
         check()?;
         let at = read_at(r.consistency, r.at_lsn, r.max_lag_ms, r.settled).map_err(status)?;
-        let range = Range {
+        let range = ScanRange {
             start: r.start.to_vec(),
             end: r.end.to_vec(),
             limit: r.limit,
@@ -311,9 +313,9 @@ impl Kv for KvApi {
     async fn history(&self, request: Request<v1::HistoryRequest>) -> Answer<v1::HistoryResponse> {
         let caller = caller(&request)?;
         let r = request.into_inner();
-        caller.authorize(Action::Read, [Keys::Range(&r.start, &r.end)]).map_err(status)?;
-        let selection = Selection { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
-        let found = self.service.history(caller.origin(), &r.start, &r.end, selection).await.map_err(status)?;
+        caller.authorize(Action::Read, [KeyScope::Range(&r.start, &r.end)]).map_err(status)?;
+        let query = HistoryQuery { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
+        let found = self.service.history(caller.origin(), &r.start, &r.end, query).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
             lsn: c.lsn.0,
@@ -329,7 +331,7 @@ impl Kv for KvApi {
 
     async fn usage(&self, request: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
         let (caller, r) = (caller(&request)?, request.into_inner());
-        caller.authorize(Action::Read, [Keys::Prefix(&r.prefix)]).map_err(status)?;
+        caller.authorize(Action::Read, [KeyScope::Prefix(&r.prefix)]).map_err(status)?;
         let at = read_at(r.consistency, 0, 0, false).map_err(status)?;
         self.service.usage(r.prefix, r.separator, r.limit, at).await.map(Response::new).map_err(status)
     }
@@ -339,7 +341,7 @@ impl Kv for KvApi {
         let r = request.into_inner();
         let prefix = r.prefix.clone();
         // Each change is checked again, so that a watch ends with the permission.
-        let check = move || caller.authorize(Action::Read, [Keys::Prefix(&prefix)]).map_err(status);
+        let check = move || caller.authorize(Action::Read, [KeyScope::Prefix(&prefix)]).map_err(status);
         check()?;
         let watch = async {
             self.service.check_seen(&r.history).await?;

@@ -21,13 +21,13 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
-use super::parts::{self, Fields, Parts};
+use super::parts::{self, Fields, MessagePartCounter};
 use super::status;
 use crate::access::Caller;
 use crate::limits::Limit;
-use crate::net::{Arrival, Arrivals, Call, Connection, ReplyBudget};
+use crate::net::{CallGuard, Connection, IncompleteRequest, IncompleteRequests, ReplyBudget};
 use crate::protocols::{body, links, streaming};
-use crate::service::{Class, Code, Failure};
+use crate::service::{Code, Failure, RetryClass};
 
 /// Maximum size of a message from a caller that the node does not know, in bytes. So strangers cannot crowd out the large
 /// messages of others.
@@ -44,16 +44,16 @@ const STREAMS: [&str; 4] =
 
 /// The limits that the clients of a node share.
 #[derive(Clone, Debug)]
-pub struct Limits {
-    arrivals: Arrivals,
-    data: Data,
+pub struct ClientLimits {
+    arrivals: IncompleteRequests,
+    data: DataLimits,
     status: fn(Failure) -> Status,
-    strangers: Strangers,
+    anonymous: AnonymousLimiter,
 }
 
 /// The limits of requests that read or write data.
 #[derive(Clone, Debug)]
-struct Data {
+struct DataLimits {
     requests: Arc<Semaphore>,
     /// Maximum number of them on one connection.
     of_connection: usize,
@@ -64,37 +64,37 @@ struct Data {
 
 /// The place of a call among those in progress.
 #[derive(Default)]
-struct Place {
+struct CallSlot {
     _of_node: Option<OwnedSemaphorePermit>,
-    _of_connection: Option<Call>,
+    _of_connection: Option<CallGuard>,
 }
 
-impl Place {
+impl CallSlot {
     fn take(places: &Arc<Semaphore>, limit: Limit) -> Result<Self, Failure> {
         let full = |_| Failure::at_limit(limit, "too many requests are in progress; try again shortly");
         Ok(Self { _of_node: Some(Arc::clone(places).try_acquire_owned().map_err(full)?), _of_connection: None })
     }
 }
 
-impl Data {
-    fn enter(&self, connection: Option<&Connection>) -> Result<Place, Failure> {
+impl DataLimits {
+    fn enter(&self, connection: Option<&Connection>) -> Result<CallSlot, Failure> {
         let max = self.of_connection;
         let full =
             || Failure::at_limit(Limit::CallsOfConnection, format!("this connection has {max} calls in progress"));
-        let call = connection.map(|connection| Call::start(connection, max).ok_or_else(full)).transpose()?;
-        Ok(Place { _of_connection: call, ..Place::take(&self.requests, Limit::Calls)? })
+        let call = connection.map(|connection| CallGuard::start(connection, max).ok_or_else(full)).transpose()?;
+        Ok(CallSlot { _of_connection: call, ..CallSlot::take(&self.requests, Limit::Calls)? })
     }
 }
 
 /// The places of callers that the node does not know. Without a certificate or a token, nobody can use up those of others.
 #[derive(Clone, Debug)]
-struct Strangers {
+struct AnonymousLimiter {
     /// The newest calls, also those that have ended.
     calls: Arc<Mutex<VecDeque<AbortHandle>>>,
     streams: Arc<Semaphore>,
 }
 
-impl Strangers {
+impl AnonymousLimiter {
     /// Registers a call. If too many newer ones arrive before it ends, it is aborted. So slow callers cannot keep others
     /// from checking the health of the node.
     fn call(&self) -> AbortRegistration {
@@ -110,20 +110,25 @@ impl Strangers {
     }
 }
 
-impl Limits {
+impl ClientLimits {
     /// Creates the limits of a node. `calls` is the maximum number in progress: in all, and on one connection.
     #[must_use]
-    pub fn new(arrivals: &Arrivals, calls: (usize, usize), answers: &ReplyBudget, streams: &ReplyBudget) -> Self {
+    pub fn new(
+        arrivals: &IncompleteRequests,
+        calls: (usize, usize),
+        answers: &ReplyBudget,
+        streams: &ReplyBudget,
+    ) -> Self {
         Self {
             arrivals: arrivals.clone(),
             status,
-            data: Data {
+            data: DataLimits {
                 requests: Arc::new(Semaphore::new(calls.0)),
                 of_connection: calls.1,
                 answers: answers.clone(),
                 streams: streams.clone(),
             },
-            strangers: Strangers { calls: Arc::default(), streams: Arc::new(Semaphore::new(STRANGERS_MAX)) },
+            anonymous: AnonymousLimiter { calls: Arc::default(), streams: Arc::new(Semaphore::new(STRANGERS_MAX)) },
         }
     }
 
@@ -134,30 +139,30 @@ impl Limits {
     }
 
     /// Applies all limits to a service.
-    pub fn data<S>(&self, service: S) -> Limited<S> {
-        Limited { service, limits: Arc::new(self.clone()), is_data: true }
+    pub fn data<S>(&self, service: S) -> LimitedService<S> {
+        LimitedService { service, limits: Arc::new(self.clone()), is_data: true }
     }
 
     /// Limits only unfinished messages, so that the service still works when too many other requests are in progress.
-    pub fn administration<S>(&self, service: S) -> Limited<S> {
-        Limited { service, limits: Arc::new(self.clone()), is_data: false }
+    pub fn administration<S>(&self, service: S) -> LimitedService<S> {
+        LimitedService { service, limits: Arc::new(self.clone()), is_data: false }
     }
 }
 
 /// A gRPC service with limits.
 #[derive(Clone, Debug)]
-pub struct Limited<S> {
+pub struct LimitedService<S> {
     service: S,
     /// One pointer, because the router clones a service several times for each request.
-    limits: Arc<Limits>,
+    limits: Arc<ClientLimits>,
     is_data: bool,
 }
 
-impl<S: NamedService> NamedService for Limited<S> {
+impl<S: NamedService> NamedService for LimitedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for Limited<S>
+impl<S> Service<Request<Body>> for LimitedService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -177,13 +182,13 @@ where
         let data = self.is_data.then_some(&self.limits.data);
         let is_stream = request.uri().path() == HEALTH_WATCH;
         let connection = request.extensions().get::<Connection>();
-        let place = match data {
+        let slot = match data {
             Some(data) if is_known => data.enter(connection),
-            _ if is_stream && !is_known => Place::take(&self.limits.strangers.streams, Limit::Strangers),
-            _ => Ok(Place::default()),
+            _ if is_stream && !is_known => CallSlot::take(&self.limits.anonymous.streams, Limit::Strangers),
+            _ => Ok(CallSlot::default()),
         };
-        let place = match place {
-            Ok(place) => place,
+        let slot = match slot {
+            Ok(slot) => slot,
             Err(failure) => return std::future::ready(Ok(status(failure).into_http())).boxed(),
         };
         let is_slow = STREAMS.contains(&request.uri().path());
@@ -200,15 +205,15 @@ where
             ..Framing::default()
         };
         let arrival = self.limits.arrivals.register(connection);
-        let request = request.map(|body| Body::new(Incoming { body, framing, arrival, status }));
+        let request = request.map(|body| Body::new(RequestBody { body, framing, arrival, status }));
         let response = self.service.call(streaming::without_encoded_body(request));
         let response = response
             .map_ok(streaming::with_encoded_body)
-            .map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));
+            .map_ok(|response| response.map(|body| Body::new(ResponseBody { body, answers, _place: slot })));
         if is_known {
             return response.boxed();
         }
-        let call = if is_stream { AbortHandle::new_pair().1 } else { self.limits.strangers.call() };
+        let call = if is_stream { AbortHandle::new_pair().1 } else { self.limits.anonymous.call() };
         async move {
             match tokio::time::timeout(STRANGER_TIMEOUT, Abortable::new(response, call)).await {
                 Ok(Ok(response)) => response,
@@ -223,14 +228,14 @@ where
 }
 
 /// The body of a response. The request is in progress until it is dropped.
-struct Outgoing {
+struct ResponseBody {
     body: Body,
     /// Counts the parts of the response until this connection has taken them.
     answers: Option<(ReplyBudget, Connection)>,
-    _place: Place,
+    _place: CallSlot,
 }
 
-impl hyper::body::Body for Outgoing {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -250,14 +255,14 @@ impl hyper::body::Body for Outgoing {
 }
 
 /// The body of a request.
-struct Incoming {
+struct RequestBody {
     body: Body,
     framing: Framing,
-    arrival: Arrival,
+    arrival: IncompleteRequest,
     status: fn(Failure) -> Status,
 }
 
-impl hyper::body::Body for Incoming {
+impl hyper::body::Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -308,7 +313,7 @@ struct Framing {
     /// Length up to which the parts of a message are not counted.
     uncounted_bytes: usize,
     /// The parts of the current message, if it is large.
-    parts: Option<Parts>,
+    parts: Option<MessagePartCounter>,
 }
 
 impl Framing {
@@ -320,7 +325,7 @@ impl Framing {
 
     /// Takes the next part of the body. Returns the number of bytes that belong to an unfinished message.
     fn receive(&mut self, mut data: &[u8]) -> Result<usize, Failure> {
-        let refused = |text: &str| Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+        let refused = |text: &str| Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
         while !data.is_empty() {
             if let Some(next) = self.prefix.get_mut(self.received) {
                 (*next, data) = (data[0], &data[1..]);
@@ -336,7 +341,7 @@ impl Framing {
             }
             if self.received == self.prefix.len() {
                 let is_large = length > self.uncounted_bytes;
-                self.parts = self.fields.filter(|_| is_large).map(Parts::new);
+                self.parts = self.fields.filter(|_| is_large).map(MessagePartCounter::new);
             }
             let part = data.len().min(end - self.received);
             if self.parts.as_mut().is_some_and(|parts| !parts.receive(&data[..part])) {
@@ -361,9 +366,9 @@ mod tests {
         [&[0][..], &u32::try_from(bytes).unwrap().to_be_bytes(), &vec![7; bytes]].concat()
     }
 
-    fn limits() -> Limits {
+    fn limits() -> ClientLimits {
         let answers = ReplyBudget::new(0, Duration::ZERO);
-        Limits::new(&Arrivals::new(0), (4, 4), &answers, &answers)
+        ClientLimits::new(&IncompleteRequests::new(0), (4, 4), &answers, &answers)
     }
 
     /// A service that either answers at once, with a stream that never ends, or never.

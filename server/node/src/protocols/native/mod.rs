@@ -11,7 +11,7 @@ mod parts;
 mod pipeline;
 pub mod users;
 
-pub use limit::Limits;
+pub use limit::ClientLimits;
 use mainstay_proto::v1::{CurrentKey, ErrorDetail};
 use prost::Message;
 use tonic::{Code as GrpcCode, Request, Status};

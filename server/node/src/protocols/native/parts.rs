@@ -84,7 +84,7 @@ pub(super) fn fields_of(path: &str) -> Option<&'static Fields> {
 
 /// What the next bytes of a message are.
 #[derive(Clone, Copy, Debug)]
-enum Next {
+enum NextToken {
     Tag,
     Number,
     /// The length of a field.
@@ -95,35 +95,35 @@ enum Next {
 
 /// The parts of a message of which some bytes have arrived.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct MessagePartCounter {
     /// The messages that contain the next byte, and where each ends.
     around: Vec<(&'static Fields, usize)>,
     at: usize,
-    next: Next,
+    next: NextToken,
     /// The number that is being read, and how many bits are known.
     number: (u64, u32),
     memory: usize,
 }
 
-impl Parts {
+impl MessagePartCounter {
     pub(super) fn new(fields: &'static Fields) -> Self {
-        Self { around: vec![(fields, usize::MAX)], at: 0, next: Next::Tag, number: (0, 0), memory: 0 }
+        Self { around: vec![(fields, usize::MAX)], at: 0, next: NextToken::Tag, number: (0, 0), memory: 0 }
     }
 
     /// Takes the next bytes. Returns whether the parts may still be decoded. Malformed messages are left to the decoder.
     pub(super) fn receive(&mut self, mut data: &[u8]) -> bool {
         while let Some((&byte, rest)) = data.split_first() {
-            if let Next::Content(end) = self.next {
+            if let NextToken::Content(end) = self.next {
                 let skipped = data.len().min(end.saturating_sub(self.at));
                 data = data.get(skipped..).unwrap_or_default();
                 self.at += skipped;
                 if self.at >= end {
-                    self.next = Next::Tag;
+                    self.next = NextToken::Tag;
                 }
                 continue;
             }
             // For the decoder, a field belongs to the message in which its tag starts.
-            if matches!(self.next, Next::Tag) && self.number.1 == 0 {
+            if matches!(self.next, NextToken::Tag) && self.number.1 == 0 {
                 while self.around.last().is_some_and(|(_, end)| self.at >= *end) {
                     self.around.pop();
                 }
@@ -146,36 +146,38 @@ impl Parts {
     }
 
     /// Returns what follows a number with this value.
-    fn after(&mut self, value: u64) -> Next {
+    fn after(&mut self, value: u64) -> NextToken {
         match self.next {
-            Next::Tag => {
+            NextToken::Tag => {
                 match value & 7 {
-                    0 => Next::Number,
-                    1 => Next::Content(self.at + 8),
-                    2 => Next::Length(self.around.last().and_then(|(fields, _)| fields.get(&(value >> 3))).copied()),
-                    5 => Next::Content(self.at + 4),
+                    0 => NextToken::Number,
+                    1 => NextToken::Content(self.at + 8),
+                    2 => {
+                        NextToken::Length(self.around.last().and_then(|(fields, _)| fields.get(&(value >> 3))).copied())
+                    }
+                    5 => NextToken::Content(self.at + 4),
                     // No message has a group. The decoder skips its fields, so their content could mislead this count.
                     3 => {
                         self.memory = usize::MAX;
-                        Next::Tag
+                        NextToken::Tag
                     }
-                    _ => Next::Tag,
+                    _ => NextToken::Tag,
                 }
             }
-            Next::Length(field) => {
+            NextToken::Length(field) => {
                 let end = self.at.saturating_add(usize::try_from(value).unwrap_or(usize::MAX));
                 let bytes = field.map_or(0, |f| f.bytes.saturating_mul(if f.is_packed { end - self.at } else { 1 }));
                 self.memory = self.memory.saturating_add(bytes);
                 match field.and_then(|f| MESSAGES.get(f.message?)) {
                     Some(fields) => {
                         self.around.push((fields, end));
-                        Next::Tag
+                        NextToken::Tag
                     }
-                    None if end > self.at => Next::Content(end),
-                    None => Next::Tag,
+                    None if end > self.at => NextToken::Content(end),
+                    None => NextToken::Tag,
                 }
             }
-            Next::Number | Next::Content(_) => Next::Tag,
+            NextToken::Number | NextToken::Content(_) => NextToken::Tag,
         }
     }
 }
@@ -189,7 +191,7 @@ mod tests {
 
     /// Returns the memory of the parts of a message that arrives in pieces of this size.
     fn memory(call: &str, message: &[u8], piece: usize) -> usize {
-        let mut parts = Parts::new(fields_of(call).unwrap());
+        let mut parts = MessagePartCounter::new(fields_of(call).unwrap());
         message.chunks(piece).for_each(|data| _ = parts.receive(data));
         parts.memory
     }
@@ -224,11 +226,11 @@ mod tests {
     fn the_largest_write_is_allowed_and_many_empty_parts_are_not() {
         let fields = fields_of(WRITE).unwrap();
         let most = mainstay_engine::limits::BATCH_OPS_MAX;
-        assert!(Parts::new(fields).receive(&[0x0a, 0, 0x12, 0].repeat(most)));
-        assert!(!Parts::new(fields).receive(&[0x12, 0].repeat(4 * most)));
+        assert!(MessagePartCounter::new(fields).receive(&[0x0a, 0, 0x12, 0].repeat(most)));
+        assert!(!MessagePartCounter::new(fields).receive(&[0x12, 0].repeat(4 * most)));
         // A group around the parts changes nothing.
         let grouped = [&[0x0b][..], &[0x12, 0].repeat(4 * most), &[0x0c]].concat();
-        assert!(!Parts::new(fields).receive(&grouped));
+        assert!(!MessagePartCounter::new(fields).receive(&grouped));
     }
 
     #[test]
@@ -249,7 +251,10 @@ mod tests {
         // The tag of a write starts in the last byte of its request.
         let long_tag: &[u8] = &[0x0a, 1, 0x9a, 0, 0xff, 0xff, 0xff, 0x7f];
         for (call, start) in [(WRITE, group), (PIPELINE, long_tag)] {
-            assert!(!Parts::new(fields_of(call).unwrap()).receive(&[start, &parts[..]].concat()), "{call}");
+            assert!(
+                !MessagePartCounter::new(fields_of(call).unwrap()).receive(&[start, &parts[..]].concat()),
+                "{call}"
+            );
         }
     }
 }

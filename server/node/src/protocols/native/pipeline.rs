@@ -29,13 +29,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status, Streaming};
 
 use super::{detail, kv};
-use crate::access::{Action, Caller, Keys, PipelinePass};
-use crate::metrics::Request as Call;
+use crate::access::{Action, Caller, KeyScope, PipelinePermit};
+use crate::metrics::RequestKind as Call;
 use crate::net::spawn_for_call;
 use crate::protocols::streaming;
-use crate::service::traffic::{self, Origin, SlowRequest};
-use crate::service::{Ack, Appended, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline_after};
-use reads::{Read, Reads};
+use crate::service::traffic::{self, RequestSender, SlowRequest};
+use crate::service::{
+    Ack, AppendedWrite, Code, Failure, ReadOptions, RejectedWrite, Service, UnacknowledgedWrites, Write, deadline_after,
+};
+use reads::{PendingGet, PendingGets};
 use write_keys::WriteKeys;
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
@@ -97,7 +99,7 @@ impl Ticket {
 
 /// Replies that wait for room in the stream.
 #[derive(Default)]
-struct Ready {
+struct ReadyReplies {
     replies: Vec<v1::Reply>,
     /// The requests to count, with their failures.
     tickets: Vec<(Ticket, Option<Code>)>,
@@ -105,14 +107,14 @@ struct Ready {
     write_keys: WriteKeys,
 }
 
-impl Ready {
+impl ReadyReplies {
     fn push(&mut self, ticket: Ticket, answer: Result<Answer, Failure>) {
         self.tickets.push((ticket, answer.as_ref().err().map(|f| f.code)));
         self.replies.push(ticket.reply(answer));
     }
 
     /// Returns the replies for a message that is sent now.
-    fn take(&mut self, now: Instant, service: &Service, origin: &Origin) -> Vec<v1::Reply> {
+    fn take(&mut self, now: Instant, service: &Service, origin: &RequestSender) -> Vec<v1::Reply> {
         for (ticket, failure) in self.tickets.drain(..) {
             let keys = || ticket.keys.map(|number| self.write_keys.get(number).clone()).unwrap_or_default();
             ticket.count(now, service, failure, || SlowRequest {
@@ -128,11 +130,11 @@ impl Ready {
 
 /// The results of a group of requests.
 #[derive(Default)]
-struct Done {
+struct GroupResults {
     /// Size of the requests.
     bytes: usize,
     /// Writes that are in the log, or were rejected.
-    appended: Vec<(Ticket, Result<Appended, Rejected>)>,
+    appended: Vec<(Ticket, Result<AppendedWrite, RejectedWrite>)>,
     /// An answer that can be sent.
     ready: Option<(Ticket, Result<Answer, Failure>)>,
     /// A request that has waited for the quota of its user, and when it arrived.
@@ -141,25 +143,25 @@ struct Done {
 
 struct Pipeline {
     service: Service,
-    pass: PipelinePass,
-    origin: Origin,
+    pass: PipelinePermit,
+    origin: RequestSender,
     replies: Replies,
     /// Requests that were not replied to.
     open: usize,
     /// Size of the requests in `running`.
     bytes: usize,
     /// Groups of requests that are being executed.
-    running: FuturesUnordered<BoxFuture<'static, Done>>,
-    writes: Unacknowledged<Ticket>,
-    reads: Reads,
-    ready: Ready,
+    running: FuturesUnordered<BoxFuture<'static, GroupResults>>,
+    writes: UnacknowledgedWrites<Ticket>,
+    reads: PendingGets,
+    ready: ReadyReplies,
 }
 
 impl Pipeline {
     fn new(service: Service, caller: Caller, replies: Replies) -> Self {
-        let writes = Unacknowledged::new(service.clone(), Ack::Committed);
+        let writes = UnacknowledgedWrites::new(service.clone(), Ack::Committed);
         Self {
-            reads: Reads::new(service.clone(), caller.origin()),
+            reads: PendingGets::new(service.clone(), caller.origin()),
             service,
             origin: caller.origin(),
             pass: caller.into_pipeline(),
@@ -168,7 +170,7 @@ impl Pipeline {
             bytes: 0,
             running: FuturesUnordered::new(),
             writes,
-            ready: Ready::default(),
+            ready: ReadyReplies::default(),
         }
     }
 
@@ -241,7 +243,7 @@ impl Pipeline {
             match self.pass.admit(action(&request), keys(&request), bytes, timeout(&request)) {
                 Ok(Duration::ZERO) => admitted.push((request, bytes)),
                 Ok(wait) => {
-                    let due = move |()| Done { due: Some((arrived, request)), ..Done::default() };
+                    let due = move |()| GroupResults { due: Some((arrived, request)), ..GroupResults::default() };
                     self.run_group(bytes, tokio::time::sleep(wait).map(due));
                 }
                 // The meter of the caller has counted it.
@@ -269,7 +271,7 @@ impl Pipeline {
         let now = self.service.now();
         let (mut tickets, mut writes) = (Vec::new(), Vec::new());
         let mut write_bytes = 0;
-        let mut reads: Vec<(ReadAt, Vec<Read>)> = Vec::new();
+        let mut reads: Vec<(ReadOptions, Vec<PendingGet>)> = Vec::new();
         for (request, bytes) in requests {
             let deadline = deadline_after(arrived, timeout(&request));
             let mut ticket = Ticket::new(&request, arrived);
@@ -284,7 +286,7 @@ impl Pipeline {
                     })
                 }
                 Some(Kind::Get(g)) => kv::get_at(&g).map(|at| {
-                    let read = Read { ticket, deadline, bytes, keys: g.keys };
+                    let read = PendingGet { ticket, deadline, bytes, keys: g.keys };
                     match reads.last_mut().filter(|(last, ..)| *last == at) {
                         Some((_, group)) => group.push(read),
                         None => reads.push((at, vec![read])),
@@ -305,16 +307,16 @@ impl Pipeline {
     }
 
     /// Executes a group of requests. Most groups wait for nothing, so they never get to `running`.
-    fn run_group(&mut self, bytes: usize, group: impl Future<Output = Done> + Send + 'static) {
+    fn run_group(&mut self, bytes: usize, group: impl Future<Output = GroupResults> + Send + 'static) {
         self.bytes += bytes;
-        let mut group = group.map(move |done| Done { bytes, ..done }).boxed();
+        let mut group = group.map(move |done| GroupResults { bytes, ..done }).boxed();
         match (&mut group).now_or_never() {
             Some(done) => self.finish(done),
             None => self.running.push(group),
         }
     }
 
-    fn finish(&mut self, done: Done) {
+    fn finish(&mut self, done: GroupResults) {
         self.bytes -= done.bytes;
         if let Some((ticket, answer)) = done.ready {
             self.ready.push(ticket, answer);
@@ -335,7 +337,7 @@ const fn action(request: &v1::Request) -> Action {
     if matches!(request.request, Some(Kind::Write(_))) { Action::Write } else { Action::Read }
 }
 
-fn keys(request: &v1::Request) -> impl Iterator<Item = Keys<'_>> {
+fn keys(request: &v1::Request) -> impl Iterator<Item = KeyScope<'_>> {
     let (write, get) = match &request.request {
         Some(Kind::Write(write)) => (Some(write), None),
         Some(Kind::Get(get)) => (None, Some(get)),
@@ -349,12 +351,19 @@ fn timeout(request: &v1::Request) -> Option<Duration> {
 }
 
 /// Appends writes to the log.
-async fn append(service: Service, tickets: Vec<Ticket>, writes: Vec<Write>) -> Done {
-    Done { appended: tickets.into_iter().zip(service.append(writes).await).collect(), ..Done::default() }
+async fn append(service: Service, tickets: Vec<Ticket>, writes: Vec<Write>) -> GroupResults {
+    GroupResults {
+        appended: tickets.into_iter().zip(service.append(writes).await).collect(),
+        ..GroupResults::default()
+    }
 }
 
 /// Waits for a write that was rejected, or that waits for something other than its commit.
-async fn finish_alone(service: Service, ticket: Ticket, appended: Result<Appended, Rejected>) -> Done {
+async fn finish_alone(
+    service: Service,
+    ticket: Ticket,
+    appended: Result<AppendedWrite, RejectedWrite>,
+) -> GroupResults {
     let written = service.outcome(appended).await.map(|w| Answer::Write(kv::written(w)));
-    Done { ready: Some((ticket, written)), ..Done::default() }
+    GroupResults { ready: Some((ticket, written)), ..GroupResults::default() }
 }

@@ -5,11 +5,11 @@ use mainstay_status::format::plural::counted;
 use tonic::{Request, Response, Status};
 
 use super::{noted, status};
-use crate::access::{Accounts, Gate, Role};
+use crate::access::{AccessGate, AccountManager, Role};
 
 /// Implements `mainstay.v1.Users`.
 #[derive(Clone, Debug)]
-pub struct UsersApi(pub Accounts, pub Gate);
+pub struct UsersApi(pub AccountManager, pub AccessGate);
 
 type Answer<T> = Result<Response<T>, Status>;
 

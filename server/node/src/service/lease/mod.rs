@@ -19,15 +19,15 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::expiry::SCAN_INTERVAL;
-use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};
+use super::{AbortReason, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
-use stored::Grant;
+use stored::LeaseGrant;
 pub(super) use stored::{attach, put};
 pub use stored::{detach, exists};
-pub(super) use timers::Timers;
-use timers::{LEASES_MAX, Locked, Timer};
+pub(super) use timers::LeaseTimers;
+use timers::{LEASES_MAX, LeaseTimer, TimersGuard};
 
 /// Shortest time to live. With less, a busy machine could lose its leases.
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 const ENDS_AT_ONCE: usize = 64;
 
 /// The user who has created a lease, as a hash of its name, if that user is limited to prefixes.
-pub type Owner = Option<NonZeroU64>;
+pub type LeaseOwner = Option<NonZeroU64>;
 
 /// A lease, as a client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub struct LeaseState {
 
 /// The result of revoking a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Revoked {
+pub enum RevokeResult {
     /// The lease has ended, and its keys are deleted.
     Ended,
     /// The lease did not exist.
@@ -77,25 +77,30 @@ pub enum Revoked {
 /// Returns the failure of a call that needs a lease that has ended.
 pub(super) fn gone() -> Failure {
     let text = "the lease does not exist; it has ended, and its keys were deleted";
-    Failure::new(Code::LeaseGone, Class::NeverRetry, text)
+    Failure::new(Code::LeaseGone, RetryClass::NeverRetry, text)
 }
 
 impl Service {
-    fn timers(&self, epoch: Epoch) -> Result<Locked<'_>, Failure> {
+    fn timers(&self, epoch: Epoch) -> Result<TimersGuard<'_>, Failure> {
         self.leases.of(epoch).ok_or_else(Failure::epoch_ended)
     }
 
     /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
     /// not wait for replicas that are behind, which could take longer than a lease lives.
     async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
-        self.view_for(ReadAt::default(), Some(&[])).await
+        self.view_for(ReadOptions::default(), Some(&[])).await
     }
 
     /// Creates a lease, with a random ID if `id` is 0. The result is `None` if the ID is in use.
     ///
     /// # Errors
     /// The time to live is too short or too long, there are too many leases, or the errors of [`Service::transact`].
-    pub async fn grant_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Decided<Option<Lease>>, Failure> {
+    pub async fn grant_lease(
+        &self,
+        id: u64,
+        ttl: Duration,
+        owner: LeaseOwner,
+    ) -> Result<TransactionResult<Option<Lease>>, Failure> {
         if !(TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from 1 to 9 billion seconds"));
         }
@@ -110,19 +115,19 @@ impl Service {
             );
             return Err(Failure::at_limit(Limit::Leases, text));
         }
-        let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
-            let is_new = stored::grant(newest.view(), batch, id, Grant { ttl, owner })?;
+        let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, AbortReason> {
+            let is_new = stored::grant(newest.view(), batch, id, LeaseGrant { ttl, owner })?;
             if is_new {
                 // On a full disk, new leases must not use up the space for deletes.
                 store.check_disk_space()?;
             }
             Ok(is_new.then_some(Lease { id, ttl }))
         };
-        let granted = self.transact(Demand::control(), grant).await;
+        let granted = self.transact(AdmissionRequest::control(), grant).await;
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
             timers.remove(id, Lsn::ZERO);
-            if let Ok(Decided { result: Some(_), lsn, .. }) = granted {
-                timers.get_or_start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl), owner });
+            if let Ok(TransactionResult { result: Some(_), lsn, .. }) = granted {
+                timers.get_or_start(id, LeaseTimer { granted: lsn, ends: Some(self.driver.now() + ttl), owner });
             }
         }
         granted
@@ -132,14 +137,15 @@ impl Service {
     ///
     /// # Errors
     /// Those of [`Service::grant_lease`].
-    pub async fn ensure_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Lease, Failure> {
+    pub async fn ensure_lease(&self, id: u64, ttl: Duration, owner: LeaseOwner) -> Result<Lease, Failure> {
         if id == 0 && !(TTL_MIN..=NATIVE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from one second to one day"));
         }
         if let Some(lease) = self.grant_lease(id, ttl, owner).await?.result {
             return Ok(lease);
         }
-        let ending = || Failure::new(Code::NotReady, Class::NotExecuted, "the lease is just ending; try again shortly");
+        let ending =
+            || Failure::new(Code::NotReady, RetryClass::NotExecuted, "the lease is just ending; try again shortly");
         self.renew_lease(id).await?.result.ok_or_else(ending)
     }
 
@@ -155,14 +161,14 @@ impl Service {
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.
-    pub async fn renew_lease(&self, id: u64) -> Result<Decided<Option<Lease>>, Failure> {
+    pub async fn renew_lease(&self, id: u64) -> Result<TransactionResult<Option<Lease>>, Failure> {
         // Make sure that no other primary can have ended the lease.
         let (view, epoch) = self.lease_view().await?;
         let renewed = self.with_timer(epoch, id, |ttl, timer| {
             *timer.ends.as_mut()? = self.driver.now() + ttl;
             Some(Lease { id, ttl })
         })?;
-        Ok(Decided { result: renewed.flatten(), lsn: view.lsn(), epoch })
+        Ok(TransactionResult { result: renewed.flatten(), lsn: view.lsn(), epoch })
     }
 
     /// Calls `with` with the time to live and the timer of a lease, if it exists.
@@ -170,14 +176,14 @@ impl Service {
         &self,
         epoch: Epoch,
         id: u64,
-        with: impl FnOnce(Duration, &mut Timer) -> T,
+        with: impl FnOnce(Duration, &mut LeaseTimer) -> T,
     ) -> Result<Option<T>, Failure> {
         // Read the store while holding the lock. Otherwise the lease could end in between.
         let mut timers = self.timers(epoch)?;
         let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
         let now = self.driver.now();
-        Ok(found.map(|(granted, Grant { ttl, owner })| {
-            with(ttl, timers.get_or_start(id, Timer { granted, ends: Some(now + ttl), owner }))
+        Ok(found.map(|(granted, LeaseGrant { ttl, owner })| {
+            with(ttl, timers.get_or_start(id, LeaseTimer { granted, ends: Some(now + ttl), owner }))
         }))
     }
 
@@ -185,8 +191,13 @@ impl Service {
     ///
     /// # Errors
     /// This node is not the primary, reading failed, or the keys do not fit into a message.
-    pub async fn lease_state(&self, id: u64, with_keys: bool) -> Result<Decided<Option<LeaseState>>, Failure> {
-        let (view, epoch) = if with_keys { self.view(ReadAt::default()).await? } else { self.lease_view().await? };
+    pub async fn lease_state(
+        &self,
+        id: u64,
+        with_keys: bool,
+    ) -> Result<TransactionResult<Option<LeaseState>>, Failure> {
+        let (view, epoch) =
+            if with_keys { self.view(ReadOptions::default()).await? } else { self.lease_view().await? };
         let mut state = self.with_timer(epoch, id, |ttl, timer| {
             let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
             LeaseState { ttl, remaining, keys: Vec::new() }
@@ -198,13 +209,13 @@ impl Service {
                 bytes += key.len() + size_of::<Vec<u8>>();
                 if bytes > MESSAGE_BYTES_MAX {
                     let text = "the keys of the lease do not fit into a message; ask without the keys";
-                    return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
                 }
                 Ok(key)
             };
             state.keys = block_in_place(|| stored::keys(&view, id).map(counted).collect::<Result<_, _>>())?;
         }
-        Ok(Decided { result: state, lsn: view.lsn(), epoch })
+        Ok(TransactionResult { result: state, lsn: view.lsn(), epoch })
     }
 
     /// Whether a lease belongs to `owner`, or has only keys that `allowed` accepts, as far as this node has applied the log. An
@@ -212,7 +223,12 @@ impl Service {
     ///
     /// # Errors
     /// This node has no data, or reading failed.
-    pub fn lease_is_open_to(&self, id: u64, owner: Owner, allowed: impl Fn(&[u8]) -> bool) -> Result<bool, Failure> {
+    pub fn lease_is_open_to(
+        &self,
+        id: u64,
+        owner: LeaseOwner,
+        allowed: impl Fn(&[u8]) -> bool,
+    ) -> Result<bool, Failure> {
         let view = self.local_view()?;
         let found = stored::find(&view, id).map_err(|e| self.read_failed(e))?;
         let Some((_, grant)) = found.filter(|(_, grant)| grant.owner != owner) else { return Ok(true) };
@@ -232,11 +248,11 @@ impl Service {
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.
-    pub async fn lease_ids(&self) -> Result<Decided<Vec<u64>>, Failure> {
+    pub async fn lease_ids(&self) -> Result<TransactionResult<Vec<u64>>, Failure> {
         let (view, epoch) = self.lease_view().await?;
         let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, grant)| grant.map(|_| id)).transpose());
         let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(|e| self.read_failed(e))?;
-        Ok(Decided { result: ids, lsn: view.lsn(), epoch })
+        Ok(TransactionResult { result: ids, lsn: view.lsn(), epoch })
     }
 
     /// Ends a lease, and returns when its keys are deleted. If there is `allowed`, it must accept each of these keys.
@@ -247,39 +263,41 @@ impl Service {
         &self,
         id: u64,
         allowed: Option<impl Fn(&[u8]) -> bool>,
-    ) -> Result<Decided<Revoked>, Failure> {
-        let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
+    ) -> Result<TransactionResult<RevokeResult>, Failure> {
+        let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, AbortReason> {
             let view = newest.view();
-            let revoked = if exists(view, id)? { Revoked::Ended } else { Revoked::Unknown };
+            let revoked = if exists(view, id)? { RevokeResult::Ended } else { RevokeResult::Unknown };
             if let Some(allowed) = &allowed
                 && let Some(key) = stored::keys(view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key)))
             {
-                return Ok((Revoked::Forbidden(key?), true));
+                return Ok((RevokeResult::Forbidden(key?), true));
             }
             Ok((revoked, stored::end(view, batch, id, Lsn::MAX)?))
         };
-        let Decided { result: (result, mut is_done), mut lsn, epoch } = self.transact(Demand::control(), begin).await?;
+        let TransactionResult { result: (result, mut is_done), mut lsn, epoch } =
+            self.transact(AdmissionRequest::control(), begin).await?;
         let ended = lsn;
         if !is_done && let Some(mut timers) = self.leases.of(epoch) {
             // The deletion must continue if this call is dropped.
-            timers.get_or_start(id, Timer { granted: ended, ends: None, owner: None });
+            timers.get_or_start(id, LeaseTimer { granted: ended, ends: None, owner: None });
         }
         while !is_done {
-            let next =
-                self.transact(Demand::control(), |newest, batch| Ok(stored::end(newest.view(), batch, id, ended)?));
+            let next = self.transact(AdmissionRequest::control(), |newest, batch| {
+                Ok(stored::end(newest.view(), batch, id, ended)?)
+            });
             let next = next.await.map_err(|e: Failure| {
                 let text = format!("the lease has ended, but some of its keys may remain for a moment: {e}");
-                Failure::new(Code::Indeterminate, Class::Indeterminate, text)
+                Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)
             })?;
             is_done = next.result;
             lsn = next.lsn;
         }
-        if result == Revoked::Ended
+        if result == RevokeResult::Ended
             && let Some(mut timers) = self.leases.of(epoch)
         {
             timers.remove(id, ended);
         }
-        Ok(Decided { result, lsn, epoch })
+        Ok(TransactionResult { result, lsn, epoch })
     }
 
     /// Ends leases that were not kept alive, whenever this node is the primary.
@@ -320,7 +338,7 @@ impl Service {
         for lease in stored::all(&store.view()) {
             let (id, granted, grant) = lease?;
             let (ends, owner) = (grant.map(|g| self.driver.now() + g.ttl), grant.and_then(|g| g.owner));
-            self.timers(epoch)?.get_or_start(id, Timer { granted, ends, owner });
+            self.timers(epoch)?.get_or_start(id, LeaseTimer { granted, ends, owner });
         }
         Ok(())
     }

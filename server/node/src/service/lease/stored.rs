@@ -14,8 +14,8 @@ use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Error, Lsn};
 
-use super::Owner;
-use crate::service::metadata::EtcdField;
+use super::LeaseOwner;
+use crate::service::metadata::EtcdMetadata;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Precondition, Write, prefix_end};
 
@@ -36,17 +36,20 @@ fn lease_key(kind: u8, id: u64) -> Vec<u8> {
 
 /// A lease that has not ended.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Grant {
+pub(super) struct LeaseGrant {
     pub(super) ttl: Duration,
-    pub(super) owner: Owner,
+    pub(super) owner: LeaseOwner,
 }
 
-fn decode(envelope: &[u8]) -> Result<Grant, Error> {
+fn decode(envelope: &[u8]) -> Result<LeaseGrant, Error> {
     let value = Value::decode(envelope)?;
     let mut data = Cursor::new(value.data);
     let ttl = Duration::from_millis(data.u64()?);
     data.finish()?;
-    Ok(Grant { ttl, owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))) })
+    Ok(LeaseGrant {
+        ttl,
+        owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))),
+    })
 }
 
 /// Whether a transaction can give keys to this lease.
@@ -58,12 +61,12 @@ pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
 }
 
 /// Returns the LSN of a lease's grant, and the lease.
-pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> {
+pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, LeaseGrant)>, Error> {
     view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
 }
 
 /// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
-pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
+pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<LeaseGrant>), Error>> {
     view.scan(Keyspace::SYSTEM, &[LIVE], &[ENDED + 1], false).map(|entry| {
         let entry = entry?;
         let mut key = Cursor::new(&entry.key);
@@ -73,7 +76,12 @@ pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<
 }
 
 /// Adds a new lease. Returns false if the ID is in use.
-pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner }: Grant) -> Result<bool, Error> {
+pub(super) fn grant(
+    view: &View,
+    batch: &mut Batch,
+    id: u64,
+    LeaseGrant { ttl, owner }: LeaseGrant,
+) -> Result<bool, Error> {
     if exists(view, id)? || view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
         return Ok(false);
     }
@@ -88,7 +96,7 @@ pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner 
 pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u64) -> Result<(), LimitError> {
     write.may_be_lost = false;
     let mut metadata = Vec::new();
-    EtcdField::next(None, id).write(&mut metadata);
+    EtcdMetadata::next(None, id).write(&mut metadata);
     write.batch.put_with(Keyspace::USER, key, &Value { metadata: &metadata, ..Value::plain(value) })?;
     attach(&mut write.batch, key, id)?;
     let condition = Condition { keyspace: Keyspace::SYSTEM, key: lease_key(LIVE, id), expect: Expect::Exists };
@@ -139,8 +147,8 @@ pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result
     let mut start = index.clone();
     if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
         batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
-    } else if let Some(found) = view.get(Keyspace::SYSTEM, &note)? {
-        start = start.max(Value::decode(&found.envelope)?.data.to_vec());
+    } else if let Some(status) = view.get(Keyspace::SYSTEM, &note)? {
+        start = start.max(Value::decode(&status.envelope)?.data.to_vec());
         batch.delete_in(Keyspace::SYSTEM, &note)?;
     } else {
         return Ok(true);

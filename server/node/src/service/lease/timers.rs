@@ -9,64 +9,64 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::Owner;
+use super::LeaseOwner;
 
 /// Maximum number of leases.
 pub(super) const LEASES_MAX: usize = 100_000;
 
 /// The timers of all leases, by ID.
 #[derive(Debug, Default)]
-pub(in crate::service) struct Timers(Mutex<Known>);
+pub(in crate::service) struct LeaseTimers(Mutex<EpochTimers>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct EpochTimers {
     epoch: Epoch,
-    timers: HashMap<u64, Timer>,
+    timers: HashMap<u64, LeaseTimer>,
     /// Number of timers of each owner.
-    owned: HashMap<Owner, usize>,
+    owned: HashMap<LeaseOwner, usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Timer {
+pub(super) struct LeaseTimer {
     /// LSN of the lease's entry in the store, or 0 while it is being written.
     pub(super) granted: Lsn,
     /// Time of the monotonic clock. `None` once it is decided that the lease ends.
     pub(super) ends: Option<Duration>,
-    pub(super) owner: Owner,
+    pub(super) owner: LeaseOwner,
 }
 
 /// The locked timers of an epoch.
-pub(super) struct Locked<'a>(MutexGuard<'a, Known>);
+pub(super) struct TimersGuard<'a>(MutexGuard<'a, EpochTimers>);
 
-impl Timers {
+impl LeaseTimers {
     /// Locks the timers, and forgets those of earlier epochs. Returns `None` if `epoch` has ended.
-    pub(super) fn of(&self, epoch: Epoch) -> Option<Locked<'_>> {
+    pub(super) fn of(&self, epoch: Epoch) -> Option<TimersGuard<'_>> {
         let mut known = self.0.lock();
         if known.epoch < epoch {
-            *known = Known { epoch, ..Known::default() };
+            *known = EpochTimers { epoch, ..EpochTimers::default() };
         }
-        (known.epoch == epoch).then_some(Locked(known))
+        (known.epoch == epoch).then_some(TimersGuard(known))
     }
 }
 
-impl Locked<'_> {
+impl TimersGuard<'_> {
     /// Counts a lease that will be written before `until`. Returns false if there are too many. An owner gets no more leases than
     /// are left for the others.
-    pub(super) fn reserve(&mut self, id: u64, until: Duration, owner: Owner) -> bool {
+    pub(super) fn reserve(&mut self, id: u64, until: Duration, owner: LeaseOwner) -> bool {
         let owned = owner.and(self.0.owned.get(&owner)).copied().unwrap_or(0);
         let has_room = self.0.timers.len() + owned < LEASES_MAX || self.0.timers.contains_key(&id);
         if has_room {
-            self.get_or_start(id, Timer { granted: Lsn::ZERO, ends: Some(until), owner });
+            self.get_or_start(id, LeaseTimer { granted: Lsn::ZERO, ends: Some(until), owner });
         }
         has_room
     }
 
     /// Starts a timer unless its lease, or a later one with this ID, has one. Returns the timer of the ID.
-    pub(super) fn get_or_start(&mut self, id: u64, timer: Timer) -> &mut Timer {
+    pub(super) fn get_or_start(&mut self, id: u64, timer: LeaseTimer) -> &mut LeaseTimer {
         if timer.granted > Lsn::ZERO {
             self.remove(id, timer.granted.prev());
         }
-        let Known { timers, owned, .. } = &mut *self.0;
+        let EpochTimers { timers, owned, .. } = &mut *self.0;
         timers.entry(id).or_insert_with(|| {
             *owned.entry(timer.owner).or_default() += 1;
             timer
@@ -75,7 +75,7 @@ impl Locked<'_> {
 
     /// Removes the timer of a lease, unless the lease was granted after `lsn`.
     pub(super) fn remove(&mut self, id: u64, lsn: Lsn) {
-        if let Some(&Timer { owner, .. }) = self.0.timers.get(&id).filter(|timer| timer.granted <= lsn) {
+        if let Some(&LeaseTimer { owner, .. }) = self.0.timers.get(&id).filter(|timer| timer.granted <= lsn) {
             self.0.timers.remove(&id);
             self.0.owned.entry(owner).and_modify(|count| *count -= 1);
         }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn there_is_a_limit_for_leases() {
-        let timers = Timers::default();
+        let timers = LeaseTimers::default();
         let add = |id| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1), None);
         assert!((0..LEASES_MAX as u64).all(add));
         assert!(!add(u64::MAX));
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn an_owner_leaves_leases_for_others() {
-        let timers = Timers::default();
-        let add = |id, owner| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1), Owner::Some(owner));
+        let timers = LeaseTimers::default();
+        let add = |id, owner| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1), LeaseOwner::Some(owner));
         let [greedy, other] = [1, 2].map(|n| std::num::NonZeroU64::new(n).unwrap());
         assert_eq!((0..LEASES_MAX as u64).filter(|id| add(*id, greedy)).count(), LEASES_MAX / 2);
         assert!(add(u64::MAX, other));
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn the_end_of_a_lease_does_not_affect_a_later_one_with_its_id() {
-        let timers = Timers::default();
+        let timers = LeaseTimers::default();
         let mut timers = timers.of(Epoch(1)).unwrap();
-        let ended = Timer { granted: Lsn(1), ends: None, owner: None };
+        let ended = LeaseTimer { granted: Lsn(1), ends: None, owner: None };
         timers.get_or_start(7, ended);
-        timers.get_or_start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)), owner: None });
+        timers.get_or_start(7, LeaseTimer { granted: Lsn(3), ends: Some(Duration::from_secs(9)), owner: None });
         timers.remove(7, Lsn(2));
         timers.get_or_start(7, ended);
         assert_eq!(timers.due(Duration::from_secs(8)), []);

@@ -7,7 +7,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Lsn};
 
-use crate::service::{Failure, ReadAt, RoleChecks, Service};
+use crate::service::{Failure, ReadOptions, RoleChecks, Service};
 
 /// Maximum number of keys for which a read checks whether it has to wait. Writes wait during the check.
 const KEYS_MAX: usize = 256;
@@ -39,7 +39,7 @@ impl Service {
     /// Too few replicas have stored these writes in time.
     pub async fn until_acknowledged_is_applied(&self) -> Result<(), Failure> {
         if self.driver.acknowledged().get() > self.driver.require_store()?.applied().get() {
-            self.view(ReadAt::default()).await?;
+            self.view(ReadOptions::default()).await?;
         }
         Ok(())
     }

@@ -24,12 +24,12 @@ pub(in crate::service) const SHORT: ReadBudget = ReadBudget::with_disk(STEPS_MAX
 
 /// Permits for the threads that take over from the workers.
 #[derive(Debug)]
-pub(in crate::service) struct Readers {
+pub(in crate::service) struct ReadThreadPermits {
     short: Arc<Semaphore>,
     long: Arc<Semaphore>,
 }
 
-impl Readers {
+impl ReadThreadPermits {
     pub(in crate::service) fn new(long_reads: usize) -> Self {
         Self { short: Arc::new(Semaphore::new(DISK_READS_MAX)), long: Arc::new(Semaphore::new(long_reads)) }
     }
@@ -95,7 +95,7 @@ mod tests {
 
     use super::*;
     use crate::service::testing::{COLD_KEYS, HOT, TestService, cold, soon, until_held};
-    use crate::service::{Operation, ReadAt};
+    use crate::service::{Operation, ReadOptions};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_limited_number_of_gets_wait_for_the_disk_together_and_hold_up_no_other() {
@@ -103,7 +103,7 @@ mod tests {
         let stall = node.fs.stall_reads();
         let get = |key: String| {
             let service = node.service.clone();
-            tokio::spawn(async move { service.get(&[key], ReadAt::default()).await.unwrap().0.len() })
+            tokio::spawn(async move { service.get(&[key], ReadOptions::default()).await.unwrap().0.len() })
         };
         let gets: Vec<_> = (1..COLD_KEYS).map(cold).map(get).collect();
         until_held(&stall, DISK_READS_MAX).await;
@@ -120,7 +120,7 @@ mod tests {
         let node = TestService::start().await;
         let keys = Vec::from_iter((0..STEPS_MAX + 1_000).map(|n| format!("gone/{n}")));
         node.write(keys.iter().map(|key| Operation::Delete(key.as_bytes()))).await.unwrap().unwrap();
-        let (view, _) = node.service.view(ReadAt::default()).await.unwrap();
+        let (view, _) = node.service.view(ReadOptions::default()).await.unwrap();
         for (start, stays) in [(HOT, true), ("gone/", false)] {
             let read = node.service.run_read(&view, move |_, view| {
                 let keys = view.scan(Keyspace::USER, start.as_bytes(), b"", false).flatten().map(|entry| entry.key);

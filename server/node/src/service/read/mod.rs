@@ -23,17 +23,17 @@ use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
-use super::metadata::Portable;
-use super::traffic::{Kind, Origin, Target};
-use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice};
+use super::metadata::PortableMetadata;
+use super::traffic::{Kind, OperationKeys, RequestSender};
+use super::{Code, Failure, RetryClass, RoleChecks, Service, deadline, without_advice};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
-pub(super) use disk::{ON_WORKER, Readers, SHORT};
+pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReadAt {
+pub struct ReadOptions {
     /// Read what this node has applied, even if it is not the primary.
     pub stale: bool,
     /// Reject a stale read if the data may be older than this.
@@ -59,12 +59,12 @@ pub struct Entry {
     /// Expiry in microseconds since the Unix epoch, or 0 if the key does not expire.
     pub expiry_us: u64,
     /// What travels with the value.
-    pub metadata: Portable,
+    pub metadata: PortableMetadata,
 }
 
 /// The range and the options of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Range {
+pub struct ScanRange {
     /// First key.
     pub start: Vec<u8>,
     /// End of the range. The range does not include this key. Empty means the end of the keyspace.
@@ -86,9 +86,9 @@ const ENTRY_OVERHEAD: usize = 64;
 
 /// Memory that short keys and values share, so that not each of them needs an allocation.
 #[derive(Debug, Default)]
-pub struct SharedMemory(BytesMut);
+pub struct EntryArena(BytesMut);
 
-impl SharedMemory {
+impl EntryArena {
     /// Size of an allocation in bytes. Allocators have a faster way for small ones.
     const BYTES: usize = 1 << 10;
 
@@ -108,7 +108,7 @@ impl SharedMemory {
 /// Creates an entry whose value counts in `answers`.
 fn entry(
     answers: &ReplyBudget,
-    memory: &mut SharedMemory,
+    memory: &mut EntryArena,
     key: &[u8],
     version: Lsn,
     envelope: &[u8],
@@ -118,7 +118,7 @@ fn entry(
     let key = memory.copy(key).unwrap_or_else(|| Bytes::copy_from_slice(key));
     let data = if keys_only { &[] } else { value.data };
     let data = memory.copy(data).unwrap_or_else(|| answers.hold(data));
-    let metadata = Portable::of(value.metadata).map_err(Error::from)?;
+    let metadata = PortableMetadata::of(value.metadata).map_err(Error::from)?;
     Ok(Entry { key, value: data, version, metadata, expiry_us: value.expiry.map_or(0, |e| e.0) })
 }
 
@@ -127,7 +127,7 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read.
-    pub async fn view(&self, at: ReadAt) -> Result<(View, Epoch), Failure> {
+    pub async fn view(&self, at: ReadOptions) -> Result<(View, Epoch), Failure> {
         self.view_for(at, None).await
     }
 
@@ -136,18 +136,18 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read.
-    pub async fn view_for(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
+    pub async fn view_for(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let (view, epoch) = self.confirmed_view(at, keys).await?;
         self.stamps.check_joined(|| view.clone())?;
         Ok((view, epoch))
     }
 
     /// [`Service::view`] for system keys, which can also be read while the cluster is joining a linked one.
-    pub(crate) async fn system_view(&self, at: ReadAt) -> Result<(View, Epoch), Failure> {
+    pub(crate) async fn system_view(&self, at: ReadOptions) -> Result<(View, Epoch), Failure> {
         self.confirmed_view(at, None).await
     }
 
-    async fn confirmed_view(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
+    async fn confirmed_view(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let arrived = self.driver.now();
         let keys = keys.filter(|_| at.lsn.is_none() && at.time.is_none());
         loop {
@@ -159,12 +159,17 @@ impl Service {
         }
     }
 
-    async fn view_once(&self, at: ReadAt, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<(View, Epoch), Failure> {
+    async fn view_once(
+        &self,
+        at: ReadOptions,
+        keys: Option<&[&[u8]]>,
+        arrived: Duration,
+    ) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
             if self.refuses_stale_reads.load(Ordering::Acquire) {
                 let text = "this standby has not caught up with the archive yet; try again later";
-                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
             }
             if let Some(lsn) = at.lsn.filter(|_| self.driver.require_primary().is_err())
                 && tokio::time::timeout_at(deadline(None), store.applied().reached(lsn)).await.is_err()
@@ -194,12 +199,12 @@ impl Service {
             {
                 let text = "the read has to wait for acknowledged writes, which too few replicas have stored yet; try again, or \
                             use a stale read";
-                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
             }
             if !confirmed {
                 return Err(Failure::new(
                     Code::NotReady,
-                    Class::NotExecuted,
+                    RetryClass::NotExecuted,
                     "this node cannot confirm that it is still the primary, because too few nodes answer it; try again, or \
                      use a stale read",
                 ));
@@ -271,7 +276,7 @@ impl Service {
         let age = age.map_or_else(|| "of unknown age".into(), |age| format!("up to {} ms old", age.as_millis() + 1));
         let text =
             format!("the data of this node is {age}, but the read allows {} ms; ask another node", max_lag.as_millis());
-        Err(Failure::new(Code::TooStale, Class::NotExecuted, text))
+        Err(Failure::new(Code::TooStale, RetryClass::NotExecuted, text))
     }
 
     /// Reads several keys at the same position. The result contains only those that exist, and the LSN and the epoch of
@@ -279,7 +284,7 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read, or reading the data failed.
-    pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadAt) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
+    pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadOptions) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
         let (view, epoch) = self.view_for(at, only.as_deref()).await?;
         Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
@@ -289,12 +294,12 @@ impl Service {
     pub(crate) async fn get_in(
         &self,
         view: &View,
-        at: ReadAt,
+        at: ReadOptions,
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Entry>, Failure> {
         let mut is_large = false;
         loop {
-            let found = match self.try_get_in(view, at, keys, &mut SharedMemory::default()) {
+            let found = match self.try_get_in(view, at, keys, &mut EntryArena::default()) {
                 Ok(found) => found?,
                 Err(overrun) => {
                     let view = view.clone();
@@ -302,7 +307,7 @@ impl Service {
                     // Others may take the memory while this read waits for its thread.
                     let read = move |service: &Self| match is_large && service.answers.are_too_many() {
                         true => Ok(None),
-                        false => service.read(&view, at, &keys, &mut SharedMemory::default()),
+                        false => service.read(&view, at, &keys, &mut EntryArena::default()),
                     };
                     Box::pin(self.read_on_thread(overrun, read)).await??
                 }
@@ -320,9 +325,9 @@ impl Service {
     pub(crate) fn try_get_in(
         &self,
         view: &View,
-        at: ReadAt,
+        at: ReadOptions,
         keys: &[impl AsRef<[u8]>],
-        memory: &mut SharedMemory,
+        memory: &mut EntryArena,
     ) -> Result<Result<Option<Vec<Entry>>, Failure>, Overrun> {
         ON_WORKER.run(|| self.read(view, at, keys, memory))
     }
@@ -330,9 +335,9 @@ impl Service {
     fn read(
         &self,
         view: &View,
-        at: ReadAt,
+        at: ReadOptions,
         keys: &[impl AsRef<[u8]>],
-        memory: &mut SharedMemory,
+        memory: &mut EntryArena,
     ) -> Result<Option<Vec<Entry>>, Failure> {
         self.check_whole(view, at, keys)?;
         let mut found = Vec::new();
@@ -346,7 +351,7 @@ impl Service {
                 if bytes > READ_BYTES_MAX {
                     let text =
                         format!("the values have more than {READ_BYTES_MAX} bytes together; read fewer keys at once");
-                    return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
                 }
                 // For each value, because many threads may build their answers at the same time.
                 if bytes > ReplyBudget::SMALL && self.answers.are_too_many_without(own) {
@@ -369,11 +374,12 @@ impl Service {
     /// This node cannot serve the read, or too many scans are open. The receiver gets later errors.
     pub async fn scan(
         &self,
-        origin: Origin,
-        range: Range,
-        at: ReadAt,
+        origin: RequestSender,
+        range: ScanRange,
+        at: ReadOptions,
     ) -> Result<(mpsc::Receiver<Result<Vec<Entry>, Failure>>, Lsn), Failure> {
-        let trace = self.trace(Kind::Scan, origin, [Target::Range(&range.start, &range.end)].into_iter().collect());
+        let trace =
+            self.trace(Kind::Scan, origin, [OperationKeys::Range(&range.start, &range.end)].into_iter().collect());
         let started = async {
             let _timer = trace.timer();
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
@@ -414,7 +420,7 @@ impl Service {
 pub(crate) fn not_arrived(lsn: Lsn) -> Failure {
     Failure::new(
         Code::TooStale,
-        Class::NotExecuted,
+        RetryClass::NotExecuted,
         format!("this node has not applied LSN {lsn} yet; ask another node"),
     )
 }
@@ -422,14 +428,14 @@ pub(crate) fn not_arrived(lsn: Lsn) -> Failure {
 /// Returns the failure of a request for an LSN that belonged to a record which no longer exists.
 pub(super) fn undone(code: Code, lsn: Lsn) -> Failure {
     let text = format!("the write at LSN {lsn} was undone by a restore or a forced failover; read the data again");
-    Failure::new(code, Class::NeverRetry, text)
+    Failure::new(code, RetryClass::NeverRetry, text)
 }
 
 /// Returns the failure of a read at a time. The engine's error names the LSN just below the history, which may be long after that time.
 fn failure_at_time(e: Error) -> Failure {
     let Error::HistoryGone { floor, .. } = e else { return e.into() };
     let text = format!("that time is older than the history, which starts at LSN {floor}; restore a backup instead");
-    Failure::new(Code::HistoryGone, Class::NeverRetry, text)
+    Failure::new(Code::HistoryGone, RetryClass::NeverRetry, text)
 }
 
 /// See [`Service::oldest_readable`].
@@ -448,12 +454,12 @@ pub(super) fn first_lsn_of_timeline(store: &Store) -> Lsn {
 fn table_failure(e: &Error) -> Failure {
     let text = e.to_string();
     match e {
-        Error::Corruption { .. } => Failure::new(Code::Corruption, Class::NeverRetry, without_advice(&text)),
+        Error::Corruption { .. } => Failure::new(Code::Corruption, RetryClass::NeverRetry, without_advice(&text)),
         // The table is not on this machine yet; see `mainstay_backup::restore::remote`.
         Error::Io { source, .. } if source.kind() == std::io::ErrorKind::NotConnected => {
-            Failure::new(Code::NotFetched, Class::NotExecuted, text)
+            Failure::new(Code::NotFetched, RetryClass::NotExecuted, text)
         }
-        _ => Failure::new(Code::ReadFailed, Class::NotExecuted, text),
+        _ => Failure::new(Code::ReadFailed, RetryClass::NotExecuted, text),
     }
 }
 
@@ -469,12 +475,12 @@ mod tests {
         let path = Path::new("tables").join("0000000000000000000000000000002a.table");
         for (number, says) in [(5, "Input/output error"), (24, "Too many open files"), (12, "Cannot allocate memory")] {
             let f = table_failure(&Error::io("read", &path, io::Error::from_raw_os_error(number)));
-            assert_eq!((f.code, f.class), (Code::ReadFailed, Class::NotExecuted), "{f}");
+            assert_eq!((f.code, f.class), (Code::ReadFailed, RetryClass::NotExecuted), "{f}");
             assert!(f.message.contains(says) && f.message.contains("2a.table"), "{f}");
             assert!(f.code.advice().is_some());
         }
         let f = table_failure(&Error::corruption(&path, 7, None, "torn"));
-        assert_eq!((f.code, f.class), (Code::Corruption, Class::NeverRetry), "{f}");
+        assert_eq!((f.code, f.class), (Code::Corruption, RetryClass::NeverRetry), "{f}");
         assert!(f.message.ends_with("torn"), "{f}");
     }
 }

@@ -10,9 +10,9 @@ use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::{Entry, Range, SharedMemory, entry};
-use crate::service::traffic::Trace;
-use crate::service::{Class, Code, Failure, Service};
+use super::{Entry, EntryArena, ScanRange, entry};
+use crate::service::traffic::RequestTrace;
+use crate::service::{Code, Failure, RetryClass, Service};
 
 /// Maximum time that a scan waits until the client takes a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ struct PageReader<'a> {
     keys_only: bool,
     /// Number of entries that the limit still allows.
     left: u64,
-    memory: SharedMemory,
+    memory: EntryArena,
 }
 
 impl PageReader<'_> {
@@ -67,14 +67,14 @@ impl PageReader<'_> {
 pub(super) fn scan_into(
     service: &Service,
     view: &View,
-    range: &Range,
-    trace: &Trace,
+    range: &ScanRange,
+    trace: &RequestTrace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<(), Failure> {
     let limit = if range.limit == 0 { u64::MAX } else { range.limit };
     let scan = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
     let mut reader =
-        PageReader { service, scan, keys_only: range.keys_only, left: limit, memory: SharedMemory::default() };
+        PageReader { service, scan, keys_only: range.keys_only, left: limit, memory: EntryArena::default() };
     let send = |page| wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))));
     let mut end = PageEnd::Size;
     while end != PageEnd::EndOfScan && !pages.is_closed() {
@@ -105,7 +105,7 @@ pub(super) fn scan_into(
 fn wait_for_room(pages: &mpsc::Sender<Page>, timeout: Duration) -> Result<Option<mpsc::Permit<'_, Page>>, Failure> {
     Handle::current().block_on(tokio::time::timeout(timeout, pages.reserve())).map(Result::ok).map_err(|_| {
         let text = format!("the client has not read from this scan for {} seconds", timeout.as_secs());
-        Failure::new(Code::Limit, Class::NeverRetry, text)
+        Failure::new(Code::Limit, RetryClass::NeverRetry, text)
     })
 }
 
@@ -115,7 +115,7 @@ fn get_with_memory(
     view: &View,
     key: &[u8],
     bytes: usize,
-    trace: &Trace,
+    trace: &RequestTrace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<Option<Entry>, Failure> {
     let reserved = Handle::current().block_on(async {
@@ -126,7 +126,7 @@ fn get_with_memory(
     });
     let Some(_reserved) = reserved else { return Ok(None) };
     let _timer = trace.timer();
-    let copy = |lsn, envelope: &[u8]| entry(&service.streams, &mut SharedMemory::default(), key, lsn, envelope, false);
+    let copy = |lsn, envelope: &[u8]| entry(&service.streams, &mut EntryArena::default(), key, lsn, envelope, false);
     let found =
         service.large_reads.run(|| view.get_with(Keyspace::USER, key, copy)).map_err(|e| service.read_failed(e))?;
     debug_assert!(found.is_some(), "a view never changes");
@@ -139,10 +139,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::metrics::Request;
+    use crate::metrics::RequestKind;
     use crate::service::testing::{COLD_KEYS, TestService, soon, until_held};
-    use crate::service::traffic::Origin;
-    use crate::service::{Operation, ReadAt};
+    use crate::service::traffic::RequestSender;
+    use crate::service::{Operation, ReadOptions};
 
     #[tokio::test]
     async fn a_scan_ends_if_its_client_takes_no_pages() {
@@ -165,8 +165,8 @@ mod tests {
         let puts = keys.map(|key| Operation::Put(key.as_bytes(), &large, None));
         node.write(puts.into_iter().chain([Operation::Delete(b"gone")])).await.unwrap().unwrap();
         let (stall, began) = (node.fs.stall_reads(), Instant::now());
-        let origin = Origin { user: "export".into(), address: None };
-        let (mut pages, _) = node.service.scan(origin, Range::default(), ReadAt::default()).await.unwrap();
+        let origin = RequestSender { user: "export".into(), address: None };
+        let (mut pages, _) = node.service.scan(origin, ScanRange::default(), ReadOptions::default()).await.unwrap();
         until_held(&stall, 1).await;
         tokio::time::sleep(DISK).await;
         drop(stall);
@@ -177,7 +177,7 @@ mod tests {
         }
         tokio::time::sleep(4 * DISK).await;
         while pages.recv().await.is_some() {}
-        let took = Duration::from_micros(node.service.metrics().durations(Request::Scan).total_us);
+        let took = Duration::from_micros(node.service.metrics().durations(RequestKind::Scan).total_us);
         assert!(DISK <= took && took <= began.elapsed() - 3 * DISK, "{took:?} of {:?}", began.elapsed());
         let slow = traffic().await.slow_requests.remove(0);
         assert_eq!((&*slow.user, &*slow.operation, slow.duration_us), ("export", "scan", took.as_micros() as u64));
@@ -193,8 +193,8 @@ mod tests {
         let others = node.service.streams.count(1 << 30);
         let mut scans = Vec::new();
         for (reverse, limit) in [(false, 9), (true, 9), (false, 2), (true, 3)] {
-            let range = Range { start: b"x".to_vec(), reverse, limit, ..Range::default() };
-            let (mut pages, _) = node.service.scan(Default::default(), range, ReadAt::default()).await.unwrap();
+            let range = ScanRange { start: b"x".to_vec(), reverse, limit, ..ScanRange::default() };
+            let (mut pages, _) = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
             let first = soon("the small entry", pages.recv()).await.unwrap().unwrap();
             assert_eq!(first.len(), 1);
             scans.push((first, pages, reverse, limit));

@@ -5,16 +5,16 @@
 
 use mainstay_engine::tree::View;
 
-use super::ReadAt;
+use super::ReadOptions;
 use crate::service::stamps::state::partly_compared;
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Code, Failure, RetryClass, Service};
 
 impl Service {
     /// Checks a read of a range. An empty end is the end of the keyspace.
     ///
     /// # Errors
     /// A comparison is in the middle of the range, or reading failed.
-    pub fn check_whole_range(&self, view: &View, at: ReadAt, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    pub fn check_whole_range(&self, view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
         if at.stale || at.lsn.is_some() || at.time.is_some() {
             return Ok(());
         }
@@ -23,14 +23,14 @@ impl Service {
             "the comparison with the linked cluster {link} has reached only some of these keys, so the read could see a part of \
              an atomic write; try again later, read single keys, or use a stale read"
         );
-        Err(Failure::new(Code::NotReady, Class::NotExecuted, text))
+        Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text))
     }
 
     /// Checks a read of these keys.
     ///
     /// # Errors
     /// As [`Self::check_whole_range`].
-    pub fn check_whole(&self, view: &View, at: ReadAt, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
+    pub fn check_whole(&self, view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let keys = || keys.iter().map(AsRef::as_ref);
         match keys().min().zip(keys().max()) {
             Some((first, last)) if first < last => self.check_whole_range(view, at, first, &[last, &[0]].concat()),

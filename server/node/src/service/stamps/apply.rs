@@ -11,7 +11,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, Lsn, Result};
 
-use super::Clock;
+use super::StampClock;
 use super::encoding::{self, Item, ItemReader, LEASED_FIELD, put_tombstone, stamp_field, stamp_of};
 use crate::service::system_keys::SystemKey;
 
@@ -28,7 +28,7 @@ pub(super) const fn keyspace(op: &Op<'_>) -> Keyspace {
 }
 
 /// Returns a batch with stamps and tombstones, or `None` if it deletes ranges and there is no view, or they have too many keys.
-pub(super) fn stamped(batch: &Batch, clock: Clock, now: CommitTs, view: Option<&View>) -> Result<Option<Batch>> {
+pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Option<&View>) -> Result<Option<Batch>> {
     let stamp = clock.stamp(now);
     let mut tombstones_left = if clock.has_links { usize::MAX } else { UNLINKED_TOMBSTONES };
     let field = stamp_field(stamp);
@@ -103,7 +103,7 @@ fn leased_keys(batch: &Batch) -> Result<BTreeSet<Vec<u8>>> {
 /// Adds an increment to this cluster's part of a number. The caller has checked that the key has a number or no value. Returns
 /// false if the caller must write the new number as a put, so that the last writer wins.
 pub(in crate::service) fn add_part(
-    clock: Clock,
+    clock: StampClock,
     newest: &Newest,
     key: &[u8],
     by: i64,

@@ -15,8 +15,8 @@ use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Lsn, Result};
 
-use super::item::{self, Origin, Part, Payload, Stamp, Time};
-use crate::service::metadata::{EtcdField, Portable, next_field};
+use super::item::{self, CounterPart, LinkTime, OriginId, Payload, Stamp};
+use crate::service::metadata::{EtcdMetadata, PortableMetadata, next_field};
 use crate::service::system_keys::SystemKey;
 
 /// The tombstones of deletes, by the user's key.
@@ -24,7 +24,7 @@ pub(crate) const TOMBSTONES: Keyspace = Keyspace(2);
 /// Values that are sent again without being changed. The record that puts one also deletes it, so they exist only in the log.
 pub(crate) const RESENT: Keyspace = Keyspace(3);
 /// The time in the stamp of all values from before the first link.
-pub(crate) const OLD: Time = 1;
+pub(crate) const OLD: LinkTime = 1;
 
 /// Tags of the fields in the metadata.
 const STAMP: u8 = 1;
@@ -35,19 +35,19 @@ pub(super) const LEASED_FIELD: [u8; 2] = [LEASED, 0];
 
 /// What a put has written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Content {
+pub(crate) struct PutContent {
     pub data: Bytes,
     /// The fields of the metadata that travel with the value.
     pub fields: Bytes,
 }
 
-impl Payload for Content {
+impl Payload for PutContent {
     fn is_number(&self) -> bool {
         number(&self.data).is_some()
     }
 }
 
-pub(crate) type Item = item::Item<Content>;
+pub(crate) type Item = item::StampedItem<PutContent>;
 
 /// An item of this cluster.
 #[derive(Clone, Debug)]
@@ -56,14 +56,14 @@ pub(crate) struct LocalItem {
     pub lsn: Lsn,
     pub is_leased: bool,
     /// Set if the key has a value, which may have expired.
-    pub etcd: Option<EtcdField>,
+    pub etcd: Option<EtcdMetadata>,
 }
 
 /// Reads items.
 #[derive(Debug, Default)]
 pub(crate) struct ItemReader {
     /// The origin of values without a stamp.
-    old_origin: Origin,
+    old_origin: OriginId,
     /// The keys whose value has a lease and no stamp. Nothing in such a value says that it has a lease.
     old_leased: HashSet<Vec<u8>>,
 }
@@ -126,24 +126,24 @@ pub(crate) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
 }
 
 /// Returns the number that the parts are added to, if a put has set one, and the parts.
-fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<Origin, Part>)> {
+fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<OriginId, CounterPart>)> {
     let mut c = Cursor::new(content);
     let (has_base, base) = (c.u8()? != 0, i64::from_le_bytes(c.array()?));
     let mut parts = BTreeMap::new();
     while !c.is_empty() {
-        parts.insert(c.u32()?, Part { sum: i64::from_le_bytes(c.array()?), first: c.u64()?, last: c.u64()? });
+        parts.insert(c.u32()?, CounterPart { sum: i64::from_le_bytes(c.array()?), first: c.u64()?, last: c.u64()? });
     }
     Ok((has_base.then_some(base), parts))
 }
 
 impl ItemReader {
     /// Creates a reader that takes values from before the first link for values without a lease.
-    pub(crate) fn without_old_leases(old_origin: Origin) -> Self {
+    pub(crate) fn without_old_leases(old_origin: OriginId) -> Self {
         Self { old_origin, old_leased: HashSet::new() }
     }
 
     /// Creates a reader. It stays valid, because no value without a stamp is written after the first link.
-    pub(crate) fn new(view: &View, old_origin: Origin) -> Result<Self> {
+    pub(crate) fn new(view: &View, old_origin: OriginId) -> Result<Self> {
         let mut items = Self::without_old_leases(old_origin);
         for entry in view.scan_prefix(Keyspace::SYSTEM, &[SystemKey::LeaseKey as u8], false) {
             let entry = entry?;
@@ -163,7 +163,8 @@ impl ItemReader {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         let stamp = stamp_of(metadata);
         let mut is_leased = stamp.is_none() && self.old_leased.contains(key);
-        let content = Content { data: envelope.slice_ref(data), fields: Portable::of(metadata)?.fields.into() };
+        let content =
+            PutContent { data: envelope.slice_ref(data), fields: PortableMetadata::of(metadata)?.fields.into() };
         let stamp = stamp.unwrap_or(Stamp(OLD, self.old_origin));
         let mut item = Item { stamp, value: Some(content), expiry: expiry.map(|e| e.0), parts: BTreeMap::new() };
         let mut fields = Cursor::new(metadata);
@@ -172,19 +173,19 @@ impl ItemReader {
             if tag == PARTS {
                 let (base, parts) = decode_parts(content)?;
                 item.parts = parts;
-                item.value = item.value.zip(base).map(|(v, base)| Content { data: base.to_string().into(), ..v });
+                item.value = item.value.zip(base).map(|(v, base)| PutContent { data: base.to_string().into(), ..v });
             }
         }
         if is_leased {
             item = Item { stamp, ..Item::default() };
         }
-        Ok(LocalItem { item, lsn, is_leased, etcd: Some(EtcdField::read(metadata, lsn)?) })
+        Ok(LocalItem { item, lsn, is_leased, etcd: Some(EtcdMetadata::read(metadata, lsn)?) })
     }
 
     /// Reads the item of a key. `view` must show expired values.
     pub(crate) fn get(&self, view: &View, key: &[u8]) -> Result<Option<LocalItem>> {
-        if let Some(found) = view.get(Keyspace::USER, key)? {
-            return self.value(key, found.lsn, &found.envelope.into()).map(Some);
+        if let Some(status) = view.get(Keyspace::USER, key)? {
+            return self.value(key, status.lsn, &status.envelope.into()).map(Some);
         }
         view.get_with(TOMBSTONES, key, local_tombstone)?.transpose()
     }

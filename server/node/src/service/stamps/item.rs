@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 /// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
-pub(crate) type Time = u64;
+pub(crate) type LinkTime = u64;
 /// Names a cluster until it may have forgotten some of its writes.
-pub(crate) type Origin = u32;
+pub(crate) type OriginId = u32;
 
 /// An increment adds no part to a number that has this many. The metadata of a value has room for four times as many, which
 /// other clusters may add at the same time.
@@ -13,17 +13,17 @@ const PARTS_MAX: usize = 32;
 
 /// When and where a version was written. The default stands for "no value was written".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stamp(pub Time, pub Origin);
+pub(crate) struct Stamp(pub LinkTime, pub OriginId);
 
 /// What one origin has added to a number since the number was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct CounterPart {
     /// The sum of the increments.
     pub sum: i64,
     /// The time of the first increment.
-    pub first: Time,
+    pub first: LinkTime,
     /// The time of the last increment.
-    pub last: Time,
+    pub last: LinkTime,
 }
 
 /// What a put has written, as far as the rules look at it.
@@ -34,7 +34,7 @@ pub(crate) trait Payload: Clone + PartialEq {
 
 /// The state of a key. Without a value and parts, it is the tombstone of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Item<V> {
+pub(crate) struct StampedItem<V> {
     /// The stamp of the put or delete.
     pub stamp: Stamp,
     /// What the put has written.
@@ -42,16 +42,16 @@ pub(crate) struct Item<V> {
     /// The commit timestamp at which the value expires.
     pub expiry: Option<u64>,
     /// The increments since the put or delete.
-    pub parts: BTreeMap<Origin, Part>,
+    pub parts: BTreeMap<OriginId, CounterPart>,
 }
 
-impl<V> Default for Item<V> {
+impl<V> Default for StampedItem<V> {
     fn default() -> Self {
         Self { stamp: Stamp::default(), value: None, expiry: None, parts: BTreeMap::new() }
     }
 }
 
-impl<V: Clone> Item<V> {
+impl<V: Clone> StampedItem<V> {
     /// Whether the item stands for a delete.
     #[must_use]
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -77,14 +77,14 @@ impl<V: Clone> Item<V> {
         if self.parts.len() >= PARTS_MAX && !self.parts.contains_key(&origin) {
             return None;
         }
-        let part = self.parts.entry(origin).or_insert(Part { sum: 0, first: time, last: time });
+        let part = self.parts.entry(origin).or_insert(CounterPart { sum: 0, first: time, last: time });
         (part.sum, part.last) = (part.sum.checked_add(by)?, time);
         Some(self)
     }
 
     /// The highest time in the item.
     #[must_use]
-    pub(crate) fn newest(&self) -> Time {
-        self.parts.values().map(|p| p.last).fold(self.stamp.0, Time::max)
+    pub(crate) fn newest(&self) -> LinkTime {
+        self.parts.values().map(|p| p.last).fold(self.stamp.0, LinkTime::max)
     }
 }

@@ -20,10 +20,10 @@ use mainstay_proto::v1::LinkState;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::{Abort, Class, Code, Failure};
+use super::{AbortReason, Code, Failure, RetryClass};
 use apply::{RANGE_KEYS_MAX, keyspace, stamped};
 pub(super) use apply::{add_part, mark_expired};
-use item::{Origin, Stamp};
+use item::{OriginId, Stamp};
 use state::STATE;
 
 /// Maximum time that a cluster whose nodes have all started waits until the linked clusters confirm its log.
@@ -31,14 +31,14 @@ pub(crate) const CONFIRM_TIME: Duration = Duration::from_secs(2);
 
 /// What a cluster needs to make stamps.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
-    origin: Origin,
+pub(super) struct StampClock {
+    origin: OriginId,
     ahead: u64,
-    old_origin: Origin,
+    old_origin: OriginId,
     has_links: bool,
 }
 
-impl Clock {
+impl StampClock {
     const fn stamp(self, now: CommitTs) -> Stamp {
         Stamp(now.0.saturating_add(self.ahead), self.origin)
     }
@@ -48,7 +48,7 @@ impl Clock {
 #[derive(Clone, Copy, Debug)]
 enum Mode {
     Unchanged,
-    Stamped(Clock),
+    Stamped(StampClock),
     Joining,
     Restored,
     /// The origin is not trusted yet.
@@ -57,7 +57,7 @@ enum Mode {
 
 /// The [`Mode`] of the newest state, so that writes need not read it.
 #[derive(Debug, Default)]
-struct Cached {
+struct CachedMode {
     mode: Option<(Epoch, Mode)>,
     /// The last record that changes the mode. A transaction that runs without the lock may have read an older state.
     valid_from: Lsn,
@@ -65,8 +65,8 @@ struct Cached {
 
 /// What the reads and writes of a node must know about the links of its cluster.
 #[derive(Debug)]
-pub(crate) struct Stamps {
-    cached: Mutex<Cached>,
+pub(crate) struct StampState {
+    cached: Mutex<CachedMode>,
     /// The LSN at which the cluster was last found not to be joining, or 0 if it is.
     joined_at: AtomicU64,
     /// The LSN of the last record with which this node began to join. Until `joined_at` reaches it, reads look up the state.
@@ -75,15 +75,15 @@ pub(crate) struct Stamps {
     is_trusted: watch::Sender<bool>,
 }
 
-impl Default for Stamps {
+impl Default for StampState {
     fn default() -> Self {
         let (joined_at, joins_at) = (AtomicU64::new(0), AtomicU64::new(1));
         Self { cached: Mutex::default(), joined_at, joins_at, is_trusted: watch::Sender::new(false) }
     }
 }
 
-impl Stamps {
-    fn cached(&self) -> MutexGuard<'_, Cached> {
+impl StampState {
+    fn cached(&self) -> MutexGuard<'_, CachedMode> {
         self.cached.lock()
     }
 
@@ -94,7 +94,7 @@ impl Stamps {
     /// Every transaction that changes the origin, `ahead`, `joining` or the links must call this.
     pub(crate) fn forget_mode(&self, newest: &Newest) {
         let mut cached = self.cached();
-        *cached = Cached { mode: None, valid_from: cached.valid_from.max(newest.view().lsn().next()) };
+        *cached = CachedMode { mode: None, valid_from: cached.valid_from.max(newest.view().lsn().next()) };
     }
 
     fn mode(&self, store: &Store, epoch: Epoch, newest: &Newest) -> Result<Mode> {
@@ -107,7 +107,7 @@ impl Stamps {
             Some(state) if state.joining => Mode::Joining,
             Some(state) if !state.linked.is_empty() && !self.is_trusted() => return Ok(Mode::Starting),
             Some(LinkState { origin, ahead_us, old_origin, linked, .. }) => {
-                Mode::Stamped(Clock { origin, ahead: ahead_us, old_origin, has_links: !linked.is_empty() })
+                Mode::Stamped(StampClock { origin, ahead: ahead_us, old_origin, has_links: !linked.is_empty() })
             }
         };
         let mut cached = self.cached();
@@ -138,11 +138,11 @@ impl Stamps {
         store: &Store,
         epoch: Epoch,
         newest: &Newest,
-    ) -> std::result::Result<Option<Clock>, Abort> {
+    ) -> std::result::Result<Option<StampClock>, AbortReason> {
         match self.mode(store, epoch, newest)? {
             Mode::Stamped(clock) => Ok(Some(clock)),
             // This can end before the batch gets its stamps.
-            Mode::Starting => Err(Abort::Refused(just_started())),
+            Mode::Starting => Err(AbortReason::Refused(just_started())),
             _ => Ok(None),
         }
     }
@@ -154,19 +154,19 @@ impl Stamps {
         epoch: Epoch,
         newest: &Newest,
         batch: Batch,
-    ) -> std::result::Result<Batch, Abort> {
+    ) -> std::result::Result<Batch, AbortReason> {
         match self.mode(store, epoch, newest)? {
             Mode::Unchanged => Ok(batch),
             _ if !batch.iter().any(|op| keyspace(&op) == Keyspace::USER) => Ok(batch),
-            Mode::Joining => Err(Abort::Refused(still_joining())),
-            Mode::Restored => Err(Abort::Refused(just_restored())),
-            Mode::Starting => Err(Abort::Refused(just_started())),
+            Mode::Joining => Err(AbortReason::Refused(still_joining())),
+            Mode::Restored => Err(AbortReason::Refused(just_restored())),
+            Mode::Starting => Err(AbortReason::Refused(just_started())),
             Mode::Stamped(clock) => stamped(&batch, clock, newest.time(), Some(newest.view()))?.ok_or_else(|| {
                 let text = format!(
                     "in a linked cluster, one write can delete at most {RANGE_KEYS_MAX} keys by range or prefix; delete \
                      smaller ranges"
                 );
-                Abort::Refused(Failure::new(Code::Limit, Class::NeverRetry, text))
+                AbortReason::Refused(Failure::new(Code::Limit, RetryClass::NeverRetry, text))
             }),
         }
     }
@@ -218,16 +218,16 @@ impl Stamps {
 /// The failure of a call to a cluster that does not have the data of its group yet.
 pub(crate) fn still_joining() -> Failure {
     let text = "the cluster is joining a linked cluster, and does not have all data yet; try again later";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
 fn just_started() -> Failure {
     let text = "the cluster has just started, and is checking its log with the linked clusters; try again shortly";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
 /// The failure of a call to a restored cluster that has not drawn its new origin yet.
 pub(crate) fn just_restored() -> Failure {
     let text = "the cluster was restored, and is preparing its links; try again shortly";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use mainstay_proto::v1;
 
-use super::sampler::{Sample, Window};
+use super::sampler::{Sample, SampleWindow};
 
 /// The share from which a name is listed.
 const SHARE_MIN: f64 = 0.02;
@@ -26,7 +26,7 @@ enum Scope {
     Key,
 }
 
-fn weighted(window: &Window, is_write: bool) -> impl Iterator<Item = WeightedSample<'_>> {
+fn weighted(window: &SampleWindow, is_write: bool) -> impl Iterator<Item = WeightedSample<'_>> {
     window.samples.iter().map(move |sample| {
         let figures = if is_write {
             [0.0, sample.requests, 0.0, sample.bytes]
@@ -44,7 +44,7 @@ fn parent<'a>(name: &'a [u8], separator: &[u8]) -> &'a [u8] {
 }
 
 /// Returns an entry for each sample of a listed name. [`mainstay_status::traffic::merge`] adds them up.
-pub(super) fn find(reads: &Window, writes: &Window, separator: &[u8]) -> Vec<v1::BusyKey> {
+pub(super) fn find(reads: &SampleWindow, writes: &SampleWindow, separator: &[u8]) -> Vec<v1::BusyKey> {
     let mut totals = [0.0; 4];
     // By the length of the name, its scope, and the name.
     let mut groups = BTreeMap::<_, Vec<WeightedSample<'_>>>::new();
@@ -90,16 +90,16 @@ mod tests {
 
     use tokio::time::{Instant, advance};
 
-    use super::super::{Origin, Target, Traffic};
+    use super::super::{OperationKeys, RequestSender, TrafficMonitor};
     use super::*;
     use crate::service::Operation;
 
-    fn user(name: &str) -> Origin {
-        Origin { user: name.into(), address: None }
+    fn user(name: &str) -> RequestSender {
+        RequestSender { user: name.into(), address: None }
     }
 
     /// Returns each name with its first caller, and its reads, writes and bytes per second.
-    fn report(traffic: &Traffic) -> BTreeMap<String, [f64; 3]> {
+    fn report(traffic: &TrafficMonitor) -> BTreeMap<String, [f64; 3]> {
         let busiest = find(&traffic.reads.window(Instant::now()), &traffic.writes.window(Instant::now()), b"/");
         let merged = mainstay_status::traffic::merge([v1::TrafficResponse { busiest, ..Default::default() }]);
         let row = |key: v1::BusyKey| {
@@ -122,14 +122,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn known_rates_are_estimated_beside_a_heavy_even_load() {
-        let (traffic, large) = (Traffic::default(), vec![0; 256 << 10]);
+        let (traffic, large) = (TrafficMonitor::default(), vec![0; 256 << 10]);
         let [web, counter, rewriter] = ["web", "counter", "rewriter"].map(user);
         // Each round is a millisecond. The fixed order would mislead a sampler that takes every nth request.
         for round in 0..12_000 {
             for n in 0..48 {
-                traffic.read(&web, Target::Key(format!("app/user/{}", (round * 48 + n) % 5_000).as_bytes()), 100);
+                traffic.read(
+                    &web,
+                    OperationKeys::Key(format!("app/user/{}", (round * 48 + n) % 5_000).as_bytes()),
+                    100,
+                );
             }
-            (0..16).for_each(|_| traffic.read(&web, Target::Key(b"app/config"), 100));
+            (0..16).for_each(|_| traffic.read(&web, OperationKeys::Key(b"app/config"), 100));
             traffic.write(&counter, Operation::Increment(b"app/hits", 1));
             if round % 200 == 0 {
                 traffic.write(&rewriter, Operation::Put(b"app/state", &large, None));
@@ -156,8 +160,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scan_of_everything_hides_no_writer_and_is_not_mixed_with_others() {
-        let (traffic, [export, web, rewriter]) = (Traffic::default(), ["export", "web", "rewriter"].map(user));
-        traffic.read(&export, Target::Range(b"", b""), 1 << 30);
+        let (traffic, [export, web, rewriter]) = (TrafficMonitor::default(), ["export", "web", "rewriter"].map(user));
+        traffic.read(&export, OperationKeys::Range(b"", b""), 1 << 30);
         for n in 0..10_000 {
             traffic.write(&web, Operation::Delete(format!("session:{n}").as_bytes()));
             if n % 1_000 == 0 {
@@ -170,7 +174,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_key_that_was_drawn_by_chance_is_not_blamed() {
-        let (traffic, web) = (Traffic::default(), user("web"));
+        let (traffic, web) = (TrafficMonitor::default(), user("web"));
         // Each of the last samples stands for more than 2 % of the requests.
         (0..3_000).for_each(|n| traffic.write(&web, Operation::Delete(format!("job/{n}").as_bytes())));
         assert_eq!(Vec::from_iter(report(&traffic).into_keys()), ["job/* by web"]);

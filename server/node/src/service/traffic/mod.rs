@@ -17,21 +17,21 @@ use super::{Failure, Operation, Service};
 use sampler::Sampler;
 use slow::SlowLog;
 pub use slow::{Kind, SlowRequest};
-pub use trace::Trace;
+pub use trace::RequestTrace;
 
 /// Maximum length of the part of a key that is kept, in bytes.
 const KEY_BYTES_MAX: usize = 256;
 
 /// The sender of a request.
 #[derive(Clone, Debug, Default)]
-pub struct Origin {
+pub struct RequestSender {
     /// The name of its user or certificate, or else empty.
     pub user: String,
     /// Where its connection comes from.
     pub address: Option<SocketAddr>,
 }
 
-impl Origin {
+impl RequestSender {
     fn address_text(&self) -> String {
         self.address.map(|a| SocketAddr::new(a.ip().to_canonical(), a.port()).to_string()).unwrap_or_default()
     }
@@ -39,7 +39,7 @@ impl Origin {
 
 /// The keys of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target<'a> {
+pub enum OperationKeys<'a> {
     /// One key.
     Key(&'a [u8]),
     /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
@@ -62,11 +62,11 @@ pub struct KeySummary {
 impl KeySummary {
     /// Counts a target.
     #[inline]
-    pub fn add(&mut self, target: Target<'_>) {
+    pub fn add(&mut self, target: OperationKeys<'_>) {
         match target {
             _ if self.count > 0 => {}
-            Target::Key(key) => self.bytes.extend_from_slice(shortened(key)),
-            Target::Range(start, end) => {
+            OperationKeys::Key(key) => self.bytes.extend_from_slice(shortened(key)),
+            OperationKeys::Range(start, end) => {
                 self.bytes = [shortened(start), shortened(end)].concat();
                 self.end_at = Some(shortened(start).len() as u16);
             }
@@ -83,17 +83,17 @@ impl KeySummary {
 
     /// Returns the summary of a get.
     pub fn of_keys(keys: &[impl AsRef<[u8]>]) -> Self {
-        keys.iter().map(|key| Target::Key(key.as_ref())).collect()
+        keys.iter().map(|key| OperationKeys::Key(key.as_ref())).collect()
     }
 
-    fn first(&self) -> Target<'_> {
+    fn first(&self) -> OperationKeys<'_> {
         let range = self.end_at.map(|at| self.bytes.split_at(at.into()));
-        range.map_or(Target::Key(&self.bytes), |(start, end)| Target::Range(start, end))
+        range.map_or(OperationKeys::Key(&self.bytes), |(start, end)| OperationKeys::Range(start, end))
     }
 }
 
-impl<'a> FromIterator<Target<'a>> for KeySummary {
-    fn from_iter<I: IntoIterator<Item = Target<'a>>>(targets: I) -> Self {
+impl<'a> FromIterator<OperationKeys<'a>> for KeySummary {
+    fn from_iter<I: IntoIterator<Item = OperationKeys<'a>>>(targets: I) -> Self {
         let mut summary = Self::default();
         targets.into_iter().for_each(|target| summary.add(target));
         summary
@@ -102,7 +102,7 @@ impl<'a> FromIterator<Target<'a>> for KeySummary {
 
 /// The samples and the slow requests of a node. Protocols sample a request only after they have authorized it.
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub struct TrafficMonitor {
     /// Reads and writes are sampled separately, so that many of one kind do not hide the other.
     reads: Sampler,
     writes: Sampler,
@@ -111,10 +111,10 @@ pub struct Traffic {
     reporting: tokio::sync::Mutex<()>,
 }
 
-impl Traffic {
+impl TrafficMonitor {
     /// Counts a read that has returned this many bytes.
     #[inline]
-    pub fn read(&self, origin: &Origin, target: Target<'_>, bytes: usize) {
+    pub fn read(&self, origin: &RequestSender, target: OperationKeys<'_>, bytes: usize) {
         self.reads.offer(origin, target, 1, bytes);
     }
 
@@ -122,20 +122,20 @@ impl Traffic {
     #[inline]
     pub fn get<'a>(
         &self,
-        origin: &Origin,
+        origin: &RequestSender,
         keys: &[impl AsRef<[u8]>],
         found: impl ExactSizeIterator<Item = (&'a [u8], usize)>,
     ) {
         let (has_all, mut found) = (found.len() == keys.len(), found.peekable());
         for key in keys.iter().map(AsRef::as_ref) {
             let value_bytes = found.next_if(|(found, _)| has_all || *found == key).map_or(0, |(_, bytes)| bytes);
-            self.read(origin, Target::Key(key), key.len() + value_bytes);
+            self.read(origin, OperationKeys::Key(key), key.len() + value_bytes);
         }
     }
 
     /// Counts an operation of a write, whether it succeeds or not. So a full disk does not hide the client that has filled it.
     #[inline]
-    pub fn write(&self, origin: &Origin, operation: Operation<'_>) {
+    pub fn write(&self, origin: &RequestSender, operation: Operation<'_>) {
         let (target, bytes) = operation.target();
         self.writes.offer(origin, target, 1, bytes);
     }
@@ -150,7 +150,7 @@ impl Traffic {
 impl Service {
     /// What the clients of this node do.
     #[must_use]
-    pub fn traffic(&self) -> &Traffic {
+    pub fn traffic(&self) -> &TrafficMonitor {
         &self.traffic
     }
 
@@ -162,7 +162,7 @@ impl Service {
         let _alone = self.traffic.reporting.lock().await;
         let (service, now) = (self.clone(), Instant::now());
         mainstay_tasks::blocking(move || {
-            let Traffic { reads, writes, slow, .. } = &service.traffic;
+            let TrafficMonitor { reads, writes, slow, .. } = &service.traffic;
             let busiest = busiest::find(&reads.window(now), &writes.window(now), &separator);
             let slow_requests = slow.list(service.node_id().0, now, now_us);
             Ok(mainstay_status::traffic::merge([v1::TrafficResponse { busiest, slow_requests }]))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{KEY_BYTES_MAX, Origin, Target, shortened};
+use super::{KEY_BYTES_MAX, OperationKeys, RequestSender, shortened};
 
 /// The time that the estimates cover, unless it has more samples than are kept.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const CERTAIN: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     at: Instant,
-    pub(super) origin: Origin,
+    pub(super) origin: RequestSender,
     name: [u8; KEY_BYTES_MAX],
     name_len: usize,
     /// Whether the name is the start of a long key, or what the keys of a range have in common.
@@ -49,7 +49,7 @@ impl Sample {
 
 /// The recent samples, and the time that they cover.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct SampleWindow {
     pub(super) samples: Vec<Sample>,
     pub(super) seconds: f64,
 }
@@ -96,7 +96,7 @@ fn common_prefix<'a>(start: &'a [u8], end: &[u8]) -> &'a [u8] {
 
 impl Sampler {
     #[inline]
-    pub(super) fn offer(&self, origin: &Origin, target: Target<'_>, requests: u32, bytes: usize) {
+    pub(super) fn offer(&self, origin: &RequestSender, target: OperationKeys<'_>, requests: u32, bytes: usize) {
         // No message has 2³¹ bytes, so this cannot overflow.
         let chance =
             self.byte_chance.load(Relaxed).wrapping_mul(bytes as u64).wrapping_add(self.request_chance.load(Relaxed));
@@ -106,11 +106,13 @@ impl Sampler {
     }
 
     #[cold]
-    fn keep(&self, origin: &Origin, target: Target<'_>, [requests, bytes]: [f64; 2], chance: f64) {
+    fn keep(&self, origin: &RequestSender, target: OperationKeys<'_>, [requests, bytes]: [f64; 2], chance: f64) {
         let (name, is_prefix) = match target {
-            Target::Key(key) => (key, key.len() >= KEY_BYTES_MAX),
-            Target::Range(start, end) if end.strip_suffix(&[0]) == Some(start) => (start, start.len() >= KEY_BYTES_MAX),
-            Target::Range(start, end) => (common_prefix(start, end), true),
+            OperationKeys::Key(key) => (key, key.len() >= KEY_BYTES_MAX),
+            OperationKeys::Range(start, end) if end.strip_suffix(&[0]) == Some(start) => {
+                (start, start.len() >= KEY_BYTES_MAX)
+            }
+            OperationKeys::Range(start, end) => (common_prefix(start, end), true),
         };
         let (at, origin, name_len) = (Instant::now(), origin.clone(), shortened(name).len());
         let mut sample = Sample { at, origin, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
@@ -138,14 +140,14 @@ impl Sampler {
         }
     }
 
-    pub(super) fn window(&self, now: Instant) -> Window {
+    pub(super) fn window(&self, now: Instant) -> SampleWindow {
         let mut state = self.state.lock();
         // When the load has fallen, the next sample may be far away.
         self.adapt(&mut state, now, [0.0; 2]);
         let oldest = state.samples.front().filter(|_| state.samples.len() == SAMPLES_MAX);
         let span = oldest.map_or(WINDOW, |oldest| (now - oldest.at).clamp(Duration::from_millis(1), WINDOW));
         let samples = state.samples.iter().filter(|sample| now - sample.at <= span).cloned().collect();
-        Window { samples, seconds: span.as_secs_f64() }
+        SampleWindow { samples, seconds: span.as_secs_f64() }
     }
 }
 

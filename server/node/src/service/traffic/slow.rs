@@ -10,7 +10,7 @@ use mainstay_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{KeySummary, Origin, Target};
+use super::{KeySummary, OperationKeys, RequestSender};
 
 /// The duration from which a request is slow.
 const SLOW: Duration = Duration::from_millis(10);
@@ -39,7 +39,7 @@ const NAMES: [&str; 4] = ["get", "write", "scan", "history"];
 #[derive(Debug, Default)]
 pub struct SlowRequest {
     /// Its sender.
-    pub origin: Origin,
+    pub origin: RequestSender,
     /// Its keys.
     pub keys: KeySummary,
     /// The number of entries that it has read, whether it has returned them or not.
@@ -100,8 +100,8 @@ impl SlowLog {
         for (list, operation) in self.0.iter().zip(NAMES) {
             all.extend(list.lock().requests.iter().map(|(ended, took, request)| {
                 let (key, end) = match request.keys.first() {
-                    Target::Key(key) => (key, None),
-                    Target::Range(start, end) => (start, Some(end.to_vec().into())),
+                    OperationKeys::Key(key) => (key, None),
+                    OperationKeys::Range(start, end) => (start, Some(end.to_vec().into())),
                 };
                 v1::SlowRequest {
                     node_id,

@@ -9,16 +9,16 @@ use mainstay_engine::{Epoch, Lsn};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{KeySummary, Kind, Origin, SlowRequest};
-use crate::metrics::Request;
-use crate::service::{Code, Entry, Failure, Outcome, ReadAt, Service, Write};
+use super::{KeySummary, Kind, RequestSender, SlowRequest};
+use crate::metrics::RequestKind;
+use crate::service::{Code, Entry, Failure, ReadOptions, Service, Write, WriteOutcome};
 
 /// The work of one request.
 #[derive(Debug)]
-pub struct Trace {
+pub struct RequestTrace {
     service: Service,
     kind: Kind,
-    origin: Origin,
+    origin: RequestSender,
     keys: KeySummary,
     progress: Mutex<Progress>,
 }
@@ -36,13 +36,13 @@ struct Progress {
 
 /// Adds the time until it is dropped to a trace.
 #[derive(Debug)]
-pub struct Timer<'a>(&'a Trace, Instant);
+pub struct TraceTimer<'a>(&'a RequestTrace, Instant);
 
-impl Trace {
+impl RequestTrace {
     /// Starts a part of the work.
     #[must_use]
-    pub fn timer(&self) -> Timer<'_> {
-        Timer(self, Instant::now())
+    pub fn timer(&self) -> TraceTimer<'_> {
+        TraceTimer(self, Instant::now())
     }
 
     /// Sets the result. A scan that has started well can still fail.
@@ -73,24 +73,24 @@ impl Trace {
 
     /// The sender of the request.
     #[must_use]
-    pub fn origin(&self) -> &Origin {
+    pub fn origin(&self) -> &RequestSender {
         &self.origin
     }
 }
 
-impl Drop for Timer<'_> {
+impl Drop for TraceTimer<'_> {
     fn drop(&mut self) {
         self.0.progress.lock().took += self.1.elapsed();
     }
 }
 
-impl Drop for Trace {
+impl Drop for RequestTrace {
     fn drop(&mut self) {
         let Progress { took, examined, returned, result, skips_metrics } = *self.progress.get_mut();
         let request = match self.kind {
-            Kind::Get => Some(Request::Get),
-            Kind::Write => Some(Request::Write),
-            Kind::Scan => Some(Request::Scan),
+            Kind::Get => Some(RequestKind::Get),
+            Kind::Write => Some(RequestKind::Write),
+            Kind::Scan => Some(RequestKind::Scan),
             Kind::History => None,
         };
         if let Some((request, result)) = request.zip(result).filter(|_| !skips_metrics) {
@@ -109,8 +109,8 @@ impl Drop for Trace {
 impl Service {
     /// Starts to follow a request.
     #[must_use]
-    pub fn trace(&self, kind: Kind, origin: Origin, keys: KeySummary) -> Trace {
-        Trace { service: self.clone(), kind, origin, keys, progress: Mutex::default() }
+    pub fn trace(&self, kind: Kind, origin: RequestSender, keys: KeySummary) -> RequestTrace {
+        RequestTrace { service: self.clone(), kind, origin, keys, progress: Mutex::default() }
     }
 
     /// [`Service::get`] for a request of a client, which is counted and timed.
@@ -119,9 +119,9 @@ impl Service {
     /// The same.
     pub async fn get_for(
         &self,
-        origin: Origin,
+        origin: RequestSender,
         keys: &[impl AsRef<[u8]>],
-        at: ReadAt,
+        at: ReadOptions,
     ) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let trace = self.trace(Kind::Get, origin, KeySummary::of_keys(keys));
         let _timer = trace.timer();
@@ -138,7 +138,7 @@ impl Service {
     ///
     /// # Errors
     /// The same.
-    pub async fn write_for(&self, origin: Origin, keys: KeySummary, write: Write) -> Outcome {
+    pub async fn write_for(&self, origin: RequestSender, keys: KeySummary, write: Write) -> WriteOutcome {
         let trace = self.trace(Kind::Write, origin, keys);
         let _timer = trace.timer();
         let result = self.write(write).await;

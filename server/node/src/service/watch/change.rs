@@ -8,7 +8,7 @@ use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
 
-use super::Seen;
+use super::SeenRecord;
 use crate::service::prefix_end;
 
 /// The keys from `start` up to, but not including, `end`.
@@ -66,7 +66,7 @@ pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
 
 /// A value with all that is stored with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredValue {
     /// The user's bytes.
     pub data: Bytes,
     /// See [`crate::service::metadata`].
@@ -75,7 +75,7 @@ pub struct Stored {
     pub expiry: Option<CommitTs>,
 }
 
-impl Stored {
+impl StoredValue {
     pub(super) fn decode(envelope: &Bytes) -> Result<Self, Error> {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         Ok(Self { data: envelope.slice_ref(data), metadata: envelope.slice_ref(metadata), expiry })
@@ -83,13 +83,13 @@ impl Stored {
 }
 
 /// The value of a key before a change and its LSN, if there was one.
-pub(super) type Previous = Option<(Lsn, Stored)>;
+pub(super) type PreviousValue = Option<(Lsn, StoredValue)>;
 
 /// One operation of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Changed {
+pub enum ChangeOperation {
     /// A key was set.
-    Put(Bytes, Stored),
+    Put(Bytes, StoredValue),
     /// A key was deleted, if it existed.
     Delete(Bytes),
     /// All keys of a range were deleted.
@@ -98,7 +98,7 @@ pub enum Changed {
 
 /// The changes that one record makes. A progress message has no operations, only an LSN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub struct RecordChange {
     /// The record's LSN.
     pub lsn: Lsn,
     /// Its epoch.
@@ -106,28 +106,28 @@ pub struct Change {
     /// Its commit timestamp.
     pub ts: CommitTs,
     /// Its operations, in order. They share one copy of the record.
-    pub operations: Vec<Changed>,
+    pub operations: Vec<ChangeOperation>,
     /// Whether this is the first record after a restore or a forced failover.
     pub follows_gap: bool,
     /// What a client needs to resume after this change, if this node has it.
-    pub seen: Option<Seen>,
+    pub seen: Option<SeenRecord>,
     /// The memory that the change holds.
     pub(super) bytes: usize,
     /// A key and its previous value, which one watch has read for all others. The value has at most `bytes`.
-    pub(super) shared: Arc<OnceLock<(Bytes, Previous)>>,
+    pub(super) shared: Arc<OnceLock<(Bytes, PreviousValue)>>,
 }
 
-impl Change {
+impl RecordChange {
     pub(crate) fn decode(record: &Record<'_>) -> Result<Self, Error> {
         let body = Bytes::copy_from_slice(record.body);
         let decode = |op: Result<Op<'_>, Error>| {
             Ok(match op? {
                 Op::Put { key, envelope, .. } => {
-                    Changed::Put(body.slice_ref(key), Stored::decode(&body.slice_ref(envelope))?)
+                    ChangeOperation::Put(body.slice_ref(key), StoredValue::decode(&body.slice_ref(envelope))?)
                 }
-                Op::Delete { key, .. } => Changed::Delete(body.slice_ref(key)),
+                Op::Delete { key, .. } => ChangeOperation::Delete(body.slice_ref(key)),
                 Op::DeleteRange { start, end, .. } => {
-                    Changed::DeleteRange(KeyRange { start: body.slice_ref(start), end: body.slice_ref(end) })
+                    ChangeOperation::DeleteRange(KeyRange { start: body.slice_ref(start), end: body.slice_ref(end) })
                 }
             })
         };
@@ -142,9 +142,9 @@ impl Change {
 
     /// Returns the part of the change that concerns a range, or `None` if there is none.
     pub(super) fn within(&self, range: &KeyRange) -> Option<Self> {
-        let select = |op: &Changed| match op {
-            Changed::Put(key, _) | Changed::Delete(key) => range.contains(key).then(|| op.clone()),
-            Changed::DeleteRange(deleted) => range.intersection(deleted).map(Changed::DeleteRange),
+        let select = |op: &ChangeOperation| match op {
+            ChangeOperation::Put(key, _) | ChangeOperation::Delete(key) => range.contains(key).then(|| op.clone()),
+            ChangeOperation::DeleteRange(deleted) => range.intersection(deleted).map(ChangeOperation::DeleteRange),
         };
         let operations: Vec<_> = self.operations.iter().filter_map(select).collect();
         let is_wanted = self.follows_gap || !operations.is_empty();

@@ -11,12 +11,12 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::{Error, Lsn};
 
-use super::change::{Change, Changed, KeyRange, Previous, Stored, is_before};
+use super::change::{ChangeOperation, KeyRange, PreviousValue, RecordChange, StoredValue, is_before};
 use crate::service::{Failure, RoleChecks, Service};
 
 /// The effects that a watch asks for.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct EffectFilter {
     /// Keys that were set.
     pub puts: bool,
     /// Keys that were deleted.
@@ -27,23 +27,27 @@ pub struct Wanted {
 
 /// What a record did to one key.
 #[derive(Clone, Debug)]
-pub struct Effect {
+pub struct KeyEffect {
     /// The record's LSN.
     pub lsn: Lsn,
     /// The key.
     pub key: Bytes,
     /// The new value, or `None` if the key was deleted.
-    pub value: Option<Stored>,
+    pub value: Option<StoredValue>,
     /// The value before and its LSN, if there was one and it is wanted.
-    pub previous: Option<(Lsn, Stored)>,
+    pub previous: Option<(Lsn, StoredValue)>,
 }
 
 impl Service {
     /// Returns the effects of a change. The iterator reads deleted keys and previous values as it advances, so it may block.
     /// It fails with `HistoryGone` if they are no longer stored.
-    pub fn effects(&self, mut change: Change, wanted: Wanted) -> impl Iterator<Item = Result<Effect, Failure>> {
+    pub fn effects(
+        &self,
+        mut change: RecordChange,
+        filter: EffectFilter,
+    ) -> impl Iterator<Item = Result<KeyEffect, Failure>> {
         let operations = last_for_each_key(std::mem::take(&mut change.operations)).into_iter();
-        let mut effects = Effects { service: self, change, wanted, operations, before: None, deleted: None };
+        let mut effects = Effects { service: self, change, filter, operations, before: None, deleted: None };
         std::iter::from_fn(move || effects.next().transpose())
     }
 }
@@ -51,9 +55,9 @@ impl Service {
 struct Effects<'a> {
     service: &'a Service,
     /// Without its operations.
-    change: Change,
-    wanted: Wanted,
-    operations: std::vec::IntoIter<Changed>,
+    change: RecordChange,
+    filter: EffectFilter,
+    operations: std::vec::IntoIter<ChangeOperation>,
     /// The data before the record, once it is needed.
     before: Option<View>,
     /// The remaining keys of the current range delete.
@@ -61,11 +65,15 @@ struct Effects<'a> {
 }
 
 impl Effects<'_> {
-    fn next(&mut self) -> Result<Option<Effect>, Failure> {
-        let Self { service, wanted, .. } = *self;
+    fn next(&mut self) -> Result<Option<KeyEffect>, Failure> {
+        let Self { service, filter, .. } = *self;
         let lsn = self.change.lsn;
         let previous = |lsn, envelope: &[u8]| -> Result<_, Error> {
-            Ok(if wanted.previous { Some((lsn, Stored::decode(&Bytes::copy_from_slice(envelope))?)) } else { None })
+            Ok(if filter.previous {
+                Some((lsn, StoredValue::decode(&Bytes::copy_from_slice(envelope))?))
+            } else {
+                None
+            })
         };
         loop {
             if let Some(deleted) = &mut self.deleted
@@ -75,12 +83,12 @@ impl Effects<'_> {
                 let previous = previous(found.lsn, found.envelope)?;
                 // The caller may wait for its client before it continues.
                 deleted.pause();
-                return Ok(Some(Effect { lsn, key, value: None, previous }));
+                return Ok(Some(KeyEffect { lsn, key, value: None, previous }));
             }
             let (key, value) = match self.operations.next() {
-                Some(Changed::Put(key, value)) if wanted.puts => (key, Some(value)),
-                Some(Changed::Delete(key)) if wanted.deletes => (key, None),
-                Some(Changed::DeleteRange(range)) if wanted.deletes => {
+                Some(ChangeOperation::Put(key, value)) if filter.puts => (key, Some(value)),
+                Some(ChangeOperation::Delete(key)) if filter.deletes => (key, None),
+                Some(ChangeOperation::DeleteRange(range)) if filter.deletes => {
                     self.deleted = Some(Box::new(self.before()?.scan(Keyspace::USER, &range.start, &range.end, false)));
                     continue;
                 }
@@ -88,26 +96,26 @@ impl Effects<'_> {
                 None => return Ok(None),
             };
             if value.is_some() {
-                let previous = if wanted.previous { self.replaced(&key)? } else { None };
-                return Ok(Some(Effect { lsn, key, value, previous }));
+                let previous = if filter.previous { self.replaced(&key)? } else { None };
+                return Ok(Some(KeyEffect { lsn, key, value, previous }));
             }
             let found = self.before()?.get_with(Keyspace::USER, &key, previous).map_err(|e| service.read_failed(e))?;
             if found.is_some() {
-                return Ok(Some(Effect { lsn, key, value, previous: found.transpose()?.flatten() }));
+                return Ok(Some(KeyEffect { lsn, key, value, previous: found.transpose()?.flatten() }));
             }
         }
     }
 
     /// Returns the value that a put has replaced. Most records put one key, which all watches then read only once.
-    fn replaced(&mut self, key: &Bytes) -> Result<Previous, Failure> {
+    fn replaced(&mut self, key: &Bytes) -> Result<PreviousValue, Failure> {
         if let Some((_, previous)) = self.change.shared.get().filter(|shared| shared.0 == *key) {
             return Ok(previous.clone());
         }
         let service = self.service;
-        let found = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
-        let is_small = found.as_ref().is_none_or(|found| found.envelope.len() <= self.change.bytes);
-        let previous = match found {
-            Some(found) => Some((found.lsn, Stored::decode(&Bytes::from(found.envelope))?)),
+        let status = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
+        let is_small = status.as_ref().is_none_or(|status| status.envelope.len() <= self.change.bytes);
+        let previous = match status {
+            Some(status) => Some((status.lsn, StoredValue::decode(&Bytes::from(status.envelope))?)),
             None => None,
         };
         if is_small {
@@ -126,19 +134,19 @@ impl Effects<'_> {
 }
 
 /// Removes the operations, and the parts of range deletes, that a later operation overrides.
-fn last_for_each_key(operations: Vec<Changed>) -> Vec<Changed> {
+fn last_for_each_key(operations: Vec<ChangeOperation>) -> Vec<ChangeOperation> {
     if operations.len() < 2 {
         return operations;
     }
-    let mut untouched = Untouched(BTreeMap::from([(Bytes::new(), Bytes::new())]));
+    let mut untouched = UntouchedRanges(BTreeMap::from([(Bytes::new(), Bytes::new())]));
     let mut last = Vec::new();
     for operation in operations.into_iter().rev() {
         match &operation {
-            Changed::Put(key, _) | Changed::Delete(key) => {
+            ChangeOperation::Put(key, _) | ChangeOperation::Delete(key) => {
                 last.extend(untouched.take_last(&KeyRange::key(key)).map(|_| operation));
             }
-            Changed::DeleteRange(range) => {
-                last.extend(std::iter::from_fn(|| untouched.take_last(range)).map(Changed::DeleteRange));
+            ChangeOperation::DeleteRange(range) => {
+                last.extend(std::iter::from_fn(|| untouched.take_last(range)).map(ChangeOperation::DeleteRange));
             }
         }
     }
@@ -147,9 +155,9 @@ fn last_for_each_key(operations: Vec<Changed>) -> Vec<Changed> {
 }
 
 /// The starts and ends of the disjoint ranges that no later operation changes.
-struct Untouched(BTreeMap<Bytes, Bytes>);
+struct UntouchedRanges(BTreeMap<Bytes, Bytes>);
 
-impl Untouched {
+impl UntouchedRanges {
     /// Removes and returns the last untouched part of a range.
     fn take_last(&mut self, range: &KeyRange) -> Option<KeyRange> {
         let below = if range.end.is_empty() { Unbounded } else { Excluded(&*range.end) };

@@ -18,8 +18,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::change::{Change, KeyRange, follows_gap, user_ops};
-use super::index::{Index, WatchKey};
+use super::change::{KeyRange, RecordChange, follows_gap, user_ops};
+use super::index::{WatchIndex, WatchKey};
 use crate::limits::Limit;
 use crate::service::Failure;
 
@@ -39,8 +39,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// The watches of a node, and the recent records that concern them.
 #[derive(Debug)]
-pub(in crate::service) struct Feed {
-    state: Mutex<State>,
+pub(in crate::service) struct WatchFeed {
+    state: Mutex<FeedState>,
     /// The reader has handled all records up to here. It rises only while `state` is locked.
     pub(super) position: Watermark,
     /// The origin of the timers of all watches.
@@ -49,14 +49,14 @@ pub(in crate::service) struct Feed {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct FeedState {
     pub last_watcher: u64,
     pub watches: BTreeMap<WatchKey, Watch>,
     /// The watches that have changes to read.
-    pub unread: BTreeMap<WatchKey, Unread>,
+    pub unread: BTreeMap<WatchKey, UnreadRange>,
     watches_bytes: usize,
-    index: Index,
-    queue: VecDeque<Arc<Change>>,
+    index: WatchIndex,
+    queue: VecDeque<Arc<RecordChange>>,
     queue_bytes: usize,
     /// The queue lacks records up to here.
     evicted: Lsn,
@@ -74,20 +74,20 @@ pub(super) struct Watch {
 
 /// The part of the log that contains all changes that a watch has not read yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unread {
+pub(super) struct UnreadRange {
     pub first: Lsn,
     pub last: Lsn,
 }
 
-impl Default for Feed {
+impl Default for WatchFeed {
     fn default() -> Self {
         let position = Watermark::new(Lsn::ZERO);
         Self { state: Mutex::default(), position, created: Instant::now(), emptied: Notify::new() }
     }
 }
 
-impl Feed {
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+impl WatchFeed {
+    pub(super) fn state(&self) -> MutexGuard<'_, FeedState> {
         self.state.lock()
     }
 
@@ -170,17 +170,17 @@ impl Feed {
 
 impl Watch {
     /// Notes that the watch must read the records from `first` to `last`.
-    fn note(&self, key: WatchKey, first: Lsn, last: Lsn, unread: &mut BTreeMap<WatchKey, Unread>) {
+    fn note(&self, key: WatchKey, first: Lsn, last: Lsn, unread: &mut BTreeMap<WatchKey, UnreadRange>) {
         if last >= self.from {
             unread.entry(key).and_modify(|unread| unread.last = last).or_insert_with(|| {
                 self.wake.notify_one();
-                Unread { first: first.max(self.from), last }
+                UnreadRange { first: first.max(self.from), last }
             });
         }
     }
 }
 
-impl State {
+impl FeedState {
     fn keeps_running(&mut self) -> bool {
         self.is_running = !self.watches.is_empty();
         if !self.is_running {
@@ -217,7 +217,7 @@ impl State {
             });
         }
         if is_watched {
-            let change = Change::decode(record)?;
+            let change = RecordChange::decode(record)?;
             self.queue_bytes += change.bytes;
             self.queue.push_back(Arc::new(change));
         }
@@ -231,7 +231,7 @@ impl State {
     }
 
     /// Returns the queued records from LSN `from` on, or `None` if the queue may lack some that concern the watch.
-    pub(super) fn queued(&self, watch: &Watch, from: Lsn) -> Option<impl Iterator<Item = &Arc<Change>>> {
+    pub(super) fn queued(&self, watch: &Watch, from: Lsn) -> Option<impl Iterator<Item = &Arc<RecordChange>>> {
         let is_complete = from > self.evicted.max(watch.joined);
         is_complete.then(|| self.queue.range(self.queue.partition_point(|change| change.lsn < from)..))
     }

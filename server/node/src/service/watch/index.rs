@@ -21,9 +21,9 @@ pub(super) struct WatchKey {
 
 /// The watches of a node by their stems.
 #[derive(Debug, Default)]
-pub(super) struct Index(BTreeMap<Bytes, BTreeSet<WatchKey>>);
+pub(super) struct WatchIndex(BTreeMap<Bytes, BTreeSet<WatchKey>>);
 
-impl Index {
+impl WatchIndex {
     pub(super) fn insert(&mut self, range: &KeyRange, watch: WatchKey) {
         self.0.entry(Bytes::copy_from_slice(stem(range))).or_default().insert(watch);
     }

@@ -26,12 +26,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::read::undone;
 use super::{Code, Failure, Service};
 use crate::service::RoleChecks;
-pub use change::{Change, Changed, KeyRange, Stored};
-pub use effects::{Effect, Wanted};
-pub(super) use feed::Feed;
+pub use change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
+pub use effects::{EffectFilter, KeyEffect};
+pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;
-pub use seen::Seen;
-pub use watcher::{Page, Watcher};
+pub use seen::SeenRecord;
+pub use watcher::{ChangePage, Watcher};
 
 /// The ID of the watch in a stream that has only one.
 const ONLY: i64 = 0;
@@ -52,7 +52,7 @@ impl Service {
         from: Lsn,
         to: Lsn,
         prefix: &[u8],
-    ) -> Result<impl Stream<Item = Result<Change, Failure>> + use<>, Failure> {
+    ) -> Result<impl Stream<Item = Result<RecordChange, Failure>> + use<>, Failure> {
         let store = self.driver.require_store()?;
         let from = if from == Lsn::ZERO { store.applied().get().next() } else { from };
         let to = if to == Lsn::ZERO { Lsn::MAX } else { to };
@@ -80,10 +80,10 @@ impl Service {
                 let _ = tx.send(Err(f)).await;
             }
         });
-        let changes = ReceiverStream::new(rx).map_ok(|Page { changes, counted, .. }| {
+        let changes = ReceiverStream::new(rx).map_ok(|ChangePage { changes, guard, .. }| {
             stream::iter(changes).map(move |change| {
                 // The page counts until the client has taken its last change.
-                let _counted = &counted;
+                let _counted = &guard;
                 Ok(change)
             })
         });
@@ -95,7 +95,7 @@ impl Service {
         mut watcher: Watcher,
         from: Lsn,
         to: Lsn,
-        tx: &mpsc::Sender<Result<Page, Failure>>,
+        tx: &mpsc::Sender<Result<ChangePage, Failure>>,
     ) -> Result<(), Failure> {
         let mut ticks = watcher.ticks();
         let mut sent = from.prev();
@@ -119,7 +119,7 @@ impl Service {
                     if !std::mem::replace(&mut is_quiet, true) || last <= sent {
                         continue;
                     }
-                    Page { changes: vec![progress(self.driver.require_store()?, last)], last, counted: self.streams.count(0) }
+                    ChangePage { changes: vec![progress(self.driver.require_store()?, last)], last, guard: self.streams.count(0) }
                 }
             };
             if let Some(last) = page.changes.last() {
@@ -154,10 +154,10 @@ pub fn beyond_log(from: Lsn, last: Lsn) -> Option<String> {
     })
 }
 
-fn progress(store: &Store, lsn: Lsn) -> Change {
+fn progress(store: &Store, lsn: Lsn) -> RecordChange {
     // The hash of a later record also covers this one, and needs no read of the log.
     let applied = Some(store.tree().applied()).filter(|applied| applied.lsn >= lsn.max(Lsn(1)));
-    Change { lsn, seen: applied.map(Seen::from), ..Change::default() }
+    RecordChange { lsn, seen: applied.map(SeenRecord::from), ..RecordChange::default() }
 }
 
 /// Fails if a restore has undone the last record before `from`. The watcher may have seen it, and would never learn that it

@@ -10,14 +10,19 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Error, Lsn};
 
-use super::change::{Change, Changed, KeyRange, Stored};
+use super::change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
 use crate::service::read::oldest_readable;
 
 /// Maximum memory of the rebuilt changes of a watch, in bytes. They are one page, because each page would read the whole range.
 const BYTES_MAX: usize = 4 << 20;
 
 /// Returns the changes of a range from LSN `first` to `last`, or `None` if the tree may lack some or they are too large.
-pub(super) fn rebuild(store: &Store, range: &KeyRange, first: Lsn, last: Lsn) -> Result<Option<Vec<Change>>, Error> {
+pub(super) fn rebuild(
+    store: &Store,
+    range: &KeyRange,
+    first: Lsn,
+    last: Lsn,
+) -> Result<Option<Vec<RecordChange>>, Error> {
     let view = store.view();
     if first <= view.history_floor().0 || first < oldest_readable(store) {
         return Ok(None);
@@ -32,16 +37,17 @@ pub(super) fn rebuild(store: &Store, range: &KeyRange, first: Lsn, last: Lsn) ->
         if !(first..=last).contains(&found.lsn) {
             continue;
         }
-        let bytes = size_of::<Change>() + found.key.len() + found.envelope.as_ref().map_or(0, Vec::len);
+        let bytes = size_of::<RecordChange>() + found.key.len() + found.envelope.as_ref().map_or(0, Vec::len);
         total += bytes;
         if total > BYTES_MAX {
             return Ok(None);
         }
-        let change = changes.entry(found.lsn).or_insert_with(|| Change { lsn: found.lsn, ..Change::default() });
+        let change =
+            changes.entry(found.lsn).or_insert_with(|| RecordChange { lsn: found.lsn, ..RecordChange::default() });
         change.bytes += bytes;
         change.operations.push(match found.envelope {
-            Some(envelope) => Changed::Put(found.key.into(), Stored::decode(&Bytes::from(envelope))?),
-            None => Changed::Delete(found.key.into()),
+            Some(envelope) => ChangeOperation::Put(found.key.into(), StoredValue::decode(&Bytes::from(envelope))?),
+            None => ChangeOperation::Delete(found.key.into()),
         });
     }
     Ok(Some(changes.into_values().collect()))

@@ -8,25 +8,25 @@ use bytes::Bytes;
 use mainstay_engine::{Chain, Lsn, Position};
 use mainstay_tasks::block_in_place;
 
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Maximum time to wait for a replica that is behind a watch.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A committed record at or after the last change that a watch has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct SeenRecord {
     lsn: Lsn,
     chain: Chain,
 }
 
-impl From<Position> for Seen {
+impl From<Position> for SeenRecord {
     fn from(position: Position) -> Self {
         Self { lsn: position.lsn, chain: position.chain }
     }
 }
 
-impl Seen {
+impl SeenRecord {
     /// Returns the bytes that a client sends back. All releases must understand them.
     #[must_use]
     pub fn encode(self) -> Bytes {
@@ -49,14 +49,14 @@ impl Service {
             return Ok(());
         }
         let malformed = || Failure::bad("the history of a watch is malformed; pass it as it was received");
-        let Seen { lsn, chain } = Seen::decode(seen).ok_or_else(malformed)?;
+        let SeenRecord { lsn, chain } = SeenRecord::decode(seen).ok_or_else(malformed)?;
         let store = self.driver.require_store()?;
         // A primary has all committed records. A replica may lack some, or have others that will be truncated.
         if self.driver.require_primary().is_err()
             && tokio::time::timeout(CATCH_UP_TIMEOUT, self.until_applied(lsn)).await.is_err()
         {
             let text = format!("this node has not reached LSN {lsn}, which the watch has seen; try again");
-            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
         }
         if block_in_place(|| store.log().position_at(lsn))?.is_some_and(|found| found.chain == chain) {
             return Ok(());
@@ -65,6 +65,6 @@ impl Service {
             "the cluster has lost the write at LSN {lsn}, which the watch has passed: it was undone by a restore or a forced \
              failover, or the disks were set back; read the data again"
         );
-        Err(Failure::new(Code::LogGone, Class::NeverRetry, text))
+        Err(Failure::new(Code::LogGone, RetryClass::NeverRetry, text))
     }
 }

@@ -15,12 +15,12 @@ use mainstay_tasks::block_in_place;
 use tokio::sync::Notify;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::change::{Change, KeyRange, follows_gap, user_ops};
-use super::feed::{CHUNK_BYTES, Feed, read_log};
+use super::change::{KeyRange, RecordChange, follows_gap, user_ops};
+use super::feed::{CHUNK_BYTES, WatchFeed, read_log};
 use super::index::WatchKey;
 use super::rebuild::rebuild;
-use crate::net::Counted;
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use crate::net::ReplyMemoryGuard;
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Time between two progress messages of a watch without changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const SMALL_READ: ReadBudget = ReadBudget::with_disk(1000);
 /// A set of watches, each with an ID that the caller chooses. Dropping it ends them.
 #[derive(Debug)]
 pub struct Watcher {
-    feed: Arc<Feed>,
+    feed: Arc<WatchFeed>,
     store: Arc<Store>,
     service: Service,
     number: u64,
@@ -43,16 +43,16 @@ pub struct Watcher {
 
 /// The next changes of a watch.
 #[derive(Debug)]
-pub struct Page {
+pub struct ChangePage {
     /// The changes within the watch's range, in order. There may be none.
-    pub changes: Vec<Change>,
+    pub changes: Vec<RecordChange>,
     /// The watch has no further changes up to this LSN.
     pub last: Lsn,
     /// Counts the memory of the changes.
-    pub counted: Counted,
+    pub guard: ReplyMemoryGuard,
 }
 
-impl Page {
+impl ChangePage {
     /// Size up to which a page does not wait while slow clients need much memory, in bytes.
     pub const SMALL: usize = 16 << 10;
 }
@@ -148,7 +148,7 @@ impl Watcher {
                 biased;
                 () = self.wake.notified() => {}
                 reached = self.feed.position.reached(upto) => {
-                    reached.map_err(|_| Failure::new(Code::NotReady, Class::NotExecuted, "the node is stopping"))?;
+                    reached.map_err(|_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the node is stopping"))?;
                 }
             }
         }
@@ -159,7 +159,7 @@ impl Watcher {
     ///
     /// # Errors
     /// `LogGone` if the log no longer contains the changes, or reading it failed.
-    pub async fn read(&mut self, id: i64, upto: Lsn) -> Result<Page, Failure> {
+    pub async fn read(&mut self, id: i64, upto: Lsn) -> Result<ChangePage, Failure> {
         // A watch may pass over much log without sending anything.
         tokio::task::consume_budget().await;
         let mut reserved = None;
@@ -186,18 +186,18 @@ impl Watcher {
     }
 
     /// Returns the next page, or its size if it must wait for memory.
-    fn try_read(&mut self, id: i64, upto: Lsn, has_memory: bool) -> Result<Result<Page, usize>, Failure> {
+    fn try_read(&mut self, id: i64, upto: Lsn, has_memory: bool) -> Result<Result<ChangePage, usize>, Failure> {
         let must_wait = |service: &Service| !has_memory && service.streams.are_too_many();
         let (changes, last) =
-            self.read_now(id, upto, if must_wait(&self.service) { Page::SMALL } else { CHUNK_BYTES })?;
+            self.read_now(id, upto, if must_wait(&self.service) { ChangePage::SMALL } else { CHUNK_BYTES })?;
         let bytes = changes.iter().map(|change| change.bytes).sum();
-        if must_wait(&self.service) && changes.iter().any(|change| change.bytes > Page::SMALL) {
+        if must_wait(&self.service) && changes.iter().any(|change| change.bytes > ChangePage::SMALL) {
             return Ok(Err(bytes));
         }
-        Ok(Ok(Page { changes, last, counted: self.service.streams.count(bytes) }))
+        Ok(Ok(ChangePage { changes, last, guard: self.service.streams.count(bytes) }))
     }
 
-    fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<(Vec<Change>, Lsn), Failure> {
+    fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<(Vec<RecordChange>, Lsn), Failure> {
         let state = self.feed.state();
         let key = self.key(id);
         let Some((watch, &unread)) = state.watches.get(&key).zip(state.unread.get(&key)) else {
@@ -223,7 +223,7 @@ impl Watcher {
             let record = record?;
             let mut ops = user_ops(record.header.kind, record.body);
             if follows_gap(&record) || !ops.all(|op| op.is_ok_and(|op| !range.is_changed_by(&op))) {
-                changes.extend(Change::decode(&record)?.within(&range));
+                changes.extend(RecordChange::decode(&record)?.within(&range));
             }
         }
         Ok((changes, chunk.last))
@@ -258,8 +258,12 @@ impl Drop for Watcher {
 }
 
 /// Returns the first records up to LSN `upto` that fit into `bytes_max`, but at least one, and the LSN that they reach.
-fn first_of<'a>(queued: impl Iterator<Item = &'a Arc<Change>>, upto: Lsn, bytes_max: usize) -> (Vec<Arc<Change>>, Lsn) {
-    let mut records: Vec<Arc<Change>> = Vec::new();
+fn first_of<'a>(
+    queued: impl Iterator<Item = &'a Arc<RecordChange>>,
+    upto: Lsn,
+    bytes_max: usize,
+) -> (Vec<Arc<RecordChange>>, Lsn) {
+    let mut records: Vec<Arc<RecordChange>> = Vec::new();
     let mut bytes = 0;
     for change in queued.take_while(|change| change.lsn <= upto) {
         bytes += change.bytes;

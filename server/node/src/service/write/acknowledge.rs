@@ -15,16 +15,16 @@ use mainstay_engine::{Epoch, Lsn, Position};
 use mainstay_tasks::block_in_place;
 use tokio::time::{Instant, Sleep};
 
-use super::admit::Archiving;
-use super::request::Results;
-use crate::service::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
+use super::admit::ArchiveState;
+use super::request::OperationResults;
+use crate::service::{Ack, AppendedWrite, Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Maximum time before its deadline at which a write stops waiting for an archive that cannot protect it yet.
 const REASON_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct AcknowledgedWrite {
     /// Position of the record in the log.
     pub position: Position,
     /// Name of the fulfilled [`Ack`].
@@ -40,17 +40,17 @@ pub struct Written {
 }
 
 /// The outcome of a write that was in the log.
-pub type Outcome = Result<Written, Failure>;
+pub type WriteOutcome = Result<AcknowledgedWrite, Failure>;
 
 /// Writes that wait for the same kind of acknowledgement. Each has a tag that tells the caller which write it is.
 ///
 /// This does not wait for the archive. [`Service::outcome`] does that, after the write has given up its place.
 #[derive(Debug)]
-pub struct Unacknowledged<T> {
+pub struct UnacknowledgedWrites<T> {
     service: Service,
     ack: Ack,
     /// Ordered by LSN.
-    writes: VecDeque<(T, Appended)>,
+    writes: VecDeque<(T, AppendedWrite)>,
     /// No write has an earlier deadline.
     deadline: Instant,
     /// Kept between the waits, because starting and ending each of them takes a lock that all connections share.
@@ -70,7 +70,7 @@ impl std::fmt::Debug for Waits {
     }
 }
 
-impl<T> Unacknowledged<T> {
+impl<T> UnacknowledgedWrites<T> {
     /// Creates an empty set of writes.
     #[must_use]
     pub fn new(service: Service, ack: Ack) -> Self {
@@ -78,7 +78,7 @@ impl<T> Unacknowledged<T> {
     }
 
     /// Adds a write.
-    pub fn push(&mut self, tag: T, write: Appended) {
+    pub fn push(&mut self, tag: T, write: AppendedWrite) {
         self.deadline = if self.writes.is_empty() { write.deadline } else { self.deadline.min(write.deadline) };
         // A repeated write can have a lower LSN than those before it.
         let at = self.writes.partition_point(|(_, w)| w.position.lsn <= write.position.lsn);
@@ -87,7 +87,7 @@ impl<T> Unacknowledged<T> {
 
     /// Waits until the outcome of a write is known. Removes and returns all writes with a known outcome. Without any write,
     /// it waits forever. Dropping the future loses nothing.
-    pub async fn next(&mut self) -> Vec<(T, Outcome)> {
+    pub async fn next(&mut self) -> Vec<(T, WriteOutcome)> {
         loop {
             let Some((_, first)) = self.writes.front() else { return std::future::pending().await };
             let epoch = first.epoch;
@@ -123,15 +123,15 @@ impl<T> Unacknowledged<T> {
     }
 
     /// Removes the writes with a known outcome. `ended` says why writes of `epoch` will not be acknowledged any more.
-    fn take_decided(&mut self, epoch: Epoch, ended: Option<&str>) -> Vec<(T, Outcome)> {
+    fn take_decided(&mut self, epoch: Epoch, ended: Option<&str>) -> Vec<(T, WriteOutcome)> {
         let service = &self.service;
         let ack = self.ack;
         let now = Instant::now();
         let at = service.level(ack);
         let early = service.driver.acknowledged().get();
-        let is_reached = |w: &Appended| w.position.lsn <= at || w.may_be_lost && w.position.lsn <= early;
+        let is_reached = |w: &AppendedWrite| w.position.lsn <= at || w.may_be_lost && w.position.lsn <= early;
         let reached = self.writes.iter().take_while(|(_, w)| is_reached(w)).count();
-        let level = |w: &Appended| if w.position.lsn <= at { ack } else { Ack::Local };
+        let level = |w: &AppendedWrite| if w.position.lsn <= at { ack } else { Ack::Local };
         let acknowledged = self.writes.drain(..reached).map(|(tag, w)| {
             let level = level(&w);
             (tag, service.acknowledged(w, level))
@@ -161,13 +161,13 @@ pub(super) fn unknown(position: &Position, why: &str) -> Failure {
         "the outcome of the write at epoch {}, LSN {} is unknown: {why}; read the keys before you write them again",
         position.epoch, position.lsn
     );
-    Failure::new(Code::Indeterminate, Class::Indeterminate, text)
+    Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)
 }
 
 impl Service {
     /// Waits for the outcome of a single write.
-    pub(super) async fn until_acknowledged(&self, write: Appended) -> Outcome {
-        let mut waiting = Unacknowledged::new(self.clone(), write.ack);
+    pub(super) async fn until_acknowledged(&self, write: AppendedWrite) -> WriteOutcome {
+        let mut waiting = UnacknowledgedWrites::new(self.clone(), write.ack);
         waiting.push((), write);
         loop {
             if let Some(((), outcome)) = waiting.next().await.pop() {
@@ -177,7 +177,7 @@ impl Service {
     }
 
     /// Waits until the commit of a write means that no failover loses it.
-    pub(super) async fn until_replicated(&self, write: &Appended) -> Result<(), Failure> {
+    pub(super) async fn until_replicated(&self, write: &AppendedWrite) -> Result<(), Failure> {
         let why = tokio::select! {
             biased;
             () = self.driver.until_role_ends(write.epoch) => "this node is no longer the primary",
@@ -239,8 +239,8 @@ impl Service {
     /// # Errors
     /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
     pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
-        if self.limits.archiving() == Archiving::Off {
-            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
+        if self.limits.archiving() == ArchiveState::Off {
+            return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, "no repository is configured"));
         }
         let (store, _, _) = self.driver.require_primary()?;
         let target = self.acks.last(store);
@@ -250,7 +250,7 @@ impl Service {
         let behind =
             || format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get());
         let text = self.archive_obstacle(target).map_or_else(behind, str::to_owned);
-        Err(Failure::new(Code::Archive, Class::NotExecuted, text))
+        Err(Failure::new(Code::Archive, RetryClass::NotExecuted, text))
     }
 
     /// Waits until a record fulfills the condition for an acknowledgement.
@@ -273,7 +273,7 @@ impl Service {
     }
 
     /// Returns the outcome of a write whose LSN fulfills the condition.
-    fn acknowledged(&self, write: Appended, ack: Ack) -> Outcome {
+    fn acknowledged(&self, write: AppendedWrite, ack: Ack) -> WriteOutcome {
         let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {
             return Err(unknown(&write.position, "another node became the primary"));
@@ -282,13 +282,13 @@ impl Service {
             return Err(unknown(&write.position, "the node is stopping"));
         }
         let degraded = self.driver.cluster().is_degraded;
-        let Results { incremented, skipped } = write.results;
-        Ok(Written { position: write.position, level: ack.as_str(), commit, degraded, incremented, skipped })
+        let OperationResults { incremented, skipped } = write.results;
+        Ok(AcknowledgedWrite { position: write.position, level: ack.as_str(), commit, degraded, incremented, skipped })
     }
 
     /// Checks that the log still contains this record. If another node became the primary, the watermark may have
     /// reached this LSN with a different record.
-    fn is_in_log(&self, write: &Appended) -> bool {
+    fn is_in_log(&self, write: &AppendedWrite) -> bool {
         if self.driver.require_primary().is_ok_and(|(_, now, _)| now == write.epoch) {
             return true;
         }

@@ -1,7 +1,7 @@
 //! Admission: every check that comes before a write or a transaction, and every wait that holds it back.
 //!
 //! A failure here always means that nothing was written \[I1\]. To add a check, add it to [`Service::admit`], and say in
-//! [`Source`] whom it applies to.
+//! [`WriteSource`] whom it applies to.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::backlog::Backlog;
+use super::backlog::ArchiveBacklog;
 use super::session;
 use crate::config::Config;
 use crate::limits::Limit;
-use crate::net::{Arrivals, Reservation};
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use crate::net::{IncompleteRequests, MemoryReservation};
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
 /// are rejected, not queued.
@@ -36,7 +36,7 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 
 /// What the archive can do for writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Archiving {
+pub(crate) enum ArchiveState {
     /// Nothing: the node has no repository, or is a trial.
     Off,
     /// Nothing yet: the node is restored, and may become the successor of its cluster.
@@ -47,7 +47,7 @@ pub(crate) enum Archiving {
     Fenced,
 }
 
-impl Archiving {
+impl ArchiveState {
     /// Why writes wait for the archive in vain, and what to do.
     pub(super) const fn obstacle(self) -> Option<&'static str> {
         match self {
@@ -64,7 +64,7 @@ impl Archiving {
 
 /// Where a write comes from. This alone decides which checks apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum WriteSource {
     /// A client changes keys. All checks apply.
     Client,
     /// A link pulls keys from another cluster. That is how a joining cluster gets its data, and a link limits its own memory.
@@ -76,7 +76,7 @@ pub enum Source {
     Control,
 }
 
-impl Source {
+impl WriteSource {
     const fn waits_for_compaction(self) -> bool {
         matches!(self, Self::Client | Self::Link)
     }
@@ -92,8 +92,8 @@ impl Source {
 
 /// What admission needs to know about a write.
 #[derive(Clone, Copy, Debug)]
-pub struct Demand {
-    source: Source,
+pub struct AdmissionRequest {
+    source: WriteSource,
     bytes: usize,
     pub(super) deadline: Instant,
     /// Whether the client wants to wait until the write is archived.
@@ -104,16 +104,16 @@ pub struct Demand {
     pub(super) id: WriteId,
 }
 
-impl Demand {
-    /// Describes a small write of [`Source::Control`].
+impl AdmissionRequest {
+    /// Describes a small write of [`WriteSource::Control`].
     #[must_use]
     pub fn control() -> Self {
-        Self::new(Source::Control, 0, super::deadline(None))
+        Self::new(WriteSource::Control, 0, super::deadline(None))
     }
 
     /// Describes a write of about this many bytes. It is not executed after the deadline.
     #[must_use]
-    pub fn new(source: Source, bytes: usize, deadline: Instant) -> Self {
+    pub fn new(source: WriteSource, bytes: usize, deadline: Instant) -> Self {
         Self {
             source,
             bytes,
@@ -128,40 +128,40 @@ impl Demand {
 
 /// The permission to append a write now. If the holder waits first, it must call [`Service::confirm`].
 #[derive(Debug)]
-pub(crate) struct Admitted<'a> {
+pub(crate) struct AdmissionTicket<'a> {
     pub(super) store: &'a Store,
     /// The epoch in which this node is the primary.
     pub(super) epoch: Epoch,
-    pub(super) demand: Demand,
-    pub(super) permits: Permits,
+    pub(super) admission: AdmissionRequest,
+    pub(super) permits: WritePermits,
 }
 
 /// A write counts towards the limits of the node as long as it has these.
 #[derive(Debug)]
-pub(super) struct Permits {
+pub(super) struct WritePermits {
     _memory: Option<OwnedSemaphorePermit>,
-    _arrival: Option<Reservation>,
+    _arrival: Option<MemoryReservation>,
     pub(super) archive_wait: Option<OwnedSemaphorePermit>,
 }
 
 /// The limits of a node's writes.
 #[derive(Debug)]
-pub(in crate::service) struct Limits {
+pub(in crate::service) struct WriteLimits {
     /// One permit for each KiB of unacknowledged writes.
     memory: Arc<Semaphore>,
     archive_waits: Arc<Semaphore>,
     /// The writes that wait for compaction, in the order of their arrival.
     queues: [tokio::sync::Mutex<()>; SizeClass::COUNT],
-    archiving: Mutex<Archiving>,
+    archiving: Mutex<ArchiveState>,
     /// Whether the repository has a base backup from which a restore reaches what this node archives.
     pub(super) has_base: watch::Sender<bool>,
     /// Set if writes wait for an archive that is behind.
-    backlog: Mutex<Option<Backlog>>,
+    backlog: Mutex<Option<ArchiveBacklog>>,
     /// Whether `backlog` is set, so that writes need not lock it.
     has_backlog: AtomicBool,
 }
 
-impl Limits {
+impl WriteLimits {
     /// Unacknowledged writes may use as much memory as the store.
     pub(in crate::service) fn new(config: &Config) -> Self {
         let kib = usize::try_from(config.memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
@@ -169,36 +169,37 @@ impl Limits {
             memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
             archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
             queues: Default::default(),
-            archiving: Mutex::new(Archiving::Off),
+            archiving: Mutex::new(ArchiveState::Off),
             has_base: watch::Sender::new(false),
             backlog: Mutex::default(),
             has_backlog: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn archiving(&self) -> Archiving {
+    pub(super) fn archiving(&self) -> ArchiveState {
         *self.archiving.lock()
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
-    fn reserve(&self, demand: &Demand, arrivals: &Arrivals) -> Result<Permits, Failure> {
-        if demand.is_empty {
+    fn reserve(&self, admission: &AdmissionRequest, arrivals: &IncompleteRequests) -> Result<WritePermits, Failure> {
+        if admission.is_empty {
             return Err(Failure::bad("the write contains no operation"));
         }
-        let archive_wait = demand.needs_archive.then(|| self.reserve_archive_wait()).transpose()?;
-        let kib = u32::try_from((demand.bytes / 1024 + 1).max(WRITE_KIB_MIN)).unwrap_or(u32::MAX);
-        let memory = (demand.source != Source::Link).then(|| Arc::clone(&self.memory).try_acquire_many_owned(kib));
+        let archive_wait = admission.needs_archive.then(|| self.reserve_archive_wait()).transpose()?;
+        let kib = u32::try_from((admission.bytes / 1024 + 1).max(WRITE_KIB_MIN)).unwrap_or(u32::MAX);
+        let memory =
+            (admission.source != WriteSource::Link).then(|| Arc::clone(&self.memory).try_acquire_many_owned(kib));
         let memory = memory
             .transpose()
             .map_err(|_| Failure::at_limit(Limit::Writes, "too many writes are waiting; try again shortly"))?;
-        let arrival = memory.as_ref().and_then(|_| arrivals.count_if_huge(demand.bytes));
-        Ok(Permits { _memory: memory, _arrival: arrival, archive_wait })
+        let arrival = memory.as_ref().and_then(|_| arrivals.count_if_huge(admission.bytes));
+        Ok(WritePermits { _memory: memory, _arrival: arrival, archive_wait })
     }
 
     fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        if self.archiving() == Archiving::Off {
+        if self.archiving() == ArchiveState::Off {
             let text = "the server has no repository of its own, so it cannot acknowledge a write as archived; use another level";
-            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
+            return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, text));
         }
         let text = "too many writes are waiting for the archive; try again later, or use another level";
         Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| Failure::at_limit(Limit::ArchiveWaits, text))
@@ -206,20 +207,20 @@ impl Limits {
 }
 
 fn overloaded(text: &str) -> Failure {
-    Failure::new(Code::Overloaded, Class::NotExecuted, text)
+    Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)
 }
 
 pub(super) fn timed_out() -> Failure {
     let text = "the client's timeout expired before this node could execute the write";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
 impl Service {
     /// Says whether this node archives, and how far writes may be ahead of the archive.
-    pub(crate) fn set_archive(&self, archiving: Archiving, enforced_rpo: Option<Duration>) {
+    pub(crate) fn set_archive(&self, archiving: ArchiveState, enforced_rpo: Option<Duration>) {
         let mut backlog = self.limits.backlog.lock();
-        if backlog.as_ref().map(Backlog::rpo) != enforced_rpo {
-            *backlog = enforced_rpo.map(Backlog::new);
+        if backlog.as_ref().map(ArchiveBacklog::rpo) != enforced_rpo {
+            *backlog = enforced_rpo.map(ArchiveBacklog::new);
         }
         self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
         *self.limits.archiving.lock() = archiving;
@@ -231,14 +232,15 @@ impl Service {
     }
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
-    pub(crate) async fn admit(&self, demands: &[Demand]) -> Vec<Result<Admitted<'_>, Failure>> {
-        let mut reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand, &self.arrivals)).collect();
+    pub(crate) async fn admit(&self, demands: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
+        let mut reserved: Vec<_> =
+            demands.iter().map(|admission| self.limits.reserve(admission, &self.arrivals)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }
         let ready = async {
             let (store, mut epoch) = self.until_writable().await?;
-            if demands.iter().any(|demand| demand.source == Source::Client) {
+            if demands.iter().any(|admission| admission.source == WriteSource::Client) {
                 self.stamps.until_started(store).await?;
             }
             if store.is_pacing() {
@@ -246,7 +248,7 @@ impl Service {
                 // A switchover may have begun meanwhile.
                 epoch = self.until_writable().await?.1;
             }
-            let bytes = |applies: fn(Source) -> bool| -> usize {
+            let bytes = |applies: fn(WriteSource) -> bool| -> usize {
                 demands
                     .iter()
                     .zip(&reserved)
@@ -254,37 +256,37 @@ impl Service {
                     .map(|(d, _)| d.bytes)
                     .sum()
             };
-            self.until_replicas_allow(epoch, bytes(Source::waits_for_replicas)).await?;
-            self.until_archive_allows(store, epoch, bytes(Source::waits_for_archive)).await?;
+            self.until_replicas_allow(epoch, bytes(WriteSource::waits_for_replicas)).await?;
+            self.until_archive_allows(store, epoch, bytes(WriteSource::waits_for_archive)).await?;
             Ok((store, epoch))
         };
         let ready: Result<_, Failure> = ready.await;
         let now = Instant::now();
-        let decide = |(demand, permits): (&Demand, Result<Permits, Failure>)| {
+        let decide = |(admission, permits): (&AdmissionRequest, Result<WritePermits, Failure>)| {
             let permits = permits?;
             let (store, epoch) = ready.clone()?;
-            let admitted = Admitted { store, epoch, demand: *demand, permits };
-            self.check_after_waits(&admitted, now).map(|()| admitted)
+            let ticket = AdmissionTicket { store, epoch, admission: *admission, permits };
+            self.check_after_waits(&ticket, now).map(|()| ticket)
         };
         demands.iter().zip(reserved).map(decide).collect()
     }
 
     /// Checks that a write may still be appended after it has waited for the disk. The append itself checks the epoch.
-    pub(super) async fn confirm(&self, admitted: &Admitted<'_>) -> Result<(), Failure> {
-        timeout_at(admitted.demand.deadline, self.until_writable()).await.map_err(|_| timed_out())??;
-        self.check_after_waits(admitted, Instant::now())
+    pub(super) async fn confirm(&self, ticket: &AdmissionTicket<'_>) -> Result<(), Failure> {
+        timeout_at(ticket.admission.deadline, self.until_writable()).await.map_err(|_| timed_out())??;
+        self.check_after_waits(ticket, Instant::now())
     }
 
-    fn check_after_waits(&self, admitted: &Admitted<'_>, now: Instant) -> Result<(), Failure> {
-        let Admitted { store, epoch, demand, .. } = admitted;
-        if demand.deadline <= now {
+    fn check_after_waits(&self, ticket: &AdmissionTicket<'_>, now: Instant) -> Result<(), Failure> {
+        let AdmissionTicket { store, epoch, admission, .. } = ticket;
+        if admission.deadline <= now {
             return Err(timed_out());
         }
         // Even a write that changes nothing answers from the data, for example when a condition fails.
         // A repeated write only gets its first answer again.
-        if demand.source == Source::Client
+        if admission.source == WriteSource::Client
             && let Err(joining) = self.stamps.check_joined(|| store.view())
-            && !session::is_in_log(store, *epoch, demand.id)
+            && !session::is_in_log(store, *epoch, admission.id)
         {
             return Err(joining);
         }
@@ -302,7 +304,7 @@ impl Service {
         if self.driver.role().borrow().is_handing_over {
             // Otherwise the next primary might never catch up.
             let text = "the primary waits until the next one has caught up; try again shortly";
-            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
         }
         let (store, epoch, _) = self.driver.require_primary()?;
         Ok((store, epoch))
@@ -312,13 +314,15 @@ impl Service {
     async fn until_compaction_allows(
         &self,
         store: &Store,
-        demands: &[Demand],
-        reserved: &mut [Result<Permits, Failure>],
+        demands: &[AdmissionRequest],
+        reserved: &mut [Result<WritePermits, Failure>],
     ) {
         let paced = demands.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
-        let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(demand, _)| demand.only_deletes);
-        let [deleted, bytes] = [&deletes, &puts].map(|writes| writes.iter().map(|(demand, _)| demand.bytes).sum());
-        let end = puts.iter().map(|(demand, _)| demand.deadline).max().map(|last| last.min(Instant::now() + HOLD_MAX));
+        let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(admission, _)| admission.only_deletes);
+        let [deleted, bytes] =
+            [&deletes, &puts].map(|writes| writes.iter().map(|(admission, _)| admission.bytes).sum());
+        let end =
+            puts.iter().map(|(admission, _)| admission.deadline).max().map(|last| last.min(Instant::now() + HOLD_MAX));
         let pause = async |delay: Duration| {
             if !delay.is_zero() {
                 sleep(delay).await;
@@ -370,13 +374,13 @@ impl Service {
             let progress = tokio::select! {
                 progress = timeout_at(end, self.until_uploaded(archived.next())) => progress,
                 () = self.driver.until_role_ends(epoch) => {
-                    return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, "this node is no longer the primary"));
+                    return Err(Failure::new(Code::NotPrimary, RetryClass::NotExecuted, "this node is no longer the primary"));
                 }
             };
             if !matches!(progress, Ok(Ok(_))) {
                 if let Some(why) = self.limits.archiving().obstacle() {
                     let text = format!("recovery.enforce_rpo holds back writes, and {why}");
-                    return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                    return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
                 }
                 let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
                 return Err(overloaded(text));
@@ -404,13 +408,14 @@ mod tests {
             store.write(Batch::new().put(b"k", b"v").unwrap(), &[], Durability::Synced).unwrap();
             store.tree().flush_all().unwrap();
         }
-        let refusals = async |demands: &[Demand]| {
+        let refusals = async |demands: &[AdmissionRequest]| {
             Vec::from_iter(node.service.admit(demands).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))))
         };
-        let [small, large] = [100, 16 << 20].map(|bytes| Demand::new(Source::Client, bytes, deadline(None)));
+        let [small, large] =
+            [100, 16 << 20].map(|bytes| AdmissionRequest::new(WriteSource::Client, bytes, deadline(None)));
         assert_eq!(refusals(&[large]).await, [None]);
-        let together = [large, Demand { only_deletes: true, ..large }, Demand::control()];
-        assert_eq!(refusals(&together).await, [Some((Code::Overloaded, Class::NotExecuted)), None, None]);
+        let together = [large, AdmissionRequest { only_deletes: true, ..large }, AdmissionRequest::control()];
+        assert_eq!(refusals(&together).await, [Some((Code::Overloaded, RetryClass::NotExecuted)), None, None]);
         assert_eq!(refusals(&[small]).await, [None]);
         while store.maintain_step().unwrap() == Progress::Worked {}
         assert_eq!(refusals(&[large]).await, [None]);

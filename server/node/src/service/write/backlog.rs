@@ -29,7 +29,7 @@ struct Group {
 
 /// The writes that are not archived yet, and those that were archived recently.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(super) struct ArchiveBacklog {
     rpo: Duration,
     waiting: VecDeque<Group>,
     waiting_bytes: usize,
@@ -37,7 +37,7 @@ pub(super) struct Backlog {
     archived_bytes: usize,
 }
 
-impl Backlog {
+impl ArchiveBacklog {
     pub(super) const fn new(rpo: Duration) -> Self {
         Self { rpo, waiting: VecDeque::new(), waiting_bytes: 0, archived: VecDeque::new(), archived_bytes: 0 }
     }
@@ -84,7 +84,7 @@ mod tests {
     fn fast_writers_get_the_speed_of_the_archive_and_keep_the_objective() {
         // Each write has 64 KiB, and the archive takes some of them ten times a second.
         for speed in [1, 16, 160] {
-            let mut backlog = Backlog::new(RPO);
+            let mut backlog = ArchiveBacklog::new(RPO);
             let start = Instant::now();
             let mut accepted = Vec::new();
             let mut archived = 0;
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_write_without_a_record_holds_back_nothing() {
-        let mut backlog = Backlog::new(RPO);
+        let mut backlog = ArchiveBacklog::new(RPO);
         let start = Instant::now();
         assert!(backlog.try_add(BYTES_MIN, Lsn(7), Lsn(7), start));
         assert!(backlog.try_add(1, Lsn(7), Lsn(7), start + RPO));

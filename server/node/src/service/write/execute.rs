@@ -8,22 +8,24 @@ use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
-use super::Rejected;
+use super::RejectedWrite;
 use super::acknowledge::unknown;
 use super::ranges::RangeChecker;
-use super::request::{Precondition, Results};
-use super::session::{self, Attempt};
+use super::request::{OperationResults, Precondition};
+use super::session::{self, AttemptKind};
 use super::transaction::etcd_field;
-use crate::service::metadata::Portable;
-use crate::service::stamps::{Clock, add_part};
+use crate::service::metadata::PortableMetadata;
+use crate::service::stamps::{StampClock, add_part};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Current, Failure, Service, Write, lease, lease_exists, put_next_version};
+use crate::service::{
+    AbortReason, Code, CurrentValue, Failure, RetryClass, Service, Write, lease, lease_exists, put_next_version,
+};
 
 /// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
 const CURRENT_VALUE_MAX: usize = 4096;
 /// Approximate size of a rewrite in a batch without its key and value, in bytes.
 const REWRITE_OVERHEAD: usize = 24;
-/// First byte of the key in the system keyspace that has the [`Results`] of a session's last write.
+/// First byte of the key in the system keyspace that has the [`OperationResults`] of a session's last write.
 const RESULTS: u8 = SystemKey::Increments as u8;
 
 impl Service {
@@ -33,12 +35,12 @@ impl Service {
         store: &Store,
         epoch: Epoch,
         write: &Write,
-        attempt: Attempt,
-    ) -> Result<(Position, Results), Rejected> {
+        attempt: AttemptKind,
+    ) -> Result<(Position, OperationResults), RejectedWrite> {
         let mut ranges = RangeChecker::prepare(store, epoch, write)?;
         let absent_at = rewritten_keys_absent_at(store, write);
         let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
-            if attempt == Attempt::Unknown
+            if attempt == AttemptKind::Unknown
                 && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
             {
                 return Ok((Some(position), earlier_results(newest, write, &position)?));
@@ -53,7 +55,7 @@ impl Service {
             let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
             depends_on = Some((epoch, fence.map_err(|e| self.append_failed(e))?.lsn));
         }
-        let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
+        let (earlier, results) = done.result.map_err(|failure| RejectedWrite { failure, depends_on })?;
         let empty = || Failure::bad("the write contains no operation");
         Ok((done.position.or(earlier).ok_or_else(empty)?, results))
     }
@@ -74,18 +76,20 @@ const fn depends_on_data(failure: &Failure) -> bool {
 }
 
 /// Refuses a write with the first of its conditions that is not met.
-fn check_conditions(newest: &Newest, write: &Write, ranges: &mut RangeChecker) -> Result<(), Abort> {
+fn check_conditions(newest: &Newest, write: &Write, ranges: &mut RangeChecker) -> Result<(), AbortReason> {
     ranges.begin(newest);
     for (number, condition) in (0..).zip(&write.conditions) {
         match condition {
             Precondition::Key(condition) => match newest.check(std::slice::from_ref(condition)) {
-                Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
+                Err(Error::ConditionFailed(_)) => {
+                    return Err(AbortReason::Refused(not_met(newest, number, condition)?));
+                }
                 other => other?,
             },
             Precondition::Range(range) if ranges.holds(newest, range)? => {}
             Precondition::Range(_) => {
-                let current = Current { condition: number, version: Lsn::ZERO, value: None };
-                return Err(Abort::Refused(condition_failed(current, "a scanned range has changed")));
+                let current = CurrentValue { condition: number, version: Lsn::ZERO, value: None };
+                return Err(AbortReason::Refused(condition_failed(current, "a scanned range has changed")));
             }
         }
     }
@@ -97,15 +101,15 @@ fn execute(
     newest: &Newest,
     write: &Write,
     absent_at: Option<Lsn>,
-    clock: Option<Clock>,
+    clock: Option<StampClock>,
     expiry: CommitTs,
     batch: &mut Batch,
-) -> Result<Results, Abort> {
+) -> Result<OperationResults, AbortReason> {
     batch.clone_from(&write.batch);
     batch.reserve(write.rewrites.iter().map(|r| r.key.len() + r.value.len() + REWRITE_OVERHEAD).sum());
     let skipped = rewrite(newest, write, absent_at, batch)?;
     let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
-    let results = Results { incremented: sums.collect::<Result<_, _>>()?, skipped };
+    let results = OperationResults { incremented: sums.collect::<Result<_, _>>()?, skipped };
     // A write needs a record for its acknowledgement, even if all its keys were skipped.
     if write.has_results() && (write.id.session != 0 || batch.is_empty()) {
         let numbers = results.incremented.iter().copied().chain(results.skipped.iter().map(|n| i64::from(*n)));
@@ -124,18 +128,18 @@ pub(super) fn results_key(session: u64) -> Vec<u8> {
 }
 
 /// Returns the results that an earlier attempt of a write has stored at `position`.
-fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<Results, Abort> {
+fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<OperationResults, AbortReason> {
     // Renewed results have a higher LSN.
-    let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
+    let Some(status) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
     else {
         if write.increments.is_empty() {
-            return Ok(Results::default());
+            return Ok(OperationResults::default());
         }
-        return Err(Abort::Refused(unknown(position, "its results are not available")));
+        return Err(AbortReason::Refused(unknown(position, "its results are not available")));
     };
-    let mut numbers = Value::decode(&found.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
+    let mut numbers = Value::decode(&status.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
     let incremented = numbers.by_ref().take(write.increments.len()).collect();
-    Ok(Results { incremented, skipped: numbers.filter_map(|n| u32::try_from(n).ok()).collect() })
+    Ok(OperationResults { incremented, skipped: numbers.filter_map(|n| u32::try_from(n).ok()).collect() })
 }
 
 /// Returns the failure for a condition that is not met, with the state of its key.
@@ -152,11 +156,11 @@ fn not_met(newest: &Newest, number: u32, condition: &Condition) -> Result<Failur
         None => "the key does not exist".to_owned(),
     };
     let (version, value) = found.unwrap_or_default();
-    Ok(condition_failed(Current { condition: number, version, value }, &text))
+    Ok(condition_failed(CurrentValue { condition: number, version, value }, &text))
 }
 
-fn condition_failed(current: Current, why: &str) -> Failure {
-    let failure = Failure::new(Code::ConditionFailed, Class::NeverRetry, format!("a condition is not met: {why}"));
+fn condition_failed(current: CurrentValue, why: &str) -> Failure {
+    let failure = Failure::new(Code::ConditionFailed, RetryClass::NeverRetry, format!("a condition is not met: {why}"));
     Failure { current: Some(Box::new(current)), ..failure }
 }
 
@@ -168,7 +172,7 @@ fn rewrite(newest: &Newest, write: &Write, absent_at: Option<Lsn>, batch: &mut B
     let mut is_last: Vec<bool> = write.rewrites.iter().rev().map(|r| seen.insert(write.rewritten(&r.key))).collect();
     is_last.reverse();
     for ((number, rewrite), is_last) in (0..).zip(&write.rewrites).zip(is_last) {
-        let Portable { lease, fields } = &rewrite.metadata;
+        let PortableMetadata { lease, fields } = &rewrite.metadata;
         if *lease != 0 && !lease_exists(newest.view(), *lease)? {
             skipped.push(number);
         } else if is_last {
@@ -182,10 +186,20 @@ fn rewrite(newest: &Newest, write: &Write, absent_at: Option<Lsn>, batch: &mut B
 }
 
 /// Adds an increment as a put. Returns the new number. `clock` is set in a linked cluster.
-fn increment(newest: &Newest, key: &[u8], by: i64, clock: Option<Clock>, batch: &mut Batch) -> Result<i64, Abort> {
-    let read = |envelope: &[u8]| -> Result<_, Abort> {
+fn increment(
+    newest: &Newest,
+    key: &[u8],
+    by: i64,
+    clock: Option<StampClock>,
+    batch: &mut Batch,
+) -> Result<i64, AbortReason> {
+    let read = |envelope: &[u8]| -> Result<_, AbortReason> {
         let value = Value::decode(envelope)?;
-        Ok((add(value.data, by).map_err(Abort::Refused)?, value.expiry, Portable::of(value.metadata)?.fields))
+        Ok((
+            add(value.data, by).map_err(AbortReason::Refused)?,
+            value.expiry,
+            PortableMetadata::of(value.metadata)?.fields,
+        ))
     };
     // An earlier operation of the same write may have changed the key.
     let found = match batch.iter().filter_map(|op| op.change_of(Keyspace::USER, key)).last() {
@@ -206,10 +220,10 @@ fn increment(newest: &Newest, key: &[u8], by: i64, clock: Option<Clock>, batch: 
 fn add(number: &[u8], by: i64) -> Result<i64, Failure> {
     let Some(number) = str::from_utf8(number).ok().and_then(|text| text.parse::<i64>().ok()) else {
         let text = "the value is not a whole number of 64 bits, so it cannot be incremented";
-        return Err(Failure::new(Code::NotANumber, Class::NeverRetry, text));
+        return Err(Failure::new(Code::NotANumber, RetryClass::NeverRetry, text));
     };
     number.checked_add(by).ok_or_else(|| {
         let text = "the result of the increment does not fit into 64 bits; the number was not changed";
-        Failure::new(Code::NotANumber, Class::NeverRetry, text)
+        Failure::new(Code::NotANumber, RetryClass::NeverRetry, text)
     })
 }

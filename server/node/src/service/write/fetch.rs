@@ -13,8 +13,8 @@ use mainstay_tasks::{block_in_place, spawn_blocking};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::admit::{Admitted, timed_out};
-use crate::service::read::{DISK_READS_MAX, ON_WORKER, Readers, SHORT};
+use super::admit::{AdmissionTicket, timed_out};
+use crate::service::read::{DISK_READS_MAX, ON_WORKER, ReadThreadPermits, SHORT};
 use crate::service::{Failure, Service};
 
 /// Maximum number of threads that fetch for one write. Another write gets the others.
@@ -29,35 +29,35 @@ const LONG_WRITES_MAX: usize = 2;
 
 /// The threads and the memory for what writes read. Reads have their own, so neither can hold up the other.
 #[derive(Debug)]
-pub(in crate::service) struct Fetchers {
-    threads: Readers,
+pub(in crate::service) struct FetchPool {
+    threads: ReadThreadPermits,
     /// One permit for each byte.
     memory: Arc<Semaphore>,
 }
 
-impl Default for Fetchers {
+impl Default for FetchPool {
     fn default() -> Self {
-        Self { threads: Readers::new(LONG_WRITES_MAX), memory: Arc::new(Semaphore::new(BYTES_MAX)) }
+        Self { threads: ReadThreadPermits::new(LONG_WRITES_MAX), memory: Arc::new(Semaphore::new(BYTES_MAX)) }
     }
 }
 
 /// The blocks that were fetched for some writes.
 #[derive(Debug, Default)]
-pub(super) struct Blocks {
+pub(super) struct FetchedBlocks {
     prefetch: Prefetch,
     memory: Vec<OwnedSemaphorePermit>,
 }
 
-impl Fetchers {
+impl FetchPool {
     /// Reads the blocks of these keys of users, until the deadline at most. It ignores errors, because the write meets them again.
-    pub(super) async fn fetch(&self, view: View, mut keys: Vec<&[u8]>, deadline: Instant) -> Blocks {
+    pub(super) async fn fetch(&self, view: View, mut keys: Vec<&[u8]>, deadline: Instant) -> FetchedBlocks {
         // Neighbors often share a block.
         keys.sort_unstable();
         keys.dedup();
         let turns = keys.chunks(keys.len().div_ceil(THREADS_MAX).clamp(1, KEYS_PER_TURN));
         let turns: Vec<_> = turns.map(|keys| self.fetch_on_thread(view.clone(), keys)).collect();
         let mut turns = stream::iter(turns).buffer_unordered(THREADS_MAX);
-        let mut all = Blocks::default();
+        let mut all = FetchedBlocks::default();
         while let Ok(Some(blocks)) = timeout_at(deadline, turns.next()).await {
             all.prefetch.extend(blocks.prefetch);
             all.memory.extend(blocks.memory);
@@ -65,7 +65,7 @@ impl Fetchers {
         all
     }
 
-    async fn fetch_on_thread(&self, view: View, keys: &[&[u8]]) -> Blocks {
+    async fn fetch_on_thread(&self, view: View, keys: &[&[u8]]) -> FetchedBlocks {
         let thread = self.threads.short(0).await;
         let keys: Vec<_> = keys.iter().map(|key| key.to_vec()).collect();
         let memory = Arc::clone(&self.memory).try_acquire_many_owned((keys.len() * BYTES_PER_KEY) as u32).ok();
@@ -74,7 +74,7 @@ impl Fetchers {
             let get = |key: &Vec<u8>| drop(SHORT.run(|| view.get_with(Keyspace::USER, key, |_, _| ())));
             let bytes_max = memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
             let prefetch = Prefetch::record(bytes_max, || keys.iter().for_each(get));
-            Blocks { memory: Vec::from_iter(memory.and_then(|mut all| all.split(prefetch.bytes()))), prefetch }
+            FetchedBlocks { memory: Vec::from_iter(memory.and_then(|mut all| all.split(prefetch.bytes()))), prefetch }
         });
         fetched.await.unwrap_or_default()
     }
@@ -95,20 +95,20 @@ impl Service {
     /// Repeats an attempt to append with a growing budget, until that is enough.
     pub(super) async fn attempt_with<T, E: From<Failure>>(
         &self,
-        admitted: &Admitted<'_>,
-        blocks: &mut Blocks,
+        ticket: &AdmissionTicket<'_>,
+        blocks: &mut FetchedBlocks,
         mut attempt: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
         let mut run = |budget| blocks.prefetch.serve(|| attempt_within(budget, &mut attempt));
-        self.confirm(admitted).await?;
+        self.confirm(ticket).await?;
         let mut overrun = match run(ON_WORKER) {
             Ok(result) => return result,
             Err(overrun) => overrun,
         };
         loop {
-            let thread = timeout_at(admitted.demand.deadline, self.fetchers.threads.after(overrun));
+            let thread = timeout_at(ticket.admission.deadline, self.fetchers.threads.after(overrun));
             let (_thread, budget) = thread.await.map_err(|_| timed_out())?;
-            self.confirm(admitted).await?;
+            self.confirm(ticket).await?;
             match block_in_place(|| run(budget)) {
                 Ok(result) => return result,
                 Err(next) => overrun = next,
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
     use crate::service::testing::{HOT, TestService, cold, soon, until_held};
-    use crate::service::{Ack, Class, Operation, Precondition, ReadAt, Write, deadline};
+    use crate::service::{Ack, Operation, Precondition, ReadOptions, RetryClass, Write, deadline};
 
     fn rewrite(key: &String) -> Operation<'_> {
         Operation::Rewrite { key: key.as_bytes(), value: b"new", ttl: None, lease: 0, fields: b"" }
@@ -154,7 +154,7 @@ mod tests {
         drop(stall);
         assert!(futures::future::try_join_all(writes).await.unwrap().iter().all(Result::is_ok));
         assert_eq!(node.fs.class_count(OpClass::Read) - reads, 74);
-        let (found, ..) = node.service.get(&keys, ReadAt::default()).await.unwrap();
+        let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
         assert_eq!(found.iter().filter(|entry| entry.value == "new").count(), 74);
         assert_eq!(node.service.fetchers.memory.available_permits(), BYTES_MAX);
     }
@@ -180,6 +180,6 @@ mod tests {
         let node = TestService::start().await;
         let _stall = node.fs.stall_reads();
         let write = node.service.write(conditional(1, Some(Duration::from_millis(50))));
-        assert_eq!(soon("a refusal", write).await.unwrap_err().class, Class::NotExecuted);
+        assert_eq!(soon("a refusal", write).await.unwrap_err().class, RetryClass::NotExecuted);
     }
 }

@@ -36,14 +36,14 @@ fn is_before(key: &[u8], end: &[u8]) -> bool {
 
 /// Ranges without live keys.
 #[derive(Debug, Default)]
-pub(super) struct Gaps {
+pub(super) struct EmptyRanges {
     /// The end of each gap by its start. Gaps do not overlap.
     ends: BTreeMap<Vec<u8>, Vec<u8>>,
     /// At the first record that the gaps do not reflect.
     log: Option<Reader>,
 }
 
-impl Gaps {
+impl EmptyRanges {
     /// Finds the gaps in the ranges of a write, up to the first change. It also ends when `accepts` returns false for the size of a
     /// live key with its value. It ignores errors, because the write meets them again.
     pub(super) fn find(store: &Store, epoch: Epoch, write: &Write, mut accepts: impl FnMut(usize) -> bool) -> Self {
@@ -156,7 +156,8 @@ mod tests {
         let valid = || ranges().filter(|range| has(*range, range.0));
         let pairs = valid().flat_map(|a| valid().filter(move |b| !is_before(b.0, a.1)).map(move |b| [a, b]));
         for (two, put) in pairs.flat_map(|two| keys.map(|put| (two, put))) {
-            let mut gaps = Gaps { ends: two.map(|(start, end)| (start.to_vec(), end.to_vec())).into(), log: None };
+            let mut gaps =
+                EmptyRanges { ends: two.map(|(start, end)| (start.to_vec(), end.to_vec())).into(), log: None };
             gaps.end_at(put);
             let is_skipped = |key| two.iter().any(|gap| has(*gap, key) && !(has(*gap, put) && put <= key));
             for (range, key) in ranges().flat_map(|range| keys.map(|key| (range, key))) {

@@ -24,41 +24,41 @@ use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::time::Instant;
 
 use super::read::ON_WORKER;
-use super::{Class, Failure, Service};
+use super::{Failure, RetryClass, Service};
 pub(crate) use ack_history::AckHistory;
-pub use acknowledge::{Outcome, Unacknowledged, Written};
-pub(crate) use admit::Archiving;
-pub(super) use admit::Limits;
-use admit::{Admitted, Permits};
-pub use admit::{Demand, Source};
-pub(super) use fetch::Fetchers;
+pub use acknowledge::{AcknowledgedWrite, UnacknowledgedWrites, WriteOutcome};
+pub(crate) use admit::ArchiveState;
+pub(super) use admit::WriteLimits;
+pub use admit::{AdmissionRequest, WriteSource};
+use admit::{AdmissionTicket, WritePermits};
+pub(super) use fetch::FetchPool;
 use fetch::attempt_within;
-pub(super) use range_deletes::RangeDeletes;
+pub(super) use range_deletes::RangeDeleteReporter;
 pub use ranges::ScannedRange;
-use request::Results;
+use request::OperationResults;
 pub use request::{Ack, Operation, Precondition, Write, deadline, deadline_after};
-use session::Attempt;
-pub(super) use session::Sessions;
-pub use transaction::{Abort, Decided, put_next_version};
+use session::AttemptKind;
+pub(super) use session::RecentSessions;
+pub use transaction::{AbortReason, TransactionResult, put_next_version};
 
 /// A write that is in the log, but was not acknowledged yet.
 #[derive(Debug)]
-pub struct Appended {
+pub struct AppendedWrite {
     position: Position,
     /// The epoch in which this node was the primary. For a repeated write, the record may be older.
     epoch: Epoch,
     deadline: Instant,
-    results: Results,
+    results: OperationResults,
     ack: Ack,
     /// See [`Write::may_be_lost`].
     may_be_lost: bool,
     /// See [`Write::waits_for_replicas`].
     waits_for_replicas: bool,
-    permits: Permits,
+    permits: WritePermits,
 }
 
-impl Appended {
-    /// Whether the write waits only for its commit. Then [`Unacknowledged`] can serve it together with others.
+impl AppendedWrite {
+    /// Whether the write waits only for its commit. Then [`UnacknowledgedWrites`] can serve it together with others.
     #[must_use]
     pub fn waits_only_for_commit(&self) -> bool {
         self.ack == Ack::Committed && !self.waits_for_replicas
@@ -67,13 +67,13 @@ impl Appended {
 
 /// The reason why a write was not appended. [`Service::outcome`] returns it as soon as it is final.
 #[derive(Debug)]
-pub struct Rejected {
+pub struct RejectedWrite {
     failure: Failure,
     /// The last record that may have caused the rejection, and the epoch in which this node read it.
     depends_on: Option<(Epoch, Lsn)>,
 }
 
-impl From<Failure> for Rejected {
+impl From<Failure> for RejectedWrite {
     fn from(failure: Failure) -> Self {
         Self { failure, depends_on: None }
     }
@@ -90,33 +90,33 @@ impl Service {
     ///
     /// # Errors
     /// The class of the failure is `Indeterminate` if the write may have been executed.
-    pub async fn write(&self, write: Write) -> Outcome {
+    pub async fn write(&self, write: Write) -> WriteOutcome {
         let appended = self.append(vec![write]).await.remove(0);
         self.outcome(appended).await
     }
 
     /// Admits writes and appends them to the log, in their order. Returns a result for each.
-    pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<Appended, Rejected>> {
-        let demands: Vec<_> = writes.iter().map(Write::demand).collect();
+    pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<AppendedWrite, RejectedWrite>> {
+        let demands: Vec<_> = writes.iter().map(Write::admission_request).collect();
         let mut left = writes.iter().zip(self.admit(&demands).await);
         let mut results = Vec::with_capacity(writes.len());
         let mut group = None;
-        while let Some((write, admitted)) = left.next() {
-            let admitted = match admitted {
-                Ok(admitted) => admitted,
+        while let Some((write, ticket)) = left.next() {
+            let ticket = match ticket {
+                Ok(ticket) => ticket,
                 Err(failure) => {
                     results.push(Err(failure.into()));
                     continue;
                 }
             };
             // This blocks only if the log's buffers are full.
-            let group = group.get_or_insert_with(|| admitted.store.group());
-            match attempt_within(ON_WORKER, || self.append_once(&admitted, group, write)) {
-                Ok(done) => results.push(done.map(|done| self.appended(write, admitted, done))),
+            let group = group.get_or_insert_with(|| ticket.store.group());
+            match attempt_within(ON_WORKER, || self.append_once(&ticket, group, write)) {
+                Ok(done) => results.push(done.map(|done| self.appended(write, ticket, done))),
                 Err(_) => {
                     group.release();
-                    let view = admitted.store.view();
-                    let rest = std::iter::once((write, Ok(admitted))).chain(&mut left).collect();
+                    let view = ticket.store.view();
+                    let rest = std::iter::once((write, Ok(ticket))).chain(&mut left).collect();
                     results.extend(Box::pin(self.fetch_and_append(view, rest)).await);
                 }
             }
@@ -128,23 +128,23 @@ impl Service {
     async fn fetch_and_append(
         &self,
         view: View,
-        writes: Vec<(&Write, Result<Admitted<'_>, Failure>)>,
-    ) -> Vec<Result<Appended, Rejected>> {
+        writes: Vec<(&Write, Result<AdmissionTicket<'_>, Failure>)>,
+    ) -> Vec<Result<AppendedWrite, RejectedWrite>> {
         let (mut keys, mut deadline) = (Vec::new(), Instant::now());
-        for (write, admitted) in &writes {
-            if let Ok(admitted) = admitted {
+        for (write, ticket) in &writes {
+            if let Ok(ticket) = ticket {
                 keys.extend(write.read_keys());
-                deadline = deadline.max(admitted.demand.deadline);
+                deadline = deadline.max(ticket.admission.deadline);
             }
         }
         let mut blocks = self.fetchers.fetch(view, keys, deadline).await;
         let mut results = Vec::with_capacity(writes.len());
-        for (write, admitted) in writes {
+        for (write, ticket) in writes {
             let append = async {
-                let admitted = admitted?;
-                let attempt = || self.append_once(&admitted, &mut admitted.store.group(), write);
-                let done = self.attempt_with(&admitted, &mut blocks, attempt).await?;
-                Ok(self.appended(write, admitted, done))
+                let ticket = ticket?;
+                let attempt = || self.append_once(&ticket, &mut ticket.store.group(), write);
+                let done = self.attempt_with(&ticket, &mut blocks, attempt).await?;
+                Ok(self.appended(write, ticket, done))
             };
             results.push(append.await);
         }
@@ -154,17 +154,17 @@ impl Service {
     /// Appends a write if its conditions are met, unless an earlier attempt has appended it.
     fn append_once(
         &self,
-        &Admitted { store, epoch, .. }: &Admitted<'_>,
+        &AdmissionTicket { store, epoch, .. }: &AdmissionTicket<'_>,
         group: &mut WriteGroup<'_>,
         write: &Write,
-    ) -> Result<(Position, Results), Rejected> {
+    ) -> Result<(Position, OperationResults), RejectedWrite> {
         self.sessions.append(epoch, write.id, |attempt| {
             // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
-            if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
+            if attempt == AttemptKind::First && write.conditions.is_empty() && !write.has_results() {
                 let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
                 let appended = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))?;
                 if let Some(position) = appended {
-                    return Ok((position, Results::default()));
+                    return Ok((position, OperationResults::default()));
                 }
             }
             // A transaction may take a while.
@@ -173,24 +173,40 @@ impl Service {
         })
     }
 
-    fn appended(&self, write: &Write, admitted: Admitted<'_>, (position, results): (Position, Results)) -> Appended {
-        let Admitted { epoch, demand, permits, .. } = admitted;
+    fn appended(
+        &self,
+        write: &Write,
+        ticket: AdmissionTicket<'_>,
+        (position, results): (Position, OperationResults),
+    ) -> AppendedWrite {
+        let AdmissionTicket { epoch, admission, permits, .. } = ticket;
         if let Some(caller) = &write.range_deleter {
             self.report_range_delete_once_committed(caller, epoch, position.lsn);
         }
         let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
-        Appended { position, epoch, deadline: demand.deadline, results, ack, may_be_lost, waits_for_replicas, permits }
+        AppendedWrite {
+            position,
+            epoch,
+            deadline: admission.deadline,
+            results,
+            ack,
+            may_be_lost,
+            waits_for_replicas,
+            permits,
+        }
     }
 
     /// Waits until the outcome of a write is known and final.
     ///
     /// # Errors
     /// Those of [`Service::write`].
-    pub async fn outcome(&self, appended: Result<Appended, Rejected>) -> Outcome {
+    pub async fn outcome(&self, appended: Result<AppendedWrite, RejectedWrite>) -> WriteOutcome {
         let mut write = match appended {
             Ok(write) => write,
             // An unknown outcome must not be replaced by a failure that says "not executed" [I1].
-            Err(Rejected { failure, depends_on: Some((epoch, lsn)) }) if failure.class != Class::Indeterminate => {
+            Err(RejectedWrite { failure, depends_on: Some((epoch, lsn)) })
+                if failure.class != RetryClass::Indeterminate =>
+            {
                 self.until_final(epoch, lsn).await?;
                 return Err(failure);
             }

@@ -15,12 +15,12 @@ const EVENTS_MAX: usize = 10;
 
 /// The range deletes that were reported in the present window.
 #[derive(Debug, Default)]
-pub(in crate::service) struct RangeDeletes {
+pub(in crate::service) struct RangeDeleteReporter {
     since: Duration,
     by_caller: BTreeMap<String, Vec<Lsn>>,
 }
 
-impl RangeDeletes {
+impl RangeDeleteReporter {
     /// Returns how many more events the caller can get, or `None` if this delete gets none. A repeated request has the same LSN.
     fn admit(&mut self, caller: &str, lsn: Lsn, now: Duration) -> Option<usize> {
         if now.saturating_sub(self.since) >= WINDOW {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_busy_caller_does_not_hide_the_delete_of_another_one() {
-        let mut deletes = RangeDeletes::default();
+        let mut deletes = RangeDeleteReporter::default();
         let mut admit = |caller, lsn, now| deletes.admit(caller, Lsn(lsn), now).is_some();
         assert_eq!((1..100).filter(|lsn| admit("job", *lsn, WINDOW)).count(), EVENTS_MAX);
         assert!(admit("operator", 100, WINDOW));

@@ -10,16 +10,16 @@ use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::table::within_steps;
 use mainstay_engine::{Epoch, Error, Lsn};
 
-use super::gaps::{Gaps, steps_for};
+use super::gaps::{EmptyRanges, steps_for};
 use crate::service::read::first_lsn_of_timeline;
-use crate::service::{Abort, Class, Code, Failure, Write};
+use crate::service::{AbortReason, Code, Failure, RetryClass, Write};
 
 /// Maximum number of ranges in a write, and of their keys. Each range needs a seek in each table.
 const RANGES_MAX: usize = 1_000;
 const KEYS_MAX: u64 = 100_000;
 /// Maximum size of these keys and their values, in bytes. The largest value fits.
 const BYTES_MAX: usize = 17 << 20;
-/// Maximum steps of the check beside those for the live values. They include deleted and overwritten keys outside of [`Gaps`].
+/// Maximum steps of the check beside those for the live values. They include deleted and overwritten keys outside of [`EmptyRanges`].
 const STEPS_MAX: u64 = 250_000;
 
 /// What a scan has found.
@@ -40,7 +40,7 @@ pub struct ScannedRange {
 pub(super) struct RangeChecker {
     /// The first LSN of this timeline. A restore may have undone what an earlier scan has seen.
     first_lsn: Lsn,
-    gaps: Gaps,
+    gaps: EmptyRanges,
     /// Size of the live keys and values. It depends on the data, so it must not refuse a write that an earlier attempt has appended.
     bytes: usize,
     steps_left: u64,
@@ -55,7 +55,7 @@ impl RangeChecker {
             _ if keys > KEYS_MAX => Err(too_large(&format!("{KEYS_MAX} keys"))),
             1..=RANGES_MAX => {
                 let mut bytes = 0;
-                let gaps = Gaps::find(store, epoch, write, |size| {
+                let gaps = EmptyRanges::find(store, epoch, write, |size| {
                     bytes += size;
                     bytes <= BYTES_MAX
                 });
@@ -72,13 +72,13 @@ impl RangeChecker {
     }
 
     /// Returns whether a range is unchanged.
-    pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, Abort> {
+    pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, AbortReason> {
         if !(self.first_lsn..=newest.view().lsn()).contains(&range.lsn) {
             return Ok(false);
         }
         if self.bytes > BYTES_MAX {
             let limit = format!("{} MiB of keys and values, also if it takes only the keys", BYTES_MAX >> 20);
-            return Err(Abort::Refused(too_large(&limit)));
+            return Err(AbortReason::Refused(too_large(&limit)));
         }
         let compared = within_steps(&mut self.steps_left, || -> Result<bool, Error> {
             let mut found = 0;
@@ -102,7 +102,7 @@ impl RangeChecker {
             None => {
                 let text = "the scanned ranges have too many deleted or overwritten keys between their keys; scan less, or try \
                             again when compaction has removed them";
-                Err(Abort::Refused(Failure::new(Code::Overloaded, Class::NotExecuted, text)))
+                Err(AbortReason::Refused(Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)))
             }
         }
     }
@@ -113,7 +113,7 @@ fn too_large(limit: &str) -> Failure {
         "a transaction that writes can scan at most {limit}, because other writes wait while they are checked; split it into \
          smaller transactions"
     );
-    Failure::new(Code::Limit, Class::NeverRetry, text)
+    Failure::new(Code::Limit, RetryClass::NeverRetry, text)
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
         for other in
             [range("q", "s", lsn, 0), range("r", "t", lsn, 0), range("r", "s", first, 0), range("r", "s", lsn, 1)]
         {
-            assert!(send(other).await.unwrap_err().is_number_taken);
+            assert!(send(other).await.unwrap_err().is_idempotency_conflict);
         }
     }
 
@@ -236,8 +236,8 @@ mod tests {
         let checked = store.transact(WriteId::default(), epoch, |newest| {
             checker.begin(newest);
             match ranges.iter().map(|range| checker.holds(newest, range)).find(|holds| !matches!(holds, Ok(true))) {
-                Some(Err(Abort::Store(e))) => Err(e),
-                Some(Err(Abort::Refused(failure))) => Ok((None::<Batch>, Err(failure))),
+                Some(Err(AbortReason::Store(e))) => Err(e),
+                Some(Err(AbortReason::Refused(failure))) => Ok((None::<Batch>, Err(failure))),
                 failed => Ok((None, Ok(failed.is_none()))),
             }
         });
@@ -274,7 +274,7 @@ mod tests {
         // Otherwise, the search for gaps could already cause the compaction.
         let deletes = written(&node, jobs.iter().map(|job| Operation::Delete(job.as_bytes())));
         let failure = check(&node, &ranges, deletes).await.0.unwrap_err();
-        assert_eq!((failure.code, failure.class), (Code::Overloaded, Class::NotExecuted));
+        assert_eq!((failure.code, failure.class), (Code::Overloaded, RetryClass::NotExecuted));
         soon("a compaction", async { while refusal(&node, &ranges).await.is_some() {} }).await;
     }
 }

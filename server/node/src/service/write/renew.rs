@@ -19,9 +19,9 @@ const RECORD_SESSIONS: usize = 512;
 
 /// New sessions last longer until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Prolonged<'a>(&'a Store);
+pub(crate) struct SessionExtensionGuard<'a>(&'a Store);
 
-impl Drop for Prolonged<'_> {
+impl Drop for SessionExtensionGuard<'_> {
     fn drop(&mut self) {
         self.0.prolong_sessions(Duration::ZERO);
     }
@@ -34,9 +34,9 @@ impl Service {
         store: &'a Store,
         epoch: Epoch,
         skipped: Duration,
-    ) -> Result<Prolonged<'a>, Failure> {
+    ) -> Result<SessionExtensionGuard<'a>, Failure> {
         store.prolong_sessions(skipped);
-        let prolonged = Prolonged(store);
+        let extension = SessionExtensionGuard(store);
         let mut next = Some(0).filter(|_| !skipped.is_zero());
         while let Some(first) = next {
             let renew = |newest: &Newest| renew(newest, first, store.session_expiry(newest.time()));
@@ -49,7 +49,7 @@ impl Service {
             };
             next = done.result;
         }
-        Ok(prolonged)
+        Ok(extension)
     }
 }
 
@@ -60,11 +60,11 @@ fn renew(newest: &Newest, first: u64, expiry: CommitTs) -> Result<(Option<Batch>
     for &(session, written) in &sessions {
         let key = results_key(session);
         // Older results belong to an earlier write of the session.
-        if let Some(found) = newest.get(Keyspace::SYSTEM, &key)?.filter(|found| found.lsn >= written) {
+        if let Some(status) = newest.get(Keyspace::SYSTEM, &key)?.filter(|status| status.lsn >= written) {
             batch.put_with(
                 Keyspace::SYSTEM,
                 &key,
-                &Value { expiry: Some(expiry), ..Value::decode(&found.envelope)? },
+                &Value { expiry: Some(expiry), ..Value::decode(&status.envelope)? },
             )?;
         }
     }
@@ -105,7 +105,7 @@ mod tests {
             }
             written.push(write(new));
             store.set_time(CommitTs(store.time().0 + skipped + SESSION_IDLE_US / 2));
-            drop(Prolonged(&store));
+            drop(SessionExtensionGuard(&store));
             written.iter().for_each(|&(id, lsn)| assert_eq!(stored(id), Some((id, lsn))));
         }
         store.set_time(CommitTs(store.time().0 + SESSION_IDLE_US));

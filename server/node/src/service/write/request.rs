@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ranges::ScannedRange;
-use super::{Demand, Source};
-use crate::service::metadata::Portable;
-use crate::service::traffic::Target;
-use crate::service::{Class, Code, Failure, lease};
+use super::{AdmissionRequest, WriteSource};
+use crate::service::metadata::PortableMetadata;
+use crate::service::traffic::OperationKeys;
+use crate::service::{Code, Failure, RetryClass, lease};
 
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,13 +86,13 @@ impl<'a> Operation<'a> {
     /// Returns its keys, and its size in bytes.
     #[inline]
     #[must_use]
-    pub const fn target(self) -> (Target<'a>, usize) {
+    pub const fn target(self) -> (OperationKeys<'a>, usize) {
         match self {
             Self::Put(key, value, _) | Self::PutLeased(key, value, _) | Self::Rewrite { key, value, .. } => {
-                (Target::Key(key), key.len() + value.len())
+                (OperationKeys::Key(key), key.len() + value.len())
             }
-            Self::Increment(key, _) | Self::Delete(key) => (Target::Key(key), key.len()),
-            Self::DeleteRange(start, end) => (Target::Range(start, end), start.len() + end.len()),
+            Self::Increment(key, _) | Self::Delete(key) => (OperationKeys::Key(key), key.len()),
+            Self::DeleteRange(start, end) => (OperationKeys::Range(start, end), start.len() + end.len()),
         }
     }
 }
@@ -116,12 +116,12 @@ pub(super) struct Rewrite {
     pub(super) key: Range<usize>,
     pub(super) value: Range<usize>,
     pub(super) expiry: Option<CommitTs>,
-    pub(super) metadata: Portable,
+    pub(super) metadata: PortableMetadata,
 }
 
 /// What the operations of a write return; see [`super::Written`].
 #[derive(Debug, Default)]
-pub(super) struct Results {
+pub(super) struct OperationResults {
     pub(super) incremented: Vec<i64>,
     pub(super) skipped: Vec<u32>,
 }
@@ -129,7 +129,7 @@ pub(super) struct Results {
 /// A write request.
 #[derive(Debug)]
 pub struct Write {
-    source: Source,
+    source: WriteSource,
     only_deletes: bool,
     pub(in crate::service) batch: Batch,
     pub(in crate::service) conditions: Vec<Precondition>,
@@ -157,7 +157,7 @@ impl Write {
     #[must_use]
     pub fn new(conditions: Vec<Precondition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
         let mut write = Self {
-            source: Source::Client,
+            source: WriteSource::Client,
             only_deletes: true,
             batch: Batch::new(),
             conditions: Vec::new(),
@@ -210,7 +210,7 @@ impl Write {
     pub(crate) fn of_users(batch: Batch) -> Self {
         let write = Self::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
         // A revoked token must not return with a failover.
-        Self { source: Source::Users, batch, may_be_lost: false, ..write }
+        Self { source: WriteSource::Users, batch, may_be_lost: false, ..write }
     }
 
     /// Also replaces a system key. The write fails with `LEASE_GONE` if that no longer has this version.
@@ -257,16 +257,16 @@ impl Write {
         })
     }
 
-    pub(super) fn demand(&self) -> Demand {
+    pub(super) fn admission_request(&self) -> AdmissionRequest {
         let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
         let increments = self.increments.iter().map(|(key, _)| key.len());
         let bytes = self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>();
-        let mut demand = Demand::new(self.source, bytes, self.deadline);
-        demand.needs_archive = self.ack == Ack::Archived;
-        demand.is_empty = self.batch.is_empty() && !self.has_results();
-        demand.only_deletes = self.only_deletes;
-        demand.id = self.id;
-        demand
+        let mut admission = AdmissionRequest::new(self.source, bytes, self.deadline);
+        admission.needs_archive = self.ack == Ack::Archived;
+        admission.is_empty = self.batch.is_empty() && !self.has_results();
+        admission.only_deletes = self.only_deletes;
+        admission.id = self.id;
+        admission
     }
 
     /// Allocates memory for rewrites whose keys and values have these sizes, so that adding them copies nothing twice.
@@ -298,7 +298,7 @@ impl Write {
             Operation::Rewrite { key, value, ttl, lease, fields } => {
                 let malformed =
                     |_| Failure::bad("the metadata of a put is not a list of fields; pass it as it was read");
-                let metadata = Portable { lease, ..Portable::of(fields).map_err(malformed)? };
+                let metadata = PortableMetadata { lease, ..PortableMetadata::of(fields).map_err(malformed)? };
                 let [key, value] = [key, value].map(|part| {
                     self.rewritten.extend_from_slice(part);
                     self.rewritten.len() - part.len()..self.rewritten.len()
@@ -310,7 +310,7 @@ impl Write {
             Operation::Increment(key, by) => {
                 if self.increments.len() >= INCREMENTS_MAX {
                     let text = format!("a write can have at most {INCREMENTS_MAX} increments; use several writes");
-                    return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
                 }
                 self.increments.push((key.to_vec(), by));
                 Ok(())
@@ -321,6 +321,6 @@ impl Write {
                 self.batch.delete_range(start, end).map(drop)
             }
         };
-        added.map_err(|e| Failure::new(Code::Limit, Class::NeverRetry, e.to_string()))
+        added.map_err(|e| Failure::new(Code::Limit, RetryClass::NeverRetry, e.to_string()))
     }
 }

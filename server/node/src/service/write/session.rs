@@ -13,43 +13,43 @@ use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::{Epoch, Position};
 use parking_lot::Mutex;
 
-use crate::service::{Abort, Failure};
+use crate::service::{AbortReason, Failure};
 
 /// Number of sessions in memory at which the idle ones are removed.
 const SESSIONS_MAX: usize = 1 << 16;
 
 /// The sessions that wrote recently.
 #[derive(Debug, Default)]
-pub(in crate::service) struct Sessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
+pub(in crate::service) struct RecentSessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
 /// The sequence number of a session's last write, if it is known. It is valid in one epoch of this node as primary.
 type LastWrite = Mutex<Option<(Epoch, u64)>>;
 
 /// Whether the log may already contain a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Attempt {
+pub(super) enum AttemptKind {
     First,
     /// Ask [`earlier_attempt`].
     Unknown,
 }
 
-impl Sessions {
+impl RecentSessions {
     /// Calls `append`, which must succeed only if `id` is then the last write of its session in the log.
     pub(super) fn append<T, E>(
         &self,
         epoch: Epoch,
         id: WriteId,
-        append: impl FnOnce(Attempt) -> Result<T, E>,
+        append: impl FnOnce(AttemptKind) -> Result<T, E>,
     ) -> Result<T, E> {
         if id.session == 0 {
-            return append(Attempt::First);
+            return append(AttemptKind::First);
         }
         let session = self.get(id.session);
         // Hold the lock until the write is in the log, so that a concurrent retry finds it there. Each session has its
         // own lock, because `append` may wait for a disk.
         let mut last = session.lock();
         let is_first = last.take().is_some_and(|(known_in, sequence)| known_in == epoch && sequence < id.sequence);
-        let appended = append(if is_first { Attempt::First } else { Attempt::Unknown })?;
+        let appended = append(if is_first { AttemptKind::First } else { AttemptKind::Unknown })?;
         *last = Some((epoch, id.sequence));
         Ok(appended)
     }
@@ -77,7 +77,7 @@ pub(super) fn fence(id: WriteId, unanswered: u32) -> WriteId {
 
 /// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, another one
 /// with this number, or a [`fence`] against this attempt.
-pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> Result<Option<Position>, Abort> {
+pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> Result<Option<Position>, AbortReason> {
     let text = match newest.last_write(id.session)? {
         Some((last, position)) if last.sequence == id.sequence => {
             // Earlier releases stored no fingerprint.
@@ -102,7 +102,7 @@ pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> 
         }
         _ => return Ok(None),
     };
-    Err(Abort::Refused(Failure { is_number_taken: true, ..Failure::bad(text) }))
+    Err(AbortReason::Refused(Failure { is_idempotency_conflict: true, ..Failure::bad(text) }))
 }
 
 #[cfg(test)]
@@ -112,26 +112,31 @@ mod tests {
     use mainstay_engine::{ClusterId, Env, Options, TimelineId};
 
     use super::*;
-    use crate::service::{Class, Code};
+    use crate::service::{Code, RetryClass};
 
     /// Sends write `sequence` of a session.
-    fn send(sessions: &Sessions, store: &Store, sequence: u64) -> Result<Position, Failure> {
+    fn send(sessions: &RecentSessions, store: &Store, sequence: u64) -> Result<Position, Failure> {
         send_request(sessions, store, sequence, 1 << 40)
     }
 
-    fn send_request(sessions: &Sessions, store: &Store, sequence: u64, request: u64) -> Result<Position, Failure> {
+    fn send_request(
+        sessions: &RecentSessions,
+        store: &Store,
+        sequence: u64,
+        request: u64,
+    ) -> Result<Position, Failure> {
         let id = WriteId { session: 7, sequence, request };
         let epoch = store.log().last().epoch;
         let mut batch = Batch::new();
         batch.put(b"key", &sequence.to_le_bytes()).unwrap();
         sessions.append(epoch, id, |attempt| {
-            if attempt == Attempt::First {
+            if attempt == AttemptKind::First {
                 return Ok(store.append_as(id, epoch, &batch, &[])?);
             }
             let done = store.transact(id, epoch, |newest| match earlier_attempt(newest, id, 0) {
                 Ok(earlier) => Ok((earlier.is_none().then_some(&batch), Ok(earlier))),
-                Err(Abort::Refused(failure)) => Ok((None, Err(failure))),
-                Err(Abort::Store(e)) => Err(e),
+                Err(AbortReason::Refused(failure)) => Ok((None, Err(failure))),
+                Err(AbortReason::Store(e)) => Err(e),
             })?;
             Ok(done.result?.or(done.position).unwrap())
         })
@@ -142,7 +147,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
         let store = Store::create(Env::real(), dir.path(), &Options::default(), identity).unwrap();
-        let sessions = Sessions::default();
+        let sessions = RecentSessions::default();
         let copies: Vec<Position> = std::thread::scope(|s| {
             let threads: Vec<_> = (0..8).map(|_| s.spawn(|| send(&sessions, &store, 1).unwrap())).collect();
             threads.into_iter().map(|t| t.join().unwrap()).collect()
@@ -153,16 +158,16 @@ mod tests {
         // A delayed retry must not overwrite a later write.
         assert_eq!(send(&sessions, &store, 1).unwrap_err().code, Code::BadRequest);
         let other = |sessions| send_request(sessions, &store, 2, 9).map_err(|f| (f.code, f.class));
-        assert_eq!(other(&sessions), Err((Code::BadRequest, Class::NeverRetry)));
+        assert_eq!(other(&sessions), Err((Code::BadRequest, RetryClass::NeverRetry)));
 
         store.set_committed(second.lsn);
         store.close().unwrap();
         drop(store);
         let store = Store::open(Env::real(), dir.path(), &Options::default()).unwrap();
-        let again = send(&Sessions::default(), &store, 2).unwrap();
+        let again = send(&RecentSessions::default(), &store, 2).unwrap();
         assert_eq!((again.epoch, again.lsn, again.ts), (second.epoch, second.lsn, second.ts));
-        let other = send_request(&Sessions::default(), &store, 2, 9).unwrap_err();
-        assert_eq!((other.code, other.class), (Code::BadRequest, Class::NeverRetry));
+        let other = send_request(&RecentSessions::default(), &store, 2, 9).unwrap_err();
+        assert_eq!((other.code, other.class), (Code::BadRequest, RetryClass::NeverRetry));
         assert_eq!(store.log().last(), second);
     }
 }

@@ -9,35 +9,35 @@ use mainstay_engine::store::{Newest, Store, Transacted, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn, expiry};
 
-use super::admit::{Admitted, Demand};
+use super::admit::{AdmissionRequest, AdmissionTicket};
 use super::fetch::attempt_within;
-use super::request::Results;
-use crate::service::metadata::EtcdField;
+use super::request::OperationResults;
+use crate::service::metadata::EtcdMetadata;
 use crate::service::read::{CONFIRM_TIMEOUT, ON_WORKER};
-use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, lease};
+use crate::service::{Ack, AppendedWrite, Code, Failure, ReadOptions, RetryClass, RoleChecks, Service, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
-pub enum Abort<E = Failure> {
+pub enum AbortReason<E = Failure> {
     /// Reading failed, or the batch exceeds a limit.
     Store(Error),
     /// The state does not allow the request.
     Refused(E),
 }
 
-impl<E> From<Error> for Abort<E> {
+impl<E> From<Error> for AbortReason<E> {
     fn from(e: Error) -> Self {
         Self::Store(e)
     }
 }
 
-impl<E> From<LimitError> for Abort<E> {
+impl<E> From<LimitError> for AbortReason<E> {
     fn from(e: LimitError) -> Self {
         Self::Store(e.into())
     }
 }
 
-impl<E> From<Malformed> for Abort<E> {
+impl<E> From<Malformed> for AbortReason<E> {
     fn from(e: Malformed) -> Self {
         Self::Store(e.into())
     }
@@ -45,7 +45,7 @@ impl<E> From<Malformed> for Abort<E> {
 
 /// The final result of a transaction.
 #[derive(Debug)]
-pub struct Decided<T> {
+pub struct TransactionResult<T> {
     /// What the function returned.
     pub result: T,
     /// LSN of the record that the transaction wrote, or else of the state that it read.
@@ -63,11 +63,11 @@ pub fn put_next_version(
     batch: &mut Batch,
     key: &[u8],
     value: Value<'_>,
-    previous: Option<EtcdField>,
+    previous: Option<EtcdMetadata>,
     lease: u64,
 ) -> Result<(), LimitError> {
     let mut metadata = value.metadata.to_vec();
-    EtcdField::next(previous, lease).write(&mut metadata);
+    EtcdMetadata::next(previous, lease).write(&mut metadata);
     expiry::put_value(batch, key, &Value { metadata: &metadata, ..value })?;
     if let Some(previous) = previous.filter(|p| p.lease != lease) {
         lease::detach(batch, key, previous.lease)?;
@@ -76,8 +76,8 @@ pub fn put_next_version(
 }
 
 /// Returns etcd's field of a key, if the key exists.
-pub(super) fn etcd_field(newest: &Newest, key: &[u8]) -> Result<Option<EtcdField>, Error> {
-    let read = |lsn, envelope: &[u8]| EtcdField::read(Value::decode(envelope)?.metadata, lsn);
+pub(super) fn etcd_field(newest: &Newest, key: &[u8]) -> Result<Option<EtcdMetadata>, Error> {
+    let read = |lsn, envelope: &[u8]| EtcdMetadata::read(Value::decode(envelope)?.metadata, lsn);
     Ok(newest.get_with(Keyspace::USER, key, read)?.transpose()?)
 }
 
@@ -91,10 +91,10 @@ impl Service {
     /// The refusal of `decide`, or a failure. Its class is `Indeterminate` if the batch may have been written.
     pub async fn transact<T, E: From<Failure>>(
         &self,
-        demand: Demand,
-        decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
-    ) -> Result<Decided<T>, E> {
-        self.transact_on(demand, Vec::new, decide).await
+        admission: AdmissionRequest,
+        decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
+    ) -> Result<TransactionResult<T>, E> {
+        self.transact_on(admission, Vec::new, decide).await
     }
 
     /// [`Service::transact`] for a function that may get these keys of users. If it needs the disk, they are fetched side by side.
@@ -103,12 +103,12 @@ impl Service {
     /// The same.
     pub async fn transact_on<'a, T, E: From<Failure>>(
         &self,
-        demand: Demand,
+        admission: AdmissionRequest,
         keys: impl FnOnce() -> Vec<&'a [u8]>,
-        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
-    ) -> Result<Decided<T>, E> {
-        let admitted = self.admit(&[demand]).await.remove(0)?;
-        let (Admitted { store, epoch, .. }, deadline) = (&admitted, demand.deadline);
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
+    ) -> Result<TransactionResult<T>, E> {
+        let ticket = self.admit(&[admission]).await.remove(0)?;
+        let (AdmissionTicket { store, epoch, .. }, deadline) = (&ticket, admission.deadline);
         // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
         let mut attempt = || {
             self.decide_and_append(store, *epoch, WriteId::default(), |newest, batch| {
@@ -119,16 +119,16 @@ impl Service {
             done?
         } else {
             let mut blocks = Box::pin(self.fetchers.fetch(store.view(), keys(), deadline)).await;
-            Box::pin(self.attempt_with(&admitted, &mut blocks, attempt)).await?
+            Box::pin(self.attempt_with(&ticket, &mut blocks, attempt)).await?
         };
-        let Admitted { epoch, permits, .. } = admitted;
+        let AdmissionTicket { epoch, permits, .. } = ticket;
         match done.position {
             Some(position) => {
-                let appended = Appended {
+                let appended = AppendedWrite {
                     position,
                     epoch,
                     deadline,
-                    results: Results::default(),
+                    results: OperationResults::default(),
                     may_be_lost: false,
                     waits_for_replicas: false,
                     ack: Ack::Committed,
@@ -139,7 +139,7 @@ impl Service {
             None => self.until_final(epoch, done.depends_on).await?,
         }
         let (result, read_at) = done.result?;
-        Ok(Decided { result, lsn: done.position.map_or(read_at, |p| p.lsn), epoch })
+        Ok(TransactionResult { result, lsn: done.position.map_or(read_at, |p| p.lsn), epoch })
     }
 
     /// Runs a transaction without waiting for its commit.
@@ -148,7 +148,7 @@ impl Service {
         store: &Store,
         epoch: Epoch,
         id: WriteId,
-        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
     ) -> Result<Transacted<Result<T, E>>, Failure> {
         let done = store.transact(id, epoch, |newest| {
             let mut batch = Batch::new();
@@ -156,11 +156,11 @@ impl Service {
                 Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
                 Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
                     Ok(batch) => Ok((Some(batch), Ok(result))),
-                    Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
-                    Err(Abort::Store(e)) => Err(e),
+                    Err(AbortReason::Refused(refusal)) => Ok((None, Err(refusal.into()))),
+                    Err(AbortReason::Store(e)) => Err(e),
                 },
-                Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
-                Err(Abort::Store(e)) => Err(e),
+                Err(AbortReason::Refused(refusal)) => Ok((None, Err(refusal))),
+                Err(AbortReason::Store(e)) => Err(e),
             }
         });
         done.map_err(|e| self.append_failed(e))
@@ -185,10 +185,10 @@ impl Service {
         };
         if !committed {
             let text = "the write was not executed because of an earlier write, which is not committed yet; try again";
-            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
         }
         // In another epoch, other records may have replaced those that the transaction read.
-        let (_, now) = self.view(ReadAt::default()).await?;
+        let (_, now) = self.view(ReadOptions::default()).await?;
         if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::{Archived, Committed};
 use crate::sim::bucket::{COPY, FIRST};
-use crate::sim::commands::{LATEST, Restore};
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::{EAST, World};
 use crate::sim::{ms, play, play_seeds, secs};
 
@@ -57,7 +57,7 @@ fn it_continues_after_a_gap_if_the_log_was_not_retained() {
         let gap = w.verify(FIRST).await.accepted_gaps.remove(0);
         assert_eq!(gap.first_lsn, lsn);
         for inside in [lsn, gap.last_lsn.prev()] {
-            let refused = w.try_restore(Restore { target: Target::Lsn(inside), ..LATEST }).await.unwrap_err();
+            let refused = w.try_restore(RestoreArgs { target: Target::Lsn(inside), ..LATEST }).await.unwrap_err();
             assert!(refused.contains("the archive lacks LSN"), "{refused}");
         }
         for last in [before, w.archived(&[1]).await] {
@@ -86,7 +86,7 @@ fn nothing_counts_as_archived_before_the_first_base_backup() {
 fn a_primary_that_returns_does_not_report_its_old_end_of_the_archive() {
     play(async |w| {
         let nodes = w.create(&EAST, &[]).await;
-        let end = || w.live(nodes[0]).unwrap().node.archive.terms.archived().get();
+        let end = || w.live(nodes[0]).unwrap().node.archive.sessions.archived().get();
         w.switch_over(nodes[0], nodes[1]).await.unwrap();
         let write = w.archived(&EAST).await;
         w.until("the replica to forget the end", || (end() == Lsn::ZERO).then_some(())).await;

@@ -3,8 +3,8 @@
 use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
-use crate::service::{Code, ReadAt};
-use crate::sim::commands::{LATEST, Restore};
+use crate::service::{Code, ReadOptions};
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::EAST;
 use crate::sim::{play, secs};
 
@@ -18,7 +18,9 @@ fn an_isolated_primary_rejects_reads_that_could_be_stale() {
         let write = w.put(others, Committed).await;
         let read = |stale| {
             let key = w.ledger.lock().writes[write].key.clone();
-            w.ask(old, async move |live| live.node.service.get(&[key], ReadAt { stale, ..ReadAt::default() }).await)
+            w.ask(old, async move |live| {
+                live.node.service.get(&[key], ReadOptions { stale, ..ReadOptions::default() }).await
+            })
         };
         let waiting = read(false);
         w.process(old).resume();
@@ -43,7 +45,7 @@ fn a_node_behind_its_archive_leads_only_after_an_operator_has_decided() {
         w.check(&[1], 0).await;
         assert!(
             w.has_write(1, write)
-                && w.try_restore(Restore { timeline, ..LATEST }).await.unwrap().writes.contains(&write)
+                && w.try_restore(RestoreArgs { timeline, ..LATEST }).await.unwrap().writes.contains(&write)
         );
     });
 }

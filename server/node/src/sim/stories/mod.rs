@@ -14,7 +14,7 @@ use std::sync::Arc;
 use mainstay_backup::Target;
 use mainstay_engine::store::Store;
 
-use super::commands::{LATEST, Restore};
+use super::commands::{LATEST, RestoreArgs};
 use super::secs;
 use super::world::{EAST, World};
 
@@ -35,8 +35,8 @@ impl World {
     }
 
     /// The arguments of a restore that ends with a write.
-    fn up_to(&self, write: usize) -> Restore<'static> {
-        Restore { target: Target::Lsn(self.ledger.lock().writes[write].at.lsn), ..LATEST }
+    fn up_to(&self, write: usize) -> RestoreArgs<'static> {
+        RestoreArgs { target: Target::Lsn(self.ledger.lock().writes[write].at.lsn), ..LATEST }
     }
 
     /// Checks that no node leads for longer than any election or wait for a repository takes.

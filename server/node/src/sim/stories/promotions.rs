@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
 use crate::sim::bucket::{COPY, FIRST};
-use crate::sim::commands::{LATEST, Restore};
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::{EAST, World};
 use crate::sim::{ms, play, play_seeds, secs};
 
@@ -38,7 +38,7 @@ fn the_survivor_archives_the_end_of_its_old_timeline() {
             w.check(&nodes[2..], 0).await;
             for url in [FIRST, COPY] {
                 assert_eq!(w.verify(url).await.accepted_gaps, []);
-                assert!(w.try_restore(Restore { url, ..w.up_to(write) }).await.unwrap().writes.contains(&write));
+                assert!(w.try_restore(RestoreArgs { url, ..w.up_to(write) }).await.unwrap().writes.contains(&write));
             }
         });
     }
@@ -122,7 +122,7 @@ fn a_gap_before_a_fork_is_accepted_in_a_copy_too() {
 fn a_prune_keeps_the_writes_that_a_disk_has_lost() {
     play(async |w| {
         diverge(w).await;
-        let old = Restore { timeline: w.timeline(1), ..LATEST };
+        let old = RestoreArgs { timeline: w.timeline(1), ..LATEST };
         let before = w.try_restore(old).await.unwrap().writes;
         w.promote(&[1], &[], w.begin_outage()).await;
         w.archived(&[1]).await;

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
 use crate::sim::bucket::{COPY, FIRST};
-use crate::sim::commands::{LATEST, Restore};
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::{EAST, World};
 use crate::sim::{play, secs};
 
@@ -23,7 +23,7 @@ async fn replace_region(w: &Arc<World>, nodes: &[u64]) -> usize {
     let write = w.put(&nodes, Committed).await;
     let failed_us = w.begin_outage();
     sleep(secs(40)).await;
-    w.replace(&[4], Restore { failed_us, ..LATEST }, true).await;
+    w.replace(&[4], RestoreArgs { failed_us, ..LATEST }, true).await;
     write
 }
 
@@ -34,7 +34,7 @@ async fn bring_back(w: &Arc<World>, nodes: &[u64], write: usize) {
     w.set_cut_off(nodes, false);
     sleep(secs(60)).await;
     assert!(w.stop(nodes).await);
-    assert!(w.try_restore(Restore { timeline, ..LATEST }).await.unwrap().writes.contains(&write));
+    assert!(w.try_restore(RestoreArgs { timeline, ..LATEST }).await.unwrap().writes.contains(&write));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_region_that_learns_of_its_fence_while_it_stops_saves_its_writes() {
         let (write, timeline) = (replace_region(w, &[1]).await, w.timeline(1));
         w.set_cut_off(&[1], false);
         assert!(w.stop(&[1]).await);
-        assert!(w.try_restore(Restore { timeline, ..LATEST }).await.unwrap().writes.contains(&write));
+        assert!(w.try_restore(RestoreArgs { timeline, ..LATEST }).await.unwrap().writes.contains(&write));
     });
 }
 

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
-use crate::sim::commands::{LATEST, Restore, sees_other_cluster};
+use crate::sim::commands::{LATEST, RestoreArgs, sees_other_cluster};
 use crate::sim::procedures::RTO;
 use crate::sim::world::EAST;
 use crate::sim::{ms, play, play_seeds, secs};
@@ -71,7 +71,7 @@ fn only_a_try_that_is_given_up_belongs_to_the_same_outage() {
             w.create(&[1], &["node.take_over=true"]).await;
             let writes = [w.archived(&[1]).await, w.archived(&[1]).await, w.archived(&[1]).await];
             let tries = [
-                Restore { failed_us: w.begin_outage(), ..w.up_to(writes[1]) },
+                RestoreArgs { failed_us: w.begin_outage(), ..w.up_to(writes[1]) },
                 if continues { LATEST } else { w.up_to(writes[0]) },
             ];
             let mut found = Vec::new();

@@ -166,7 +166,7 @@ fn a_stop_fails_while_the_repository_is_known_to_be_damaged() {
         w.bucket(FIRST).behavior.lock().denies = Some("manifest");
         w.lose_objects(FIRST, "manifest").await;
         w.create_backup(1).await.unwrap_err();
-        w.until("the repository check", || w.live(1)?.node.archive.terms.checked()?.damage).await;
+        w.until("the repository check", || w.live(1)?.node.archive.sessions.audit_status()?.damage).await;
         assert!(!w.stop(&[1]).await);
     });
 }

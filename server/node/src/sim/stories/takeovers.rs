@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
 use crate::sim::bucket::{Behavior, COPY, FIRST};
-use crate::sim::commands::{LATEST, Restore};
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::{EAST, WEST, World, now_us};
 use crate::sim::{pick, play, play_seeds, secs};
 
@@ -80,7 +80,7 @@ fn a_node_with_a_new_repository_is_undecided_while_the_old_cluster_writes_to_its
     play(async |w| {
         w.create(&[1], &[&format!("copy.repository={COPY}")]).await;
         w.kill(&[1]);
-        w.restore(4, Restore { url: COPY, ..LATEST }).await;
+        w.restore(4, RestoreArgs { url: COPY, ..LATEST }).await;
         w.set(&[4], &["archive.repository=s3://new/db"]);
         w.start(&[4]);
         w.until_warned(&[4], &["archives nothing", "--take-over"]).await;
@@ -98,7 +98,7 @@ fn the_other_region_takes_over() {
     play(async |w| {
         w.create(&EAST, &[]).await;
         w.cut_power(&EAST);
-        w.replace(&WEST, Restore { failed_us: w.begin_outage(), ..LATEST }, true).await;
+        w.replace(&WEST, RestoreArgs { failed_us: w.begin_outage(), ..LATEST }, true).await;
         assert_eq!(w.check(&WEST, 0).await.recoveries.len(), 1);
     });
 }

@@ -23,12 +23,12 @@ use serde_json::json;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::status;
 use super::forward::{KEEP_ALIVE, WATCH};
-use super::frames::{Frames, PREFIX_BYTES};
-use super::guard::{AUTHENTICATE, login};
-use super::large::Delivery;
+use super::frames::{MessageReader, PREFIX_BYTES};
+use super::guard::{AUTHENTICATE, credential};
+use super::large::DeliveryMode;
 use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
 
@@ -73,14 +73,14 @@ const JSON: [(axum::http::HeaderName, &str); 1] = [(CONTENT_TYPE, "application/j
 
 /// A gRPC call behind a path.
 struct Call {
-    etcd: Etcd,
+    etcd: EtcdApi,
     services: Router,
     path: &'static str,
     method: MethodDescriptor,
 }
 
 /// Returns the gateway to the gRPC `services`.
-pub(super) fn router(etcd: &Etcd, services: &Router) -> anyhow::Result<Router> {
+pub(super) fn router(etcd: &EtcdApi, services: &Router) -> anyhow::Result<Router> {
     let pool = DescriptorPool::decode(mainstay_proto::etcd::DESCRIPTORS)?;
     let unknown = || async { refuse(&Status::unimplemented("mainstay: this is not a POST to a supported path")) };
     let mut router = Router::new().route("/{*other}", any(unknown));
@@ -102,7 +102,7 @@ impl Call {
     async fn execute(self: Arc<Self>, from: Connection, request: Request) -> Result<Response, Status> {
         let request = self.request(&from, request).await?;
         let Ok(response) = self.services.clone().call(request).await;
-        let mut frames = Frames::of_response(response)?;
+        let mut frames = MessageReader::of_response(response)?;
         if !self.method.is_server_streaming() {
             let frame = frames.next().await?.ok_or_else(|| Status::internal("the call has no response"))?;
             let answer = self.json("", &frame, "")?;
@@ -124,7 +124,7 @@ impl Call {
         *call.method_mut() = head.method;
         *call.uri_mut() = axum::http::Uri::from_static(self.path);
         call.extensions_mut().insert(from.clone());
-        call.extensions_mut().insert(Delivery::Whole);
+        call.extensions_mut().insert(DeliveryMode::Whole);
         let headers = call.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         for name in [AUTHORIZATION, ORIGIN] {
@@ -137,7 +137,7 @@ impl Call {
         }
         let bytes_max = if self.path == AUTHENTICATE {
             LOGIN_BYTES_MAX
-        } else if self.etcd.gate.authenticate(login(headers), Some(from), self.path).find_permissions().is_ok() {
+        } else if self.etcd.gate.authenticate(credential(headers), Some(from), self.path).find_permissions().is_ok() {
             MESSAGE_BYTES_MAX
         } else {
             // The services refuse this caller, so do not spend memory on its body.

@@ -16,7 +16,7 @@ use mainstay_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, U
 use mainstay_proto::etcd::{PutRequest, RangeRequest};
 use tonic::{Request, Response, Status};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::status;
 use super::guard::caller;
 use super::keys::revision;
@@ -26,7 +26,7 @@ use crate::access::Caller;
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl Lock for Etcd {
+impl Lock for EtcdApi {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let caller = caller(&request)?;
         let LockRequest { name, lease } = request.into_inner();
@@ -44,13 +44,13 @@ fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
 }
 
-async fn read_leader(etcd: Etcd, caller: Caller, first: RangeRequest) -> Result<LeaderResponse, Status> {
+async fn read_leader(etcd: EtcdApi, caller: Caller, first: RangeRequest) -> Result<LeaderResponse, Status> {
     let mut found = etcd.read_range(&caller, first).await?;
     Ok(LeaderResponse { header: found.header, kv: found.kvs.pop() })
 }
 
 #[tonic::async_trait]
-impl Election for Etcd {
+impl Election for EtcdApi {
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {

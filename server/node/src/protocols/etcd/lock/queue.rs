@@ -16,11 +16,11 @@ use mainstay_proto::etcd::v3electionpb::LeaderKey;
 use mainstay_proto::etcd::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
 use tonic::Status;
 
-use crate::access::{Action, Caller, Keys};
-use crate::protocols::etcd::Etcd;
+use crate::access::{Action, Caller, KeyScope};
+use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::{Error, status};
 use crate::protocols::etcd::txn::unconditional;
-use crate::service::{Class, Code, Failure, prefix_end};
+use crate::service::{Code, Failure, RetryClass, prefix_end};
 
 /// Time to live of the lease that a client without one gets, as in etcd. Nothing keeps it alive.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
@@ -58,13 +58,13 @@ pub(super) fn after(header: Option<ResponseHeader>) -> Lsn {
 }
 
 /// Removes a key from its queue if the client cancels its call. Otherwise, the client would get a lock without knowing it.
-struct Waiting<'a> {
-    etcd: &'a Etcd,
+struct WaiterGuard<'a> {
+    etcd: &'a EtcdApi,
     caller: &'a Caller,
     leave: Option<TxnRequest>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         let Some(leave) = self.leave.take() else { return };
         let etcd = self.etcd.clone();
@@ -74,7 +74,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Adds a key to a queue, and waits until it is the first. A repeated call with the same lease keeps its place.
     pub(super) async fn acquire(
         &self,
@@ -84,7 +84,7 @@ impl Etcd {
         value: Bytes,
     ) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
         let prefix = first(&name).key;
-        caller.authorize(Action::Write, [Keys::Prefix(&prefix)]).map_err(status)?;
+        caller.authorize(Action::Write, [KeyScope::Prefix(&prefix)]).map_err(status)?;
         if lease == 0 {
             let owner = caller.lease_owner().map_err(status)?;
             lease = self.service().ensure_lease(0, DEFAULT_TTL, owner).await.map_err(status)?.id.cast_signed();
@@ -98,7 +98,7 @@ impl Etcd {
         // A later call with this lease writes the key again, and is then responsible for it.
         let leave = only_if(&place.key, CompareTarget::Mod, TargetUnion::ModRevision(written), delete(&place.key));
         // With an older key, the client may hold the lock already.
-        let mut waiting = Waiting { etcd: self, caller, leave: (place.rev == written).then(|| leave.clone()) };
+        let mut waiting = WaiterGuard { etcd: self, caller, leave: (place.rev == written).then(|| leave.clone()) };
         loop {
             let older = RangeRequest {
                 sort_order: SortOrder::Descend.into(),
@@ -125,7 +125,7 @@ impl Etcd {
         let end = self.end.clone();
         tokio::select! {
             changed = changes.try_next() => Ok(changed.map(drop)?),
-            () = end.cancelled() => Err(Failure::new(Code::NotReady, Class::NotExecuted, "the node is stopping").into()),
+            () = end.cancelled() => Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, "the node is stopping").into()),
         }
     }
 }

@@ -8,7 +8,7 @@ use mainstay_proto::etcd::{PutRequest, RequestOp, TxnRequest};
 
 use crate::protocols::etcd::collect;
 use crate::protocols::etcd::error::Error;
-use crate::protocols::etcd::keys::Span;
+use crate::protocols::etcd::keys::KeySpan;
 use crate::service::Failure;
 use crate::service::traffic::{KeySummary, Kind};
 
@@ -19,40 +19,41 @@ const TOTAL_MAX: usize = 2048;
 
 /// The keys that a transaction may use.
 #[derive(Debug, Default)]
-pub(super) struct Uses<'a> {
-    pub(super) reads: Vec<Span<'a>>,
+pub(super) struct UsedKeys<'a> {
+    pub(super) reads: Vec<KeySpan<'a>>,
     pub(super) writes: Vec<Write<'a>>,
     /// The leases that it may give keys to.
     pub(super) leases: BTreeSet<u64>,
 }
 
-impl<'a> Uses<'a> {
+impl<'a> UsedKeys<'a> {
     /// Returns what is kept of the transaction if it is slow: the keys that it may write, or else those that it reads.
     pub(super) fn summary(&self) -> (Kind, KeySummary) {
         if !self.writes.is_empty() {
             return (Kind::Write, self.writes.iter().filter_map(|write| write.span().target()).collect());
         }
-        let kind = if self.reads.iter().any(|span| matches!(span, Span::Between(..))) { Kind::Scan } else { Kind::Get };
+        let kind =
+            if self.reads.iter().any(|span| matches!(span, KeySpan::Between(..))) { Kind::Scan } else { Kind::Get };
         (kind, self.reads.iter().filter_map(|span| span.target()).collect())
     }
 
     /// Returns the keys that are not in a range. A write reads its key, too.
     pub(super) fn single_keys(&self) -> Vec<&'a [u8]> {
         let spans = self.reads.iter().copied().chain(self.writes.iter().map(|write| write.span()));
-        spans.filter_map(|span| if let Span::One(key) = span { Some(key) } else { None }).collect()
+        spans.filter_map(|span| if let KeySpan::One(key) = span { Some(key) } else { None }).collect()
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Write<'a> {
     Put(&'a [u8]),
-    Delete(Span<'a>),
+    Delete(KeySpan<'a>),
 }
 
 impl<'a> Write<'a> {
-    pub(super) const fn span(self) -> Span<'a> {
+    pub(super) const fn span(self) -> KeySpan<'a> {
         match self {
-            Self::Put(key) => Span::One(key),
+            Self::Put(key) => KeySpan::One(key),
             Self::Delete(span) => span,
         }
     }
@@ -66,16 +67,16 @@ impl<'a> Write<'a> {
 }
 
 /// Checks a transaction, and returns the keys that it may use.
-pub(super) fn check(txn: &TxnRequest) -> Result<Uses<'_>, Error> {
+pub(super) fn check(txn: &TxnRequest) -> Result<UsedKeys<'_>, Error> {
     let mut check = Check::default();
     check.txn(txn, OPERATIONS_MAX)?;
     // etcd reports all other errors first.
-    if check.has_duplicate { Err(Error::DuplicateKey) } else { Ok(check.uses) }
+    if check.has_duplicate { Err(Error::DuplicateKey) } else { Ok(check.used) }
 }
 
 #[derive(Default)]
 struct Check<'a> {
-    uses: Uses<'a>,
+    used: UsedKeys<'a>,
     total: usize,
     has_duplicate: bool,
 }
@@ -88,7 +89,7 @@ impl<'a> Check<'a> {
             return Err(Error::TooManyOperations);
         }
         for compare in &txn.compare {
-            self.uses.reads.push(span(&compare.key, &compare.range_end)?);
+            self.used.reads.push(span(&compare.key, &compare.range_end)?);
             if CompareResult::try_from(compare.result).is_err() || CompareTarget::try_from(compare.target).is_err() {
                 return Err(Failure::bad("a comparison has an unknown result or target").into());
             }
@@ -98,31 +99,31 @@ impl<'a> Check<'a> {
     }
 
     fn branch(&mut self, operations: &'a [RequestOp], nested_max: usize) -> Result<(), Error> {
-        let first = self.uses.writes.len();
+        let first = self.used.writes.len();
         for operation in operations {
-            let before = self.uses.writes.len();
+            let before = self.used.writes.len();
             match operation.request.as_ref().ok_or(Error::KeyNotFound)? {
                 Request::RequestRange(range) => {
                     collect::check(range)?;
-                    self.uses.reads.push(Span::new(&range.key, &range.range_end));
+                    self.used.reads.push(KeySpan::new(&range.key, &range.range_end));
                 }
                 Request::RequestPut(request) => {
-                    self.uses.writes.push(put(request)?);
-                    self.uses.leases.extend((request.lease != 0).then_some(request.lease.cast_unsigned()));
+                    self.used.writes.push(put(request)?);
+                    self.used.leases.extend((request.lease != 0).then_some(request.lease.cast_unsigned()));
                 }
-                Request::RequestDeleteRange(d) => self.uses.writes.push(Write::Delete(span(&d.key, &d.range_end)?)),
+                Request::RequestDeleteRange(d) => self.used.writes.push(Write::Delete(span(&d.key, &d.range_end)?)),
                 Request::RequestTxn(txn) => self.txn(txn, nested_max)?,
             }
             // The two branches of a nested transaction may write the same key, because only one of them runs.
-            let (earlier, added) = self.uses.writes[first..].split_at(before - first);
+            let (earlier, added) = self.used.writes[first..].split_at(before - first);
             self.has_duplicate |= added.iter().any(|a| earlier.iter().any(|e| a.conflicts_with(*e)));
         }
         Ok(())
     }
 }
 
-fn span<'a>(key: &'a [u8], range_end: &'a [u8]) -> Result<Span<'a>, Error> {
-    if key.is_empty() { Err(Error::EmptyKey) } else { Ok(Span::new(key, range_end)) }
+fn span<'a>(key: &'a [u8], range_end: &'a [u8]) -> Result<KeySpan<'a>, Error> {
+    if key.is_empty() { Err(Error::EmptyKey) } else { Ok(KeySpan::new(key, range_end)) }
 }
 
 fn put(request: &PutRequest) -> Result<Write<'_>, Error> {

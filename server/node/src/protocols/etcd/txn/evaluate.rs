@@ -18,12 +18,12 @@ use mainstay_proto::etcd::{
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 
-use crate::protocols::etcd::Etcd;
-use crate::protocols::etcd::collect::Collector;
+use crate::protocols::etcd::EtcdApi;
+use crate::protocols::etcd::collect::RangeCollector;
 use crate::protocols::etcd::error::Error;
-use crate::protocols::etcd::keys::{Span, decode, key_value, revision};
-use crate::service::metadata::{EtcdField, Portable};
-use crate::service::{Abort, detach_from_lease, lease_exists, put_next_version};
+use crate::protocols::etcd::keys::{KeySpan, decode, key_value, revision};
+use crate::service::metadata::{EtcdMetadata, PortableMetadata};
+use crate::service::{AbortReason, detach_from_lease, lease_exists, put_next_version};
 
 /// Each key that is read counts with this many bytes more than its size.
 const KEY_COST: usize = 256;
@@ -31,9 +31,9 @@ const KEY_COST: usize = 256;
 /// keys of a deleted range again.
 const SINGLE_DELETES_BYTES: usize = 2 << 20;
 
-type StepResult<T> = Result<T, Abort<Error>>;
+type StepResult<T> = Result<T, AbortReason<Error>>;
 
-impl From<Error> for Abort<Error> {
+impl From<Error> for AbortReason<Error> {
     fn from(error: Error) -> Self {
         Self::Refused(error)
     }
@@ -41,7 +41,7 @@ impl From<Error> for Abort<Error> {
 
 /// How much an evaluation may cost.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
+pub(super) struct EvaluationBudget {
     /// Maximum size of the keys that are read, in bytes. With a limit, the keys of a large deleted range are not counted.
     pub(super) read: Option<usize>,
     /// Maximum size of the keys in the response, in bytes.
@@ -50,7 +50,7 @@ pub(super) struct Budget {
 
 /// The result of an evaluation.
 #[derive(Debug)]
-pub(super) struct Evaluated {
+pub(super) struct EvaluationResult {
     pub(super) response: TxnResponse,
     /// Size of the keys in the response.
     pub(super) bytes: usize,
@@ -64,12 +64,12 @@ pub(super) struct Evaluated {
 
 /// Evaluates a transaction. The batch must become the record that follows the view.
 pub(super) fn evaluate(
-    etcd: &Etcd,
+    etcd: &EtcdApi,
     view: &View,
     txn: &TxnRequest,
-    budget: Budget,
+    budget: EvaluationBudget,
     batch: &mut Batch,
-) -> StepResult<Evaluated> {
+) -> StepResult<EvaluationResult> {
     let mut evaluation = Evaluation {
         etcd,
         view,
@@ -85,16 +85,16 @@ pub(super) fn evaluate(
     };
     let response = evaluation.txn(txn)?;
     let Evaluation { is_incomplete, deletes_range, answer_bytes, examined, .. } = evaluation;
-    Ok(Evaluated { response, bytes: answer_bytes.get(), is_incomplete, deletes_range, examined: examined.get() })
+    Ok(EvaluationResult { response, bytes: answer_bytes.get(), is_incomplete, deletes_range, examined: examined.get() })
 }
 
 struct Evaluation<'a> {
-    etcd: &'a Etcd,
+    etcd: &'a EtcdApi,
     view: &'a View,
     batch: &'a mut Batch,
-    deleted: Vec<Span<'a>>,
+    deleted: Vec<KeySpan<'a>>,
     deleted_bytes: usize,
-    budget: Budget,
+    budget: EvaluationBudget,
     read_bytes: Cell<usize>,
     answer_bytes: Cell<usize>,
     examined: Cell<u64>,
@@ -132,7 +132,7 @@ impl<'a> Evaluation<'a> {
     fn read(
         &self,
         view: &View,
-        span: Span<'_>,
+        span: KeySpan<'_>,
         mut visit: impl FnMut(&[u8], Lsn, &[u8]) -> StepResult<bool>,
     ) -> StepResult<()> {
         let mut visit = |key: &[u8], lsn, envelope: &[u8]| {
@@ -143,10 +143,10 @@ impl<'a> Evaluation<'a> {
             visit(key, lsn, envelope)
         };
         match span {
-            Span::One(key) => {
+            KeySpan::One(key) => {
                 view.get_with(Keyspace::USER, key, |lsn, envelope| visit(key, lsn, envelope))?.transpose()?;
             }
-            Span::Between(start, end) => {
+            KeySpan::Between(start, end) => {
                 let mut scan = view.scan(Keyspace::USER, start, end, false);
                 while let Some(found) = scan.next_entry()?
                     && visit(found.key, found.lsn, found.envelope)?
@@ -155,7 +155,7 @@ impl<'a> Evaluation<'a> {
                 }
                 self.examined.update(|examined| examined + scan.passed_over());
             }
-            Span::Nothing => {}
+            KeySpan::Nothing => {}
         }
         Ok(())
     }
@@ -177,7 +177,7 @@ impl<'a> Evaluation<'a> {
     fn holds(&self, compare: &Compare) -> StepResult<bool> {
         // Without a key, all numbers are 0, and there is no value to compare.
         let mut holds = compare.target() != CompareTarget::Value && is_true(compare, &KeyValue::default(), &[]);
-        self.read(self.view, Span::new(&compare.key, &compare.range_end), |_, lsn, envelope| {
+        self.read(self.view, KeySpan::new(&compare.key, &compare.range_end), |_, lsn, envelope| {
             let (numbers, value) = decode(lsn, envelope)?;
             holds = is_true(compare, &numbers, value);
             Ok(holds)
@@ -186,8 +186,8 @@ impl<'a> Evaluation<'a> {
     }
 
     fn range(&self, request: &RangeRequest) -> StepResult<RangeResponse> {
-        let span = Span::new(&request.key, &request.range_end);
-        let mut collector = Collector::new(request, self.budget.answer - self.answer_bytes.get());
+        let span = KeySpan::new(&request.key, &request.range_end);
+        let mut collector = RangeCollector::new(request, self.budget.answer - self.answer_bytes.get());
         if request.revision > revision(self.view.lsn()) {
             return Err(Error::FutureRevision.into());
         } else if request.revision > 0 {
@@ -201,7 +201,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Collects the keys of a span as the operations so far have left them.
-    fn collect_changed(&self, span: Span<'_>, collector: &mut Collector<'_>) -> StepResult<()> {
+    fn collect_changed(&self, span: KeySpan<'_>, collector: &mut RangeCollector<'_>) -> StepResult<()> {
         let written = self.view.lsn().next();
         let puts = self.batch.iter().filter_map(|op| match op {
             Op::Put { keyspace: Keyspace::USER, key, envelope } if span.contains(key) => Some((key, envelope)),
@@ -225,12 +225,12 @@ impl<'a> Evaluation<'a> {
         let mut previous = None;
         let mut prev_kv = None;
         let mut kept = None;
-        self.read(self.view, Span::One(&request.key), |key, lsn, envelope| {
+        self.read(self.view, KeySpan::One(&request.key), |key, lsn, envelope| {
             let value = Value::decode(envelope)?;
-            previous = Some(EtcdField::read(value.metadata, lsn)?);
+            previous = Some(EtcdMetadata::read(value.metadata, lsn)?);
             prev_kv = request.prev_kv.then(|| self.previous(key, lsn, envelope)).transpose()?;
             if request.ignore_value {
-                kept = Some((Portable::of(value.metadata)?.fields, value.data.to_vec()));
+                kept = Some((PortableMetadata::of(value.metadata)?.fields, value.data.to_vec()));
             }
             Ok(true)
         })?;
@@ -251,7 +251,7 @@ impl<'a> Evaluation<'a> {
     }
 
     fn delete(&mut self, request: &'a DeleteRangeRequest) -> StepResult<DeleteRangeResponse> {
-        let span = Span::new(&request.key, &request.range_end);
+        let span = KeySpan::new(&request.key, &request.range_end);
         let needs_all = request.prev_kv || self.budget.read.is_none();
         let mut response = DeleteRangeResponse::default();
         let mut bytes = self.deleted_bytes;
@@ -266,7 +266,7 @@ impl<'a> Evaluation<'a> {
                 response.prev_kvs.push(self.previous(key, lsn, envelope)?);
             }
             match span {
-                Span::Between(start, end) if bytes > SINGLE_DELETES_BYTES => range = Some((start, end)),
+                KeySpan::Between(start, end) if bytes > SINGLE_DELETES_BYTES => range = Some((start, end)),
                 _ => singles.push((key.to_vec(), decode(lsn, envelope)?.0.lease.cast_unsigned())),
             }
             bytes += cost(key, envelope);
@@ -281,7 +281,7 @@ impl<'a> Evaluation<'a> {
                 detach_from_lease(self.batch, &key, lease)?;
             }
         }
-        self.deletes_range |= matches!(span, Span::Between(..)) && response.deleted > 0;
+        self.deletes_range |= matches!(span, KeySpan::Between(..)) && response.deleted > 0;
         self.deleted.push(span);
         self.deleted_bytes = bytes;
         Ok(DeleteRangeResponse { header: self.header(), ..response })

@@ -15,17 +15,17 @@ use mainstay_proto::etcd::{
 };
 use prost::Message;
 
-use super::Etcd;
+use super::EtcdApi;
 use super::collect::returned_bytes;
 use super::error::Error;
-use super::keys::Span;
+use super::keys::KeySpan;
 use super::range::{MEDIUM_BYTES, SMALL_BYTES};
-use crate::access::{Action, Caller, Keys};
+use crate::access::{Action, Caller, KeyScope};
 use crate::net::ReplyBudget;
-use crate::service::traffic::Trace;
-use crate::service::{Abort, Demand, Operation, ReadAt, Source, deadline};
-use check::Uses;
-use evaluate::{Budget, Evaluated, evaluate};
+use crate::service::traffic::RequestTrace;
+use crate::service::{AbortReason, AdmissionRequest, Operation, ReadOptions, WriteSource, deadline};
+use check::UsedKeys;
+use evaluate::{EvaluationBudget, EvaluationResult, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
 const WRITER_READS_MAX: usize = 48 << 20;
@@ -36,7 +36,7 @@ pub(super) fn unconditional(requests: impl IntoIterator<Item = Request>) -> TxnR
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-impl Etcd {
+impl EtcdApi {
     pub(super) async fn put_key(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
         let mut done = self.execute(caller, unconditional([Request::RequestPut(request)])).await?;
         match done.responses.pop().and_then(|op| op.response) {
@@ -59,25 +59,25 @@ impl Etcd {
 
     /// Checks and executes a transaction.
     pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        let uses = check::check(&txn)?;
+        let used = check::check(&txn)?;
         let permissions = caller.permissions()?;
-        caller.authorize_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
-        if !uses.writes.is_empty() {
-            let keys = uses.writes.iter().filter_map(|write| write.span().keys());
+        caller.authorize_with(&permissions, Action::Read, used.reads.iter().filter_map(|span| span.keys()))?;
+        if !used.writes.is_empty() {
+            let keys = used.writes.iter().filter_map(|write| write.span().keys());
             caller.authorize_with(
                 &permissions,
                 Action::Write,
-                keys.chain(uses.leases.iter().copied().map(Keys::Lease)),
+                keys.chain(used.leases.iter().copied().map(KeyScope::Lease)),
             )?;
         }
-        let (kind, keys) = uses.summary();
+        let (kind, keys) = used.summary();
         let trace = self.service().trace(kind, caller.origin(), keys);
         // The metrics count whole calls, and a lock runs several transactions.
         trace.skip_metrics();
         let _timer = trace.timer();
-        let result = match uses.writes.is_empty() {
-            true => self.read_only(&txn, &uses, &trace).await,
-            false => self.read_and_write(caller, &txn, &uses, &trace).await,
+        let result = match used.writes.is_empty() {
+            true => self.read_only(&txn, &used, &trace).await,
+            false => self.read_and_write(caller, &txn, &used, &trace).await,
         };
         trace.end(result.as_ref().err().map(Error::code));
         self.count_operations(&trace, &txn, result.as_ref().ok());
@@ -85,7 +85,7 @@ impl Etcd {
     }
 
     /// Counts the operations of the branch that has run for the busiest keys. Without a response, that is the first branch.
-    fn count_operations(&self, trace: &Trace, txn: &TxnRequest, response: Option<&TxnResponse>) {
+    fn count_operations(&self, trace: &RequestTrace, txn: &TxnRequest, response: Option<&TxnResponse>) {
         let (traffic, origin) = (self.service().traffic(), trace.origin());
         let operations = if response.is_none_or(|r| r.succeeded) { &txn.success } else { &txn.failure };
         for (n, operation) in operations.iter().enumerate() {
@@ -93,14 +93,14 @@ impl Etcd {
                 (Some(Request::RequestPut(put)), _) => {
                     traffic.write(origin, Operation::Put(&put.key, &put.value, None))
                 }
-                (Some(Request::RequestDeleteRange(delete)), _) => match Span::new(&delete.key, &delete.range_end) {
-                    Span::One(key) => traffic.write(origin, Operation::Delete(key)),
-                    Span::Between(start, end) => traffic.write(origin, Operation::DeleteRange(start, end)),
-                    Span::Nothing => {}
+                (Some(Request::RequestDeleteRange(delete)), _) => match KeySpan::new(&delete.key, &delete.range_end) {
+                    KeySpan::One(key) => traffic.write(origin, Operation::Delete(key)),
+                    KeySpan::Between(start, end) => traffic.write(origin, Operation::DeleteRange(start, end)),
+                    KeySpan::Nothing => {}
                 },
                 (Some(Request::RequestRange(range)), Some(Response::ResponseRange(found))) => {
                     trace.returned(found.kvs.len());
-                    let target = Span::new(&range.key, &range.range_end).target();
+                    let target = KeySpan::new(&range.key, &range.range_end).target();
                     target.into_iter().for_each(|target| traffic.read(origin, target, returned_bytes(found)));
                 }
                 (Some(Request::RequestTxn(txn)), Some(Response::ResponseTxn(done))) => {
@@ -115,23 +115,24 @@ impl Etcd {
         &self,
         caller: &Caller,
         txn: &TxnRequest,
-        uses: &Uses<'_>,
-        trace: &Trace,
+        used: &UsedKeys<'_>,
+        trace: &RequestTrace,
     ) -> Result<TxnResponse, Error> {
         let answers = self.service().answers();
-        let mut demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
-        demand.only_deletes = uses.writes.iter().all(|write| matches!(write, check::Write::Delete(_)));
+        let mut admission = AdmissionRequest::new(WriteSource::Client, txn.encoded_len(), deadline(None));
+        admission.only_deletes = used.writes.iter().all(|write| matches!(write, check::Write::Delete(_)));
         let mut may_be_behind = true;
         let decided = loop {
             let mut lacks_memory = false;
             let attempt = self.service().transact_on(
-                demand,
-                || uses.single_keys(),
+                admission,
+                || used.single_keys(),
                 |newest, batch| {
                     lacks_memory = answers.are_too_many();
                     let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
                     let view = newest.view();
-                    let done = evaluate(self, view, txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
+                    let done =
+                        evaluate(self, view, txn, EvaluationBudget { read: Some(WRITER_READS_MAX), answer }, batch)?;
                     trace.examined(done.examined);
                     // The response needs its memory while the write commits.
                     Ok((
@@ -149,8 +150,8 @@ impl Etcd {
                 other => break other?,
             }
         };
-        let (mut response, counted, incomplete, deletes_range) = decided.result;
-        drop(counted);
+        let (mut response, guard, incomplete, deletes_range) = decided.result;
+        drop(guard);
         if deletes_range {
             self.service().report_range_delete(&caller.describe(), decided.lsn);
         }
@@ -164,14 +165,19 @@ impl Etcd {
         Ok(TxnResponse { header: self.header(decided.lsn), ..response })
     }
 
-    async fn read_only(&self, txn: &TxnRequest, uses: &Uses<'_>, trace: &Trace) -> Result<TxnResponse, Error> {
-        let (view, _) = self.service().view(ReadAt::default()).await?;
-        if let Some((start, end)) = Span::around(&uses.reads) {
-            self.service().check_whole_range(&view, ReadAt::default(), start, &end)?;
+    async fn read_only(
+        &self,
+        txn: &TxnRequest,
+        used: &UsedKeys<'_>,
+        trace: &RequestTrace,
+    ) -> Result<TxnResponse, Error> {
+        let (view, _) = self.service().view(ReadOptions::default()).await?;
+        if let Some((start, end)) = KeySpan::around(&used.reads) {
+            self.service().check_whole_range(&view, ReadOptions::default(), start, &end)?;
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let (input, budget) = ((view, txn.clone()), Budget { read: Some(SMALL_BYTES), answer });
+        let (input, budget) = ((view, txn.clone()), EvaluationBudget { read: Some(SMALL_BYTES), answer });
         let done = match self.read_small(&input, move |etcd, (view, txn)| etcd.respond(view, txn, budget)).await {
             Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(input.0, txn)).await?,
             other => other?,
@@ -181,19 +187,19 @@ impl Etcd {
     }
 
     /// Returns the response of a transaction on a view. Writes nothing.
-    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget) -> Result<Evaluated, Error> {
+    fn respond(&self, view: &View, txn: &TxnRequest, budget: EvaluationBudget) -> Result<EvaluationResult, Error> {
         evaluate(self, view, txn, budget, &mut Batch::new()).map_err(|abort| match abort {
-            Abort::Refused(error) => error,
-            Abort::Store(e) => self.service().read_failed(e).into(),
+            AbortReason::Refused(error) => error,
+            AbortReason::Store(e) => self.service().read_failed(e).into(),
         })
     }
 
     /// The same without a limit for reads, on a thread of its own.
-    async fn respond_in_turn(&self, view: View, txn: &TxnRequest) -> Result<Evaluated, Error> {
+    async fn respond_in_turn(&self, view: View, txn: &TxnRequest) -> Result<EvaluationResult, Error> {
         for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
             let view = view.clone();
             let txn = txn.clone();
-            let budget = Budget { read: None, answer };
+            let budget = EvaluationBudget { read: None, answer };
             let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget)).await;
             if !matches!(result, Err(Error::ResponseTooLarge)) {
                 return result;

@@ -9,8 +9,8 @@ use prost::Message;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::revision;
 use crate::service::Failure;
-use crate::service::metadata::EtcdField;
-use crate::service::watch::{Effect, Stored};
+use crate::service::metadata::EtcdMetadata;
+use crate::service::watch::{KeyEffect, StoredValue};
 
 /// Size from which a further revision starts a new response, in bytes.
 const RESPONSE_BYTES: usize = 256 << 10;
@@ -21,7 +21,7 @@ pub(super) const REVISION_BYTES_MAX: usize = 32 << 20;
 
 /// The events of one response.
 #[derive(Default)]
-pub(super) struct Part {
+pub(super) struct EventBatch {
     pub events: Vec<Event>,
     /// The revision of the last event.
     pub last: Lsn,
@@ -33,10 +33,10 @@ pub(super) struct Part {
 
 /// Returns the events for some effects, in parts. Only a revision with more than `revision_bytes_max` is split.
 pub(super) fn parts(
-    mut effects: impl Iterator<Item = Result<Effect, Failure>>,
+    mut effects: impl Iterator<Item = Result<KeyEffect, Failure>>,
     revision_bytes_max: usize,
-) -> impl Iterator<Item = Result<Part, Error>> {
-    let mut part = Part::default();
+) -> impl Iterator<Item = Result<EventBatch, Error>> {
+    let mut part = EventBatch::default();
     let mut next = move || {
         for effect in effects.by_ref() {
             let effect = effect?;
@@ -46,7 +46,7 @@ pub(super) fn parts(
             let is_fragment = lsn == part.last;
             let bytes_max = if is_fragment { revision_bytes_max } else { RESPONSE_BYTES };
             let is_full = !part.events.is_empty() && part.bytes + bytes > bytes_max;
-            let full = is_full.then(|| Part { is_fragment, ..std::mem::take(&mut part) });
+            let full = is_full.then(|| EventBatch { is_fragment, ..std::mem::take(&mut part) });
             part.events.push(event);
             part.last = lsn;
             part.bytes += bytes;
@@ -59,7 +59,7 @@ pub(super) fn parts(
     std::iter::from_fn(move || next().transpose())
 }
 
-fn event(Effect { lsn, key, value, previous }: Effect) -> Result<Event, Error> {
+fn event(KeyEffect { lsn, key, value, previous }: KeyEffect) -> Result<Event, Error> {
     let prev_kv = previous.map(|(lsn, value)| key_value(key.clone(), lsn, value)).transpose()?;
     let (kind, kv) = match value {
         Some(value) => (EventType::Put, key_value(key, lsn, value)?),
@@ -69,8 +69,8 @@ fn event(Effect { lsn, key, value, previous }: Effect) -> Result<Event, Error> {
 }
 
 /// Does not copy the value, so all watches share it.
-fn key_value(key: Bytes, lsn: Lsn, value: Stored) -> Result<KeyValue, Error> {
-    let field = EtcdField::read(&value.metadata, lsn)?;
+fn key_value(key: Bytes, lsn: Lsn, value: StoredValue) -> Result<KeyValue, Error> {
+    let field = EtcdMetadata::read(&value.metadata, lsn)?;
     Ok(KeyValue {
         key,
         create_revision: field.create_revision.cast_signed(),

@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Etcd;
+use super::EtcdApi;
 use super::error::Error;
 use super::guard::{caller, needs_primary};
-use crate::net::{Counted, ReplyBudget};
+use crate::net::{ReplyBudget, ReplyMemoryGuard};
 use crate::protocols::streaming;
 use crate::service::Service;
-use crate::service::watch::Page;
+use crate::service::watch::ChangePage;
 use stream::WatchStream;
 
 /// Maximum number of small responses that wait for a client.
@@ -33,7 +33,7 @@ const AGE_MAX: Duration = Duration::from_secs(2);
 const STALE_SECONDS_MAX: u32 = 4;
 
 #[tonic::async_trait]
-impl Watch for Etcd {
+impl Watch for EtcdApi {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
@@ -69,7 +69,7 @@ async fn until_without_primary(service: &Service) {
 
 /// The responses of a stream that its client has not taken yet.
 struct Outbox {
-    queue: mpsc::Sender<Result<(WatchResponse, Counted), Status>>,
+    queue: mpsc::Sender<Result<(WatchResponse, ReplyMemoryGuard), Status>>,
     budget: ReplyBudget,
 }
 
@@ -77,7 +77,7 @@ impl Outbox {
     /// Queues a response that holds `bytes` of memory. If the client has gone, the task ends at its next wait.
     async fn send(&self, response: WatchResponse, bytes: usize) {
         let _ = self.queue.send(Ok((response, self.budget.count(bytes)))).await;
-        if bytes > Page::SMALL || self.budget.are_too_many() {
+        if bytes > ChangePage::SMALL || self.budget.are_too_many() {
             // Build the next response only after the client has taken this one.
             drop(self.queue.reserve_many(WAITING_MAX).await);
         }

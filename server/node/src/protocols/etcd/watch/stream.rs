@@ -19,12 +19,12 @@ use tonic::{Status, Streaming};
 use super::Outbox;
 use super::events::{FRAGMENT_BYTES, REVISION_BYTES_MAX, parts};
 use crate::access::{Action, Caller};
-use crate::metrics::Request;
-use crate::protocols::etcd::Etcd;
+use crate::metrics::RequestKind;
+use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::Error;
-use crate::protocols::etcd::keys::{Span, revision};
-use crate::service::watch::{Changed, KeyRange, Page, Wanted, Watcher};
-use crate::service::{Class, Code, Failure};
+use crate::protocols::etcd::keys::{KeySpan, revision};
+use crate::service::watch::{ChangeOperation, ChangePage, EffectFilter, KeyRange, Watcher};
+use crate::service::{Code, Failure, RetryClass};
 
 /// The ID in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -35,7 +35,7 @@ const MANY_OPERATIONS: usize = 256;
 
 /// The state of a stream.
 pub(super) struct WatchStream {
-    etcd: Etcd,
+    etcd: EtcdApi,
     caller: Caller,
     outbox: Outbox,
     watcher: Watcher,
@@ -51,7 +51,7 @@ struct Watch {
     key: Bytes,
     range_end: Bytes,
     from: Lsn,
-    wanted: Wanted,
+    filter: EffectFilter,
     revision_bytes_max: usize,
     reports_progress: bool,
     /// Whether the watch has sent nothing since the last tick.
@@ -66,7 +66,7 @@ impl Watch {
             key: Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key }),
             range_end: Bytes::copy_from_slice(&request.range_end),
             from,
-            wanted: Wanted {
+            filter: EffectFilter {
                 puts: passes(FilterType::Noput),
                 deletes: passes(FilterType::Nodelete),
                 previous: request.prev_kv,
@@ -78,20 +78,22 @@ impl Watch {
     }
 
     fn range(&self) -> Option<KeyRange> {
-        match Span::new(&self.key, &self.range_end) {
-            Span::One(key) => Some(KeyRange::key(key)),
-            Span::Between(_, end) => Some(KeyRange { start: self.key.clone(), end: self.range_end.slice(..end.len()) }),
-            Span::Nothing => None,
+        match KeySpan::new(&self.key, &self.range_end) {
+            KeySpan::One(key) => Some(KeyRange::key(key)),
+            KeySpan::Between(_, end) => {
+                Some(KeyRange { start: self.key.clone(), end: self.range_end.slice(..end.len()) })
+            }
+            KeySpan::Nothing => None,
         }
     }
 
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        caller.authorize(Action::Read, Span::new(&self.key, &self.range_end).keys())
+        caller.authorize(Action::Read, KeySpan::new(&self.key, &self.range_end).keys())
     }
 }
 
 impl WatchStream {
-    pub(super) fn new(etcd: Etcd, caller: Caller, outbox: Outbox) -> Result<Self, Error> {
+    pub(super) fn new(etcd: EtcdApi, caller: Caller, outbox: Outbox) -> Result<Self, Error> {
         let watcher = etcd.service().effects_watcher()?;
         let watches = BTreeMap::new();
         Ok(Self { etcd, caller, outbox, watcher, watches, next_id: 0, progress: None, wants_progress: false })
@@ -179,7 +181,7 @@ impl WatchStream {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         let added = async { self.watcher.add(id, range, from) };
-        self.etcd.service().counted(Request::Watch, added).await.map_err(reason)?;
+        self.etcd.service().counted(RequestKind::Watch, added).await.map_err(reason)?;
         self.watches.insert(id, watch);
         Ok(id)
     }
@@ -216,24 +218,25 @@ impl WatchStream {
     async fn try_send_events(&mut self, id: i64, upto: Lsn) -> Result<bool, Error> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(true) };
         let mut lacks_memory = self.outbox.budget.are_too_many();
-        let Page { changes, last, counted: _counted } = self.watcher.read(id, upto).await?;
+        let ChangePage { changes, last, guard: _counted } = self.watcher.read(id, upto).await?;
         if changes.iter().any(|change| change.follows_gap && change.lsn > watch.from) {
             // The client may have seen writes that are now lost, so it must read everything again.
             return Err(Error::Compacted);
         }
         let is_slow = changes.iter().map(|change| &change.operations).any(|operations| {
-            operations.len() >= MANY_OPERATIONS || operations.iter().any(|op| matches!(op, Changed::DeleteRange(_)))
+            operations.len() >= MANY_OPERATIONS
+                || operations.iter().any(|op| matches!(op, ChangeOperation::DeleteRange(_)))
         });
-        let wanted = watch.wanted;
+        let filter = watch.filter;
         let service = self.etcd.service();
-        let effects = changes.into_iter().flat_map(move |change| service.effects(change, wanted));
+        let effects = changes.into_iter().flat_map(move |change| service.effects(change, filter));
         let mut parts = parts(effects, watch.revision_bytes_max);
         while let Some(part) =
             if is_slow { block_in_place(|| service.large_reads.run(|| parts.next())) } else { parts.next() }
         {
             let part = part?;
             // Previous values and range deletes make large events out of small records.
-            if std::mem::take(&mut lacks_memory) && part.bytes > 4 * Page::SMALL {
+            if std::mem::take(&mut lacks_memory) && part.bytes > 4 * ChangePage::SMALL {
                 return Ok(false);
             }
             watch.check(&self.caller)?;
@@ -247,7 +250,7 @@ impl WatchStream {
             };
             let sent = self.outbox.send(response, part.bytes);
             if part.is_fragment {
-                let late = |_| Failure::new(Code::NotReady, Class::NotExecuted, "the client takes no events");
+                let late = |_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the client takes no events");
                 tokio::time::timeout(FRAGMENT_TIMEOUT, sent).await.map_err(late)?;
             } else {
                 sent.await;
@@ -270,7 +273,7 @@ impl WatchStream {
         let permissions = self.caller.permissions()?;
         for id in self.watches.keys().copied().collect::<Vec<_>>() {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
-            let keys = Span::new(&watch.key, &watch.range_end).keys();
+            let keys = KeySpan::new(&watch.key, &watch.range_end).keys();
             if let Err(failure) = self.caller.authorize_with(&permissions, Action::Read, keys) {
                 self.cancel(id, Some(failure.into())).await?;
             } else if std::mem::replace(&mut watch.is_quiet, true) && watch.reports_progress {

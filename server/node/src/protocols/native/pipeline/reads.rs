@@ -18,10 +18,10 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Answer, Ready, Ticket, kv};
+use super::{Answer, ReadyReplies, Ticket, kv};
 use crate::net::ReplyBudget;
-use crate::service::traffic::{KeySummary, Origin, SlowRequest};
-use crate::service::{Class, Code, DISK_READS_MAX, Entry, Failure, ReadAt, Service, SharedMemory, not_arrived};
+use crate::service::traffic::{KeySummary, RequestSender, SlowRequest};
+use crate::service::{Code, DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, RetryClass, Service, not_arrived};
 
 /// Maximum size of the answers in a message, in bytes. A larger answer gets a message of its own.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -31,7 +31,7 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 pub(super) const STREAM_DISK_READS_MAX: usize = DISK_READS_MAX / 2;
 
 /// A get.
-pub(super) struct Read {
+pub(super) struct PendingGet {
     pub(super) ticket: Ticket,
     /// When the client stops waiting.
     pub(super) deadline: Instant,
@@ -44,13 +44,13 @@ pub(super) struct Read {
 #[derive(Clone)]
 struct Source {
     view: View,
-    at: ReadAt,
+    at: ReadOptions,
     epoch: Epoch,
     age: Option<Duration>,
 }
 
 impl Source {
-    async fn new(service: &Service, at: ReadAt, reads: &[Read]) -> Result<Self, Failure> {
+    async fn new(service: &Service, at: ReadOptions, reads: &[PendingGet]) -> Result<Self, Failure> {
         let age = kv::age(service, at);
         let keys = || reads.iter().flat_map(|read| &read.keys).map(|key| &key[..]).collect::<Vec<_>>();
         let keys = service.lists_keys().then(keys);
@@ -70,69 +70,69 @@ impl Source {
 /// Gets that can be executed.
 struct Group {
     source: Result<Source, Failure>,
-    reads: std::vec::IntoIter<Read>,
+    reads: std::vec::IntoIter<PendingGet>,
     /// Those that were tried, and need memory for a large answer.
-    large: Vec<Read>,
+    large: Vec<PendingGet>,
 }
 
 /// A get that was executed.
-struct Executed {
-    read: Read,
+struct ExecutedGet {
+    read: PendingGet,
     answer: Result<v1::GetResponse, Failure>,
     /// See [`STREAM_DISK_READS_MAX`].
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// What a wait ends with.
-enum Waited {
-    Group(Result<Source, Failure>, Vec<Read>),
-    Disk(Executed),
+enum WaitResult {
+    Group(Result<Source, Failure>, Vec<PendingGet>),
+    Disk(ExecutedGet),
 }
 
 /// The gets of one stream that have no reply yet.
-pub(super) struct Reads {
+pub(super) struct PendingGets {
     service: Service,
-    origin: Origin,
+    origin: RequestSender,
     /// Size of their requests.
     pub(super) bytes: usize,
     /// They wait for a view, for memory or for the disk.
-    waiting: FuturesUnordered<BoxFuture<'static, Waited>>,
+    waiting: FuturesUnordered<BoxFuture<'static, WaitResult>>,
     groups: VecDeque<Group>,
-    executed: VecDeque<Executed>,
+    executed: VecDeque<ExecutedGet>,
     /// A large answer that is the whole next message.
-    alone: Option<Executed>,
+    alone: Option<ExecutedGet>,
     disk_reads: Arc<Semaphore>,
 }
 
-impl Reads {
-    pub(super) fn new(service: Service, origin: Origin) -> Self {
+impl PendingGets {
+    pub(super) fn new(service: Service, origin: RequestSender) -> Self {
         let (waiting, groups, executed) = Default::default();
         let disk_reads = Arc::new(Semaphore::new(STREAM_DISK_READS_MAX));
         Self { service, origin, bytes: 0, waiting, groups, executed, alone: None, disk_reads }
     }
 
     /// Adds gets that have arrived together.
-    pub(super) fn start(&mut self, at: ReadAt, reads: Vec<Read>) {
+    pub(super) fn start(&mut self, at: ReadOptions, reads: Vec<PendingGet>) {
         self.bytes += reads.iter().map(|read| read.bytes).sum::<usize>();
         let service = self.service.clone();
-        let mut wait = async move { Waited::Group(Source::new(&service, at, &reads).await, reads) }.boxed();
+        let mut wait = async move { WaitResult::Group(Source::new(&service, at, &reads).await, reads) }.boxed();
         match (&mut wait).now_or_never() {
-            Some(waited) => self.add(waited),
+            Some(result) => self.add(result),
             None => self.waiting.push(wait),
         }
     }
 
     /// Returns when a wait has ended, or `None` if there is none. Canceling this loses nothing.
     pub(super) async fn progress(&mut self) -> Option<()> {
-        self.waiting.next().await.map(|waited| self.add(waited))
+        self.waiting.next().await.map(|result| self.add(result))
     }
 
-    fn add(&mut self, waited: Waited) {
-        match waited {
-            Waited::Group(source, reads) => {
+    fn add(&mut self, result: WaitResult) {
+        match result {
+            WaitResult::Group(source, reads) => {
                 self.groups.push_back(Group { source, reads: reads.into_iter(), large: Vec::new() });
             }
-            Waited::Disk(executed) => self.executed.push_back(executed),
+            WaitResult::Disk(executed) => self.executed.push_back(executed),
         }
     }
 
@@ -143,13 +143,13 @@ impl Reads {
 
     /// Returns the next message: the replies in `ready`, and as many answers as fit. A large answer goes before them only if
     /// the last message had no room for it, so neither can starve the other.
-    pub(super) fn next_message(&mut self, ready: &mut Ready) -> Vec<v1::Reply> {
+    pub(super) fn next_message(&mut self, ready: &mut ReadyReplies) -> Vec<v1::Reply> {
         let start = Instant::now();
         if let Some(executed) = self.alone.take() {
             return vec![self.reply(start, executed)];
         }
         let mut message = ready.take(start, &self.service, &self.origin);
-        let (mut now, mut bytes, mut memory) = (start, 0, SharedMemory::default());
+        let (mut now, mut bytes, mut memory) = (start, 0, EntryArena::default());
         while now - start < TIME_SLICE && self.need_room() {
             let executed = self.executed.pop_front().or_else(|| self.execute_next(now, &mut memory));
             now = Instant::now();
@@ -173,7 +173,7 @@ impl Reads {
         message
     }
 
-    fn reply(&mut self, now: Instant, Executed { read, answer, .. }: Executed) -> v1::Reply {
+    fn reply(&mut self, now: Instant, ExecutedGet { read, answer, .. }: ExecutedGet) -> v1::Reply {
         self.bytes -= read.bytes;
         let found = answer.as_ref().map_or(&[][..], |answer| &answer.found);
         self.service.traffic().get(&self.origin, &read.keys, found.iter().map(|kv| (&*kv.key, kv.value.len())));
@@ -187,14 +187,14 @@ impl Reads {
     }
 
     /// Executes the next get. Returns `None` if it has to wait, and at the end of a group.
-    fn execute_next(&mut self, now: Instant, memory: &mut SharedMemory) -> Option<Executed> {
+    fn execute_next(&mut self, now: Instant, memory: &mut EntryArena) -> Option<ExecutedGet> {
         let group = self.groups.front_mut()?;
         let Some(read) = group.reads.next() else {
             let Group { source, large, .. } = self.groups.pop_front()?;
             let (deadline, service) = (large.iter().map(|read| read.deadline).min()?, self.service.clone());
             self.waiting.push(Box::pin(async move {
                 let _ = timeout_at(deadline, service.answers().until_few()).await;
-                Waited::Group(source, large)
+                WaitResult::Group(source, large)
             }));
             return None;
         };
@@ -215,21 +215,21 @@ impl Reads {
                 }
             },
         };
-        Some(Executed { read, answer, _permit: None })
+        Some(ExecutedGet { read, answer, _permit: None })
     }
 }
 
-async fn from_disk(service: Service, disk_reads: Arc<Semaphore>, source: Source, read: Read) -> Waited {
+async fn from_disk(service: Service, disk_reads: Arc<Semaphore>, source: Source, read: PendingGet) -> WaitResult {
     let mut permit = None;
     let found = async {
         permit = disk_reads.acquire_owned().await.ok();
         service.get_in(&source.view, source.at, &read.keys).await
     };
     let found = timeout_at(read.deadline, found).await.unwrap_or_else(|_| Err(expired()));
-    Waited::Disk(Executed { read, answer: found.map(|found| source.response(found)), _permit: permit })
+    WaitResult::Disk(ExecutedGet { read, answer: found.map(|found| source.response(found)), _permit: permit })
 }
 
 fn expired() -> Failure {
     let text = "the client's timeout expired before this node could execute the read";
-    Failure::new(Code::NotReady, Class::NotExecuted, text)
+    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::reads::STREAM_DISK_READS_MAX;
 use super::*;
-use crate::access::{Accounts, Gate, Login};
+use crate::access::{AccessGate, AccountManager, Credential};
 use crate::service::testing::{COLD_KEYS, HOT, TestService, cold, soon, until_held};
 
 /// The number of the only put.
@@ -19,9 +19,10 @@ struct Client {
 impl Client {
     /// Also returns the task that serves the stream.
     fn connect(node: &TestService) -> (Self, impl Future<Output = ()> + use<>) {
-        let gate = Gate::new(Accounts::new(node.service.clone()), &node.config, None, node.host.env.clone());
+        let gate =
+            AccessGate::new(AccountManager::new(node.service.clone()), &node.config, None, node.host.env.clone());
         let ((requests, arrived), (sent, replies)) = (mpsc::channel(1000), mpsc::channel(MESSAGES_MAX));
-        let pipeline = Pipeline::new(node.service.clone(), gate.authenticate(Login::None, None, "test"), sent);
+        let pipeline = Pipeline::new(node.service.clone(), gate.authenticate(Credential::None, None, "test"), sent);
         (Self { requests, replies }, pipeline.run(ReceiverStream::new(arrived)))
     }
 
@@ -64,7 +65,7 @@ async fn the_reply_to_a_put_is_in_the_next_message_and_is_timed_until_it_is_sent
     (1..=EARLIER).for_each(|number| client.send([get(number, HOT)]));
     client.send([put()]);
     work();
-    let settled = ReadAt { settled: true, ..ReadAt::default() };
+    let settled = ReadOptions { settled: true, ..ReadOptions::default() };
     assert_eq!(node.service.get(&["new"], settled).await.unwrap().0.len(), 1);
     work();
     let timed = || node.service.metrics().durations(Call::Write) != Default::default();
