@@ -18,9 +18,9 @@ use mainstay_status::format::file::expand_home;
 use mainstay_status::format::time::{self, Moment};
 use tokio::time::Instant;
 
-use super::Global;
+use super::GlobalArgs;
 use super::data::get::ReadArgs;
-use super::failure::{Hint, usage};
+use super::failure::{HintedError, usage};
 use super::notation::Notation;
 
 /// Time between two searches for the primary.
@@ -76,16 +76,16 @@ fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
 }
 
 /// Returns a client for the cluster named by the global options. It connects on first use.
-pub(super) fn client(global: &Global) -> anyhow::Result<Client> {
+pub(super) fn client(global: &GlobalArgs) -> anyhow::Result<Client> {
     client_with(global, global.timeout)
 }
 
 /// The same for a switchover, which in mode `async` waits until the next primary has caught up.
-pub(super) fn patient_client(global: &Global) -> anyhow::Result<Client> {
+pub(super) fn patient_client(global: &GlobalArgs) -> anyhow::Result<Client> {
     client_with(global, global.timeout + HAND_OVER_PATIENCE)
 }
 
-fn client_with(global: &Global, timeout: Duration) -> anyhow::Result<Client> {
+fn client_with(global: &GlobalArgs, timeout: Duration) -> anyhow::Result<Client> {
     let endpoints: Vec<String> =
         global.endpoints.iter().map(|e| e.trim().to_owned()).filter(|e| !e.is_empty()).collect();
     if endpoints.is_empty() {
@@ -108,7 +108,7 @@ fn client_with(global: &Global, timeout: Duration) -> anyhow::Result<Client> {
 }
 
 /// Returns the status of the primary. Waits for one until the timeout.
-pub(super) async fn primary_status(global: &Global) -> anyhow::Result<StatusResponse> {
+pub(super) async fn primary_status(global: &GlobalArgs) -> anyhow::Result<StatusResponse> {
     let (client, began) = (client(global)?, Instant::now());
     loop {
         let answers = status::ask(&client).await;
@@ -117,14 +117,14 @@ pub(super) async fn primary_status(global: &Global) -> anyhow::Result<StatusResp
         }
         if began.elapsed() >= global.timeout {
             let next = "look at `mainstay status`".into();
-            return Err(Hint { what: no_primary(&answers), next, exit: Exit::Unavailable }.into());
+            return Err(HintedError { what: no_primary(&answers), next, exit: Exit::Unavailable }.into());
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
 /// Says why no primary is among the answers.
-pub(super) fn no_primary(answers: &[status::Answer]) -> String {
+pub(super) fn no_primary(answers: &[status::EndpointResponse]) -> String {
     let up = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let errors = answers.iter().filter_map(|(addr, answer)| Some(format!("{addr}: {}", answer.as_ref().err()?)));
     match up.max_by_key(|s| (s.epoch, !s.primary_addr.is_empty())) {
@@ -167,7 +167,7 @@ pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Resu
         }
         Moment::Time(us) => {
             // Not every user may see the status.
-            let findings = status::Overview::new(&status::ask(client).await).findings;
+            let findings = status::ClusterOverview::new(&status::ask(client).await).findings;
             if let Some(differs) = findings.into_iter().find(|f| f.kind == status::Kind::TimeDiffers).map(|f| f.text) {
                 super::output::eprint(format!("warning: this may be another moment than you mean, because {differs}"));
             }

@@ -11,7 +11,7 @@ use mainstay_status::format::escape;
 use mainstay_status::format::json::json_line;
 use serde::Serialize;
 
-use super::output::Format;
+use super::output::OutputFormat;
 
 /// Advice for an unknown outcome whose error code has no advice of its own.
 const CHECK_FIRST: &str = "check whether the write happened before you run the command again; `mainstay get --settled` waits until that is decided";
@@ -19,17 +19,17 @@ const CHECK_FIRST: &str = "check whether the write happened before you run the c
 /// The command line is invalid; nothing was tried.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Usage(pub String);
+pub struct UsageError(pub String);
 
 /// The key does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("key {0} not found")]
-pub(super) struct NotFound(pub(super) String);
+pub(super) struct NotFoundError(pub(super) String);
 
 /// An error that carries its own advice.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
-pub(super) struct Hint {
+pub(super) struct HintedError {
     /// What happened.
     pub(super) what: String,
     /// What the user can do next.
@@ -41,15 +41,15 @@ pub(super) struct Hint {
 /// An error of a repository, with advice that took further requests to find.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
-pub(super) struct Advised {
+pub(super) struct AdvisedError {
     #[source]
     pub(super) error: mainstay_backup::Error,
     pub(super) next: String,
 }
 
-/// Creates a [`Usage`] error.
+/// Creates a [`UsageError`] error.
 pub(super) fn usage(text: impl Into<String>) -> anyhow::Error {
-    Usage(text.into()).into()
+    UsageError(text.into()).into()
 }
 
 /// Returns the exit code for an error of the cluster.
@@ -94,16 +94,16 @@ fn code(e: &anyhow::Error, exit: Exit) -> &str {
 /// Returns the exit code and the advice for an error.
 pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
     for cause in e.chain() {
-        if cause.downcast_ref::<Usage>().is_some() || cause.downcast_ref::<ConfigError>().is_some() {
+        if cause.downcast_ref::<UsageError>().is_some() || cause.downcast_ref::<ConfigError>().is_some() {
             return (Exit::Usage, None);
         }
-        if cause.downcast_ref::<NotFound>().is_some() {
+        if cause.downcast_ref::<NotFoundError>().is_some() {
             return (Exit::NotFound, None);
         }
-        if let Some(hint) = cause.downcast_ref::<Hint>() {
+        if let Some(hint) = cause.downcast_ref::<HintedError>() {
             return (hint.exit, Some(hint.next.clone()));
         }
-        if let Some(advised) = cause.downcast_ref::<Advised>() {
+        if let Some(advised) = cause.downcast_ref::<AdvisedError>() {
             return (Exit::Failed, Some(advised.next.clone()));
         }
         if let Some(client) = cause.downcast_ref::<mainstay_client::Error>() {
@@ -193,12 +193,12 @@ fn causes(e: &anyhow::Error) -> Vec<String> {
 }
 
 /// Prints the error and returns the exit code. A closed pipe is not an error: the reader has seen enough.
-pub(super) fn report(e: &anyhow::Error, format: Format) -> ExitCode {
+pub(super) fn report(e: &anyhow::Error, format: OutputFormat) -> ExitCode {
     if is_closed_pipe(e) {
         return ExitCode::from(Exit::Ok.code());
     }
     let (exit, next) = classify(e);
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let error = e.to_string();
         let code = code(e, exit);
         let because = causes(e);
@@ -241,7 +241,7 @@ mod tests {
     fn usage_and_hints_are_found_below_contexts() {
         let e = usage("no").context("while asking");
         assert_eq!(classify(&e).0, Exit::Usage);
-        let hint = Hint { what: "x".into(), next: "y".into(), exit: Exit::NotFound };
+        let hint = HintedError { what: "x".into(), next: "y".into(), exit: Exit::NotFound };
         assert_eq!(classify(&anyhow::Error::new(hint).context("z")), (Exit::NotFound, Some("y".into())));
         assert!(is_closed_pipe(&anyhow::Error::new(std::io::Error::from(ErrorKind::BrokenPipe)).context("out")));
     }

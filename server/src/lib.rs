@@ -40,9 +40,9 @@ use mainstay_status::format::time;
 use access::{cert, user};
 use backup::restore;
 use data::{delete, du, export, get, history, import, incr, put, scan, undo, watch};
-pub use failure::Usage;
+pub use failure::UsageError;
 use observe::{debug, doctor, events, incident, report, runbook, status, top};
-pub use output::Format;
+pub use output::OutputFormat;
 use server::{config, generate};
 pub use system::raise_open_files;
 
@@ -73,7 +73,7 @@ Examples:
 pub struct Cli {
     /// Options that every subcommand accepts.
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
@@ -86,7 +86,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// Options that every subcommand accepts.
 #[derive(Clone, Debug, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Nodes to connect to
     ///
     /// Client addresses of the cluster's nodes, HOST:PORT, separated by commas. One of them is enough to find the primary. Name
@@ -104,8 +104,8 @@ pub struct Global {
     /// Output format
     ///
     /// JSON documents carry "schema":1
-    #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, help_heading = "Global options")]
-    pub output: Format,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table, help_heading = "Global options")]
+    pub output: OutputFormat,
     /// Maximum time for one operation, such as 500ms, 10s, 2m
     #[arg(long, global = true, default_value = "10s", value_name = "DURATION", value_parser = time::parse_duration)]
     #[arg(help_heading = "Global options", hide_short_help = true)]
@@ -250,7 +250,7 @@ pub fn main() -> ExitCode {
 
 /// Prints the help, the version, or what is wrong with the command line.
 fn explain(e: &clap::Error) -> ExitCode {
-    let format = if wants_json() { Format::Json } else { Format::Table };
+    let format = if wants_json() { OutputFormat::Json } else { OutputFormat::Table };
     let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     if e.use_stderr() && incomplete::prints_keys(&args) {
         incomplete::mark_output();
@@ -258,7 +258,7 @@ fn explain(e: &clap::Error) -> ExitCode {
     if let Some(hint) = guess::hint(e, &args) {
         return failure::report(&hint.into(), format);
     }
-    if e.use_stderr() && format == Format::Json {
+    if e.use_stderr() && format == OutputFormat::Json {
         let text = e.render().to_string();
         return failure::report(&failure::usage(text.trim_start_matches("error: ").trim_end()), format);
     }
@@ -330,7 +330,7 @@ fn handles_signals(command: &Command) -> bool {
     }
 }
 
-async fn dispatch(global: &Global, command: Command) -> anyhow::Result<Exit> {
+async fn dispatch(global: &GlobalArgs, command: Command) -> anyhow::Result<Exit> {
     match command {
         Command::Server(args) => server::run(global, *args).await,
         Command::Import(args) => import::run(global, args).await,

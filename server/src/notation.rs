@@ -1,7 +1,7 @@
 //! How keys and values are written on the command line. What is printed can be parsed again.
 
 use clap::Args;
-use mainstay_status::format::text::{Text, base64, escaped, hex, unbase64, unhex};
+use mainstay_status::format::text::{JsonBytes, base64, escaped, hex, unbase64, unhex};
 use serde::Serialize;
 
 use super::connect::check_key;
@@ -57,8 +57,8 @@ impl Notation {
     }
 
     /// Returns the bytes for a JSON document.
-    pub(super) fn json(self, bytes: &[u8]) -> Json<'_> {
-        self.encode(bytes).map_or(Json::Text(Text(bytes)), Json::Encoded)
+    pub(super) fn json(self, bytes: &[u8]) -> JsonValue<'_> {
+        self.encode(bytes).map_or(JsonValue::Text(JsonBytes(bytes)), JsonValue::Encoded)
     }
 
     /// The same as a field of a JSON object.
@@ -75,8 +75,8 @@ impl Notation {
 /// Bytes in a JSON document, in the notation that the user chose.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub(super) enum Json<'a> {
-    Text(Text<'a>),
+pub(super) enum JsonValue<'a> {
+    Text(JsonBytes<'a>),
     Encoded(String),
 }
 

@@ -1,7 +1,7 @@
 //! Keeps commands from alternating between two clusters. Each command has a new client, which would use whichever node
 //! answers first.
 
-use super::{Command, Format, Global, connect, output};
+use super::{Command, GlobalArgs, OutputFormat, connect, output};
 
 /// Whether a command reads or changes whichever cluster answers first. There is no default, so that a new command must decide.
 fn needs_one_cluster(command: &Command) -> bool {
@@ -47,12 +47,12 @@ fn needs_one_cluster(command: &Command) -> bool {
 ///
 /// # Errors
 /// The endpoints belong to different clusters.
-pub(super) async fn choose(mut global: Global, command: &Command) -> anyhow::Result<Global> {
+pub(super) async fn choose(mut global: GlobalArgs, command: &Command) -> anyhow::Result<GlobalArgs> {
     if global.endpoints.len() < 2 || !needs_one_cluster(command) {
         return Ok(global);
     }
     let old = connect::client(&global)?.compare_endpoints().await?;
-    if !old.is_empty() && !matches!(global.output, Format::Json) {
+    if !old.is_empty() && !matches!(global.output, OutputFormat::Json) {
         output::eprint(format!("warning: ignoring {}: the cluster was restored or promoted elsewhere", old.join(", ")));
     }
     global.endpoints.retain(|endpoint| !old.iter().any(|addr| addr == endpoint.trim()));

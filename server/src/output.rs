@@ -10,7 +10,7 @@ use serde::Serialize;
 
 /// Output format of results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// For people.
     #[default]
     Table,
@@ -38,11 +38,11 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
 }
 
 /// Prints a result as one JSON document, or as the text that `table` returns.
-pub(crate) fn print(format: Format, body: &impl Serialize, table: impl FnOnce() -> String) -> anyhow::Result<()> {
+pub(crate) fn print(format: OutputFormat, body: &impl Serialize, table: impl FnOnce() -> String) -> anyhow::Result<()> {
     let mut out = stdout();
     match format {
-        Format::Json => json_line(&mut out, body)?,
-        Format::Table => writeln!(out, "{}", escape::lines(table().trim_end_matches('\n')))?,
+        OutputFormat::Json => json_line(&mut out, body)?,
+        OutputFormat::Table => writeln!(out, "{}", escape::lines(table().trim_end_matches('\n')))?,
     }
     out.flush()?;
     Ok(())

@@ -68,7 +68,7 @@ pub(crate) fn adopt_orphans() {
 
 /// Where a file system keeps its files.
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux identifies its file systems"))]
-pub(crate) enum Storage {
+pub(crate) enum StorageKind {
     Local,
     Memory,
     Container,
@@ -77,17 +77,17 @@ pub(crate) enum Storage {
 
 /// Identifies the file system of a directory.
 #[cfg(target_os = "linux")]
-pub(crate) fn storage(dir: &Path) -> io::Result<Storage> {
+pub(crate) fn storage(dir: &Path) -> io::Result<StorageKind> {
     Ok(match rustix::fs::statfs(dir)?.f_type {
-        0x0102_1994 | 0x8584_58f6 => Storage::Memory,
-        0x794c_7630 => Storage::Container,
-        0x6969 | 0xff53_4d42 | 0xfe53_4d42 => Storage::Network,
-        _ => Storage::Local,
+        0x0102_1994 | 0x8584_58f6 => StorageKind::Memory,
+        0x794c_7630 => StorageKind::Container,
+        0x6969 | 0xff53_4d42 | 0xfe53_4d42 => StorageKind::Network,
+        _ => StorageKind::Local,
     })
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn storage(_: &Path) -> io::Result<Storage> {
+pub(crate) fn storage(_: &Path) -> io::Result<StorageKind> {
     Err(io::Error::other("this check needs Linux"))
 }
 

@@ -26,7 +26,7 @@ pub enum Scenario {
 }
 
 /// The description of a scenario.
-pub struct About {
+pub struct ScenarioDescription {
     pub name: &'static str,
     /// The line in `--help`.
     pub help: &'static str,
@@ -66,7 +66,7 @@ impl Scenario {
         Scenario::TwoSites,
     ];
 
-    pub const fn about(self) -> About {
+    pub const fn description(self) -> ScenarioDescription {
         let [name, help, fault, must_hold] = match self {
             Scenario::PrimaryCrash => PRIMARY_CRASH,
             Scenario::PrimaryPause => PRIMARY_PAUSE,
@@ -85,7 +85,7 @@ impl Scenario {
             Scenario::SlowDisk => SLOW_DISK,
             Scenario::InstantRestore => INSTANT_RESTORE,
         };
-        About { name, help, fault, must_hold }
+        ScenarioDescription { name, help, fault, must_hold }
     }
 
     /// Returns the scenario with this name.
@@ -94,7 +94,7 @@ impl Scenario {
     }
 
     pub const fn as_str(self) -> &'static str {
-        self.about().name
+        self.description().name
     }
 
     /// Whether the same cluster can be used for another fault.
@@ -233,7 +233,7 @@ const SLOW_DISK: [&str; 4] = [
 
 /// What `drill run` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub enum DrillSelection {
     /// One or all of the scenarios with linked clusters.
     Linked(Option<super::linked::Fault>),
     /// A single scenario.
@@ -248,14 +248,14 @@ pub enum Choice {
     Restore,
 }
 
-impl Choice {
+impl DrillSelection {
     /// Returns the chosen scenarios that run on a single scratch cluster.
     pub fn scenarios(self) -> Vec<Scenario> {
         match self {
-            Choice::One(scenario) => vec![scenario],
-            Choice::All => Scenario::QUICK.to_vec(),
-            Choice::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
-            Choice::Linked(_) | Choice::Chaos | Choice::Restore => Vec::new(),
+            DrillSelection::One(scenario) => vec![scenario],
+            DrillSelection::All => Scenario::QUICK.to_vec(),
+            DrillSelection::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
+            DrillSelection::Linked(_) | DrillSelection::Chaos | DrillSelection::Restore => Vec::new(),
         }
     }
 }

@@ -9,26 +9,26 @@ use std::ops::{Bound, Range};
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
-use super::ledger::{Attempt, Change, Reply, fnv};
-use super::workload::{HOT_KEYS, HotRead, hot_key, receipt_key, writer_of};
+use super::ledger::{Attempt, KeyChange, Reply, fnv};
+use super::workload::{HOT_KEYS, HotKeyRead, hot_key, receipt_key, writer_of};
 
 /// Maximum number of findings that are described.
 const FINDINGS_MAX: usize = 20;
 
 /// A value that was read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct FoundValue {
     pub(super) value: Vec<u8>,
     /// LSN of the write, as reported by the system.
     pub(super) version: u64,
 }
 
 /// All keys that were read back.
-pub(super) type Contents = BTreeMap<String, Found>;
+pub(super) type FoundKeys = BTreeMap<String, FoundValue>;
 
 /// The state to compare with.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Expected {
+pub(super) struct ExpectedState {
     /// The last LSN of the state. Later writes must be absent. `None` means that all writes count.
     pub(super) upto: Option<u64>,
     /// Last epoch before the fault. The prefix rule applies to all epochs up to this one together, and to each later one alone.
@@ -60,7 +60,7 @@ pub struct Counts {
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default)]
-pub struct Comparison {
+pub struct CheckResult {
     pub counts: Counts,
     /// IDs of the lost writes.
     pub lost: BTreeSet<u64>,
@@ -74,7 +74,7 @@ pub struct Comparison {
     pub(super) findings: Vec<String>,
 }
 
-impl Comparison {
+impl CheckResult {
     /// The prefix rule: if a write is lost, all later writes are lost too.
     pub(super) const fn prefix_rule_holds(&self) -> bool {
         self.holes == 0 && self.counts.torn == 0
@@ -108,17 +108,22 @@ struct Evidence {
 }
 
 struct Comparer<'a> {
-    expected: Expected,
+    expected: ExpectedState,
     writes: Vec<(&'a Attempt, Evidence)>,
-    out: Comparison,
+    out: CheckResult,
 }
 
 /// Compares the reads of the load, and the keys that were read back, with the ledger. `attempts` are in the order of their IDs.
-pub(super) fn compare(attempts: &[Attempt], reads: &[HotRead], found: &Contents, expected: Expected) -> Comparison {
+pub(super) fn compare(
+    attempts: &[Attempt],
+    reads: &[HotKeyRead],
+    found: &FoundKeys,
+    expected: ExpectedState,
+) -> CheckResult {
     debug_assert!(attempts.is_sorted_by_key(|a| a.id));
     let receipt_lsn = |a: &Attempt| found.get(&receipt_key(a.id)).map(|receipt| receipt.version);
     let writes = attempts.iter().map(|a| (a, Evidence { receipt_lsn: receipt_lsn(a), ..Evidence::default() }));
-    let mut comparer = Comparer { expected, writes: writes.collect(), out: Comparison::default() };
+    let mut comparer = Comparer { expected, writes: writes.collect(), out: CheckResult::default() };
     let mut found = found.iter().peekable();
     for (key, last) in comparer.replay() {
         while let Some((other, value)) = found.next_if(|(other, _)| other.as_str() < key) {
@@ -134,14 +139,14 @@ pub(super) fn compare(attempts: &[Attempt], reads: &[HotRead], found: &Contents,
 }
 
 /// Checks only the reads, for a cluster whose keys cannot be read back. No loss excuses a stale read then.
-pub(super) fn compare_reads(attempts: &[Attempt], reads: &[HotRead]) -> Comparison {
+pub(super) fn compare_reads(attempts: &[Attempt], reads: &[HotKeyRead]) -> CheckResult {
     let writes = attempts.iter().map(|a| (a, Evidence::default())).collect();
-    let mut comparer = Comparer { expected: Expected::default(), writes, out: Comparison::default() };
+    let mut comparer = Comparer { expected: ExpectedState::default(), writes, out: CheckResult::default() };
     comparer.check_reads(reads);
     comparer.out
 }
 
-impl Expected {
+impl ExpectedState {
     /// Says why a write must have left no trace, if it must not. `lsn` is where it was found.
     fn forbids(self, a: &Attempt, lsn: u64) -> Option<String> {
         if let Reply::Refused { code } = &a.reply {
@@ -166,11 +171,11 @@ impl<'a> Comparer<'a> {
             let delete = LastChange { write, lsn, hash: None };
             for change in &attempt.changes {
                 match change {
-                    Change::Put { key, hash, .. } => {
+                    KeyChange::Put { key, hash, .. } => {
                         _ = state.insert(&**key, LastChange { hash: Some(*hash), ..delete })
                     }
-                    Change::Delete { key } => _ = state.insert(key, delete),
-                    Change::DeleteRange { start, end } => {
+                    KeyChange::Delete { key } => _ = state.insert(key, delete),
+                    KeyChange::DeleteRange { start, end } => {
                         let range = (Bound::Included(start.as_str()), Bound::Excluded(end.as_str()));
                         state.range_mut::<str, _>(range).for_each(|(_, last)| *last = delete);
                     }
@@ -180,7 +185,7 @@ impl<'a> Comparer<'a> {
         state
     }
 
-    fn check_key(&mut self, key: &str, last: LastChange, found: Option<&Found>) {
+    fn check_key(&mut self, key: &str, last: LastChange, found: Option<&FoundValue>) {
         let Some((_, evidence)) = self.writes.get_mut(last.write) else { return };
         match (last.hash, found) {
             (None, None) => evidence.is_visible = true,
@@ -206,7 +211,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Checks a key that no write with a receipt has touched.
-    fn check_stray_value(&mut self, key: &str, found: &Found) {
+    fn check_stray_value(&mut self, key: &str, found: &FoundValue) {
         if !self.find_writer_without_receipt(key, found) {
             self.out.counts.phantom += 1;
             self.out.add_finding(|| format!("{key}: nobody wrote this key"));
@@ -214,10 +219,10 @@ impl<'a> Comparer<'a> {
     }
 
     /// Returns whether a write without a receipt has put this value, and marks that write as torn.
-    fn find_writer_without_receipt(&mut self, key: &str, found: &Found) -> bool {
+    fn find_writer_without_receipt(&mut self, key: &str, found: &FoundValue) -> bool {
         let at = writer_of(&found.value).and_then(|id| self.writes.binary_search_by_key(&id, |(a, _)| a.id).ok());
         let Some((attempt, evidence)) = at.and_then(|at| self.writes.get_mut(at)) else { return false };
-        let is_writer = evidence.receipt_lsn.is_none() && attempt.changes.contains(&Change::put(key, &found.value));
+        let is_writer = evidence.receipt_lsn.is_none() && attempt.changes.contains(&KeyChange::put(key, &found.value));
         evidence.is_torn |= is_writer;
         is_writer
     }
@@ -275,7 +280,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Counts the stale reads. A read may miss a lost write, because that counts as a loss already.
-    fn check_reads(&mut self, reads: &[HotRead]) {
+    fn check_reads(&mut self, reads: &[HotKeyRead]) {
         let mut reads: Vec<_> = reads.iter().collect();
         reads.sort_by_key(|read| read.sent_us);
         let mut writes: Vec<_> =
@@ -301,25 +306,25 @@ impl<'a> Comparer<'a> {
 }
 
 /// Returns the key of a change, unless it is a range.
-pub(super) fn key_of(change: &Change) -> Option<&str> {
+pub(super) fn key_of(change: &KeyChange) -> Option<&str> {
     match change {
-        Change::Put { key, .. } | Change::Delete { key } => Some(key),
-        Change::DeleteRange { .. } => None,
+        KeyChange::Put { key, .. } | KeyChange::Delete { key } => Some(key),
+        KeyChange::DeleteRange { .. } => None,
     }
 }
 
 fn names(a: &Attempt) -> String {
-    let one = |c: &Change| match c {
-        Change::Put { key, .. } => key.clone(),
-        Change::Delete { key } => format!("delete {key}"),
-        Change::DeleteRange { start, end } => format!("delete {start}..{end}"),
+    let one = |c: &KeyChange| match c {
+        KeyChange::Put { key, .. } => key.clone(),
+        KeyChange::Delete { key } => format!("delete {key}"),
+        KeyChange::DeleteRange { start, end } => format!("delete {start}..{end}"),
     };
     a.changes.iter().take(3).map(one).collect::<Vec<_>>().join(", ")
 }
 
 /// The loss in writes, seconds and bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Rpo {
+pub(crate) struct MeasuredLoss {
     pub(crate) writes: u64,
     /// Time from the acknowledgement of the first lost write to the next fault; 0 if nothing is lost.
     pub(crate) seconds: f64,
@@ -332,7 +337,7 @@ pub(crate) struct Rpo {
     pub(crate) is_lower_bound: bool,
 }
 
-impl std::fmt::Display for Rpo {
+impl std::fmt::Display for MeasuredLoss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.is_lower_bound {
             f.write_str("at least ")?;
@@ -344,12 +349,12 @@ impl std::fmt::Display for Rpo {
 }
 
 /// Returns the loss of a comparison.
-pub(super) fn rpo(attempts: &[Attempt], c: &Comparison, faults_us: &[u64]) -> Rpo {
+pub(super) fn rpo(attempts: &[Attempt], c: &CheckResult, faults_us: &[u64]) -> MeasuredLoss {
     let lost = || attempts.iter().filter(|a| c.lost.contains(&a.id));
     let first_us = lost().map(|a| a.replied_us).min();
     let next = faults_us.iter().find(|f| first_us.is_none_or(|first| first <= **f)).or(faults_us.last());
     let fault_us = next.copied().unwrap_or(u64::MAX);
-    Rpo {
+    MeasuredLoss {
         writes: c.counts.lost,
         seconds: fault_us.saturating_sub(first_us.unwrap_or(fault_us)) as f64 / 1e6,
         bytes: lost().map(Attempt::bytes).sum(),
@@ -361,7 +366,7 @@ pub(super) fn rpo(attempts: &[Attempt], c: &Comparison, faults_us: &[u64]) -> Rp
 }
 
 /// Whether writes are lost, and none has survived that was sent and acknowledged in this time.
-pub(super) fn has_lost_all(attempts: &[Attempt], c: &Comparison, time_us: Range<u64>) -> bool {
+pub(super) fn has_lost_all(attempts: &[Attempt], c: &CheckResult, time_us: Range<u64>) -> bool {
     let is_inside = |a: &&Attempt| a.acked().is_some() && a.sent_us >= time_us.start && a.replied_us < time_us.end;
     !c.lost.is_empty() && attempts.iter().filter(is_inside).all(|a| c.lost.contains(&a.id))
 }

@@ -83,10 +83,10 @@ const OPTIONS: [(&str, &str); 6] = [
 
 /// What has changed since an earlier report.
 #[derive(Debug, Serialize)]
-pub struct Comparison {
+pub struct ReportComparison {
     pub(crate) old_version: String,
     pub(crate) old_begun: String,
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<FigureChange>,
     /// Number of figures that are about the same.
     pub(crate) unchanged: usize,
     /// Scenarios that only one of the reports has.
@@ -101,7 +101,7 @@ pub struct Comparison {
 
 /// A figure or a verdict that has become better or worse.
 #[derive(Debug, Serialize)]
-pub(crate) struct Change {
+pub(crate) struct FigureChange {
     pub(crate) scenario: String,
     pub(crate) measure: &'static str,
     pub(crate) old: String,
@@ -182,10 +182,10 @@ impl Measure {
 }
 
 /// Compares the worst runs of each scenario and mode.
-pub fn compare(old: &Value, new: &Value) -> Comparison {
+pub fn compare(old: &Value, new: &Value) -> ReportComparison {
     let (before, after) = (scenarios(old), scenarios(new));
     let names = before.keys().chain(after.keys());
-    let mut out = Comparison {
+    let mut out = ReportComparison {
         old_version: text(old, "version").to_owned(),
         old_begun: text(old, "begun").to_owned(),
         changes: Vec::new(),
@@ -206,7 +206,7 @@ pub fn compare(old: &Value, new: &Value) -> Comparison {
     for (scenario, old_runs, new_runs) in after.iter().filter_map(|(name, runs)| Some((name, before.get(name)?, runs)))
     {
         let mut add = |measure, old, new, is_better| {
-            out.changes.push(Change { scenario: scenario.clone(), measure, old, new, is_better });
+            out.changes.push(FigureChange { scenario: scenario.clone(), measure, old, new, is_better });
         };
         if let Some((was, is)) = verdict(old, old_runs).zip(verdict(new, new_runs)).filter(|(was, is)| was != is) {
             add("verdict", was.1.to_owned(), is.1.to_owned(), is < was);
@@ -251,7 +251,7 @@ mod tests {
         })
     }
 
-    fn measures(compared: &Comparison) -> Vec<(&str, &str)> {
+    fn measures(compared: &ReportComparison) -> Vec<(&str, &str)> {
         compared.changes.iter().map(|c| (c.scenario.as_str(), c.measure)).collect()
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use mainstay_client::Client;
 
-use super::scratch::Cluster;
+use super::scratch::ScratchCluster;
 
 /// Ways to make a drill fail, which show that it can detect a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -21,7 +21,7 @@ pub enum Sabotage {
 
 /// Kills all nodes at once, then takes their data directories away. Deleting those would add seconds to the outage, so that waits for
 /// the end of the drill.
-pub(super) async fn lose_region(cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(super) async fn lose_region(cluster: &mut ScratchCluster) -> anyhow::Result<()> {
     futures::future::try_join_all(cluster.nodes.iter_mut().map(super::scratch::ScratchNode::kill)).await?;
     for node in &cluster.nodes {
         let moved = std::fs::rename(&node.data, node.data.with_extension("deleted"));

@@ -25,13 +25,13 @@ pub(super) fn fnv(bytes: &[u8]) -> u64 {
 /// A change in a write. All keys of the drill are ASCII.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum Change {
+pub(super) enum KeyChange {
     Put { key: String, hash: u64, bytes: u64 },
     Delete { key: String },
     DeleteRange { start: String, end: String },
 }
 
-impl Change {
+impl KeyChange {
     pub(super) fn put(key: &str, value: &[u8]) -> Self {
         Self::Put { key: key.to_owned(), hash: fnv(value), bytes: value.len() as u64 }
     }
@@ -60,13 +60,13 @@ pub(super) enum Reply {
 /// A line of the ledger. Times are microseconds on the drill's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case")]
-pub(super) enum Entry {
-    Intent { id: u64, client: u32, at_us: u64, changes: Vec<Change> },
+pub(super) enum LedgerEntry {
+    Intent { id: u64, client: u32, at_us: u64, changes: Vec<KeyChange> },
     Outcome { id: u64, at_us: u64, outcome: Reply },
     Mark { at_us: u64, what: String },
 }
 
-impl Entry {
+impl LedgerEntry {
     fn line(&self) -> anyhow::Result<String> {
         let body = serde_json::to_string(self)?;
         Ok(format!("{:016x} {body}\n", fnv(body.as_bytes())))
@@ -111,7 +111,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Fails if the ledger cannot be written. The drill proves nothing then.
-    pub(super) async fn record(&self, entry: &Entry) -> anyhow::Result<()> {
+    pub(super) async fn record(&self, entry: &LedgerEntry) -> anyhow::Result<()> {
         let (synced, done) = oneshot::channel();
         let job = Job { line: entry.line()?, synced };
         self.jobs.send(job).await.ok().context("the ledger could not be written")?;
@@ -146,7 +146,7 @@ pub(super) struct Attempt {
     pub(super) id: u64,
     pub(super) sent_us: u64,
     pub(super) replied_us: u64,
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<KeyChange>,
     pub(super) reply: Reply,
 }
 
@@ -161,10 +161,10 @@ impl Attempt {
 
     /// Returns the size of its keys and values in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        let of = |c: &Change| match c {
-            Change::Put { key, bytes, .. } => key.len() as u64 + bytes,
-            Change::Delete { key } => key.len() as u64,
-            Change::DeleteRange { start, end } => (start.len() + end.len()) as u64,
+        let of = |c: &KeyChange| match c {
+            KeyChange::Put { key, bytes, .. } => key.len() as u64 + bytes,
+            KeyChange::Delete { key } => key.len() as u64,
+            KeyChange::DeleteRange { start, end } => (start.len() + end.len()) as u64,
         };
         self.changes.iter().map(of).sum()
     }
@@ -172,7 +172,7 @@ impl Attempt {
 
 /// All writes of a ledger by ID, and a digest of the file.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Recorded {
+pub(super) struct LedgerContents {
     pub(super) attempts: Vec<Attempt>,
     pub(super) entries: u64,
     pub(super) digest: u64,
@@ -182,7 +182,7 @@ pub(super) struct Recorded {
 ///
 /// # Errors
 /// Fails if a line is damaged, an outcome has no intent, or an ID is used twice.
-pub(super) fn read(path: &Path) -> anyhow::Result<Recorded> {
+pub(super) fn read(path: &Path) -> anyhow::Result<LedgerContents> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse(&text).with_context(|| format!("the ledger {} is damaged", path.display()))
 }
@@ -191,13 +191,13 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Recorded> {
 ///
 /// # Errors
 /// The same as [`read`].
-pub(super) fn read_so_far(path: &Path) -> anyhow::Result<Recorded> {
+pub(super) fn read_so_far(path: &Path) -> anyhow::Result<LedgerContents> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let complete = text.rfind('\n').and_then(|last| text.get(..=last)).unwrap_or_default();
     parse(complete).with_context(|| format!("the ledger {} is damaged", path.display()))
 }
 
-fn parse(text: &str) -> anyhow::Result<Recorded> {
+fn parse(text: &str) -> anyhow::Result<LedgerContents> {
     if !text.is_empty() && !text.ends_with('\n') {
         bail!("its last line is incomplete");
     }
@@ -205,46 +205,46 @@ fn parse(text: &str) -> anyhow::Result<Recorded> {
     let mut entries = 0;
     for (n, line) in text.split_terminator('\n').enumerate() {
         entries += 1;
-        match Entry::parse(line).with_context(|| format!("line {}", n + 1))? {
-            Entry::Intent { id, at_us, changes, .. } => {
+        match LedgerEntry::parse(line).with_context(|| format!("line {}", n + 1))? {
+            LedgerEntry::Intent { id, at_us, changes, .. } => {
                 let reply = Reply::Unknown { code: "NO_OUTCOME".to_owned() };
                 let attempt = Attempt { id, sent_us: at_us, replied_us: u64::MAX, changes, reply };
                 if attempts.insert(id, attempt).is_some() {
                     bail!("line {}: write {id} was sent twice", n + 1);
                 }
             }
-            Entry::Outcome { id, at_us, outcome } => {
+            LedgerEntry::Outcome { id, at_us, outcome } => {
                 let attempt = attempts.get_mut(&id).filter(|a| a.replied_us == u64::MAX);
                 let attempt = attempt.with_context(|| format!("line {}: an outcome without a write ({id})", n + 1))?;
                 (attempt.replied_us, attempt.reply) = (at_us, outcome);
             }
-            Entry::Mark { .. } => {}
+            LedgerEntry::Mark { .. } => {}
         }
     }
-    Ok(Recorded { attempts: attempts.into_values().collect(), entries, digest: fnv(text.as_bytes()) })
+    Ok(LedgerContents { attempts: attempts.into_values().collect(), entries, digest: fnv(text.as_bytes()) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn intent(id: u64) -> Entry {
-        let put = Change::Put { key: format!("k{id}"), hash: u64::MAX, bytes: 5 };
-        Entry::Intent { id, client: 1, at_us: 10 * id, changes: vec![put, Change::Delete { key: "d".into() }] }
+    fn intent(id: u64) -> LedgerEntry {
+        let put = KeyChange::Put { key: format!("k{id}"), hash: u64::MAX, bytes: 5 };
+        LedgerEntry::Intent { id, client: 1, at_us: 10 * id, changes: vec![put, KeyChange::Delete { key: "d".into() }] }
     }
 
-    fn acked(id: u64) -> Entry {
+    fn acked(id: u64) -> LedgerEntry {
         let outcome = Reply::Acked { epoch: 1, lsn: id, level: "committed".into(), commit_ts_us: 7 };
-        Entry::Outcome { id, at_us: 10 * id + 5, outcome }
+        LedgerEntry::Outcome { id, at_us: 10 * id + 5, outcome }
     }
 
-    fn text(entries: &[Entry]) -> String {
+    fn text(entries: &[LedgerEntry]) -> String {
         entries.iter().map(|e| e.line().unwrap()).collect()
     }
 
     #[test]
     fn entries_are_read_back_as_writes() {
-        let mark = Entry::Mark { at_us: 1, what: "fault".into() };
+        let mark = LedgerEntry::Mark { at_us: 1, what: "fault".into() };
         let r = parse(&text(&[intent(1), intent(2), acked(1), mark])).unwrap();
         assert_eq!((r.entries, r.attempts.len()), (4, 2));
         assert_eq!(r.attempts[0].acked(), Some((1, 1)));

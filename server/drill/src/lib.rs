@@ -30,8 +30,8 @@ mod verdict;
 mod volume;
 pub mod workload;
 
-pub use catalog::{Choice, Scenario};
+pub use catalog::{DrillSelection, Scenario};
 pub use fault::Sabotage;
-pub use runner::{Options, Progress, Running, run_scenarios};
+pub use runner::{DrillFuture, DrillOptions, ProgressCallback, run_scenarios};
 pub use system::can_cut;
-pub use verdict::{Allowed, Verdict};
+pub use verdict::{AllowedLoss, Verdict};

@@ -42,7 +42,7 @@ pub enum SampleKind {
 
 /// A call, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sample {
+pub struct CallSample {
     pub kind: SampleKind,
     /// When the call was due. Latency is measured from here.
     pub intended_us: u64,
@@ -54,26 +54,26 @@ pub struct Sample {
     pub epoch: Option<u64>,
 }
 
-impl Sample {
+impl CallSample {
     const fn ok(&self) -> bool {
         self.epoch.is_some()
     }
 }
 
 /// Returns the acknowledged writes per second between two times.
-pub fn rate(samples: &[Sample], from_us: u64, to_us: u64) -> f64 {
+pub fn rate(samples: &[CallSample], from_us: u64, to_us: u64) -> f64 {
     let acked =
         samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
     acked.count() as f64 / (to_us.saturating_sub(from_us).max(1) as f64 / 1e6)
 }
 
 /// Returns the end of the first successful call that was sent after `since_us`.
-pub(super) fn first(samples: &[Sample], kind: SampleKind, since_us: u64) -> Option<u64> {
+pub(super) fn first(samples: &[CallSample], kind: SampleKind, since_us: u64) -> Option<u64> {
     samples.iter().filter(|s| s.kind == kind && s.ok() && s.sent_us >= since_us).map(|s| s.done_us).min()
 }
 
 /// Returns the end of the first write acknowledged in an epoch after `epoch`.
-pub(super) fn first_write_of_epoch_after(samples: &[Sample], epoch: u64) -> Option<u64> {
+pub(super) fn first_write_of_epoch_after(samples: &[CallSample], epoch: u64) -> Option<u64> {
     samples
         .iter()
         .filter(|s| s.kind == SampleKind::Write && s.epoch.is_some_and(|e| e > epoch))
@@ -82,7 +82,7 @@ pub(super) fn first_write_of_epoch_after(samples: &[Sample], epoch: u64) -> Opti
 }
 
 /// Returns the end of the first write that shows a recovery. The arguments are those of [`sustained`].
-pub(super) fn first_write(samples: &[Sample], since_us: u64, old_epoch: u64) -> Option<u64> {
+pub(super) fn first_write(samples: &[CallSample], since_us: u64, old_epoch: u64) -> Option<u64> {
     match old_epoch {
         0 => first(samples, SampleKind::Write, since_us),
         _ => first_write_of_epoch_after(samples, old_epoch),
@@ -90,7 +90,7 @@ pub(super) fn first_write(samples: &[Sample], since_us: u64, old_epoch: u64) -> 
 }
 
 /// Returns the end of the first call that failed after `since_us`.
-pub(super) fn first_failure(samples: &[Sample], since_us: u64) -> Option<u64> {
+pub(super) fn first_failure(samples: &[CallSample], since_us: u64) -> Option<u64> {
     samples.iter().filter(|s| !s.ok() && s.done_us >= since_us).map(|s| s.done_us).min()
 }
 
@@ -100,9 +100,9 @@ pub(super) fn first_failure(samples: &[Sample], since_us: u64) -> Option<u64> {
 ///
 /// Writes count from the first one in an epoch after `old_epoch`, because a primary that is being replaced may still acknowledge
 /// some. That epoch is 0 if the primary stays.
-pub fn sustained(samples: &[Sample], since_us: u64, old_epoch: u64, baseline: f64) -> Option<u64> {
+pub fn sustained(samples: &[CallSample], since_us: u64, old_epoch: u64, baseline: f64) -> Option<u64> {
     let of = |kind| {
-        let mut s: Vec<&Sample> = samples.iter().filter(|s| s.kind == kind && s.sent_us >= since_us).collect();
+        let mut s: Vec<&CallSample> = samples.iter().filter(|s| s.kind == kind && s.sent_us >= since_us).collect();
         s.sort_by_key(|s| s.done_us);
         s
     };
@@ -127,13 +127,13 @@ pub fn sustained(samples: &[Sample], since_us: u64, old_epoch: u64, baseline: f6
 
 /// Returns the outage of a run in seconds, which is the figure that the RTO limits. It is the longest recovery, or any longer time
 /// without an acknowledged write between the first fault and the end of the load.
-pub fn outage_s(samples: &[Sample], fault_us: u64, recovery_s: f64) -> f64 {
+pub fn outage_s(samples: &[CallSample], fault_us: u64, recovery_s: f64) -> f64 {
     let end_us = samples.iter().filter(|s| s.kind != SampleKind::Read).map(|s| s.sent_us).fold(fault_us, u64::max);
     recovery_s.max(longest_gap(samples, fault_us, end_us) as f64 / 1e6)
 }
 
 /// Returns the longest time without an acknowledged write between `from_us` and `to_us`, in microseconds.
-pub(super) fn longest_gap(samples: &[Sample], from_us: u64, to_us: u64) -> u64 {
+pub(super) fn longest_gap(samples: &[CallSample], from_us: u64, to_us: u64) -> u64 {
     let acked =
         samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
     let mut ends: Vec<u64> = acked.map(|s| s.done_us).chain([from_us, to_us]).collect();
@@ -142,7 +142,7 @@ pub(super) fn longest_gap(samples: &[Sample], from_us: u64, to_us: u64) -> u64 {
 }
 
 /// Returns the first and last end of the first ten consecutive successes that ended at or after `from`.
-fn consecutive_successes(calls: &[&Sample], from: u64) -> Option<(u64, u64)> {
+fn consecutive_successes(calls: &[&CallSample], from: u64) -> Option<(u64, u64)> {
     let start = calls.partition_point(|s| s.done_us < from);
     let ten = calls.get(start..)?.windows(STREAK).find(|w| w.iter().all(|s| s.ok()))?;
     Some((ten.first()?.done_us, ten.last()?.done_us))
@@ -157,16 +157,16 @@ pub struct Latency {
 }
 
 /// Returns the latency of acknowledged writes that were due between two times, from the moment when they were due.
-pub fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+pub fn latency(samples: &[CallSample], from_us: u64, to_us: u64) -> Option<Latency> {
     percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.intended_us))
 }
 
 /// The same as [`latency`], but only the time in the client library: without the drill's timer and its ledger.
-pub(super) fn call_latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+pub(super) fn call_latency(samples: &[CallSample], from_us: u64, to_us: u64) -> Option<Latency> {
     percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.sent_us + s.ledger_us))
 }
 
-fn percentiles(samples: &[Sample], from_us: u64, to_us: u64, time_us: fn(&Sample) -> u64) -> Option<Latency> {
+fn percentiles(samples: &[CallSample], from_us: u64, to_us: u64, time_us: fn(&CallSample) -> u64) -> Option<Latency> {
     let due =
         samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
     let mut us: Vec<u64> = due.map(time_us).collect();
@@ -183,7 +183,7 @@ fn percentiles(samples: &[Sample], from_us: u64, to_us: u64, time_us: fn(&Sample
 
 /// One step of the series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Step {
+pub(crate) struct SeriesPoint {
     /// Start of the step in seconds after the drill began.
     pub(crate) at_s: f64,
     pub(crate) acked: u64,
@@ -194,10 +194,10 @@ pub(crate) struct Step {
 }
 
 /// Returns the whole run in steps of a quarter second.
-pub(super) fn series(samples: &[Sample]) -> Vec<Step> {
+pub(super) fn series(samples: &[CallSample]) -> Vec<SeriesPoint> {
     let steps = samples.iter().map(|s| s.done_us / SERIES_STEP_US + 1).max().unwrap_or(0);
-    let mut out: Vec<Step> =
-        (0..steps).map(|i| Step { at_s: (i * SERIES_STEP_US) as f64 / 1e6, ..Step::default() }).collect();
+    let mut out: Vec<SeriesPoint> =
+        (0..steps).map(|i| SeriesPoint { at_s: (i * SERIES_STEP_US) as f64 / 1e6, ..SeriesPoint::default() }).collect();
     let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); out.len()];
     for s in samples {
         let i = usize::try_from(s.done_us / SERIES_STEP_US).unwrap_or(usize::MAX);
@@ -223,13 +223,13 @@ pub(super) fn series(samples: &[Sample]) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn at(kind: SampleKind, done_ms: u64, epoch: Option<u64>) -> Sample {
+    fn at(kind: SampleKind, done_ms: u64, epoch: Option<u64>) -> CallSample {
         let done_us = done_ms * 1000;
-        Sample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, ledger_us: 0, epoch }
+        CallSample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, ledger_us: 0, epoch }
     }
 
     /// 100 writes and 100 reads per second, which all fail between 1000 and 2000 ms.
-    fn outage() -> Vec<Sample> {
+    fn outage() -> Vec<CallSample> {
         let mut out = Vec::new();
         for ms in (10..5000).step_by(10) {
             let good = !(1000..2000).contains(&ms);

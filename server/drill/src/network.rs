@@ -31,7 +31,7 @@ const PACKET_BYTES: usize = 2 << 10;
 
 /// Direction in which messages do not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum CutDirection {
     /// To and from the site.
     Both,
     /// From the site to all others.
@@ -42,19 +42,19 @@ pub enum Direction {
 
 /// A site that is cut off from all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct SiteCut {
     /// Its number.
     pub site: u32,
     /// The messages that do not arrive.
-    pub direction: Direction,
+    pub direction: CutDirection,
 }
 
-impl Cut {
+impl SiteCut {
     fn stops(self, from: u32, to: u32) -> bool {
         match self.direction {
-            Direction::Both => from == self.site || to == self.site,
-            Direction::From => from == self.site,
-            Direction::To => to == self.site,
+            CutDirection::Both => from == self.site || to == self.site,
+            CutDirection::From => from == self.site,
+            CutDirection::To => to == self.site,
         }
     }
 }
@@ -73,14 +73,14 @@ pub(super) struct ProxiedNode {
 
 /// The present state of all lines.
 #[derive(Debug, Default)]
-struct Lines {
+struct NetworkConditions {
     /// Delay in each direction, on the lines of sites that have none of their own.
     delay: Duration,
     /// Delay in each direction on all lines of a site.
     site_delays: BTreeMap<u32, Duration>,
     /// Bytes per second that a site receives on each connection.
     rates: BTreeMap<u32, u32>,
-    cuts: Vec<Cut>,
+    cuts: Vec<SiteCut>,
     /// How often each site has lost power.
     outages: BTreeMap<u32, u32>,
 }
@@ -88,7 +88,7 @@ struct Lines {
 /// The proxies. Dropping this stops them.
 #[derive(Debug)]
 pub struct Network {
-    lines: watch::Sender<Lines>,
+    conditions: watch::Sender<NetworkConditions>,
     proxies: JoinSet<()>,
 }
 
@@ -96,7 +96,10 @@ impl Network {
     /// Creates a network without proxies. It delays every byte by `delay` in each direction.
     #[must_use]
     pub fn new(delay: Duration) -> Self {
-        Self { lines: watch::Sender::new(Lines { delay, ..Lines::default() }), proxies: JoinSet::new() }
+        Self {
+            conditions: watch::Sender::new(NetworkConditions { delay, ..NetworkConditions::default() }),
+            proxies: JoinSet::new(),
+        }
     }
 
     /// Creates a network with a proxy for each node. A proxy asks the operating system which node's process has opened
@@ -130,18 +133,18 @@ impl Network {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let proxy_address = listener.local_addr()?.to_string();
-        let lines = self.lines.subscribe();
+        let conditions = self.conditions.subscribe();
         self.proxies.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((near, peer)) = listener.accept().await {
                 // Errors are ignored: the sites reconnect, as after any broken connection.
                 while connections.try_join_next().is_some() {}
-                let (source, address, lines) = (source.clone(), address.clone(), lines.clone());
+                let (source, address, conditions) = (source.clone(), address.clone(), conditions.clone());
                 connections.spawn(async move {
                     // Finding the source can take milliseconds, in which other lines must not wait.
                     let from = spawn_blocking(move || source(peer.port())).await?;
                     let from = from.context("the connection is not from a site")?;
-                    let route = Route { from, to, lines };
+                    let route = Route { from, to, conditions };
                     tokio::select! {
                         result = forward(near, &address, route.clone()) => result,
                         result = route.wait_for_outage() => result,
@@ -163,30 +166,30 @@ impl Network {
         from: u32,
         to: u32,
     ) -> anyhow::Result<()> {
-        copy(source, sink, Route { from, to, lines: self.lines.subscribe() }).await
+        copy(source, sink, Route { from, to, conditions: self.conditions.subscribe() }).await
     }
 
     /// Disconnects these sites from the others, and reconnects the rest.
-    pub fn cut(&self, cuts: impl IntoIterator<Item = Cut>) {
-        self.lines.send_modify(|lines| lines.cuts = cuts.into_iter().collect());
+    pub fn cut(&self, cuts: impl IntoIterator<Item = SiteCut>) {
+        self.conditions.send_modify(|conditions| conditions.cuts = cuts.into_iter().collect());
     }
 
     /// Closes the connections of a site, and drops the bytes that are on their way, as if its machine had lost power.
     pub fn drop_connections(&self, site: u32) {
-        self.lines.send_modify(|lines| *lines.outages.entry(site).or_default() += 1);
+        self.conditions.send_modify(|conditions| *conditions.outages.entry(site).or_default() += 1);
     }
 
     /// Limits the bytes per second that a site receives on each connection. 0 means no limit.
     pub fn set_rate(&self, site: u32, rate: u32) {
-        self.lines.send_modify(|lines| {
-            lines.rates.insert(site, rate);
+        self.conditions.send_modify(|conditions| {
+            conditions.rates.insert(site, rate);
         });
     }
 
     /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
     pub fn set_round_trip(&self, site: u32, time: Duration) {
-        self.lines.send_modify(|lines| {
-            lines.site_delays.insert(site, time / 2);
+        self.conditions.send_modify(|conditions| {
+            conditions.site_delays.insert(site, time / 2);
         });
     }
 }
@@ -196,20 +199,20 @@ impl Network {
 struct Route {
     from: u32,
     to: u32,
-    lines: watch::Receiver<Lines>,
+    conditions: watch::Receiver<NetworkConditions>,
 }
 
 impl Route {
     fn delay(&self) -> Duration {
-        let lines = self.lines.borrow();
-        let of_sites = [self.from, self.to].into_iter().filter_map(|site| lines.site_delays.get(&site));
-        of_sites.max().copied().unwrap_or(lines.delay)
+        let conditions = self.conditions.borrow();
+        let of_sites = [self.from, self.to].into_iter().filter_map(|site| conditions.site_delays.get(&site));
+        of_sites.max().copied().unwrap_or(conditions.delay)
     }
 
     /// Writes as fast as the line allows.
     async fn deliver(&self, mut bytes: &[u8], sink: &mut OwnedWriteHalf) -> std::io::Result<()> {
         loop {
-            let rate = self.lines.borrow().rates.get(&self.to).copied().filter(|rate| *rate > 0);
+            let rate = self.conditions.borrow().rates.get(&self.to).copied().filter(|rate| *rate > 0);
             let Some((rate, (packet, rest))) = rate.zip(bytes.split_at_checked(PACKET_BYTES)) else {
                 return sink.write_all(bytes).await;
             };
@@ -220,14 +223,15 @@ impl Route {
     }
 
     async fn wait_for_outage(mut self) -> anyhow::Result<()> {
-        let outages = |lines: &Lines| [self.from, self.to].map(|site| lines.outages.get(&site).copied());
-        let before = outages(&self.lines.borrow());
-        self.lines.wait_for(|lines| outages(lines) != before).await?;
+        let outages =
+            |conditions: &NetworkConditions| [self.from, self.to].map(|site| conditions.outages.get(&site).copied());
+        let before = outages(&self.conditions.borrow());
+        self.conditions.wait_for(|conditions| outages(conditions) != before).await?;
         Ok(())
     }
 
     async fn wait_until_open(&mut self) -> anyhow::Result<()> {
-        self.lines.wait_for(|lines| !lines.cuts.iter().any(|cut| cut.stops(self.from, self.to))).await?;
+        self.conditions.wait_for(|conditions| !conditions.cuts.iter().any(|cut| cut.stops(self.from, self.to))).await?;
         Ok(())
     }
 }
@@ -289,12 +293,12 @@ mod tests {
     #[test]
     fn a_cut_affects_only_its_directions() {
         let stops = |direction| {
-            let cut = Cut { site: 1, direction };
+            let cut = SiteCut { site: 1, direction };
             [cut.stops(1, 2), cut.stops(2, 1), cut.stops(2, 3)]
         };
-        assert_eq!(stops(Direction::Both), [true, true, false]);
-        assert_eq!(stops(Direction::From), [true, false, false]);
-        assert_eq!(stops(Direction::To), [false, true, false]);
+        assert_eq!(stops(CutDirection::Both), [true, true, false]);
+        assert_eq!(stops(CutDirection::From), [true, false, false]);
+        assert_eq!(stops(CutDirection::To), [false, true, false]);
     }
 
     /// Returns the port of a server that echoes one connection.
@@ -341,8 +345,8 @@ mod tests {
         .unwrap();
         let mut stream = TcpStream::connect(("127.0.0.1", proxy_port)).await.unwrap();
         let mut answer = [0; 1];
-        for (n, direction) in [Direction::Both, Direction::From, Direction::To].into_iter().enumerate() {
-            network.cut(Some(Cut { site: 1, direction }));
+        for (n, direction) in [CutDirection::Both, CutDirection::From, CutDirection::To].into_iter().enumerate() {
+            network.cut(Some(SiteCut { site: 1, direction }));
             stream.write_all(&[n as u8]).await.unwrap();
             let early = tokio::time::timeout(Duration::from_millis(50), stream.read_exact(&mut answer)).await;
             assert!(early.is_err(), "{direction:?}");

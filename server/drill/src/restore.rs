@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::measure::Clock;
 use super::report::{DrillReport, RecoveryStep, restore_ends, steps};
-use super::scratch::{Cluster, ClusterOptions, Failed, ScratchDir, primary, run_json, wait_for};
-use super::{Progress, Verdict};
+use super::scratch::{ClusterOptions, CommandError, ScratchCluster, ScratchDir, primary, run_json, wait_for};
+use super::{ProgressCallback, Verdict};
 
 /// Maximum wait for the first read, and for each call after it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ const PAGE_KEYS: u64 = 100_000;
 const CLOCK_SLACK_S: f64 = 1.0;
 
 /// The settings of the drill. Each field is the flag of `mainstay drill run restore` with the same name.
-pub struct Options {
+pub struct RestoreDrillOptions {
     pub repository: String,
     pub key_file: Option<PathBuf>,
     pub timeline: Option<String>,
@@ -47,7 +47,7 @@ pub struct Options {
 /// What is compared with the RPO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Basis {
+pub(crate) enum RpoBasis {
     /// The age of the oldest write that the running cluster has and the restore lacks.
     Cluster,
     /// The age of the newest restorable write when the cluster failed.
@@ -59,7 +59,7 @@ pub(crate) enum Basis {
 
 /// An objective and its measurement, in seconds.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(crate) struct Check {
+pub(crate) struct ObjectiveCheck {
     pub(crate) objective_s: Option<f64>,
     pub(crate) measured_s: Option<f64>,
     /// `None` if the drill cannot tell.
@@ -81,10 +81,10 @@ pub(crate) struct RestoreReport {
     pub(crate) keys: Option<u64>,
     /// The age of the newest restorable write.
     pub(crate) age_s: Option<f64>,
-    pub(crate) rpo: Check,
-    pub(crate) rpo_basis: Basis,
+    pub(crate) rpo: ObjectiveCheck,
+    pub(crate) rpo_basis: RpoBasis,
     /// The time until the node has served a read and a write.
-    pub(crate) rto: Check,
+    pub(crate) rto: ObjectiveCheck,
     pub(crate) restored_s: Option<f64>,
     pub(crate) first_read_s: Option<f64>,
     pub(crate) all_read_s: Option<f64>,
@@ -101,8 +101,8 @@ pub(crate) struct RestoreReport {
 
 /// What `mainstay restore -o json` prints.
 #[derive(Deserialize)]
-struct Printed {
-    plan: PrintedPlan,
+struct RestoreOutput {
+    plan: PlanOutput,
     lsn: u64,
     commit_ts_us: u64,
     commit_time: String,
@@ -115,7 +115,7 @@ struct Printed {
 }
 
 #[derive(Deserialize)]
-struct PrintedPlan {
+struct PlanOutput {
     cluster: String,
     timeline: String,
     problems: Vec<String>,
@@ -125,11 +125,11 @@ struct PrintedPlan {
 ///
 /// # Errors
 /// Fails if the URL, the key file or the scratch directory cannot be used. A restore that fails is a result, not an error.
-pub fn run<'a>(options: &'a Options, progress: Progress<'a>) -> crate::Running<'a> {
+pub fn run<'a>(options: &'a RestoreDrillOptions, progress: ProgressCallback<'a>) -> crate::DrillFuture<'a> {
     Box::pin(report_on(options, progress))
 }
 
-async fn report_on(options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
+async fn report_on(options: &RestoreDrillOptions, progress: ProgressCallback<'_>) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
     report.host.note = "the restore and its node ran on this machine";
     let key = options.key_file.as_deref().map(Key::read).transpose()?;
@@ -164,7 +164,7 @@ async fn report_on(options: &Options, progress: Progress<'_>) -> anyhow::Result<
 
 /// Whether a restore has failed because of what the repository contains, and not because of this machine or its credentials.
 async fn is_fault_of(repository: &Repository, error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Failed>().is_some_and(|failed| failed.names_object)
+    error.downcast_ref::<CommandError>().is_some_and(|failed| failed.names_object)
         || matches!(
             plan(repository, Target::Latest, None).await,
             Err(Error::NoRepository(_) | Error::NoBase { .. } | Error::Gap { .. } | Error::UnknownTimeline { .. })
@@ -172,7 +172,7 @@ async fn is_fault_of(repository: &Repository, error: &anyhow::Error) -> bool {
 }
 
 /// Tells the cluster the result, if the repository has its backups.
-async fn record(options: &Options, repository: &Repository, result: &mut RestoreReport) -> Option<()> {
+async fn record(options: &RestoreDrillOptions, repository: &Repository, result: &mut RestoreReport) -> Option<()> {
     let client = options.cluster.as_ref()?;
     let (addr, status) = primary(client).await?;
     let is_first = status
@@ -184,7 +184,7 @@ async fn record(options: &Options, repository: &Repository, result: &mut Restore
     let drill = RecordDrillRequest {
         repository: result.repository.clone(),
         failed: result.keys.is_none(),
-        rpo_ms: result.rpo.measured_s.filter(|_| result.rpo_basis == Basis::Cluster).map(ms),
+        rpo_ms: result.rpo.measured_s.filter(|_| result.rpo_basis == RpoBasis::Cluster).map(ms),
         rto_ms: result.rto.measured_s.map(ms),
         only_listed: result.is_only_listed,
     };
@@ -193,7 +193,7 @@ async fn record(options: &Options, repository: &Repository, result: &mut Restore
 
 /// Asks the running cluster for the commit timestamp of the first write that a restore lacks. The inner result is `None` if there is no
 /// such write. The outer one is `None` if no primary of that cluster and timeline says so.
-async fn first_lacking_us(client: &Client, restored: &Printed) -> Option<Option<u64>> {
+async fn first_lacking_us(client: &Client, restored: &RestoreOutput) -> Option<Option<u64>> {
     let (_, status) = primary(client).await?;
     let is_same = (&status.cluster_id, &status.timeline) == (&restored.plan.cluster, &restored.plan.timeline);
     if !is_same || status.commit_lsn < restored.lsn || status.archive.as_ref().is_some_and(|archive| archive.diverged) {
@@ -210,10 +210,10 @@ async fn first_lacking_us(client: &Client, restored: &Printed) -> Option<Option<
 }
 
 async fn measure(
-    options: &Options,
+    options: &RestoreDrillOptions,
     scratch: &ScratchDir,
     result: &mut RestoreReport,
-    progress: Progress<'_>,
+    progress: ProgressCallback<'_>,
 ) -> anyhow::Result<()> {
     let clock = Clock::start();
     let step = |text: &str| {
@@ -224,11 +224,11 @@ async fn measure(
     let data = scratch.join("restored");
     step(&format!("restoring the newest write into {}", data.display()));
     let begun_us = now_us();
-    let printed = restore(options, &data).await?;
+    let output = restore(options, &data).await?;
     result.restored_s = step("restored; starting a node");
     // The restore has listed the repository by the end of this phase, so an age is never too low.
-    let listed_s = begun_us as f64 / 1e6 + printed.phases.get("locate").copied().unwrap_or(0.0);
-    note_restore(options, &printed, listed_s, result);
+    let listed_s = begun_us as f64 / 1e6 + output.phases.get("locate").copied().unwrap_or(0.0);
+    note_restore(options, &output, listed_s, result);
 
     let single = ClusterOptions {
         name: "node".to_owned(),
@@ -238,7 +238,7 @@ async fn measure(
         archive_interval_ms: 0,
         can_cut: false,
     };
-    let mut cluster = Cluster::new(scratch, &single, Some(data))?;
+    let mut cluster = ScratchCluster::new(scratch, &single, Some(data))?;
     cluster.start().await?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(CALL_TIMEOUT).connect()?;
     let canary = format!("mainstay-drill/{}", now_us());
@@ -248,24 +248,24 @@ async fn measure(
     client.put(canary.clone(), "").await.context("the restored node rejects writes")?;
     result.rto.measured_s = step("the node accepts writes; reading all keys");
     client.delete(canary).await.context("the restored node rejects writes")?;
-    let mut ends = restore_ends(0.0, result.restored_s.unwrap_or(0.0), |phase| printed.phases.get(phase).copied());
+    let mut ends = restore_ends(0.0, result.restored_s.unwrap_or(0.0), |phase| output.phases.get(phase).copied());
     ends.extend(result.first_read_s.map(|end| ("start the node", end)));
     result.steps = steps(&ends, ("first write", result.rto.measured_s));
     result.keys = Some(count_keys(&client).await.context("cannot read the restored keys")?);
     result.all_read_s = step("all keys are read");
     // This comes last, so that a cluster that does not answer adds to no time.
     if let Some(cluster) = options.cluster.as_ref().filter(|_| options.failed_at.is_none())
-        && let Some(first_us) = first_lacking_us(cluster, &printed).await
+        && let Some(first_us) = first_lacking_us(cluster, &output).await
     {
         let age_s = |us: u64| (listed_s - us as f64 / 1e6 + result.time_ahead_s.unwrap_or(0.0)).max(0.0);
         // With clocks that differ, only "nothing" is known.
         let measured_s = first_us.map_or(Some(0.0), |us| result.age_s.and(Some(age_s(us))));
-        (result.rpo_basis, result.rpo.measured_s) = (Basis::Cluster, measured_s);
+        (result.rpo_basis, result.rpo.measured_s) = (RpoBasis::Cluster, measured_s);
     }
     Ok(())
 }
 
-async fn restore(options: &Options, data: &Path) -> anyhow::Result<Printed> {
+async fn restore(options: &RestoreDrillOptions, data: &Path) -> anyhow::Result<RestoreOutput> {
     let text = |path: &Path| path.to_str().map(str::to_owned).context("the drill needs paths that are valid UTF-8");
     let data = text(data)?;
     let key_file = options.key_file.as_deref().map(text).transpose()?;
@@ -277,25 +277,25 @@ async fn restore(options: &Options, data: &Path) -> anyhow::Result<Printed> {
 }
 
 /// Notes what the restore has printed. It has listed the repository at `listed_s`, in seconds since the Unix epoch.
-fn note_restore(options: &Options, printed: &Printed, listed_s: f64, result: &mut RestoreReport) {
+fn note_restore(options: &RestoreDrillOptions, output: &RestoreOutput, listed_s: f64, result: &mut RestoreReport) {
     // A cluster whose time is ahead would make an old write look new.
-    result.time_ahead_s = printed.time_offset_us.map(|us| us as f64 / 1e6).filter(|s| *s > CLOCK_SLACK_S);
-    let newest_s = printed.commit_ts_us as f64 / 1e6 - result.time_ahead_s.unwrap_or(0.0);
+    result.time_ahead_s = output.time_offset_us.map(|us| us as f64 / 1e6).filter(|s| *s > CLOCK_SLACK_S);
+    let newest_s = output.commit_ts_us as f64 / 1e6 - result.time_ahead_s.unwrap_or(0.0);
     let age_at = |at_s: f64| (at_s - newest_s >= -CLOCK_SLACK_S).then(|| (at_s - newest_s).max(0.0));
     result.age_s = age_at(listed_s);
     (result.rpo_basis, result.rpo.measured_s) = match options.failed_at {
-        Some(time) => (Basis::FailedAt, age_at(time.latest_us(now_us()) as f64 / 1e6)),
-        None => (Basis::Age, result.age_s),
+        Some(time) => (RpoBasis::FailedAt, age_at(time.latest_us(now_us()) as f64 / 1e6)),
+        None => (RpoBasis::Age, result.age_s),
     };
-    result.rpo.objective_s = options.rpo_seconds.or(printed.rpo_objective_s);
-    result.rto.objective_s = options.rto_seconds.or(printed.rto_objective_s);
-    result.timeline = Some(printed.plan.timeline.clone());
-    result.lsn = Some(printed.lsn);
-    result.commit_time = Some(printed.commit_time.clone());
-    result.fetched_bytes = Some(printed.bytes);
-    result.replayed_records = Some(printed.records);
-    result.phases.clone_from(&printed.phases);
-    result.reasons = printed.plan.problems.iter().map(|problem| format!("the restore warned: {problem}")).collect();
+    result.rpo.objective_s = options.rpo_seconds.or(output.rpo_objective_s);
+    result.rto.objective_s = options.rto_seconds.or(output.rto_objective_s);
+    result.timeline = Some(output.plan.timeline.clone());
+    result.lsn = Some(output.lsn);
+    result.commit_time = Some(output.commit_time.clone());
+    result.fetched_bytes = Some(output.bytes);
+    result.replayed_records = Some(output.records);
+    result.phases.clone_from(&output.phases);
+    result.reasons = output.plan.problems.iter().map(|problem| format!("the restore warned: {problem}")).collect();
 }
 
 /// Reads all keys and values. Returns their number.
@@ -322,19 +322,19 @@ async fn count_keys(client: &Client) -> anyhow::Result<u64> {
 fn judge(result: &mut RestoreReport, precision_s: f64) -> Verdict {
     let RestoreReport { rpo, rpo_basis, rto, reasons, .. } = result;
     let found = |age: f64, objective| match rpo_basis {
-        Basis::Cluster => format!("the restore lacks a write that was {age:.1} s old, and the RPO is {objective} s"),
-        Basis::FailedAt => {
+        RpoBasis::Cluster => format!("the restore lacks a write that was {age:.1} s old, and the RPO is {objective} s"),
+        RpoBasis::FailedAt => {
             format!("the newest restorable write was up to {age:.1} s old at the failure, and the RPO is {objective} s")
         }
-        Basis::Age => format!("the newest restorable write is {age:.1} s old, and the RPO is {objective} s"),
+        RpoBasis::Age => format!("the newest restorable write is {age:.1} s old, and the RPO is {objective} s"),
     };
     let advice = match rpo_basis {
-        Basis::Cluster => ". `mainstay status` shows why the archive is behind",
-        Basis::FailedAt => "",
-        Basis::Age => ". If the cluster is running, name it with --endpoints; if it is gone, give --failed-at",
+        RpoBasis::Cluster => ". `mainstay status` shows why the archive is behind",
+        RpoBasis::FailedAt => "",
+        RpoBasis::Age => ". If the cluster is running, name it with --endpoints; if it is gone, give --failed-at",
     };
     match (rpo.measured_s, rpo.objective_s) {
-        (None, _) if *rpo_basis == Basis::FailedAt => {
+        (None, _) if *rpo_basis == RpoBasis::FailedAt => {
             reasons.push("the newest write is from after --failed-at, so the loss is unknown; check that time".into());
         }
         (None, _) => {
@@ -343,7 +343,7 @@ fn judge(result: &mut RestoreReport, precision_s: f64) -> Verdict {
         (_, None) => reasons.push("there is no RPO to check; give --rpo-seconds, or set recovery.rpo".into()),
         (Some(age), Some(objective)) if age <= objective => rpo.is_met = Some(true),
         (Some(age), Some(objective))
-            if *rpo_basis != Basis::Cluster && age - precision_s <= objective + IDLE_MAX.as_secs_f64() =>
+            if *rpo_basis != RpoBasis::Cluster && age - precision_s <= objective + IDLE_MAX.as_secs_f64() =>
         {
             let idle = format!(
                 "an idle cluster writes only every {} s, so it is possible that nothing is missing",
@@ -381,7 +381,8 @@ mod tests {
     #[test]
     fn only_what_is_measured_and_within_its_objective_passes() {
         let verdict = |rpo: [Option<f64>; 2], rto: [Option<f64>; 2]| {
-            let check = |[measured_s, objective_s]: [Option<f64>; 2]| Check { objective_s, measured_s, is_met: None };
+            let check =
+                |[measured_s, objective_s]: [Option<f64>; 2]| ObjectiveCheck { objective_s, measured_s, is_met: None };
             judge(&mut RestoreReport { rpo: check(rpo), rto: check(rto), ..RestoreReport::default() }, 0.0)
         };
         let good = [Some(1.0), Some(5.0)];

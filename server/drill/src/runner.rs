@@ -10,14 +10,14 @@ use mainstay_replication::policy::MaxLag;
 use super::fault::Sabotage;
 use super::report::{self, DrillReport};
 use super::store::ScratchStore;
-use super::{Choice, Scenario, Verdict, linked, scenario, strategies};
+use super::{DrillSelection, Scenario, Verdict, linked, scenario, strategies};
 
 /// Receives a line of text for each step of a drill.
-pub type Progress<'a> = &'a dyn Fn(String);
+pub type ProgressCallback<'a> = &'a dyn Fn(String);
 
 /// The settings of a drill on scratch clusters. Each field is the flag of `mainstay drill run` with the same name.
 #[derive(Clone)]
-pub struct Options {
+pub struct DrillOptions {
     pub mode: Vec<String>,
     pub max_lag: Option<MaxLag>,
     pub delay: [Duration; 2],
@@ -41,23 +41,27 @@ pub struct Options {
 }
 
 /// Adds to each line which of all runs it belongs to.
-pub(super) fn numbered(progress: Progress<'_>, done: usize, all: usize) -> impl Fn(String) {
+pub(super) fn numbered(progress: ProgressCallback<'_>, done: usize, all: usize) -> impl Fn(String) {
     move |text| progress(if all > 1 { format!("[{} of {all}] {text}", done + 1) } else { text })
 }
 
 /// A drill that runs. Without the box, it would be compiled in the crate that awaits it.
-pub type Running<'a> = LocalBoxFuture<'a, anyhow::Result<DrillReport>>;
+pub type DrillFuture<'a> = LocalBoxFuture<'a, anyhow::Result<DrillReport>>;
 
 /// Runs the chosen scenarios. Dropping the future kills their nodes.
 ///
 /// # Errors
 /// Fails if a cluster fails before the fault, or if the observer itself fails.
-pub fn run_scenarios<'a>(choice: Choice, options: &'a Options, progress: Progress<'a>) -> Running<'a> {
+pub fn run_scenarios<'a>(
+    choice: DrillSelection,
+    options: &'a DrillOptions,
+    progress: ProgressCallback<'a>,
+) -> DrillFuture<'a> {
     Box::pin(run_each(choice, options, progress))
 }
 
 /// Says why this machine cannot run a scenario.
-async fn obstacle(scenario: Scenario, options: &Options) -> anyhow::Result<Option<String>> {
+async fn obstacle(scenario: Scenario, options: &DrillOptions) -> anyhow::Result<Option<String>> {
     if scenario.needs_proxies() && !super::can_cut() {
         return Ok(Some("it needs /proc or the program lsof, to see which node has opened a connection".to_owned()));
     }
@@ -65,7 +69,11 @@ async fn obstacle(scenario: Scenario, options: &Options) -> anyhow::Result<Optio
     file_system.obstacle(&options.dir.clone().unwrap_or_else(std::env::temp_dir)).await
 }
 
-async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
+async fn run_each(
+    choice: DrillSelection,
+    options: &DrillOptions,
+    progress: ProgressCallback<'_>,
+) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
     report.options = Some(options.into());
     if let Some(store) = &options.scratch_repository {
@@ -75,7 +83,7 @@ async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> 
     let mut runs = Vec::new();
     for scenario in choice.scenarios() {
         if let Some(why) = obstacle(scenario, options).await? {
-            report.skipped.push(report::Skipped { scenario: scenario.as_str(), why });
+            report.skipped.push(report::SkippedScenario { scenario: scenario.as_str(), why });
             continue;
         }
         let modes = match scenario {
@@ -85,7 +93,7 @@ async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> 
         };
         let nodes = if scenario == Scenario::TwoSites { scenario::two_sites::NODES } else { options.nodes };
         for (mode, max_lag) in modes {
-            let options = Options { max_lag, nodes, ..options.clone() };
+            let options = DrillOptions { max_lag, nodes, ..options.clone() };
             let runs_of_this = if scenario.keeps_cluster() { 1 } else { options.repeat };
             runs.extend(
                 (0..runs_of_this).map(|n| (scenario, mode, options.seed.wrapping_add(n.into()), options.clone())),
@@ -100,7 +108,7 @@ async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> 
     let verdicts = report.runs.iter().map(|r| r.verdict).chain(report.linked_runs.iter().map(|r| r.verdict));
     report.verdict = verdicts.chain(report.skipped.iter().map(|_| Verdict::Partial)).max().unwrap_or(Verdict::Partial);
     report.summary = report::summary(&report.runs);
-    if choice == Choice::Strategies {
+    if choice == DrillSelection::Strategies {
         report.strategies = strategies::worst_results(&report.runs);
     }
     Ok(report)

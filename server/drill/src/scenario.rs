@@ -25,16 +25,18 @@ use mainstay_client::{Client, Consistency, ReadOptions, Scan};
 use mainstay_status::format::plural::{counted, counted_as};
 use serde_json::Value;
 
-use super::checker::{Contents, Found};
+use super::checker::{FoundKeys, FoundValue};
 use super::fault::{Sabotage, archive_size, lose_acked};
-use super::ledger::{Entry, Ledger};
+use super::ledger::{Ledger, LedgerEntry};
 use super::measure::{Clock, first_write, longest_gap, rate, sustained};
-use super::report::{Copies, Event, ModeCosts, PointInTimeRestore, Recovery, Rto, RunReport, restore_ends};
-use super::scratch::{Cluster, ClusterOptions, POLL_EVERY, ScratchDir, ScratchNode, wait_for};
+use super::report::{
+    CopyCounts, Event, FaultRecovery, ModeCosts, PointInTimeRestore, RecoveryTimes, RunReport, restore_ends,
+};
+use super::scratch::{ClusterOptions, POLL_EVERY, ScratchCluster, ScratchDir, ScratchNode, wait_for};
 use super::store::ScratchStore;
-use super::workload::{Load, Workload, connect, preload_key};
-use super::{Options, Progress, Scenario};
-pub(crate) use own_report::OwnReport;
+use super::workload::{RunningLoad, Workload, connect, preload_key};
+use super::{DrillOptions, ProgressCallback, Scenario};
+pub(crate) use own_report::ReportedRecovery;
 
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +45,7 @@ const RATE_MIN: u32 = 20;
 
 /// The state of a run.
 struct ScenarioRun<'a> {
-    options: &'a Options,
+    options: &'a DrillOptions,
     scenario: Scenario,
     mode: String,
     scratch: ScratchDir,
@@ -52,12 +54,12 @@ struct ScenarioRun<'a> {
     in_store: Option<(&'a ScratchStore, String)>,
     clock: Clock,
     work: Arc<Workload>,
-    progress: Progress<'a>,
+    progress: ProgressCallback<'a>,
     timeline: Vec<Event>,
     notes: Vec<String>,
     /// Measurements that only this scenario has.
     results: Vec<String>,
-    copies: Option<Copies>,
+    copies: Option<CopyCounts>,
     costs: Option<ModeCosts>,
     /// When each primary was gone, if that was later than the start of its fault. It could acknowledge writes until then.
     destroyed_us: Vec<u64>,
@@ -74,11 +76,11 @@ struct ScenarioRun<'a> {
     writes_per_second: u32,
     baseline: f64,
     /// Recovery times of the last fault.
-    rto: Rto,
+    rto: RecoveryTimes,
     /// Recovery times of each fault, if a run has several.
-    recoveries: Vec<Recovery>,
+    recoveries: Vec<FaultRecovery>,
     pitr: Option<PointInTimeRestore>,
-    own_report: Option<OwnReport>,
+    own_report: Option<ReportedRecovery>,
     replicas_agree: Option<bool>,
     /// Archived LSN at the last check before the fault.
     archived_before: u64,
@@ -87,8 +89,8 @@ struct ScenarioRun<'a> {
 }
 
 /// What a scenario read back.
-struct ReadBack {
-    found: Contents,
+struct ReadBackData {
+    found: FoundKeys,
     upto: Option<u64>,
 }
 
@@ -97,11 +99,11 @@ struct ReadBack {
 /// # Errors
 /// Fails if something went wrong before the fault, or if the drill itself failed.
 pub(super) async fn run_once(
-    options: &Options,
+    options: &DrillOptions,
     scenario: Scenario,
     mode: &str,
     seed: u64,
-    progress: Progress<'_>,
+    progress: ProgressCallback<'_>,
 ) -> anyhow::Result<RunReport> {
     let mut run = ScenarioRun::new(options, scenario, mode, seed, progress)?;
     if options.keep {
@@ -134,7 +136,7 @@ pub(super) async fn run_once(
                 run.end_recovery("the last fault".to_owned());
             }
             run.notes.push("the data could not be read back, so every acknowledged write counts as lost".to_owned());
-            ReadBack { found: Contents::new(), upto: None }
+            ReadBackData { found: FoundKeys::new(), upto: None }
         }
         Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
     };
@@ -148,11 +150,11 @@ pub(super) async fn run_once(
 impl<'a> ScenarioRun<'a> {
     /// Creates the scratch directory and the ledger.
     fn new(
-        options: &'a Options,
+        options: &'a DrillOptions,
         scenario: Scenario,
         mode: &str,
         seed: u64,
-        progress: Progress<'a>,
+        progress: ProgressCallback<'a>,
     ) -> anyhow::Result<Self> {
         let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
         let scratch = ScratchDir::new(&parent, options.keep)?;
@@ -186,7 +188,7 @@ impl<'a> ScenarioRun<'a> {
             faults_us: Vec::new(),
             writes_per_second: options.writes_per_second,
             baseline: 0.0,
-            rto: Rto::default(),
+            rto: RecoveryTimes::default(),
             recoveries: Vec::new(),
             pitr: None,
             own_report: None,
@@ -265,7 +267,7 @@ impl ScenarioRun<'_> {
         let has_data = |node: &&ScratchNode| node.data.join("IDENTITY").exists();
         let spared: Vec<&ScratchNode> = spared.filter(has_data).collect();
         let bucket = usize::from(self.in_store.is_some() || self.scratch.bucket().exists());
-        self.copies = Some(Copies {
+        self.copies = Some(CopyCounts {
             all: all.filter(has_data).count() + bucket,
             elsewhere: spared.len() + bucket,
             running_elsewhere: spared.iter().filter(|node| node.is_running()).count(),
@@ -276,7 +278,7 @@ impl ScenarioRun<'_> {
     async fn fault(&mut self, text: impl Into<String>) -> anyhow::Result<u64> {
         let what = text.into();
         let at_us = self.clock.us();
-        self.work.ledger.record(&Entry::Mark { at_us, what: what.clone() }).await?;
+        self.work.ledger.record(&LedgerEntry::Mark { at_us, what: what.clone() }).await?;
         let at_us = self.mark(what);
         self.faults_us.push(at_us);
         Ok(at_us)
@@ -286,7 +288,7 @@ impl ScenarioRun<'_> {
     async fn past_fault(&mut self, at_us: u64, what: String) -> anyhow::Result<()> {
         self.faults_us.push(at_us);
         self.mark_at(at_us, what.clone());
-        self.work.ledger.record(&Entry::Mark { at_us, what }).await
+        self.work.ledger.record(&LedgerEntry::Mark { at_us, what }).await
     }
 
     /// Returns the seconds from the last fault to `at_us`.
@@ -298,7 +300,7 @@ impl ScenarioRun<'_> {
     fn end_recovery(&mut self, fault: String) {
         self.measure_later_pause(self.clock.us());
         self.end_first_write();
-        self.recoveries.push(Recovery { fault, rto: std::mem::take(&mut self.rto) });
+        self.recoveries.push(FaultRecovery { fault, rto: std::mem::take(&mut self.rto) });
     }
 
     fn cluster_options(&self, name: &str) -> ClusterOptions {
@@ -313,14 +315,14 @@ impl ScenarioRun<'_> {
     }
 
     /// Starts a cluster, and loads the data set.
-    async fn create_cluster(&mut self) -> anyhow::Result<(Cluster, Client)> {
-        let mut cluster = Cluster::new(&self.scratch, &self.cluster_options("node"), None)?;
+    async fn create_cluster(&mut self) -> anyhow::Result<(ScratchCluster, Client)> {
+        let mut cluster = ScratchCluster::new(&self.scratch, &self.cluster_options("node"), None)?;
         let client = self.start_and_preload(&mut cluster).await?;
         Ok((cluster, client))
     }
 
     /// The same as [`ScenarioRun::create_cluster`], for a cluster that the scenario has prepared.
-    async fn start_and_preload(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
+    async fn start_and_preload(&mut self, cluster: &mut ScratchCluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
         super::scratch::wait_for_full_recovery(&client, self.options.nodes, self.archives(), STEP_TIMEOUT).await?;
@@ -333,12 +335,12 @@ impl ScenarioRun<'_> {
         Ok(client)
     }
 
-    fn start_load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
-        Load::start(&self.work, endpoints, self.options.clients, self.writes_per_second)
+    fn start_load(&self, endpoints: &[String]) -> anyhow::Result<RunningLoad> {
+        RunningLoad::start(&self.work, endpoints, self.options.clients, self.writes_per_second)
     }
 
     /// Starts the load and measures its rate as the baseline.
-    async fn measure_baseline(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+    async fn measure_baseline(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<RunningLoad> {
         let load = self.measure_rate(endpoints, how_long).await?;
         if self.baseline >= 0.5 * f64::from(self.writes_per_second) {
             return Ok(load);
@@ -353,7 +355,7 @@ impl ScenarioRun<'_> {
         self.measure_rate(endpoints, how_long).await
     }
 
-    async fn measure_rate(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+    async fn measure_rate(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<RunningLoad> {
         let load = self.start_load(endpoints)?;
         let begun = self.mark(format!(
             "load: {}, {} writes/s",
@@ -400,7 +402,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Promotes a replica, like an operator who reacts at once.
-    async fn promote(&mut self, cluster: &Cluster, client: &Client, destroyed: &[u64]) -> anyhow::Result<()> {
+    async fn promote(&mut self, cluster: &ScratchCluster, client: &Client, destroyed: &[u64]) -> anyhow::Result<()> {
         let promoted = || async {
             // A replica refuses if another one has a newer log.
             for node in cluster.nodes.iter().filter(|node| node.is_running()) {
@@ -446,7 +448,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Ends the load, and checks for interruptions after service was sustained.
-    async fn end_load(&mut self, load: Load) {
+    async fn end_load(&mut self, load: RunningLoad) {
         let end_us = self.clock.us();
         load.stop().await;
         self.mark("load has ended");
@@ -454,7 +456,12 @@ impl ScenarioRun<'_> {
     }
 
     /// Ends the load, reads all keys, and checks the nodes.
-    async fn conclude(&mut self, cluster: &mut Cluster, client: &Client, load: Load) -> anyhow::Result<ReadBack> {
+    async fn conclude(
+        &mut self,
+        cluster: &mut ScratchCluster,
+        client: &Client,
+        load: RunningLoad,
+    ) -> anyhow::Result<ReadBackData> {
         self.end_load(load).await;
         if self.options.sabotage == Some(Sabotage::LoseAcked) {
             lose_acked(client, &preload_key(0)).await?;
@@ -462,7 +469,7 @@ impl ScenarioRun<'_> {
         let (found, lsn) = self.read_back(client).await?;
         self.compare_replicas(cluster, &found, lsn).await?;
         self.check_processes(cluster);
-        Ok(ReadBack { found, upto: None })
+        Ok(ReadBackData { found, upto: None })
     }
 
     /// Records the longest pause of writes between sustained service and `end_us`.
@@ -474,7 +481,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Reads all keys from the primary.
-    async fn read_back(&mut self, client: &Client) -> anyhow::Result<(Contents, u64)> {
+    async fn read_back(&mut self, client: &Client) -> anyhow::Result<(FoundKeys, u64)> {
         let begun = self.mark("reading everything back");
         let (found, lsn) = read_all(client, ReadOptions::default()).await.context("reading everything back")?;
         self.rto.phases.insert("verify", (self.clock.us() - begun) as f64 / 1e6);
@@ -482,7 +489,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Checks that every other node has the same data as the primary.
-    async fn compare_replicas(&mut self, cluster: &Cluster, found: &Contents, lsn: u64) -> anyhow::Result<()> {
+    async fn compare_replicas(&mut self, cluster: &ScratchCluster, found: &FoundKeys, lsn: u64) -> anyhow::Result<()> {
         let stale = ReadOptions { consistency: Consistency::Stale, at_lsn: 0 };
         let mut agree = true;
         for node in &cluster.nodes {
@@ -508,7 +515,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Fails the run if a node exited by itself.
-    fn check_processes(&mut self, cluster: &mut Cluster) {
+    fn check_processes(&mut self, cluster: &mut ScratchCluster) {
         for id in cluster.crashed_nodes() {
             self.broken.push(format!("node {id} exited by itself"));
         }
@@ -572,7 +579,7 @@ impl ScenarioRun<'_> {
 }
 
 /// Reads all keys with one scan. Starts again if the scan fails.
-pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(Contents, u64)> {
+pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(FoundKeys, u64)> {
     let mut last = None;
     for _ in 0..5 {
         match try_read_all(client, options).await {
@@ -584,12 +591,12 @@ pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::R
     Err(last.map_or_else(|| anyhow::anyhow!("nothing was read"), anyhow::Error::new))
 }
 
-async fn try_read_all(client: &Client, options: ReadOptions) -> mainstay_client::Result<(Contents, u64)> {
+async fn try_read_all(client: &Client, options: ReadOptions) -> mainstay_client::Result<(FoundKeys, u64)> {
     let mut entries = client.scan(Scan::all().read(options)).await?;
-    let mut found = Contents::new();
+    let mut found = FoundKeys::new();
     while let Some(e) = entries.next().await? {
         // Keys of the drill are ASCII. Keep other keys too: they count as phantoms.
-        found.insert(String::from_utf8_lossy(&e.key).into_owned(), Found { value: e.value, version: e.version });
+        found.insert(String::from_utf8_lossy(&e.key).into_owned(), FoundValue { value: e.value, version: e.version });
     }
     Ok((found, entries.lsn()))
 }

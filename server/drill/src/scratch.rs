@@ -158,7 +158,7 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
     let warned = out.status.code() == Some(EXIT_WARNINGS);
     if !out.status.success() && !warned {
         let (text, names_object) = failure(&String::from_utf8_lossy(&out.stderr));
-        bail!(Failed { text: format!("`mainstay {name}` has failed ({}): {text}", out.status), names_object });
+        bail!(CommandError { text: format!("`mainstay {name}` has failed ({}): {text}", out.status), names_object });
     }
     let printed = serde_json::from_slice(&out.stdout).with_context(|| format!("`mainstay {name}` printed no JSON"))?;
     Ok((printed, warned))
@@ -166,13 +166,13 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
 
 /// The error of a subcommand.
 #[derive(Debug)]
-pub(super) struct Failed {
+pub(super) struct CommandError {
     text: String,
     /// Whether an object of a repository was missing or damaged.
     pub(super) names_object: bool,
 }
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for CommandError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }
@@ -286,13 +286,13 @@ impl ScratchNode {
 
 /// A cluster of scratch nodes.
 #[derive(Debug)]
-pub(super) struct Cluster {
+pub(super) struct ScratchCluster {
     pub(super) nodes: Vec<ScratchNode>,
     /// `Some` if the network can be cut.
     pub(super) network: Option<Network>,
 }
 
-impl Cluster {
+impl ScratchCluster {
     /// Prepares nodes 1 to n with free ports. Node 1 uses the directory `first_data`, if given.
     ///
     /// # Errors

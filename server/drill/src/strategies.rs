@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::report::{Copies, RunReport};
+use super::report::{CopyCounts, RunReport};
 use super::{Scenario, Verdict};
 
 /// The strategies from the cheapest to the fastest, and the scenarios that measure them.
@@ -15,7 +15,7 @@ pub(super) const STRATEGIES: [(&str, Scenario); 4] = [
 
 /// The worst results of all runs of a strategy.
 #[derive(Debug, Serialize)]
-pub(crate) struct Strategy {
+pub(crate) struct StrategySummary {
     pub(crate) strategy: &'static str,
     pub(crate) scenario: &'static str,
     pub(crate) runs: usize,
@@ -26,16 +26,16 @@ pub(crate) struct Strategy {
     pub(crate) first_write_s: Option<f64>,
     pub(crate) sustained_s: Option<f64>,
     pub(crate) outage_s: Option<f64>,
-    pub(crate) copies: Option<Copies>,
+    pub(crate) copies: Option<CopyCounts>,
     pub(crate) verdict: Verdict,
 }
 
-pub(super) fn worst_results(runs: &[RunReport]) -> Vec<Strategy> {
+pub(super) fn worst_results(runs: &[RunReport]) -> Vec<StrategySummary> {
     let row = |(strategy, scenario): (&'static str, Scenario)| {
         let runs: Vec<&RunReport> = runs.iter().filter(|r| r.scenario == scenario.as_str()).collect();
         let longest =
             |time: fn(&RunReport) -> Option<f64>| runs.iter().try_fold(0.0, |s: f64, r| Some(s.max(time(r)?)));
-        Some(Strategy {
+        Some(StrategySummary {
             strategy,
             scenario: scenario.as_str(),
             runs: runs.len(),

@@ -84,9 +84,9 @@ pub fn in_namespace_of(pid: u32, path: &Path) -> PathBuf {
 
 /// The time that all processors have spent since the machine started: in total, and idle.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ticks(pub(super) u64, pub(super) u64);
+pub(super) struct CpuTicks(pub(super) u64, pub(super) u64);
 
-impl Ticks {
+impl CpuTicks {
     /// Returns `None` unless this is Linux.
     pub(super) fn now() -> Option<Self> {
         let text = String::from_utf8(std::fs::read("/proc/stat").ok()?).ok()?;

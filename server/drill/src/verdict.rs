@@ -4,7 +4,7 @@
 use mainstay_status::format::plural::{counted, counted_as};
 use serde::Serialize;
 
-use super::checker::{Counts, Rpo};
+use super::checker::{Counts, MeasuredLoss};
 
 /// The result of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -33,7 +33,7 @@ impl Verdict {
 /// The loss that a scenario allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Allowed {
+pub enum AllowedLoss {
     /// No acknowledged write may be lost.
     Nothing,
     /// The newest writes may be lost, up to the RPO objective.
@@ -43,19 +43,24 @@ pub enum Allowed {
 /// The objectives of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Objectives {
-    pub(crate) allowed_loss: Allowed,
+    pub(crate) allowed_loss: AllowedLoss,
     pub(crate) rpo_seconds: f64,
     pub(crate) rto_seconds: f64,
 }
 
 impl Objectives {
     /// Whether a loss is within the RPO. Lost writes can span no measurable time, but an RPO of 0 allows none.
-    pub(crate) fn meets_rpo(&self, rpo: &Rpo) -> bool {
-        rpo.writes == 0 || (self.allowed_loss == Allowed::Tail && rpo.seconds < self.rpo_seconds)
+    pub(crate) fn meets_rpo(&self, rpo: &MeasuredLoss) -> bool {
+        rpo.writes == 0 || (self.allowed_loss == AllowedLoss::Tail && rpo.seconds < self.rpo_seconds)
     }
 
     /// Says why a loss within the RPO does not prove that objective.
-    pub(crate) fn rpo_doubts(&self, rpo: &Rpo, writes_at_risk: Option<u64>, worst_lag_s: Option<f64>) -> Vec<String> {
+    pub(crate) fn rpo_doubts(
+        &self,
+        rpo: &MeasuredLoss,
+        writes_at_risk: Option<u64>,
+        worst_lag_s: Option<f64>,
+    ) -> Vec<String> {
         let mut doubts = Vec::new();
         if writes_at_risk == Some(0) {
             doubts.push("the drill saw no write at risk while it held back data; raise --writes-per-second".to_owned());
@@ -76,11 +81,11 @@ impl Objectives {
 
 /// What was measured. Times are in seconds since the fault; `None` if the scenario has no such time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct RunMeasurements {
     pub(super) acked_before_fault: u64,
     pub(super) counts: Counts,
     pub(super) writes_at_risk: Option<u64>,
-    pub(super) rpo: Rpo,
+    pub(super) rpo: MeasuredLoss,
     /// The loss that a fault at the very end of an upload would cause.
     pub(super) worst_lag_s: Option<f64>,
     pub(super) stale_reads: u64,
@@ -94,7 +99,7 @@ pub(super) struct Facts {
 }
 
 /// Returns the verdict and its reasons. A pass has no reasons.
-pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<String>) {
+pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> (Verdict, Vec<String>) {
     let Counts { phantom, torn, wrong, resurrected, .. } = facts.counts;
     let mut fail = facts.broken.clone();
     let mut must = |holds: bool, why: String| {
@@ -104,7 +109,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
     };
     let rpo = &facts.rpo;
     match objectives.allowed_loss {
-        Allowed::Nothing => {
+        AllowedLoss::Nothing => {
             must(
                 objectives.meets_rpo(rpo),
                 format!(
@@ -113,7 +118,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
                 ),
             );
         }
-        Allowed::Tail => {
+        AllowedLoss::Tail => {
             must(objectives.meets_rpo(rpo), format!("lost {rpo}, objective {} s", objectives.rpo_seconds));
             must(
                 rpo.after_fault == 0,
@@ -155,11 +160,16 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<
 mod tests {
     use super::*;
 
-    fn good() -> Facts {
-        Facts { acked_before_fault: 100, prefix_rule_holds: true, outage_s: Some(2.0), ..Facts::default() }
+    fn good() -> RunMeasurements {
+        RunMeasurements {
+            acked_before_fault: 100,
+            prefix_rule_holds: true,
+            outage_s: Some(2.0),
+            ..RunMeasurements::default()
+        }
     }
 
-    fn verdict(allowed_loss: Allowed, change: impl Fn(&mut Facts)) -> Verdict {
+    fn verdict(allowed_loss: AllowedLoss, change: impl Fn(&mut RunMeasurements)) -> Verdict {
         let mut facts = good();
         change(&mut facts);
         let (verdict, reasons) = evaluate(&Objectives { allowed_loss, rpo_seconds: 5.0, rto_seconds: 60.0 }, &facts);
@@ -169,7 +179,7 @@ mod tests {
 
     #[test]
     fn each_broken_objective_fails() {
-        for allowed in [Allowed::Nothing, Allowed::Tail] {
+        for allowed in [AllowedLoss::Nothing, AllowedLoss::Tail] {
             assert_eq!(verdict(allowed, |_| {}), Verdict::Pass);
             assert_eq!(verdict(allowed, |f| f.counts.phantom = 1), Verdict::Fail);
             assert_eq!(verdict(allowed, |f| f.counts.resurrected = 1), Verdict::Fail);
@@ -189,31 +199,37 @@ mod tests {
 
     #[test]
     fn the_scenario_decides_which_loss_is_allowed() {
-        let lose = |seconds: f64| move |f: &mut Facts| (f.rpo.writes, f.rpo.seconds) = (3, seconds);
-        assert_eq!(verdict(Allowed::Nothing, lose(0.0)), Verdict::Fail);
-        assert_eq!(verdict(Allowed::Tail, lose(4.9)), Verdict::Pass);
-        assert_eq!(verdict(Allowed::Tail, lose(5.1)), Verdict::Fail);
+        let lose = |seconds: f64| move |f: &mut RunMeasurements| (f.rpo.writes, f.rpo.seconds) = (3, seconds);
+        assert_eq!(verdict(AllowedLoss::Nothing, lose(0.0)), Verdict::Fail);
+        assert_eq!(verdict(AllowedLoss::Tail, lose(4.9)), Verdict::Pass);
+        assert_eq!(verdict(AllowedLoss::Tail, lose(5.1)), Verdict::Fail);
     }
 
     #[test]
     fn one_lost_write_misses_an_rpo_of_zero() {
-        let objectives = Objectives { allowed_loss: Allowed::Tail, rpo_seconds: 0.0, rto_seconds: 60.0 };
-        let losing = |writes| evaluate(&objectives, &Facts { rpo: Rpo { writes, ..Rpo::default() }, ..good() }).0;
+        let objectives = Objectives { allowed_loss: AllowedLoss::Tail, rpo_seconds: 0.0, rto_seconds: 60.0 };
+        let losing = |writes| {
+            evaluate(
+                &objectives,
+                &RunMeasurements { rpo: MeasuredLoss { writes, ..MeasuredLoss::default() }, ..good() },
+            )
+            .0
+        };
         assert_eq!([0, 1].map(losing), [Verdict::Pass, Verdict::Fail]);
     }
 
     #[test]
     fn a_skipped_check_is_not_a_pass() {
-        assert_eq!(verdict(Allowed::Nothing, |f| f.skipped.push("no replicas".into())), Verdict::Partial);
-        assert_eq!(verdict(Allowed::Nothing, |f| f.acked_before_fault = 0), Verdict::Partial);
-        assert_eq!(verdict(Allowed::Tail, |f| f.rpo.is_lower_bound = true), Verdict::Partial);
-        assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(5.0)), Verdict::Partial);
-        assert_eq!(verdict(Allowed::Tail, |f| f.worst_lag_s = Some(4.9)), Verdict::Pass);
-        assert_eq!(verdict(Allowed::Nothing, |f| f.writes_at_risk = Some(0)), Verdict::Partial);
-        let both = |f: &mut Facts| {
+        assert_eq!(verdict(AllowedLoss::Nothing, |f| f.skipped.push("no replicas".into())), Verdict::Partial);
+        assert_eq!(verdict(AllowedLoss::Nothing, |f| f.acked_before_fault = 0), Verdict::Partial);
+        assert_eq!(verdict(AllowedLoss::Tail, |f| f.rpo.is_lower_bound = true), Verdict::Partial);
+        assert_eq!(verdict(AllowedLoss::Tail, |f| f.worst_lag_s = Some(5.0)), Verdict::Partial);
+        assert_eq!(verdict(AllowedLoss::Tail, |f| f.worst_lag_s = Some(4.9)), Verdict::Pass);
+        assert_eq!(verdict(AllowedLoss::Nothing, |f| f.writes_at_risk = Some(0)), Verdict::Partial);
+        let both = |f: &mut RunMeasurements| {
             f.skipped.push("no replicas".into());
             f.counts.wrong = 1;
         };
-        assert_eq!(verdict(Allowed::Nothing, both), Verdict::Fail, "a failure outranks what was skipped");
+        assert_eq!(verdict(AllowedLoss::Nothing, both), Verdict::Fail, "a failure outranks what was skipped");
     }
 }

@@ -120,7 +120,7 @@ impl Volume {
     }
 
     /// Starts a process that can stall the volume.
-    pub(super) fn freezer(&self, node: &ScratchNode) -> anyhow::Result<Freezer> {
+    pub(super) fn freezer(&self, node: &ScratchNode) -> anyhow::Result<VolumeFreezer> {
         // A node cannot even be killed while its volume is frozen. So this process outlives the drill, and thaws the volume
         // when its input ends. Ctrl-C must not reach it.
         let script = r#"trap '' PIPE; while read -r how; do fsfreeze "$how" . 2>&1 && echo done; done; fsfreeze -u ."#;
@@ -129,19 +129,19 @@ impl Volume {
         let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let input = child.stdin.take().context("no standard input")?;
         let output = BufReader::new(child.stdout.take().context("no standard output")?).lines();
-        Ok(Freezer { input, output, _child: child })
+        Ok(VolumeFreezer { input, output, _child: child })
     }
 }
 
 /// Stalls a volume. Dropping it ends the stall.
 #[derive(Debug)]
-pub(super) struct Freezer {
+pub(super) struct VolumeFreezer {
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
     _child: Child,
 }
 
-impl Freezer {
+impl VolumeFreezer {
     /// Makes all writes to the volume wait.
     pub(super) async fn freeze(&mut self) -> anyhow::Result<()> {
         self.send("--freeze\n").await

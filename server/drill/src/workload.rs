@@ -16,9 +16,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::checker::{Comparison, Expected, compare, key_of};
-use super::ledger::{self, Change, Entry, Ledger, Reply, fnv};
-use super::measure::{Clock, Sample, SampleKind};
+use super::checker::{CheckResult, ExpectedState, compare, key_of};
+use super::ledger::{self, KeyChange, Ledger, LedgerEntry, Reply, fnv};
+use super::measure::{CallSample, Clock, SampleKind};
 use super::scenario::read_all;
 
 /// Timeout of a write or read, including retries.
@@ -79,7 +79,7 @@ pub(super) fn hot_key(n: u64) -> String {
 
 /// A successful read of all hot keys.
 #[derive(Clone, Debug)]
-pub(super) struct HotRead {
+pub(super) struct HotKeyRead {
     pub(super) sent_us: u64,
     /// The version of each hot key in the order of the keys, or 0 if it was missing.
     pub(super) versions: Vec<u64>,
@@ -87,7 +87,7 @@ pub(super) struct HotRead {
 
 /// A planned change.
 #[derive(Clone, Debug)]
-pub(super) enum Plan {
+pub(super) enum PlannedChange {
     Put(String),
     /// Write an old value again.
     PutBack(String, Vec<u8>),
@@ -112,8 +112,8 @@ pub struct Workload {
     seed: u64,
     records: u64,
     next_id: AtomicU64,
-    samples: Mutex<Vec<Sample>>,
-    reads: Mutex<Vec<HotRead>>,
+    samples: Mutex<Vec<CallSample>>,
+    reads: Mutex<Vec<HotKeyRead>>,
     /// Acknowledged keys that can be deleted, each only once.
     deletable: Mutex<VecDeque<String>>,
     failure: Mutex<Option<String>>,
@@ -153,17 +153,17 @@ impl Workload {
         self.skip_ledger.store(true, Relaxed);
     }
 
-    pub fn samples(&self) -> Vec<Sample> {
+    pub fn samples(&self) -> Vec<CallSample> {
         self.samples.lock().clone()
     }
 
     /// Returns the samples of calls that ended at `us` or later.
-    pub(super) fn samples_since(&self, us: u64) -> Vec<Sample> {
+    pub(super) fn samples_since(&self, us: u64) -> Vec<CallSample> {
         let samples = self.samples.lock();
         samples.iter().filter(|s| s.done_us >= us).copied().collect()
     }
 
-    pub(super) fn reads(&self) -> Vec<HotRead> {
+    pub(super) fn reads(&self) -> Vec<HotKeyRead> {
         self.reads.lock().clone()
     }
 
@@ -172,7 +172,7 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if the cluster or the ledger cannot be read.
-    pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<(Comparison, u64)> {
+    pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<(CheckResult, u64)> {
         self.check()?;
         let (begun_us, reads) = (self.clock.us(), self.reads());
         let (mut found, _) = read_all(client, ReadOptions::default()).await.context("cannot read the data")?;
@@ -186,7 +186,7 @@ impl Workload {
             let keys: HashSet<&str> = attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
             found.retain(|key, _| keys.contains(key.as_str()));
             let acked = attempts.iter().filter(|a| a.acked().is_some()).count() as u64;
-            Ok((compare(&attempts, &reads, &found, Expected::default()), acked))
+            Ok((compare(&attempts, &reads, &found, ExpectedState::default()), acked))
         });
         comparing.await?
     }
@@ -203,7 +203,7 @@ impl Workload {
         *self.failure.lock() = Some(format!("{e:#}"));
     }
 
-    fn sample(&self, s: Sample) {
+    fn sample(&self, s: CallSample) {
         self.samples.lock().push(s);
     }
 
@@ -227,13 +227,13 @@ impl Workload {
         client: &Client,
         number: u32,
         id: u64,
-        plan: &[Plan],
+        plan: &[PlannedChange],
     ) -> anyhow::Result<(mainstay_client::Result<Written>, u64)> {
         let (write, changes) = self.build(id, plan);
         let begun_us = self.clock.us();
         let is_skipped = self.skip_ledger.load(Relaxed) && id.is_multiple_of(SKIP_EVERY);
         if !is_skipped {
-            self.ledger.record(&Entry::Intent { id, client: number, at_us: begun_us, changes }).await?;
+            self.ledger.record(&LedgerEntry::Intent { id, client: number, at_us: begun_us, changes }).await?;
         }
         let sent_us = self.clock.us();
         let result = client.write(write).await;
@@ -244,37 +244,37 @@ impl Workload {
             Err(e) => Reply::Refused { code: e.code().to_owned() },
         };
         if !is_skipped {
-            self.ledger.record(&Entry::Outcome { id, at_us, outcome }).await?;
+            self.ledger.record(&LedgerEntry::Outcome { id, at_us, outcome }).await?;
         }
         Ok((result, (sent_us - begun_us) + (self.clock.us() - at_us)))
     }
 
-    pub(super) fn build(&self, id: u64, plan: &[Plan]) -> (Write, Vec<Change>) {
+    pub(super) fn build(&self, id: u64, plan: &[PlannedChange]) -> (Write, Vec<KeyChange>) {
         let mut write = Write::new();
         let mut changes = Vec::new();
         for one in plan.iter().cloned() {
             match one {
-                Plan::Put(key) => {
+                PlannedChange::Put(key) => {
                     let value = content(self.seed, id, &key);
-                    changes.push(Change::put(&key, &value));
+                    changes.push(KeyChange::put(&key, &value));
                     write = write.put(self.full(&key), value);
                 }
-                Plan::PutBack(key, value) => {
-                    changes.push(Change::put(&key, &value));
+                PlannedChange::PutBack(key, value) => {
+                    changes.push(KeyChange::put(&key, &value));
                     write = write.put(self.full(&key), value);
                 }
-                Plan::Delete(key) => {
-                    changes.push(Change::Delete { key: key.clone() });
+                PlannedChange::Delete(key) => {
+                    changes.push(KeyChange::Delete { key: key.clone() });
                     write = write.delete(self.full(&key));
                 }
-                Plan::DeleteRange(start, end) => {
-                    changes.push(Change::DeleteRange { start: start.clone(), end: end.clone() });
+                PlannedChange::DeleteRange(start, end) => {
+                    changes.push(KeyChange::DeleteRange { start: start.clone(), end: end.clone() });
                     write = write.delete_range(self.full(&start), self.full(&end));
                 }
             }
         }
         let receipt = receipt_key(id);
-        changes.push(Change::put(&receipt, b""));
+        changes.push(KeyChange::put(&receipt, b""));
         (write.put(self.full(&receipt), ""), changes)
     }
 
@@ -286,7 +286,7 @@ impl Workload {
         let mut from = 0;
         while from < self.records {
             let to = (from + PRELOAD_BATCH).min(self.records);
-            let plan: Vec<Plan> = (from..to).map(|n| Plan::Put(preload_key(n))).collect();
+            let plan: Vec<PlannedChange> = (from..to).map(|n| PlannedChange::Put(preload_key(n))).collect();
             let (written, _) = self.attempt(client, 0, self.id(), &plan).await?;
             written.context("the cluster rejects the data set; see the nodes' logs")?;
             from = to;
@@ -298,29 +298,29 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub(super) async fn once(&self, client: &Client, plan: &[Plan]) -> anyhow::Result<Option<Written>> {
+    pub(super) async fn once(&self, client: &Client, plan: &[PlannedChange]) -> anyhow::Result<Option<Written>> {
         Ok(self.attempt(client, 0, self.id(), plan).await?.0.ok())
     }
 
     /// Chooses the changes of a write: new keys, hot keys, batches, or a delete of an older key.
-    pub(super) fn plan(&self, id: u64) -> Vec<Plan> {
+    pub(super) fn plan(&self, id: u64) -> Vec<PlannedChange> {
         let mut next = random(self.seed.rotate_left(17) ^ id);
-        let unique = || Plan::Put(format!("uni/{id:010}"));
+        let unique = || PlannedChange::Put(format!("uni/{id:010}"));
         match next() % 100 {
             0..65 => vec![unique()],
-            65..80 => vec![Plan::Put(hot_key(next()))],
-            80..90 => (0..3).map(|part| Plan::Put(format!("bat/{id:010}/{part}"))).collect(),
+            65..80 => vec![PlannedChange::Put(hot_key(next()))],
+            80..90 => (0..3).map(|part| PlannedChange::Put(format!("bat/{id:010}/{part}"))).collect(),
             _ => {
                 let mut deletable = self.deletable.lock();
                 // Delete only keys that were acknowledged some time ago.
                 let old = if deletable.len() > 20 { deletable.pop_front() } else { None };
-                vec![old.map_or_else(unique, Plan::Delete)]
+                vec![old.map_or_else(unique, PlannedChange::Delete)]
             }
         }
     }
 
-    pub(super) fn acknowledged(&self, id: u64, plan: &[Plan]) {
-        if let [Plan::Put(key)] = plan
+    pub(super) fn acknowledged(&self, id: u64, plan: &[PlannedChange]) {
+        if let [PlannedChange::Put(key)] = plan
             && key.starts_with("uni/")
             && id.is_multiple_of(4)
         {
@@ -343,7 +343,7 @@ impl Workload {
                     self.acknowledged(id, &plan);
                 }
                 let done_us = self.clock.us();
-                self.sample(Sample { kind: SampleKind::Write, intended_us, sent_us, done_us, ledger_us, epoch });
+                self.sample(CallSample { kind: SampleKind::Write, intended_us, sent_us, done_us, ledger_us, epoch });
             }
             Err(e) => self.fail(&e),
         }
@@ -352,7 +352,7 @@ impl Workload {
     async fn probe(&self, client: &Client, n: u64, intended_us: u64) {
         let sent_us = self.clock.us();
         let epoch = self.read(client, n).await.then_some(0);
-        self.sample(Sample {
+        self.sample(CallSample {
             kind: SampleKind::Read,
             intended_us,
             sent_us,
@@ -372,7 +372,7 @@ impl Workload {
         let sent_us = self.clock.us();
         let Ok(read) = client.get_many(keys, ReadOptions::default()).await else { return false };
         let version = |key: &String| read.iter().find(|e| e.key == key.as_bytes()).map_or(0, |e| e.version);
-        self.reads.lock().push(HotRead { sent_us, versions: hot.iter().map(version).collect() });
+        self.reads.lock().push(HotKeyRead { sent_us, versions: hot.iter().map(version).collect() });
         let is_right = |value: &[u8]| writer_of(value).is_some_and(|id| content(self.seed, id, &key) == value);
         read.iter().any(|e| e.key == full_key.as_bytes() && is_right(&e.value))
     }
@@ -380,7 +380,7 @@ impl Workload {
     /// Sends a write and a read to one node only.
     async fn call_old_primary(&self, endpoint: &str, n: u64, intended_us: u64) -> anyhow::Result<()> {
         let client = Client::builder().endpoints([endpoint]).timeout(CALL_TIMEOUT).no_retries().connect()?;
-        let plan = [Plan::Put(format!("old/{intended_us:012}"))];
+        let plan = [PlannedChange::Put(format!("old/{intended_us:012}"))];
         let (written, _) = tokio::join!(self.once(&client, &plan), self.read(&client, n));
         written.map(drop)
     }
@@ -388,12 +388,12 @@ impl Workload {
 
 /// A running load.
 #[derive(Debug)]
-pub struct Load {
+pub struct RunningLoad {
     stop: DropGuard,
     tasks: JoinSet<()>,
 }
 
-impl Load {
+impl RunningLoad {
     /// Starts `clients` writers, which together send `per_second` writes, and the reader.
     ///
     /// # Errors
@@ -507,7 +507,7 @@ impl Schedule {
                 });
             } else {
                 let now = work.clock.us();
-                work.sample(Sample {
+                work.sample(CallSample {
                     kind: self.shed,
                     intended_us,
                     sent_us: now,
@@ -550,12 +550,14 @@ mod tests {
             let plan = work.plan(id);
             for one in &plan {
                 match one {
-                    Plan::Put(key) => {
+                    PlannedChange::Put(key) => {
                         puts += 1;
                         assert!(!deleted.contains(key), "{key}");
                     }
-                    Plan::Delete(key) => assert!(deleted.insert(key.clone()), "{key} is deleted twice"),
-                    Plan::PutBack(..) | Plan::DeleteRange(..) => panic!("no client of the load does this"),
+                    PlannedChange::Delete(key) => assert!(deleted.insert(key.clone()), "{key} is deleted twice"),
+                    PlannedChange::PutBack(..) | PlannedChange::DeleteRange(..) => {
+                        panic!("no client of the load does this")
+                    }
                 }
             }
             work.acknowledged(id, &plan);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
-pub(crate) use mainstay_status::events::{Details, Event, HandOverCause, Kind, Level};
+pub(crate) use mainstay_status::events::{Event, EventDetails, HandOverCause, Kind, Level};
 use mainstay_tasks::spawn_blocking;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, broadcast};
@@ -75,17 +75,17 @@ impl EventLog {
     ///
     /// This never waits, so it can be called from any code of the server.
     pub fn emit(&self, kind: Kind, text: impl Into<String>) {
-        self.emit_with(kind, text, Details::default());
+        self.emit_with(kind, text, EventDetails::default());
     }
 
     /// Does the same as [`Self::emit`] for an event that ends a time in which clients could not write.
     pub fn emit_after(&self, kind: Kind, text: impl Into<String>, interrupted: Duration) {
         let interrupted_ms = u64::try_from(interrupted.as_micros().div_ceil(1000)).ok();
-        self.emit_with(kind, text, Details { interrupted_ms, ..Details::default() });
+        self.emit_with(kind, text, EventDetails { interrupted_ms, ..EventDetails::default() });
     }
 
     /// Does the same as [`Self::emit`] for an event with fields for programs.
-    pub fn emit_with(&self, kind: Kind, text: impl Into<String>, details: Details) {
+    pub fn emit_with(&self, kind: Kind, text: impl Into<String>, details: EventDetails) {
         let mut text = mainstay_status::format::escape::line(&text.into());
         let event = kind.as_str();
         let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
@@ -171,7 +171,7 @@ impl Journal {
         self.events.lock()
     }
 
-    fn add(&self, kind: Kind, text: String, details: Details, new: &broadcast::Sender<Event>) {
+    fn add(&self, kind: Kind, text: String, details: EventDetails, new: &broadcast::Sender<Event>) {
         let time_us = self.env.clock.wall().0;
         let event =
             Event { time_us, node: self.node, event: kind.as_str().to_owned(), level: kind.level(), text, details };
@@ -225,7 +225,7 @@ mod tests {
         };
         let new = broadcast::Sender::new(1);
         for n in 0..EVENTS_MAX + 2 {
-            journal.add(Kind::NodeLost, format!("event {n}"), Details::default(), &new);
+            journal.add(Kind::NodeLost, format!("event {n}"), EventDetails::default(), &new);
         }
         journal.write().unwrap();
         journal.write().unwrap();
@@ -236,7 +236,7 @@ mod tests {
         file.write_all_at(b"\xff\xff", 0).unwrap();
         assert_eq!(read(&journal.env, &journal.path).len(), EVENTS_MAX - 1);
         assert!(read(&journal.env, &dir.path().join("missing")).is_empty());
-        (0..EVENTS_MAX).for_each(|_| journal.add(Kind::RangeDeleted, String::new(), Details::default(), &new));
+        (0..EVENTS_MAX).for_each(|_| journal.add(Kind::RangeDeleted, String::new(), EventDetails::default(), &new));
         let others = journal.events().iter().filter(|e| e.event == "node_lost").count();
         assert_eq!(others, EVENTS_MAX - RANGE_DELETES_MAX - 1);
     }

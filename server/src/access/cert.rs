@@ -18,8 +18,8 @@ use rcgen::{
 use serde::Serialize;
 use x509_parser::pem::parse_x509_pem;
 
-use crate::failure::{Hint, usage};
-use crate::{Global, output};
+use crate::failure::{HintedError, usage};
+use crate::{GlobalArgs, output};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Certificates are valid a little earlier, because clocks differ.
@@ -50,7 +50,7 @@ pub enum CertCommand {
 }
 
 #[derive(Debug, Args)]
-struct Place {
+struct DirArgs {
     /// Directory of the CA; the new files are written there, too
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
@@ -64,7 +64,7 @@ Examples:
   mainstay cert create-ca --dir /secure/certs")]
 pub struct CreateCaArgs {
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = days)]
     days: u32,
@@ -85,7 +85,7 @@ pub struct CreateNodeArgs {
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     host: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -104,7 +104,7 @@ pub struct CreateClientArgs {
     #[arg(long)]
     admin: bool,
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -122,7 +122,7 @@ pub struct RenewArgs {
     /// Name of the certificate's file, such as node1
     name: String,
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -133,20 +133,20 @@ fn days(text: &str) -> Result<u32, String> {
 }
 
 #[derive(Serialize)]
-struct Created {
+struct CreateOutput {
     certificate: String,
     key: String,
     expires: String,
 }
 
-impl Created {
+impl CreateOutput {
     fn new(certificate: &Path, key: &Path, days: u32) -> Self {
         let expires = end(days).strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         Self { certificate: certificate.display().to_string(), key: key.display().to_string(), expires }
     }
 }
 
-pub(crate) fn run(global: &Global, command: CertCommand) -> anyhow::Result<Exit> {
+pub(crate) fn run(global: &GlobalArgs, command: CertCommand) -> anyhow::Result<Exit> {
     let is_renewal = matches!(command, CertCommand::Renew(_));
     let (created, advice) = match command {
         CertCommand::Renew(args) => (renew(&args)?, ""),
@@ -156,7 +156,7 @@ pub(crate) fn run(global: &Global, command: CertCommand) -> anyhow::Result<Exit>
     };
     output::print(global.output, &created, || {
         let day = created.expires.get(..10).unwrap_or_default();
-        let Created { certificate, key, .. } = &created;
+        let CreateOutput { certificate, key, .. } = &created;
         let done =
             if is_renewal { format!("renewed {certificate}") } else { format!("created {certificate} and {key}") };
         format!("{done}, valid until {day}{advice}")
@@ -164,7 +164,7 @@ pub(crate) fn run(global: &Global, command: CertCommand) -> anyhow::Result<Exit>
     Ok(Exit::Ok)
 }
 
-fn create_ca(args: &CreateCaArgs) -> anyhow::Result<Created> {
+fn create_ca(args: &CreateCaArgs) -> anyhow::Result<CreateOutput> {
     let key = KeyPair::generate()?;
     // CAs need different names. Otherwise, a certificate of another CA looks like a forged one of this CA.
     let id: String =
@@ -177,7 +177,7 @@ fn create_ca(args: &CreateCaArgs) -> anyhow::Result<Created> {
     write(&args.place.dir, "ca", &certificate.pem(), &key, args.days)
 }
 
-fn create_node(args: &CreateNodeArgs) -> anyhow::Result<Created> {
+fn create_node(args: &CreateNodeArgs) -> anyhow::Result<CreateOutput> {
     let mut params = params(&args.name, Some(NODE_UNIT), args.days)?;
     let hosts = args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty());
     params.subject_alt_names =
@@ -185,15 +185,15 @@ fn create_node(args: &CreateNodeArgs) -> anyhow::Result<Created> {
     sign(&args.place.dir, &args.name, params, args.days)
 }
 
-fn create_client(args: &CreateClientArgs) -> anyhow::Result<Created> {
+fn create_client(args: &CreateClientArgs) -> anyhow::Result<CreateOutput> {
     sign(&args.place.dir, &args.name, params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?, args.days)
 }
 
-fn renew(args: &RenewArgs) -> anyhow::Result<Created> {
-    let RenewArgs { name, place: Place { dir }, days } = args;
+fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {
+    let RenewArgs { name, place: DirArgs { dir }, days } = args;
     let (issuer, file) = (issuer(dir)?, format!("{}.crt", name.trim_end_matches(".crt")));
     let path = dir.join(&file);
-    let refuse = |what: String, next: &str| Hint { what, next: next.to_owned(), exit: Exit::Failed };
+    let refuse = |what: String, next: &str| HintedError { what, next: next.to_owned(), exit: Exit::Failed };
     let pem =
         read(&path).map_err(|e| refuse(format!("{e:#}"), "copy the old certificate into the directory of the CA"))?;
     let malformed = || format!("{} contains no certificate", path.display());
@@ -214,7 +214,7 @@ fn renew(args: &RenewArgs) -> anyhow::Result<Created> {
     // The file keeps its mode, and a node that reads it meanwhile keeps the old certificate until its next look.
     #[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
     std::fs::write(&path, renewed.pem()).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(Created::new(&path, &path.with_extension("key"), *days))
+    Ok(CreateOutput::new(&path, &path.with_extension("key"), *days))
 }
 
 fn alternative_name(host: &str) -> anyhow::Result<SanType> {
@@ -256,7 +256,7 @@ fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<Certifica
 fn issuer(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let read = |file: &str| {
         let path = dir.join(file);
-        let bytes = read(&path).map_err(|e| Hint {
+        let bytes = read(&path).map_err(|e| HintedError {
             what: format!("{e:#}"),
             next: "run `mainstay cert create-ca` first, or give the directory of the CA with --dir".to_owned(),
             exit: Exit::Failed,
@@ -268,7 +268,7 @@ fn issuer(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
 }
 
 /// Signs a certificate for a new key with the CA in `dir`, and writes both there.
-fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow::Result<Created> {
+fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow::Result<CreateOutput> {
     let key = KeyPair::generate()?;
     let certificate = params.signed_by(&key, &issuer(dir)?)?;
     write(dir, name, &certificate.pem(), &key, days)
@@ -285,7 +285,7 @@ pub(crate) fn create_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<
 
 /// Writes `NAME.crt` and `NAME.key`. Never overwrites a file.
 #[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
-fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) -> anyhow::Result<Created> {
+fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) -> anyhow::Result<CreateOutput> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let paths = [format!("{name}.crt"), format!("{name}.key")].map(|file| dir.join(file));
     let [cert_path, key_path] = &paths;
@@ -294,10 +294,12 @@ fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) ->
             let next =
                 "choose another name, or move the old files away; `mainstay cert renew NAME` renews a certificate"
                     .to_owned();
-            return Err(Hint { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into());
+            return Err(
+                HintedError { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into()
+            );
         }
     }
     create_file(key_path, &key.serialize_pem(), 0o600)?;
     create_file(cert_path, certificate, 0o644)?;
-    Ok(Created::new(cert_path, key_path, days))
+    Ok(CreateOutput::new(cert_path, key_path, days))
 }

@@ -9,14 +9,14 @@ use mainstay_client::{ListUsersResponse, Quota};
 use mainstay_node::access::{Permissions, Role};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::file;
-use mainstay_status::format::text::{Text, escaped};
+use mainstay_status::format::text::{JsonBytes, escaped};
 use mainstay_status::format::time;
 use serde::Serialize;
 
 use super::quota::{self, QuotaArgs};
 use crate::failure::usage;
-use crate::output::{self, Format, confirm, eprint};
-use crate::{Global, connect};
+use crate::output::{self, OutputFormat, confirm, eprint};
+use crate::{GlobalArgs, connect};
 
 /// Create and revoke users and their tokens
 #[derive(Debug, Subcommand)]
@@ -139,10 +139,10 @@ pub struct ConfirmArgs {
 }
 
 #[derive(Serialize)]
-struct Listed<'a> {
+struct UserRow<'a> {
     name: &'a str,
     role: &'a str,
-    prefixes: Vec<Text<'a>>,
+    prefixes: Vec<JsonBytes<'a>>,
     suspended: bool,
     #[serde(serialize_with = "quota::serialize")]
     quota: Quota,
@@ -157,17 +157,17 @@ struct Token<'a> {
 
 #[derive(Serialize)]
 struct List<'a> {
-    users: Vec<Listed<'a>>,
+    users: Vec<UserRow<'a>>,
 }
 
 impl<'a> List<'a> {
     fn new(all: &'a ListUsersResponse) -> Self {
         let users = all.users.iter().map(|user| {
             let tokens = all.tokens.iter().filter(|t| t.user == user.name);
-            Listed {
+            UserRow {
                 name: &user.name,
                 role: &user.role,
-                prefixes: user.prefixes.iter().map(|p| Text(p)).collect(),
+                prefixes: user.prefixes.iter().map(|p| JsonBytes(p)).collect(),
                 suspended: user.timeline != all.timeline,
                 quota: user.quota.unwrap_or_default(),
                 tokens: tokens.map(|t| Token { id: &t.id, created: time::utc(t.created_us) }).collect(),
@@ -194,7 +194,7 @@ impl<'a> List<'a> {
     }
 }
 
-pub(crate) async fn run(global: &Global, command: UserCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let done = match command {
         UserCommand::Create(a) => {
@@ -286,31 +286,31 @@ fn weakness(password: &str) -> Option<&'static str> {
 }
 
 /// Prints what was done.
-fn report(global: &Global, done: &str) -> anyhow::Result<Exit> {
+fn report(global: &GlobalArgs, done: &str) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
-    struct Done<'a> {
+    struct DoneOutput<'a> {
         done: &'a str,
     }
-    output::print(global.output, &Done { done }, || done.to_owned())?;
+    output::print(global.output, &DoneOutput { done }, || done.to_owned())?;
     Ok(Exit::Ok)
 }
 
-async fn token(global: &Global, client: &mainstay_client::Client, user: &str) -> anyhow::Result<Exit> {
+async fn token(global: &GlobalArgs, client: &mainstay_client::Client, user: &str) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
-    struct Created<'a> {
+    struct TokenOutput<'a> {
         id: &'a str,
         token: &'a str,
     }
     let created = client.create_token(user).await?;
     // Only the token goes to stdout, so that it can be redirected to a file.
-    output::print(global.output, &Created { id: &created.id, token: &created.token }, || created.token.clone())?;
-    if global.output == Format::Table {
+    output::print(global.output, &TokenOutput { id: &created.id, token: &created.token }, || created.token.clone())?;
+    if global.output == OutputFormat::Table {
         eprint(format!("this is token {}; store it now, it cannot be shown again", created.id));
     }
     Ok(Exit::Ok)
 }
 
-async fn confirm_users(global: &Global, client: &mainstay_client::Client, yes: bool) -> anyhow::Result<Exit> {
+async fn confirm_users(global: &GlobalArgs, client: &mainstay_client::Client, yes: bool) -> anyhow::Result<Exit> {
     let all = client.users().await?;
     let mut list = List::new(&all);
     list.users.retain(|user| user.suspended);

@@ -12,9 +12,9 @@ use mainstay_node::config::parse_timeline;
 use mainstay_status::format::size;
 use serde::Serialize;
 
-use super::{Attempt, ClusterRepositoryArgs, PastArgs, RateArgs};
+use super::{ClusterRepositoryArgs, FailedRequest, PastArgs, RateArgs};
 use crate::progress::Progress;
-use crate::{Global, output};
+use crate::{GlobalArgs, output};
 
 /// Copy a repository into another one, or continue such a copy
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ struct Report {
     seconds: f64,
 }
 
-pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, args: CopyArgs) -> anyhow::Result<Exit> {
     let from = args.rate.limit(args.repository.open_to_copy(global, args.past).await?);
     let key = args.to_key_file.as_deref().or(args.repository.key.file()).map(Key::read).transpose()?;
     let to = super::with_warnings(Repository::open_copy(&args.to, key)?);
@@ -84,8 +84,9 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
         }
     };
     progress.clear();
-    let timeline =
-        Attempt { timeline: args.timeline, ..Attempt::latest(&from, global.output) }.advise(timeline).await?;
+    let timeline = FailedRequest { timeline: args.timeline, ..FailedRequest::latest(&from, global.output) }
+        .advise(timeline)
+        .await?;
     let lsn = state.end(timeline).map_or(0, |end| end.lsn.0);
     let (repository, to) = (from.url().to_owned(), to.url().to_owned());
     let report = Report { repository, to, copied: state.copied(), lsn, seconds: progress.seconds() };

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::RepositoryArgs;
 use crate::access::cert::create_file;
-use crate::failure::Hint;
-use crate::{Global, output};
+use crate::failure::HintedError;
+use crate::{GlobalArgs, output};
 
 /// The key of an encrypted repository.
 #[derive(Clone, Debug, Args)]
@@ -74,25 +74,25 @@ pub struct ChangeKeyArgs {
 }
 
 #[derive(Serialize)]
-struct Created {
+struct CreateKeyOutput {
     file: String,
     key: String,
 }
 
 #[derive(Serialize)]
-struct Changed {
+struct ChangeKeyOutput {
     repository: String,
     key: String,
     old_key_removed: bool,
 }
 
-pub(crate) fn create(global: &Global, args: &CreateKeyArgs) -> anyhow::Result<Exit> {
+pub(crate) fn create(global: &GlobalArgs, args: &CreateKeyArgs) -> anyhow::Result<Exit> {
     let key = Key::generate()?;
     if args.file.exists() {
         return Err(exists(&args.file));
     }
     create_file(&args.file, &format!("{}\n", key.secret_text()), 0o600)?;
-    let created = Created { file: args.file.display().to_string(), key: key.id() };
+    let created = CreateKeyOutput { file: args.file.display().to_string(), key: key.id() };
     output::print(global.output, &created, || {
         format!(
             "created {} with key {}\nkeep a copy in a safe place: without it, nobody can read the backups",
@@ -104,15 +104,15 @@ pub(crate) fn create(global: &Global, args: &CreateKeyArgs) -> anyhow::Result<Ex
 
 fn exists(file: &Path) -> anyhow::Error {
     let next = "choose another name; if a repository needs the old key, keep it".to_owned();
-    Hint { what: format!("{} exists already", file.display()), next, exit: Exit::Failed }.into()
+    HintedError { what: format!("{} exists already", file.display()), next, exit: Exit::Failed }.into()
 }
 
-pub(crate) async fn change(global: &Global, args: ChangeKeyArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn change(global: &GlobalArgs, args: ChangeKeyArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open()?;
     super::relation::check_change(global, &repository).await?;
     let new = Key::read(&args.new)?;
     let old_key_removed = repository.change_key(&new).await?;
-    let changed = Changed { repository: repository.url().to_owned(), key: new.id(), old_key_removed };
+    let changed = ChangeKeyOutput { repository: repository.url().to_owned(), key: new.id(), old_key_removed };
     output::print(global.output, &changed, || {
         let warning = match old_key_removed {
             true if changed.repository.starts_with("file:") => "",

@@ -20,15 +20,15 @@ use mainstay_status::format::size::parse_bytes;
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
-use super::failure::Hint;
+use super::failure::HintedError;
 use super::observe::status::{ask, primary};
 use super::progress::Progress;
-use super::{Global, connect, output};
+use super::{GlobalArgs, connect, output};
 use copy::CopyArgs;
 pub(super) use key::with_warnings;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 pub(super) use of_cluster::ClusterRepositoryArgs;
-use past::{Attempt, PastArgs};
+use past::{FailedRequest, PastArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 
@@ -158,7 +158,7 @@ pub struct ListArgs {
     past: PastArgs,
 }
 
-pub(crate) async fn run(global: &Global, command: BackupCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, command: BackupCommand) -> anyhow::Result<Exit> {
     match command {
         BackupCommand::Create(args) => create(global, args).await,
         BackupCommand::List(args) => list(global, args).await,
@@ -188,7 +188,7 @@ pub struct OffArgs {
     yes: bool,
 }
 
-async fn turn_off(global: &Global, args: OffArgs) -> anyhow::Result<Exit> {
+async fn turn_off(global: &GlobalArgs, args: OffArgs) -> anyhow::Result<Exit> {
     if !output::confirm("Turn backups off, so that later writes cannot be restored?", args.yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
@@ -200,7 +200,7 @@ async fn turn_off(global: &Global, args: OffArgs) -> anyhow::Result<Exit> {
 }
 
 #[derive(Serialize)]
-struct Created {
+struct CreateOutput {
     base: String,
     lsn: u64,
     commit_ts_us: u64,
@@ -228,21 +228,21 @@ pub struct RestorePointArgs {
     node: Option<String>,
 }
 
-async fn create(global: &Global, args: CreateArgs) -> anyhow::Result<Exit> {
+async fn create(global: &GlobalArgs, args: CreateArgs) -> anyhow::Result<Exit> {
     take(global, args.node, args.accept_gap, "").await
 }
 
-async fn restore_point(global: &Global, args: RestorePointArgs) -> anyhow::Result<Exit> {
+async fn restore_point(global: &GlobalArgs, args: RestorePointArgs) -> anyhow::Result<Exit> {
     take(global, args.node, false, &args.name).await
 }
 
-async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &str) -> anyhow::Result<Exit> {
+async fn take(global: &GlobalArgs, node: Option<String>, accept_gap: bool, name: &str) -> anyhow::Result<Exit> {
     let node = match node {
         Some(node) => node,
         None => {
             let answers = ask(global).await?;
             let lead = primary(&answers).map(|(e, _)| e.to_owned());
-            lead.ok_or_else(|| Hint {
+            lead.ok_or_else(|| HintedError {
                 what: connect::no_primary(&answers),
                 next: "choose a node with --node HOST:PORT, or see `mainstay status` for the primary".to_owned(),
                 exit: Exit::Failed,
@@ -263,7 +263,7 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
     progress.clear();
     let m = last.filter(|m| !m.base_id.is_empty());
     let m = m.ok_or_else(|| anyhow::anyhow!("the node ended the backup without confirming it"))?;
-    let created = Created {
+    let created = CreateOutput {
         base: m.base_id,
         lsn: m.lsn,
         commit_ts_us: m.commit_ts_us,
@@ -276,7 +276,7 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
     output::print(global.output, &created, || {
         let bytes = size::bytes(created.bytes);
         let uploaded = size::bytes(created.uploaded_bytes);
-        let Created { base, lsn, commit_time, seconds, .. } = &created;
+        let CreateOutput { base, lsn, commit_time, seconds, .. } = &created;
         let base = format!("base {base} at LSN {lsn} ({commit_time}), {bytes}, {uploaded} uploaded, in {seconds:.1} s");
         match created.gap {
             None => base,
@@ -293,7 +293,7 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct ListOutput {
     repository: String,
     bases: Vec<BaseInfo>,
     /// The base backups of restore points, by name.
@@ -307,11 +307,11 @@ fn kept_as(points: &BTreeMap<String, String>, base: &str) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-async fn list(global: &Global, args: ListArgs) -> anyhow::Result<Exit> {
+async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
     let repository = args.past.apply(args.repository.open_to_look(global).await?)?;
     let read = async { mainstay_backup::Result::Ok((repository.restore_points().await?, repository.bases().await?)) };
-    let (points, bases) = Attempt::latest(&repository, global.output).advise(read.await).await?;
-    let listed = Listed {
+    let (points, bases) = FailedRequest::latest(&repository, global.output).advise(read.await).await?;
+    let listed = ListOutput {
         bases,
         repository: repository.url().to_owned(),
         restore_points: points.into_iter().map(|(name, base)| (name, base.to_string())).collect(),

@@ -13,10 +13,10 @@ use mainstay_status::repository_address;
 
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
-use super::relation::{self, Mismatch};
-use crate::failure::Hint;
+use super::relation::{self, RepositoryMismatch};
+use crate::failure::HintedError;
 use crate::observe::status::{ask, primary};
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// A repository, by default that of the running cluster.
 #[derive(Clone, Debug, Args)]
@@ -38,23 +38,23 @@ enum Purpose {
 
 impl ClusterRepositoryArgs {
     /// Opens the repository for a command that changes it.
-    pub(super) async fn open(&self, global: &Global) -> anyhow::Result<Repository> {
+    pub(super) async fn open(&self, global: &GlobalArgs) -> anyhow::Result<Repository> {
         self.find(global, Purpose::Change, |url| self.key.open(url)).await
     }
 
     /// Opens the repository for a command that copies it.
-    pub(super) async fn open_to_copy(&self, global: &Global, past: PastArgs) -> anyhow::Result<Repository> {
+    pub(super) async fn open_to_copy(&self, global: &GlobalArgs, past: PastArgs) -> anyhow::Result<Repository> {
         self.find(global, Purpose::Copy, |url| past.apply(self.key.open(url)?.with_older_keys(warn))).await
     }
 
     /// Opens the repository for a command that only reports on it.
-    pub(crate) async fn open_to_look(&self, global: &Global) -> anyhow::Result<Repository> {
+    pub(crate) async fn open_to_look(&self, global: &GlobalArgs) -> anyhow::Result<Repository> {
         self.find(global, Purpose::Look, |url| Ok(self.key.open(url)?.with_older_keys(warn))).await
     }
 
     async fn find(
         &self,
-        global: &Global,
+        global: &GlobalArgs,
         purpose: Purpose,
         open: impl FnOnce(&str) -> mainstay_backup::Result<Repository>,
     ) -> anyhow::Result<Repository> {
@@ -70,8 +70,8 @@ impl ClusterRepositoryArgs {
         let (endpoint, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
         let repository = named_by(status, purpose == Purpose::Look, open).await?;
         match (relation::check((endpoint, status), &repository).await, purpose) {
-            (Ok(Err(Mismatch { why, .. })), Purpose::Look) => output::eprint(format!("warning: {why}")),
-            (Ok(Err(Mismatch { why, .. })), _) => return Err(name_it(why)),
+            (Ok(Err(RepositoryMismatch { why, .. })), Purpose::Look) => output::eprint(format!("warning: {why}")),
+            (Ok(Err(RepositoryMismatch { why, .. })), _) => return Err(name_it(why)),
             (Err(e), Purpose::Change) => return Err(e.into()),
             // The command meets the same error, and has advice for it.
             (Ok(Ok(_)) | Err(_), _) => {}
@@ -81,7 +81,7 @@ impl ClusterRepositoryArgs {
 }
 
 fn name_it(what: String) -> anyhow::Error {
-    Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
+    HintedError { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
 }
 
 /// Opens the repository that a primary names. With `may_try`, an incomplete URL is enough if the cluster's ID is there.

@@ -9,8 +9,8 @@ use mainstay_engine::{CommitTs, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::time;
 
-use crate::failure::{Advised, Hint, backup_step};
-use crate::output::{self, Format};
+use crate::failure::{AdvisedError, HintedError, backup_step};
+use crate::output::{self, OutputFormat};
 
 const RUNBOOK: &str = "see `mainstay runbook backups-deleted`";
 
@@ -33,15 +33,15 @@ impl PastArgs {
 }
 
 /// What a command that has failed wanted from a repository.
-pub(super) struct Attempt<'a> {
+pub(super) struct FailedRequest<'a> {
     pub(super) repository: &'a Repository,
     pub(super) target: Target<'a>,
     pub(super) timeline: Option<TimelineId>,
-    pub(super) format: Format,
+    pub(super) format: OutputFormat,
 }
 
-impl<'a> Attempt<'a> {
-    pub(super) const fn latest(repository: &'a Repository, format: Format) -> Self {
+impl<'a> FailedRequest<'a> {
+    pub(super) const fn latest(repository: &'a Repository, format: OutputFormat) -> Self {
         Self { repository, target: Target::Latest, timeline: None, format }
     }
 
@@ -65,7 +65,7 @@ impl<'a> Attempt<'a> {
             Error::AfterArchive { .. } | Error::NotArchived { .. } if as_of.is_some() => {
                 let next =
                     "--repository-at hides what was archived after its time; choose a later one, or use --to-latest";
-                return Advised { error, next: next.to_owned() }.into();
+                return AdvisedError { error, next: next.to_owned() }.into();
             }
             Error::NoRepository(_) => Some(ObjectName::Repo),
             Error::LogCut { object, has_expired: false, .. } => Some(ObjectName::Wal(*object)),
@@ -78,7 +78,7 @@ impl<'a> Attempt<'a> {
             Some(object) => self.repository.loss_of(object).await,
             None => None,
         };
-        let hint = |what, next| Hint { what, next, exit: Exit::Failed }.into();
+        let hint = |what, next| HintedError { what, next, exit: Exit::Failed }.into();
         match (&error, loss, as_of) {
             (Error::NoRepository(_), Some(loss), _) => {
                 hint(format!("the repository {url} was {loss} (no repo.json)"), self.better_time(loss.time()).await)
@@ -90,7 +90,7 @@ impl<'a> Attempt<'a> {
             ),
             (Error::NoRepository(_), None, None) => error.into(),
             (_, None, None) => with_runbook(error, "objects were deleted or overwritten"),
-            _ => Advised { next: self.better_time(loss.and_then(ObjectLoss::time).or(as_of)).await, error }.into(),
+            _ => AdvisedError { next: self.better_time(loss.and_then(ObjectLoss::time).or(as_of)).await, error }.into(),
         }
     }
 
@@ -100,7 +100,7 @@ impl<'a> Attempt<'a> {
             "read the old versions in the bucket, with --repository-at and a time before the accident; {RUNBOOK}"
         );
         let Some(latest) = latest else { return general };
-        if self.format == Format::Table {
+        if self.format == OutputFormat::Table {
             output::eprint("objects are lost; searching the old versions in the bucket, for up to a minute");
         }
         // A search for a change may read the whole log.
@@ -121,5 +121,5 @@ impl<'a> Attempt<'a> {
 fn with_runbook(error: Error, cause: &str) -> anyhow::Error {
     let advice = format!("if {cause} and the bucket keeps versions, {RUNBOOK}");
     let next = backup_step(&error).map_or(advice.clone(), |step| format!("{step}; {advice}"));
-    Advised { error, next }.into()
+    AdvisedError { error, next }.into()
 }

@@ -10,22 +10,22 @@ use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::StatusResponse;
 
-use crate::failure::Hint;
+use crate::failure::HintedError;
 use crate::observe::status::{ask, primary};
-use crate::{DEFAULT_ENDPOINT, Global, connect, output};
+use crate::{DEFAULT_ENDPOINT, GlobalArgs, connect, output};
 
 /// Maximum wait for a cluster that a command does not need.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a repository is to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub(crate) enum RepositoryRelation {
     First,
     Copy,
 }
 
 /// Why a repository does not belong to a cluster.
-pub(super) struct Mismatch {
+pub(super) struct RepositoryMismatch {
     pub(super) why: String,
     /// Whether it has the cluster's timeline. It may then be the cluster's repository under another URL.
     has_timeline: bool,
@@ -39,22 +39,22 @@ fn is_same_place(a: &str, b: &str) -> bool {
 }
 
 /// Returns what the settings of a node say.
-pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Option<Relation> {
+pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Option<RepositoryRelation> {
     let archive = status.archive.as_ref()?;
     // The status lacks the endpoint of the copy. Up to release 0.3.0, it lacks that of the first repository, too.
     if is_same_place(&archive.address, repository.address())
         || archive.address.is_empty() && is_same_place(&archive.repository, repository.url())
     {
-        return Some(Relation::First);
+        return Some(RepositoryRelation::First);
     }
-    is_same_place(&archive.copy.as_ref()?.repository, repository.url()).then_some(Relation::Copy)
+    is_same_place(&archive.copy.as_ref()?.repository, repository.url()).then_some(RepositoryRelation::Copy)
 }
 
 /// Returns what the repository is to the cluster of a primary, or why it does not belong to it.
 pub(super) async fn check(
     (endpoint, status): (&str, &StatusResponse),
     repository: &Repository,
-) -> mainstay_backup::Result<Result<Relation, Mismatch>> {
+) -> mainstay_backup::Result<Result<RepositoryRelation, RepositoryMismatch>> {
     let (url, timelines) = (repository.url(), repository.timelines_by_age().await?);
     // At an earlier time, the present timeline may not have begun.
     let has_timeline = timelines.iter().any(|timeline| timeline.to_string() == status.timeline)
@@ -70,35 +70,35 @@ pub(super) async fn check(
         ),
         None => format!("{url} is neither the repository nor the copy of the cluster at {endpoint}"),
     };
-    Ok(Err(Mismatch { why, has_timeline }))
+    Ok(Err(RepositoryMismatch { why, has_timeline }))
 }
 
 /// Says why the repository does not belong to the cluster, if the user has named one. Fails unless its primary answers at once.
-async fn mismatch(global: &Global, repository: &Repository) -> anyhow::Result<Option<Mismatch>> {
+async fn mismatch(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<Option<RepositoryMismatch>> {
     if global.endpoints == [DEFAULT_ENDPOINT] && !has_flag("--endpoints") {
         return Ok(None);
     }
-    let answers = ask(&Global { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await?;
+    let answers = ask(&GlobalArgs { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await?;
     let primary = primary(&answers).with_context(|| connect::no_primary(&answers))?;
     Ok(check(primary, repository).await?.err())
 }
 
 /// Warns if the repository does not belong to the cluster that the user has named.
-pub(crate) async fn warn(global: &Global, repository: &Repository) {
-    if let Ok(Some(Mismatch { why, .. })) = mismatch(global, repository).await {
+pub(crate) async fn warn(global: &GlobalArgs, repository: &Repository) {
+    if let Ok(Some(RepositoryMismatch { why, .. })) = mismatch(global, repository).await {
         output::eprint(format!("warning: {why}"));
     }
 }
 
 /// Like [`warn`], before a change. Fails if the user has typed only the cluster, and a variable names a repository without its timeline.
-pub(super) async fn check_change(global: &Global, repository: &Repository) -> anyhow::Result<()> {
+pub(super) async fn check_change(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<()> {
     let found = mismatch(global, repository).await.inspect_err(|e| {
         output::eprint(format!("warning: cannot check whether {} belongs to the cluster: {e}", repository.url()));
     });
-    let Ok(Some(Mismatch { why, has_timeline })) = found else { return Ok(()) };
+    let Ok(Some(RepositoryMismatch { why, has_timeline })) = found else { return Ok(()) };
     if !has_timeline && has_flag("--endpoints") && !has_flag("--repository") {
         let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
-        return Err(Hint { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
+        return Err(HintedError { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
     }
     output::eprint(format!("warning: {why}"));
     Ok(())

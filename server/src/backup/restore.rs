@@ -29,12 +29,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::wait::{Wait, Wanted, archive_end};
-use super::{Attempt, PastArgs, RateArgs, RepositoryArgs};
-use crate::Global;
+use super::wait::{ArchiveWait, WaitTarget, archive_end};
+use super::{FailedRequest, PastArgs, RateArgs, RepositoryArgs};
+use crate::GlobalArgs;
 use crate::drill::signals::interruptible;
-use crate::failure::Hint;
-use crate::output::{self, Format};
+use crate::failure::HintedError;
+use crate::output::{self, OutputFormat};
 use crate::progress::Progress;
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
@@ -136,7 +136,7 @@ impl RestoreArgs {
     }
 
     /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
-    async fn plan_when_archived(&self, repository: &Repository, format: Format) -> anyhow::Result<RestorePlan> {
+    async fn plan_when_archived(&self, repository: &Repository, format: OutputFormat) -> anyhow::Result<RestorePlan> {
         if self.no_wait || repository.as_of().is_some() {
             return self.plan(repository).await;
         }
@@ -144,9 +144,9 @@ impl RestoreArgs {
         if self.before.is_some() {
             // If the last change is not archived yet, the search would find an older one.
             let now_us = time::now_us();
-            let wait = Wait::start(Wanted::Changes, end().await?, format);
+            let wait = ArchiveWait::start(WaitTarget::Changes, end().await?, format);
             while wait.pause().await && end().await?.is_some_and(|end_us| end_us < now_us) {}
-            if let Some(end_us) = end().await?.filter(|end_us| *end_us < now_us && format == Format::Table) {
+            if let Some(end_us) = end().await?.filter(|end_us| *end_us < now_us && format == OutputFormat::Table) {
                 output::eprint(format!(
                     "warning: the archive ends at {}, so a later change of the key is not found; check the time of the target",
                     time::utc(end_us)
@@ -156,14 +156,15 @@ impl RestoreArgs {
         }
         let mut planned = self.plan(repository).await;
         if is_not_archived(&planned) {
-            let wait = Wait::start(self.to_time.map_or(Wanted::Record, Wanted::Time), end().await?, format);
+            let wait =
+                ArchiveWait::start(self.to_time.map_or(WaitTarget::Record, WaitTarget::Time), end().await?, format);
             while is_not_archived(&planned) && wait.pause().await {
                 planned = self.plan(repository).await;
             }
         }
         if is_not_archived(&planned) && self.to_time.is_some_and(|us| us > time::now_us()) {
             let next = "that time is in the future; choose an earlier one, or use --to-latest".to_owned();
-            return planned.map_err(|e| Hint { what: e.to_string(), next, exit: Exit::Failed }.into());
+            return planned.map_err(|e| HintedError { what: e.to_string(), next, exit: Exit::Failed }.into());
         }
         planned
     }
@@ -189,7 +190,7 @@ impl RestoreArgs {
             UnknownTarget(what) => {
                 let listed = if self.before.is_some() { "base backups" } else { "restore points" };
                 let next = format!("check the spelling; `mainstay backup list` shows the {listed}");
-                Hint { what, next, exit: Exit::NotFound }.into()
+                HintedError { what, next, exit: Exit::NotFound }.into()
             }
             e => e.into(),
         })
@@ -276,7 +277,7 @@ fn clock() -> Instant {
     Instant::now()
 }
 
-pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: RestoreArgs) -> anyhow::Result<Exit> {
     let prints_keys = args.prefix.is_some();
     let done = match args.data.clone() {
         Some(data) => until_interrupted(global, args, &data).await,
@@ -288,7 +289,7 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Ex
     done
 }
 
-async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
+async fn until_interrupted(global: &GlobalArgs, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
     let stop = CancellationToken::new();
     let next = if args.prefix.is_some() || args.dry_run {
         "run the same command again"
@@ -297,15 +298,17 @@ async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> a
     };
     match interruptible(&stop, Box::pin(open_and_restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
-        Some((Err(_), true)) | None => {
-            Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
-                .into())
+        Some((Err(_), true)) | None => Err(HintedError {
+            what: "the restore was interrupted".to_owned(),
+            next: next.to_owned(),
+            exit: Exit::Interrupted,
         }
+        .into()),
     }
 }
 
 async fn open_and_restore(
-    global: &Global,
+    global: &GlobalArgs,
     args: RestoreArgs,
     data: &Path,
     stop: &CancellationToken,
@@ -322,8 +325,12 @@ async fn open_and_restore(
         ));
     });
     let restored = restore(global, &args, &repository, data, stop).await;
-    let attempt =
-        Attempt { repository: &repository, target: args.target(), timeline: args.timeline, format: global.output };
+    let attempt = FailedRequest {
+        repository: &repository,
+        target: args.target(),
+        timeline: args.timeline,
+        format: global.output,
+    };
     match restored {
         Ok(exit) => Ok(exit),
         failed => stop.run_until_cancelled(attempt.advise(failed)).await.context("interrupted")?,
@@ -331,7 +338,7 @@ async fn open_and_restore(
 }
 
 async fn restore(
-    global: &Global,
+    global: &GlobalArgs,
     args: &RestoreArgs,
     repository: &Repository,
     data: &Path,
@@ -350,7 +357,7 @@ async fn restore(
     if args.dry_run {
         return Ok(exit(&plan));
     }
-    if global.output == Format::Table {
+    if global.output == OutputFormat::Table {
         output::eprint(plan.to_string());
     }
     let locate = started.elapsed();
@@ -391,16 +398,16 @@ async fn restore(
 }
 
 /// Says what the user does not know yet about the plan that was followed.
-fn announce_plan(format: Format, planned: &RestorePlan, followed: &RestorePlan) {
+fn announce_plan(format: OutputFormat, planned: &RestorePlan, followed: &RestorePlan) {
     match format {
-        Format::Table if followed != planned => output::eprint(format!("the plan has changed: {followed}")),
+        OutputFormat::Table if followed != planned => output::eprint(format!("the plan has changed: {followed}")),
         // The output has only keys.
-        Format::Json if followed.prefix.is_some() => {
+        OutputFormat::Json if followed.prefix.is_some() => {
             output::eprint(format!("target: {}", followed.target));
             followed.remarks().for_each(|(level, text)| output::eprint(format!("{level}: {text}")));
         }
-        Format::Json => followed.unchecked_end.iter().for_each(|text| output::eprint(format!("warning: {text}"))),
-        Format::Table => {}
+        OutputFormat::Json => followed.unchecked_end.iter().for_each(|text| output::eprint(format!("warning: {text}"))),
+        OutputFormat::Table => {}
     }
 }
 

@@ -11,10 +11,10 @@ use mainstay_status::format::{size, time};
 use serde::Serialize;
 
 use super::ClusterRepositoryArgs;
-use super::relation::{self, Mismatch, Relation};
-use crate::failure::{Hint, usage};
+use super::relation::{self, RepositoryMismatch, RepositoryRelation};
+use crate::failure::{HintedError, usage};
 use crate::observe::status::{ask, primary};
-use crate::{Format, Global, connect, output};
+use crate::{GlobalArgs, OutputFormat, connect, output};
 
 /// Keep a base backup until you unpin it
 #[derive(Debug, Args)]
@@ -67,25 +67,25 @@ pub struct PruneArgs {
 }
 
 #[derive(Serialize)]
-struct Changed {
+struct PinOutput {
     repository: String,
     name: String,
 }
 
-pub(crate) async fn pin(global: &Global, args: PinArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn pin(global: &GlobalArgs, args: PinArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open(global).await?;
     repository.pin_base(&args.base).await?;
-    let changed = Changed { repository: repository.url().to_owned(), name: args.base };
+    let changed = PinOutput { repository: repository.url().to_owned(), name: args.base };
     let text =
         || format!("base {0} stays in {1} until you run `mainstay backup unpin {0}`", changed.name, changed.repository);
     output::print(global.output, &changed, text)?;
     Ok(Exit::Ok)
 }
 
-pub(crate) async fn unpin(global: &Global, args: UnpinArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn unpin(global: &GlobalArgs, args: UnpinArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open(global).await?;
     repository.remove_restore_point(&args.name).await?;
-    let changed = Changed { repository: repository.url().to_owned(), name: args.name };
+    let changed = PinOutput { repository: repository.url().to_owned(), name: args.name };
     output::print(global.output, &changed, || format!("removed {} from {}", changed.name, changed.repository))?;
     Ok(Exit::Ok)
 }
@@ -99,7 +99,7 @@ struct Report {
     pruned: PruneResult,
 }
 
-pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn prune(global: &GlobalArgs, args: PruneArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open(global).await?;
     let policy = match args.keep {
         Some(policy) => policy,
@@ -109,7 +109,7 @@ pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Ex
         output::eprint(format!("warning: {warning}"));
     }
     // A prune that fails halfway prints no result.
-    if global.output == Format::Table && !args.dry_run {
+    if global.output == OutputFormat::Table && !args.dry_run {
         output::eprint(format!("pruning {} with the policy {policy}", repository.url()));
     }
     let pruned = run_prune(&repository, None, &policy, args.dry_run).await?;
@@ -121,8 +121,8 @@ pub(crate) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Ex
 }
 
 /// Asks the primary for its own retention policy for a repository.
-async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::Result<RetentionPolicy> {
-    let missing = |what: &str| Hint {
+async fn configured_policy(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<RetentionPolicy> {
+    let missing = |what: &str| HintedError {
         what: what.to_owned(),
         next: "say what to keep, for example --keep '7d, 30 daily, 12 monthly'".to_owned(),
         exit: Exit::Usage,
@@ -132,13 +132,16 @@ async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::
         .ok_or_else(|| missing(&format!("the retention policy is not known: {}", connect::no_primary(&answers))))?;
     let mut settings = connect::client(global)?.diagnose(endpoint, u64::MAX).await?.configuration;
     let path = match relation::check((endpoint, status), repository).await? {
-        Ok(Relation::First) => KEEP,
-        Ok(Relation::Copy) => COPY_KEEP,
-        Err(Mismatch { why, .. }) => {
+        Ok(RepositoryRelation::First) => KEEP,
+        Ok(RepositoryRelation::Copy) => COPY_KEEP,
+        Err(RepositoryMismatch { why, .. }) => {
             let next = "name its own cluster with --endpoints, or say what to keep with --keep".to_owned();
-            return Err(
-                Hint { what: format!("the retention policy does not apply: {why}"), next, exit: Exit::Failed }.into()
-            );
+            return Err(HintedError {
+                what: format!("the retention policy does not apply: {why}"),
+                next,
+                exit: Exit::Failed,
+            }
+            .into());
         }
     };
     let keep =

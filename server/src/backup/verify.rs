@@ -11,10 +11,10 @@ use mainstay_status::format::size;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::{Attempt, ClusterRepositoryArgs, PastArgs, RateArgs};
+use super::{ClusterRepositoryArgs, FailedRequest, PastArgs, RateArgs};
 use crate::observe::status::{ask, primary};
 use crate::progress::Progress;
-use crate::{DEFAULT_ENDPOINT, Global, output};
+use crate::{DEFAULT_ENDPOINT, GlobalArgs, output};
 
 /// Check that the objects in a repository are there and undamaged
 #[derive(Debug, Args)]
@@ -70,7 +70,7 @@ struct VerifyReport<'a> {
     is_latest: bool,
 }
 
-pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result<Exit> {
     let repository = args.rate.limit(args.past.apply(args.repository.open_to_look(global).await?)?);
     let archived = archived_by_cluster(global, &args.repository, &repository).await;
     let progress = Mutex::new(Progress::bytes("verify", 0));
@@ -82,7 +82,7 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
     let progress = progress.into_inner();
     progress.clear();
     let seconds = progress.seconds();
-    let mut verified = Attempt::latest(&repository, global.output).advise(verified).await?;
+    let mut verified = FailedRequest::latest(&repository, global.output).advise(verified).await?;
     if let Some((timeline, lsn)) = archived {
         verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
     }
@@ -100,7 +100,7 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exi
 
 /// Returns up to where a running cluster has archived into this repository, if the user has named such a cluster.
 async fn archived_by_cluster(
-    global: &Global,
+    global: &GlobalArgs,
     args: &ClusterRepositoryArgs,
     repository: &Repository,
 ) -> Option<(TimelineId, Lsn)> {

@@ -10,7 +10,7 @@ use mainstay_engine::TimelineId;
 use mainstay_status::format::time;
 use tokio::time::Instant;
 
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 
 /// A running cluster archives a record within this time after the previous one. An idle one writes a record every 30 to 35 s.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// What the archive must contain.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wanted {
+pub(super) enum WaitTarget {
     /// A record committed at or after this time, in microseconds since the Unix epoch.
     Time(u64),
     /// A certain record.
@@ -33,13 +33,13 @@ pub(super) enum Wanted {
 }
 
 /// Returns how long it is worth waiting, if the last archived record was committed at `end_us`.
-fn patience(wanted: Wanted, end_us: u64, now_us: u64) -> Duration {
+fn patience(target: WaitTarget, end_us: u64, now_us: u64) -> Duration {
     let while_alive = SILENCE_MAX.saturating_sub(Duration::from_micros(now_us.saturating_sub(end_us)));
-    match wanted {
-        Wanted::Time(us) if us > now_us => Duration::ZERO,
-        Wanted::Time(_) => while_alive,
-        Wanted::Record => while_alive.min(RECORD_WAIT),
-        Wanted::Changes => while_alive.min(CHANGES_WAIT),
+    match target {
+        WaitTarget::Time(us) if us > now_us => Duration::ZERO,
+        WaitTarget::Time(_) => while_alive,
+        WaitTarget::Record => while_alive.min(RECORD_WAIT),
+        WaitTarget::Changes => while_alive.min(CHANGES_WAIT),
     }
 }
 
@@ -54,19 +54,19 @@ pub(super) async fn archive_end(repository: &Repository, timeline: Option<Timeli
 }
 
 /// A bounded wait for the archive.
-pub(super) struct Wait {
+pub(super) struct ArchiveWait {
     deadline: Instant,
 }
 
-impl Wait {
+impl ArchiveWait {
     /// Starts the wait, and says so. It is over at once if the archive is too old for a running cluster.
-    pub(super) fn start(wanted: Wanted, end_us: Option<u64>, format: Format) -> Self {
+    pub(super) fn start(wanted: WaitTarget, end_us: Option<u64>, format: OutputFormat) -> Self {
         let patience = end_us.map_or(Duration::ZERO, |end_us| patience(wanted, end_us, time::now_us()));
-        if !patience.is_zero() && format == Format::Table {
+        if !patience.is_zero() && format == OutputFormat::Table {
             let what = match wanted {
-                Wanted::Time(_) => "a record after the target (an idle cluster writes one every 30 s)",
-                Wanted::Record => "the target",
-                Wanted::Changes => "newer changes",
+                WaitTarget::Time(_) => "a record after the target (an idle cluster writes one every 30 s)",
+                WaitTarget::Record => "the target",
+                WaitTarget::Changes => "newer changes",
             };
             let seconds = patience.as_millis().div_ceil(1000);
             output::eprint(format!("waiting up to {seconds} s until the cluster has archived {what}"));
@@ -89,11 +89,11 @@ mod tests {
     #[test]
     fn a_restore_waits_only_while_that_can_help() {
         const S: u64 = 1_000_000;
-        let seconds = |wanted, end| patience(wanted, end * S, 1000 * S).as_secs();
-        let (past, future) = (Wanted::Time(995 * S), Wanted::Time(1001 * S));
-        assert_eq!([past, future, Wanted::Record, Wanted::Changes].map(|w| seconds(w, 990)), [30, 0, 10, 3]);
-        assert_eq!([past, Wanted::Record, Wanted::Changes].map(|w| seconds(w, 960)), [0; 3]);
+        let seconds = |target, end| patience(target, end * S, 1000 * S).as_secs();
+        let (past, future) = (WaitTarget::Time(995 * S), WaitTarget::Time(1001 * S));
+        assert_eq!([past, future, WaitTarget::Record, WaitTarget::Changes].map(|w| seconds(w, 990)), [30, 0, 10, 3]);
+        assert_eq!([past, WaitTarget::Record, WaitTarget::Changes].map(|w| seconds(w, 960)), [0; 3]);
         // The clock of the cluster may be ahead.
-        assert_eq!(seconds(Wanted::Record, 5000), 10);
+        assert_eq!(seconds(WaitTarget::Record, 5000), 10);
     }
 }

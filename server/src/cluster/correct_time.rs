@@ -9,7 +9,7 @@ use mainstay_status::offset_text;
 use serde_json::json;
 
 use super::print;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Correct the time of the cluster if it differs from the clocks of its machines
 #[derive(Debug, Args)]
@@ -42,7 +42,10 @@ fn describe(c: CorrectTimeResponse, is_done: bool) -> String {
     format!("the time of the cluster {} {}; {effect}", if is_done { "was" } else { "is" }, offset_text(c.offset_ms))
 }
 
-pub(super) async fn run(global: &Global, CorrectTimeArgs { dry_run, yes }: CorrectTimeArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(
+    global: &GlobalArgs,
+    CorrectTimeArgs { dry_run, yes }: CorrectTimeArgs,
+) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let mut found = client.correct_time(true).await?;
     if !dry_run {

@@ -6,12 +6,12 @@ use clap::Args;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::{StatusResponse, StorageStatus};
 use mainstay_status::format::{size, time};
-use mainstay_status::{self as status, Answer};
+use mainstay_status::{self as status, EndpointResponse};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::observe::status::ask;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Time between two requests for the status of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -91,9 +91,9 @@ impl State {
     }
 }
 
-fn report(lsn: u64, before: &[Answer], now: &[Answer]) -> Report {
+fn report(lsn: u64, before: &[EndpointResponse], now: &[EndpointResponse]) -> Report {
     let bytes = |storage: &StorageStatus| storage.table_bytes + storage.log_bytes;
-    let node = |(addr, answer): &Answer| {
+    let node = |(addr, answer): &EndpointResponse| {
         let had = before.iter().find(|(a, _)| a == addr).and_then(|(_, answer)| answer.as_ref().ok()?.storage.as_ref());
         let has = answer.as_ref().ok().and_then(|status| status.storage.as_ref());
         NodeReport {
@@ -104,7 +104,7 @@ fn report(lsn: u64, before: &[Answer], now: &[Answer]) -> Report {
             log_bytes: has.map(|s| s.log_bytes),
         }
     };
-    let has_data = |(_, answer): &&Answer| !answer.as_ref().is_ok_and(|status| status.role == "witness");
+    let has_data = |(_, answer): &&EndpointResponse| !answer.as_ref().is_ok_and(|status| status.role == "witness");
     Report { lsn, nodes: now.iter().filter(has_data).map(node).collect() }
 }
 
@@ -117,7 +117,7 @@ fn text(report: &Report) -> String {
     format!("gave up the history before LSN {}\n\n{table}", report.lsn)
 }
 
-pub(super) async fn run(global: &Global, DropHistoryArgs { yes, wait }: DropHistoryArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, DropHistoryArgs { yes, wait }: DropHistoryArgs) -> anyhow::Result<Exit> {
     if !output::confirm(QUESTION, yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);

@@ -8,13 +8,13 @@ use mainstay_client::{Change, Client, LostChanges, LostWrites, Operation};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
-use mainstay_status::recovery::{self, Described};
+use mainstay_status::recovery::{self, RecoverySummary};
 use serde::Serialize;
 
 use crate::data::export::{write_delete, write_put};
-use crate::failure::{Hint, usage};
+use crate::failure::{HintedError, usage};
 use crate::observe::status::ask;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Maximum number of files in one export. They are read at the same time.
 const EXPORT_MAX: usize = 1000;
@@ -46,21 +46,21 @@ pub struct LostWritesArgs {
 
 #[derive(Serialize)]
 struct Report {
-    lost: Vec<Lost>,
+    lost: Vec<LostWritesFile>,
     /// Nodes that could not be read, and why.
-    unknown: Vec<Unknown>,
+    unknown: Vec<UnreachableNode>,
     /// They can have lost writes that no node has.
-    recoveries: Vec<Described>,
+    recoveries: Vec<RecoverySummary>,
 }
 
 #[derive(Serialize)]
-struct Unknown {
+struct UnreachableNode {
     addr: String,
     why: String,
 }
 
 #[derive(Serialize)]
-struct Lost {
+struct LostWritesFile {
     node: u64,
     #[serde(skip)]
     addr: String,
@@ -74,7 +74,7 @@ struct Lost {
     damage: Option<String>,
 }
 
-impl Lost {
+impl LostWritesFile {
     fn new(node: u64, addr: &str, l: LostWrites) -> Self {
         let known = |n| (!l.whole_data).then_some(n);
         Self {
@@ -104,7 +104,7 @@ fn name(path: &str) -> &str {
     Path::new(path).file_name().and_then(|n| n.to_str()).unwrap_or(path)
 }
 
-pub(crate) async fn run(global: &Global, args: LostWritesArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: LostWritesArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let mut report = gather(global, &client).await?;
     if !args.files.is_empty() {
@@ -112,7 +112,7 @@ pub(crate) async fn run(global: &Global, args: LostWritesArgs) -> anyhow::Result
         if let Some(missing) = args.files.iter().find(|f| !report.lost.iter().any(|l| l.name() == name(f))) {
             let next = "`mainstay cluster lost-writes` lists the files".to_owned();
             let what = format!("none of the nodes that answered has {missing}");
-            return Err(Hint { what, next, exit: Exit::NotFound }.into());
+            return Err(HintedError { what, next, exit: Exit::NotFound }.into());
         }
     }
     let is_whole = if args.export {
@@ -124,7 +124,7 @@ pub(crate) async fn run(global: &Global, args: LostWritesArgs) -> anyhow::Result
     Ok(if is_whole && report.unknown.is_empty() { Exit::Ok } else { Exit::Warnings })
 }
 
-async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
+async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> {
     let mut report = Report { lost: Vec::new(), unknown: Vec::new(), recoveries: Vec::new() };
     let mut diagnoses = Vec::new();
     for (addr, status) in ask(global).await? {
@@ -138,8 +138,8 @@ async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
             Err(e) => Err(e.clone()),
         };
         match found {
-            Ok((node, files)) => report.lost.extend(files.into_iter().map(|l| Lost::new(node, &addr, l))),
-            Err(why) => report.unknown.push(Unknown { addr, why }),
+            Ok((node, files)) => report.lost.extend(files.into_iter().map(|l| LostWritesFile::new(node, &addr, l))),
+            Err(why) => report.unknown.push(UnreachableNode { addr, why }),
         }
     }
     report.recoveries = recovery::collect(Vec::new(), &diagnoses);
@@ -159,7 +159,7 @@ fn text(r: &Report) -> String {
         };
         out.push(none.to_owned());
     } else {
-        let row = |l: &Lost| {
+        let row = |l: &LostWritesFile| {
             let lsns = l.first_lsn.zip(l.last_lsn).map_or_else(|| "?".to_owned(), |(a, b)| format!("{a} to {b}"));
             let writes = l.writes.map_or_else(|| "?".to_owned(), |n| n.to_string());
             vec![l.node.to_string(), l.time.clone(), lsns, writes, l.committed.to_owned(), l.path.clone()]
@@ -188,7 +188,7 @@ fn notes(r: &Report) -> Vec<String> {
 
 /// A file that is being read.
 struct Source<'a> {
-    lost: &'a Lost,
+    lost: &'a LostWritesFile,
     changes: LostChanges,
     next: Option<Change>,
 }
@@ -215,7 +215,7 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
         return Err(usage(format!("there are {} files; choose at most {EXPORT_MAX} of them", report.lost.len())));
     }
     notes(report).iter().for_each(output::eprint);
-    let mut is_whole = !report.lost.iter().any(Lost::is_whole_data);
+    let mut is_whole = !report.lost.iter().any(LostWritesFile::is_whole_data);
     let mut sources = Vec::new();
     for lost in report.lost.iter().filter(|l| !l.is_whole_data()) {
         match client.read_lost_writes(&lost.addr, lost.name()).await {

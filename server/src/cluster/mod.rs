@@ -14,7 +14,7 @@ use mainstay_node::codes::Exit;
 use mainstay_node::config::{check_bound, parse_loss, parse_max_lag};
 use mainstay_proto::v1::StatusResponse;
 use mainstay_replication::policy::MaxLag;
-use mainstay_status::facts::Primary;
+use mainstay_status::facts::PrimaryFacts;
 use mainstay_status::format::{size, time};
 use mainstay_status::if_lost;
 use mainstay_status::max_lag::{max_lag_message, max_lag_of};
@@ -22,7 +22,7 @@ use serde::Serialize;
 
 use super::failure::usage;
 use super::observe::status::ask;
-use super::{Global, connect, output};
+use super::{GlobalArgs, connect, output};
 use lost_writes::LostWritesArgs;
 use votes::{AddVoterArgs, ReplaceArgs, SpareAfterArgs};
 
@@ -218,7 +218,7 @@ struct Members {
 
 /// The result of a change.
 #[derive(Default, Serialize)]
-struct Changed<'a> {
+struct ChangeOutput<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     mode: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -233,20 +233,20 @@ struct Changed<'a> {
 }
 
 #[derive(Serialize)]
-struct Promoted {
+struct PromoteOutput {
     addr: String,
     epoch: u64,
     lossy: bool,
     notes: Vec<String>,
 }
 
-pub(crate) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, command: ClusterCommand) -> anyhow::Result<Exit> {
     match command {
         ClusterCommand::Members => members(global).await,
         ClusterCommand::Mode(args) => mode(global, args).await,
         ClusterCommand::Remove(args) => {
             connect::client(global)?.remove_member(args.node).await?;
-            print(global, Changed { removed: Some(args.node), ..Changed::default() }, || {
+            print(global, ChangeOutput { removed: Some(args.node), ..ChangeOutput::default() }, || {
                 format!("node {} has left the cluster and can be switched off", args.node)
             })
         }
@@ -255,7 +255,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Res
         ClusterCommand::SpareAfter(args) => votes::spare_after(global, args).await,
         ClusterCommand::Switchover(args) => {
             let primary = connect::patient_client(global)?.switch_over(args.to.unwrap_or(0)).await?;
-            print(global, Changed { primary: Some(primary), ..Changed::default() }, || {
+            print(global, ChangeOutput { primary: Some(primary), ..ChangeOutput::default() }, || {
                 format!("node {primary} is primary")
             })
         }
@@ -275,7 +275,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Res
     }
 }
 
-async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
+async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let answers = mainstay_status::ask(&client).await;
     let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
@@ -302,22 +302,26 @@ async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
         && let Ok(after) = client.status(addr).await
     {
         min_in_sync = Some(after.min_in_sync).filter(|n| *n > 0).or(min_in_sync);
-        warnings.extend(if_lost::worse(&Primary::new(before), &Primary::new(&after)));
+        warnings.extend(if_lost::worse(&PrimaryFacts::new(before), &PrimaryFacts::new(&after)));
     }
     let min_in_sync = min_in_sync.filter(|_| args.mode == "sync");
-    print(global, Changed { mode: Some(&args.mode), min_in_sync, warnings: &warnings, ..Changed::default() }, || {
-        let warnings: String = warnings.iter().map(|text| format!("\nwarning: {text}")).collect();
-        let bound = match max_lag {
-            Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
-            None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
-            None => min_in_sync.map(|n| format!(" --min-in-sync {n}")).unwrap_or_default(),
-        };
-        format!(
-            "the cluster now runs in mode {}{bound}; if the nodes' own settings have another replication.mode \
+    print(
+        global,
+        ChangeOutput { mode: Some(&args.mode), min_in_sync, warnings: &warnings, ..ChangeOutput::default() },
+        || {
+            let warnings: String = warnings.iter().map(|text| format!("\nwarning: {text}")).collect();
+            let bound = match max_lag {
+                Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
+                None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
+                None => min_in_sync.map(|n| format!(" --min-in-sync {n}")).unwrap_or_default(),
+            };
+            format!(
+                "the cluster now runs in mode {}{bound}; if the nodes' own settings have another replication.mode \
              (--mode), --loss or --max-lag, remove that setting before they restart{warnings}",
-            args.mode
-        )
-    })
+                args.mode
+            )
+        },
+    )
 }
 
 /// Says why `--min-in-sync` does not apply as given. Released versions accept these values, so they are no error.
@@ -339,12 +343,12 @@ fn kept_minimum(primary: &StatusResponse) -> Option<u32> {
     }
 }
 
-fn print(global: &Global, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
+fn print(global: &GlobalArgs, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
     output::print(global.output, &value, text)?;
     Ok(Exit::Ok)
 }
 
-async fn members(global: &Global) -> anyhow::Result<Exit> {
+async fn members(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let answers = ask(global).await?;
     let answers = answers.iter().filter_map(|(_, r)| r.as_ref().ok());
     let newest = answers.max_by_key(|s: &&StatusResponse| (s.epoch, s.role == "primary"));
@@ -375,13 +379,13 @@ async fn members(global: &Global) -> anyhow::Result<Exit> {
     Ok(Exit::Ok)
 }
 
-async fn exercise(global: &Global, addr: String, yes: bool) -> anyhow::Result<Exit> {
+async fn exercise(global: &GlobalArgs, addr: String, yes: bool) -> anyhow::Result<Exit> {
     if !output::confirm("End following the cluster, and make this standby a separate one?", yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
     }
     let epoch = connect::client(global)?.promote_as_exercise(&addr).await?.epoch;
-    let promoted = Promoted { addr, epoch, lossy: false, notes: Vec::new() };
+    let promoted = PromoteOutput { addr, epoch, lossy: false, notes: Vec::new() };
     print(global, &promoted, || {
         format!("{} is primary of a separate cluster. Delete its data when you are done", promoted.addr)
     })
@@ -421,7 +425,7 @@ fn nodes_to_promote(mut nodes: Vec<(String, StatusResponse)>, destroyed: &[u64])
     Ok(nodes.into_iter().map(|(addr, _)| addr).collect())
 }
 
-async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
+async fn promote(global: &GlobalArgs, args: PromoteArgs) -> anyhow::Result<Exit> {
     if let (true, Some(node)) = (args.exercise, &args.node) {
         return exercise(global, node.clone(), args.yes).await;
     }
@@ -458,7 +462,7 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         };
         match client.promote_with_notes(&addr, request).await {
             Ok((p, notes)) => {
-                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy, notes };
+                let promoted = PromoteOutput { addr, epoch: p.epoch, lossy: p.lossy, notes };
                 let loss = match p.lossy {
                     true => {
                         "; a new timeline started, and acknowledged writes may be missing\n\

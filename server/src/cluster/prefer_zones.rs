@@ -4,7 +4,7 @@ use clap::Args;
 use mainstay_node::codes::Exit;
 use serde::Serialize;
 
-use crate::{Global, connect};
+use crate::{GlobalArgs, connect};
 
 /// Choose the zones in which the primary runs
 #[derive(Debug, Args)]
@@ -24,13 +24,13 @@ pub struct PreferZonesArgs {
 }
 
 #[derive(Serialize)]
-struct Preferred<'a> {
+struct PreferZonesOutput<'a> {
     preferred_zones: &'a [String],
 }
 
-pub(super) async fn run(global: &Global, args: PreferZonesArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, args: PreferZonesArgs) -> anyhow::Result<Exit> {
     connect::client(global)?.prefer_zones(&args.zones).await?;
-    super::print(global, Preferred { preferred_zones: &args.zones }, || match args.any {
+    super::print(global, PreferZonesOutput { preferred_zones: &args.zones }, || match args.any {
         true => "the primary may run in any zone".to_owned(),
         false => format!("the primary runs in {} whenever a node there can lead", args.zones.join(" or ")),
     })

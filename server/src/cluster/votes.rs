@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::print;
-use crate::failure::{Hint, usage};
-use crate::{Global, connect, output};
+use crate::failure::{HintedError, usage};
+use crate::{GlobalArgs, connect, output};
 
 /// Time between two questions whether a node has caught up.
 const POLL: Duration = Duration::from_millis(200);
@@ -73,13 +73,13 @@ fn parse_spare_after(text: &str) -> Result<Duration, String> {
     if SPARE_AFTER_RANGE.contains(&time) { Ok(time) } else { Err("must be 2s to 7d".to_owned()) }
 }
 
-pub(super) async fn add_voter(global: &Global, AddVoterArgs { node, wait }: AddVoterArgs) -> anyhow::Result<Exit> {
+pub(super) async fn add_voter(global: &GlobalArgs, AddVoterArgs { node, wait }: AddVoterArgs) -> anyhow::Result<Exit> {
     until_caught_up(global, node, wait).await?;
     connect::client(global)?.add_voter(node).await?;
     print(global, json!({ "voter": node }), || format!("node {node} is a voter"))
 }
 
-pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Result<Exit> {
+pub(super) async fn replace(global: &GlobalArgs, args: ReplaceArgs) -> anyhow::Result<Exit> {
     let ReplaceArgs { node: old, with: new, wait } = args;
     if old == new {
         return Err(usage("a node cannot replace itself; to replace its disk, start it with an empty data directory"));
@@ -111,7 +111,7 @@ pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Resul
 }
 
 /// Lets a new voter take the place of the primary. It tries until the timeout, because the whole command cannot be repeated any more.
-async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
+async fn take_over(global: &GlobalArgs, old: u64, new: u64) -> anyhow::Result<()> {
     const PAUSE: Duration = Duration::from_millis(500);
     let (client, patient, began) = (connect::client(global)?, connect::patient_client(global)?, Instant::now());
     let attempt = async || {
@@ -134,7 +134,7 @@ async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
     }
 }
 
-pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
+pub(super) async fn spare_after(global: &GlobalArgs, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
     connect::client(global)?.set_spare_after(time).await?;
     let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     print(global, json!({ "spare_after_ms": ms }), || {
@@ -143,7 +143,7 @@ pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareA
 }
 
 /// Returns what the primary knows about a node, and the ID of the primary.
-async fn member(global: &Global, node: u64) -> anyhow::Result<(Member, u64)> {
+async fn member(global: &GlobalArgs, node: u64) -> anyhow::Result<(Member, u64)> {
     let began = Instant::now();
     loop {
         let status = connect::primary_status(global).await?;
@@ -159,7 +159,7 @@ async fn member(global: &Global, node: u64) -> anyhow::Result<(Member, u64)> {
 }
 
 /// Waits until the primary says that a node has caught up. Returns the ID of the primary.
-async fn until_caught_up(global: &Global, node: u64, wait: Duration) -> anyhow::Result<u64> {
+async fn until_caught_up(global: &GlobalArgs, node: u64, wait: Duration) -> anyhow::Result<u64> {
     let began = Instant::now();
     let mut has_told = false;
     loop {
@@ -180,5 +180,5 @@ async fn until_caught_up(global: &Global, node: u64, wait: Duration) -> anyhow::
 }
 
 fn hint(what: String, next: &str) -> anyhow::Error {
-    Hint { what, next: next.to_owned(), exit: Exit::Failed }.into()
+    HintedError { what, next: next.to_owned(), exit: Exit::Failed }.into()
 }

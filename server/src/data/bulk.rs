@@ -11,17 +11,17 @@ use mainstay_client::{Client, Error, InDoubt, Write, Written};
 use mainstay_node::codes::Exit;
 
 use super::put::AckLevel;
-use crate::failure::Hint;
+use crate::failure::HintedError;
 
 /// The writes of one command. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct Bulk {
+pub(super) struct BulkWriter {
     pub(super) client: Client,
     ack: AckLevel,
     is_acknowledged_early: Arc<AtomicBool>,
 }
 
-impl Bulk {
+impl BulkWriter {
     pub(super) fn new(client: Client, ack: AckLevel) -> Self {
         Self { client, ack, is_acknowledged_early: Arc::default() }
     }
@@ -57,5 +57,5 @@ fn report(in_doubt: &[InDoubt]) -> anyhow::Result<()> {
         "another node became the primary, so the writes from LSN {} to {} may be lost",
         first.first_lsn, last.last_lsn
     );
-    Err(Hint { what, next: "run the command again".to_owned(), exit: Exit::Unknown }.into())
+    Err(HintedError { what, next: "run the command again".to_owned(), exit: Exit::Unknown }.into())
 }

@@ -8,13 +8,13 @@ use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
 use serde::Serialize;
 
-use super::bulk::Bulk;
-use super::keys::{Keys, KeysArgs};
+use super::bulk::BulkWriter;
+use super::keys::{KeySelection, KeysArgs};
 use super::put::{AckLevel, ConditionArgs, show};
 use super::undo::series_command;
 use crate::failure::usage;
 use crate::notation::Notation;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Maximum number of keys in one write, if a range has to be deleted in several writes.
 const PART_KEYS: u64 = 1000;
@@ -57,12 +57,12 @@ pub struct DeleteArgs {
 }
 
 #[derive(Serialize)]
-struct Counted {
+struct DryRunOutput {
     dry_run: bool,
     keys: u64,
 }
 
-pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let notation = args.notation;
     let (start, end, question) = match args.range.as_deref() {
@@ -80,9 +80,9 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
             keys.advice().into_iter().for_each(output::eprint);
             let (start, end) = keys.range(notation)?;
             let question = match keys {
-                Keys::One(_) => None,
-                Keys::Prefix("") => Some("Delete ALL keys?".to_owned()),
-                Keys::Prefix(prefix) => Some(format!("Delete all keys that start with {prefix:?}?")),
+                KeySelection::One(_) => None,
+                KeySelection::Prefix("") => Some("Delete ALL keys?".to_owned()),
+                KeySelection::Prefix(prefix) => Some(format!("Delete all keys that start with {prefix:?}?")),
             };
             (start, end, question)
         }
@@ -100,7 +100,7 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
     };
     if args.dry_run {
         let keys = count(&client, start, end).await?;
-        output::print(global.output, &Counted { dry_run: true, keys }, || {
+        output::print(global.output, &DryRunOutput { dry_run: true, keys }, || {
             format!("would delete {}", counted(keys, "key"))
         })?;
         return Ok(Exit::Ok);
@@ -111,7 +111,7 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
         output::eprint("nothing was deleted");
         return Ok(Exit::Failed);
     }
-    let bulk = Bulk::new(client, args.ack);
+    let bulk = BulkWriter::new(client, args.ack);
     let written = match bulk.write(write).await {
         // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
         Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, &args, start, &end).await?.ok_or(e)?,
@@ -144,7 +144,12 @@ impl Drop for Parts<'_> {
 }
 
 /// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
-async fn in_parts(bulk: &Bulk, args: &DeleteArgs, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
+async fn in_parts(
+    bulk: &BulkWriter,
+    args: &DeleteArgs,
+    mut start: Vec<u8>,
+    end: &[u8],
+) -> anyhow::Result<Option<Written>> {
     let (mut parts, mut last) = (Parts { args, keys: 0, lsns: None }, None);
     let partly = |deleted| {
         format!("{} deleted; run the command again to delete the others", counted_as(deleted, "key was", "keys were"))

@@ -8,8 +8,8 @@ use mainstay_status::format::size::bytes;
 
 use super::keys::PrefixArgs;
 use crate::notation::Notation;
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Maximum number of further levels in which the command looks for the source of old versions.
 const LEVELS_MAX: usize = 8;
@@ -45,7 +45,7 @@ pub struct DuArgs {
     notation: Notation,
 }
 
-pub(crate) async fn run(global: &Global, args: DuArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: DuArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let separator = args.separator.as_deref().map_or(Ok(b"/".to_vec()), |text| notation.decode(text))?.into();
     let prefix = notation.any_key(args.prefix.text()?)?.into();
@@ -53,14 +53,15 @@ pub(crate) async fn run(global: &Global, args: DuArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let usage = client.usage(args.node.as_deref(), request.clone()).await;
     let usage = usage.inspect_err(|error| {
-        if args.node.is_none() && global.output == Format::Table {
+        if args.node.is_none() && global.output == OutputFormat::Table {
             advise(error);
         }
     })?;
     let stored_bytes = usage.total.as_ref().map_or(0, |total| total.stored_bytes);
     let mut source = usage.children.iter().find(|child| is_mostly_old(child, stored_bytes)).cloned();
     for _ in 0..LEVELS_MAX {
-        let Some(prefix) = source.as_ref().filter(|child| child.is_prefix && global.output == Format::Table) else {
+        let Some(prefix) = source.as_ref().filter(|child| child.is_prefix && global.output == OutputFormat::Table)
+        else {
             break;
         };
         let below = client

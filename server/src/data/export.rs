@@ -16,7 +16,7 @@ use super::get::ReadArgs;
 use super::keys::PrefixArgs;
 use super::long_scan::LongScan;
 use crate::progress::Progress;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Bytes of keys and values between two checks for a signal. A slow reader can take many seconds for one response of the node.
 const YIELD_BYTES: u64 = 16 << 10;
@@ -107,7 +107,7 @@ fn write_line(out: &mut impl Write, line: &Line<'_>) -> std::io::Result<()> {
     out.write_all(b"\n")
 }
 
-pub(crate) async fn run(global: &Global, args: ExportArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result<Exit> {
     let prefix = args.prefix.text()?.as_bytes();
     let end = prefix_end(prefix);
     let client = connect::client(global)?;

@@ -11,10 +11,10 @@ use mainstay_status::format::json::json_line;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
-use crate::failure::NotFound;
-use crate::notation::{Json, Notation};
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use crate::failure::NotFoundError;
+use crate::notation::{JsonValue, Notation};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Read a key; exits with code 5 if it does not exist
 #[derive(Debug, Args)]
@@ -58,15 +58,15 @@ pub(crate) struct ReadArgs {
 }
 
 #[derive(Serialize)]
-struct Found<'a> {
-    key: Json<'a>,
-    value: Json<'a>,
+struct GetOutput<'a> {
+    key: JsonValue<'a>,
+    value: JsonValue<'a>,
     version: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
 }
 
-pub(crate) async fn run(global: &Global, args: GetArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: GetArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let client = connect::client(global)?;
     if args.settled {
@@ -75,18 +75,18 @@ pub(crate) async fn run(global: &Global, args: GetArgs) -> anyhow::Result<Exit> 
     let key = notation.key(&args.key)?;
     let found = client.get_with(key, connect::read_options(&client, args.read).await?).await?;
     let Some(entry) = found else {
-        return Err(NotFound(format!("{:?}", args.key)).into());
+        return Err(NotFoundError(format!("{:?}", args.key)).into());
     };
     let mut out = output::stdout();
     match global.output {
-        Format::Json => {
+        OutputFormat::Json => {
             let expires = (entry.expiry_us != 0).then(|| time::utc(entry.expiry_us));
             let key = notation.json(&entry.key);
             let value = notation.json(&entry.value);
-            let found = Found { key, value, version: entry.version, expires };
+            let found = GetOutput { key, value, version: entry.version, expires };
             json_line(&mut out, &found)?;
         }
-        Format::Table => match notation.encode(&entry.value) {
+        OutputFormat::Table => match notation.encode(&entry.value) {
             Some(text) => writeln!(out, "{text}")?,
             None if output::stdout_is_terminal() => {
                 let text = escape::lines(&String::from_utf8_lossy(&entry.value));

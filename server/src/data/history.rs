@@ -9,10 +9,10 @@ use mainstay_status::format::json::json_line;
 use mainstay_status::format::time;
 use serde::Serialize;
 
-use super::keys::{Keys, KeysArgs};
-use crate::notation::{Json, Notation};
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use super::keys::{KeySelection, KeysArgs};
+use crate::notation::{JsonValue, Notation};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Show when and how keys were changed
 #[derive(Debug, Args)]
@@ -46,20 +46,20 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     commit_time: Option<String>,
     change: &'a str,
-    key: Json<'a>,
+    key: JsonValue<'a>,
     /// The first 256 bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Json<'a>>,
+    value: Option<JsonValue<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_bytes: Option<u64>,
 }
 
-pub(crate) async fn run(global: &Global, args: HistoryArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Result<Exit> {
     let keys = args.keys.keys()?;
     let (start, end) = keys.range(args.notation)?;
     let since = args.since.unwrap_or(0);
     let client = connect::client(global)?;
-    let groups_deletes = global.output == Format::Table && matches!(keys, Keys::Prefix(_));
+    let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
     let found = match groups_deletes {
         true => client.grouped_history(start, end, since, args.limit).await?,
         false => client.history(start, end, since, args.limit).await?,
@@ -85,18 +85,18 @@ pub(crate) async fn run(global: &Global, args: HistoryArgs) -> anyhow::Result<Ex
     Ok(Exit::Ok)
 }
 
-fn line(out: &mut impl Write, format: Format, notation: Notation, c: &KeyChange) -> anyhow::Result<()> {
+fn line(out: &mut impl Write, format: OutputFormat, notation: Notation, c: &KeyChange) -> anyhow::Result<()> {
     let time = (c.commit_ts_us != 0).then(|| time::utc(c.commit_ts_us));
     let change = if c.value.is_some() { "put" } else { "delete" };
     let value = c.value.as_deref();
     match format {
-        Format::Json => {
+        OutputFormat::Json => {
             let value_bytes = value.map(|_| c.value_bytes);
             let key = notation.json(&c.key);
             let value = value.map(|v| notation.json(v));
             json_line(out, &Line { lsn: c.lsn, commit_time: time, change, key, value, value_bytes })?;
         }
-        Format::Table => {
+        OutputFormat::Table => {
             let time = time.unwrap_or_else(|| "earlier".to_owned());
             write!(out, "{}\t{time}\t{change}\t{}", c.lsn, notation.column(&c.key))?;
             if c.more_keys > 0 {

@@ -5,7 +5,7 @@ use mainstay_node::codes::Exit;
 use serde::Serialize;
 
 use crate::notation::Notation;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Add to the number in a key and print the result
 #[derive(Debug, Args)]
@@ -25,12 +25,12 @@ pub struct IncrArgs {
 }
 
 #[derive(Serialize)]
-struct Incremented {
+struct IncrOutput {
     value: i64,
 }
 
-pub(crate) async fn run(global: &Global, args: IncrArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: IncrArgs) -> anyhow::Result<Exit> {
     let value = connect::client(global)?.increment(args.notation.key(&args.key)?, args.by).await?;
-    output::print(global.output, &Incremented { value }, || value.to_string())?;
+    output::print(global.output, &IncrOutput { value }, || value.to_string())?;
     Ok(Exit::Ok)
 }

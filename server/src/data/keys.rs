@@ -40,7 +40,7 @@ pub(super) struct KeysArgs {
 
 /// The selected keys, as the user typed them.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Keys<'a> {
+pub(super) enum KeySelection<'a> {
     One(&'a str),
     Prefix(&'a str),
 }
@@ -51,25 +51,25 @@ impl KeysArgs {
         self.key.is_some() || self.prefix.is_some()
     }
 
-    pub(super) fn keys(&self) -> anyhow::Result<Keys<'_>> {
+    pub(super) fn keys(&self) -> anyhow::Result<KeySelection<'_>> {
         match (self.key.as_deref(), &self.prefix) {
-            (key, Some(flag)) => one_prefix(key, flag.as_deref()).map(Keys::Prefix),
-            (Some(key), None) => Ok(Keys::One(key)),
+            (key, Some(flag)) => one_prefix(key, flag.as_deref()).map(KeySelection::Prefix),
+            (Some(key), None) => Ok(KeySelection::One(key)),
             (None, None) => Err(usage("a KEY or --prefix PREFIX is required")),
         }
     }
 }
 
-impl Keys<'_> {
+impl KeySelection<'_> {
     /// Returns the start and the exclusive end of the keys.
     pub(super) fn range(self, notation: Notation) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
         Ok(match self {
-            Keys::One(key) => {
+            KeySelection::One(key) => {
                 let key = notation.any_key(key)?;
                 let end = [&key[..], &[0]].concat();
                 (key, end)
             }
-            Keys::Prefix(prefix) => {
+            KeySelection::Prefix(prefix) => {
                 let prefix = notation.decode(prefix)?;
                 let end = prefix_end(&prefix);
                 (prefix, end)
@@ -80,8 +80,8 @@ impl Keys<'_> {
     /// Returns advice if a single key looks like a prefix, or a prefix like a pattern.
     pub(super) fn advice(self) -> Option<String> {
         let key = match self {
-            Keys::One(key) => key,
-            Keys::Prefix(prefix) => {
+            KeySelection::One(key) => key,
+            KeySelection::Prefix(prefix) => {
                 return Some(format!(
                     "* is no wildcard; for all keys that start like this, use --prefix {:?}",
                     prefix.strip_suffix('*')?

@@ -10,7 +10,7 @@ use mainstay_status::format::time;
 use serde::Serialize;
 
 use crate::notation::Notation;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Write a key
 #[derive(Debug, Args)]
@@ -110,7 +110,7 @@ struct PutReport<'a> {
 }
 
 /// Prints the outcome of a write. A degraded cluster results in [`Exit::Warnings`].
-pub(crate) fn show(global: &Global, w: &Written) -> anyhow::Result<Exit> {
+pub(crate) fn show(global: &GlobalArgs, w: &Written) -> anyhow::Result<Exit> {
     let commit_time = time::utc(w.commit_ts_us);
     let outcome = PutReport {
         lsn: w.lsn,
@@ -127,7 +127,7 @@ pub(crate) fn show(global: &Global, w: &Written) -> anyhow::Result<Exit> {
     Ok(if w.degraded { Exit::Warnings } else { Exit::Ok })
 }
 
-pub(crate) async fn run(global: &Global, args: PutArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: PutArgs) -> anyhow::Result<Exit> {
     let key = args.notation.key(&args.key)?;
     let value = connect::value(&args.value, args.notation)?;
     let condition = args.conditions.condition(&key, args.notation)?;

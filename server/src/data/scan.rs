@@ -12,10 +12,10 @@ use mainstay_status::format::text::shell_word;
 use serde::Serialize;
 
 use super::get::ReadArgs;
-use super::keys::{Keys, PrefixArgs};
-use crate::notation::{Json, Notation};
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use super::keys::{KeySelection, PrefixArgs};
+use crate::notation::{JsonValue, Notation};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Maximum length of the part of a value that a terminal shows, in bytes.
 const SHOWN_BYTES_MAX: usize = 256;
@@ -61,18 +61,18 @@ pub struct ScanArgs {
 
 #[derive(Serialize)]
 struct Line<'a> {
-    key: Json<'a>,
+    key: JsonValue<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Json<'a>>,
+    value: Option<JsonValue<'a>>,
     version: u64,
 }
 
-pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: ScanArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let bound = |text: &Option<String>| notation.decode(text.as_deref().unwrap_or_default());
     let (start, end) = match args.prefix.text()? {
         "" => (bound(&args.start)?, bound(&args.end)?),
-        prefix => Keys::Prefix(prefix).range(notation)?,
+        prefix => KeySelection::Prefix(prefix).range(notation)?,
     };
     let client = connect::client(global)?;
     let mut scan = Scan::range(start, end).read(connect::read_options(&client, args.read).await?);
@@ -103,26 +103,26 @@ pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit>
 
 fn line(
     out: &mut impl Write,
-    format: Format,
+    format: OutputFormat,
     notation: Notation,
     e: &Entry,
     keys_only: bool,
     shown_max: usize,
 ) -> anyhow::Result<()> {
     match format {
-        Format::Json => {
+        OutputFormat::Json => {
             let value = (!keys_only).then(|| notation.json(&e.value));
             json_line(out, &Line { key: notation.json(&e.key), value, version: e.version })?;
         }
-        Format::Table if keys_only => writeln!(out, "{}", notation.column(&e.key))?,
-        Format::Table if e.value.len() > shown_max => {
+        OutputFormat::Table if keys_only => writeln!(out, "{}", notation.column(&e.key))?,
+        OutputFormat::Table if e.value.len() > shown_max => {
             // Half of a character would look like binary data.
             let is_boundary = |at: &usize| e.value[*at] & 0xc0 != 0x80;
             let start =
                 notation.column(&e.value[..(shown_max - 3..=shown_max).rfind(is_boundary).unwrap_or(shown_max)]);
             writeln!(out, "{}\t{start}… ({} in all)", notation.column(&e.key), size::bytes(e.value.len() as u64))?;
         }
-        Format::Table => writeln!(out, "{}\t{}", notation.column(&e.key), notation.column(&e.value))?,
+        OutputFormat::Table => writeln!(out, "{}\t{}", notation.column(&e.key), notation.column(&e.value))?,
     }
     Ok(())
 }

@@ -9,13 +9,13 @@ use mainstay_engine::Lsn;
 use mainstay_node::codes::Exit;
 use mainstay_node::service::watch::beyond_log;
 use mainstay_status::format::json::json_line;
-use mainstay_status::format::text::{Text, escaped};
+use mainstay_status::format::text::{JsonBytes, escaped};
 use mainstay_status::format::time;
 use serde::Serialize;
 
 use super::keys::PrefixArgs;
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Follow committed changes
 #[derive(Debug, Args)]
@@ -43,28 +43,28 @@ struct Line<'a> {
     commit_ts_us: u64,
     commit_time: &'a str,
     #[serde(flatten)]
-    operation: Shown<'a>,
+    operation: OperationOutput<'a>,
 }
 
 #[derive(Serialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-enum Shown<'a> {
+enum OperationOutput<'a> {
     Put {
-        key: Text<'a>,
-        value: Text<'a>,
+        key: JsonBytes<'a>,
+        value: JsonBytes<'a>,
         #[serde(skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },
     Delete {
-        key: Text<'a>,
+        key: JsonBytes<'a>,
     },
     DeleteRange {
-        start: Text<'a>,
-        end: Text<'a>,
+        start: JsonBytes<'a>,
+        end: JsonBytes<'a>,
     },
 }
 
-pub(crate) async fn run(global: &Global, args: WatchArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: WatchArgs) -> anyhow::Result<Exit> {
     let prefix = args.prefix.text()?;
     let client = connect::client(global)?;
     let mut changes = client.watch(args.from.unwrap_or(0), prefix, args.to.unwrap_or(0)).await?;
@@ -79,21 +79,25 @@ pub(crate) async fn run(global: &Global, args: WatchArgs) -> anyhow::Result<Exit
     Ok(Exit::Ok)
 }
 
-fn shown(operation: &Operation) -> Shown<'_> {
+fn shown(operation: &Operation) -> OperationOutput<'_> {
     match operation {
-        Operation::Put { key, value, ttl_ms } => {
-            Shown::Put { key: Text(key), value: Text(value), ttl_ms: (*ttl_ms != 0).then_some(*ttl_ms) }
+        Operation::Put { key, value, ttl_ms } => OperationOutput::Put {
+            key: JsonBytes(key),
+            value: JsonBytes(value),
+            ttl_ms: (*ttl_ms != 0).then_some(*ttl_ms),
+        },
+        Operation::Delete { key } => OperationOutput::Delete { key: JsonBytes(key) },
+        Operation::DeleteRange { start, end } => {
+            OperationOutput::DeleteRange { start: JsonBytes(start), end: JsonBytes(end) }
         }
-        Operation::Delete { key } => Shown::Delete { key: Text(key) },
-        Operation::DeleteRange { start, end } => Shown::DeleteRange { start: Text(start), end: Text(end) },
     }
 }
 
-fn show(format: Format, change: &Change) -> anyhow::Result<()> {
+fn show(format: OutputFormat, change: &Change) -> anyhow::Result<()> {
     let mut out = output::stdout();
     let commit_time = time::utc(change.commit_ts_us);
     for operation in change.operations.iter().map(shown) {
-        if format == Format::Json {
+        if format == OutputFormat::Json {
             let lsn = change.lsn;
             let epoch = change.epoch;
             let commit_ts_us = change.commit_ts_us;
@@ -102,9 +106,9 @@ fn show(format: Format, change: &Change) -> anyhow::Result<()> {
         }
         write!(out, "{}\t{commit_time}\t", change.lsn)?;
         match operation {
-            Shown::Put { key, value, .. } => writeln!(out, "put\t{}\t{}", escaped(key.0), escaped(value.0))?,
-            Shown::Delete { key } => writeln!(out, "delete\t{}", escaped(key.0))?,
-            Shown::DeleteRange { start, end } => {
+            OperationOutput::Put { key, value, .. } => writeln!(out, "put\t{}\t{}", escaped(key.0), escaped(value.0))?,
+            OperationOutput::Delete { key } => writeln!(out, "delete\t{}", escaped(key.0))?,
+            OperationOutput::DeleteRange { start, end } => {
                 writeln!(out, "delete-range\t{}\t{}", escaped(start.0), escaped(end.0))?;
             }
         }

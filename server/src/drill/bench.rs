@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_drill::live::judge;
-use mainstay_drill::live::rounds::{LoadResult, Options, Rounds};
+use mainstay_drill::live::rounds::{LoadOptions, LoadResult, RoundRunner};
 use mainstay_drill::live::tally::{Interruption, Interruptions, Latency, Measurements};
-use mainstay_drill::{Progress, Verdict};
+use mainstay_drill::{ProgressCallback, Verdict};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::time;
 use serde::Serialize;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::signals::{exit, interruptible};
 use super::spinner::Spinner;
 use crate::failure::usage;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// The default of `--prefix`.
 pub(super) const PREFIX: &str = "mainstay-bench/";
@@ -68,9 +68,9 @@ struct Report {
 ///
 /// # Errors
 /// Fails if the load cannot start, for example because the user may not write.
-pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: BenchArgs) -> anyhow::Result<Exit> {
     let BenchArgs { time, writes_per_second, clients, prefix, seed, dir } = args;
-    let options = Options {
+    let options = LoadOptions {
         prefix,
         time: Some(time),
         clients,
@@ -102,15 +102,15 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit
 
 /// Starts the load on the cluster that the global options name.
 pub(super) async fn start_load<'a>(
-    global: &Global,
-    options: Options,
-    progress: Progress<'a>,
+    global: &GlobalArgs,
+    options: LoadOptions,
+    progress: ProgressCallback<'a>,
     stop: &CancellationToken,
-) -> anyhow::Result<Rounds<'a>> {
+) -> anyhow::Result<RoundRunner<'a>> {
     if options.prefix.len() > PREFIX_BYTES_MAX {
         return Err(usage(format!("--prefix has more than {PREFIX_BYTES_MAX} bytes")));
     }
-    Rounds::start(|| connect::client(global), options, progress, stop.clone()).await
+    RoundRunner::start(|| connect::client(global), options, progress, stop.clone()).await
 }
 
 pub(super) fn measured_text(measured: &Measurements) -> String {

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_client::StatusResponse;
-use mainstay_drill::live::chaos::{Chaos, ChaosReport, FaultSummary, Options, can_switch_over, wait_until_ready};
-use mainstay_drill::live::command::Template;
+use mainstay_drill::live::chaos::{
+    ChaosOptions, ChaosReport, ChaosRun, FaultSummary, can_switch_over, wait_until_ready,
+};
+use mainstay_drill::live::command::CommandTemplate;
 use mainstay_drill::live::rounds;
 use mainstay_drill::page::{Table, write_report};
 use mainstay_drill::report::html;
@@ -18,7 +20,7 @@ use super::signals::{exit, interruptible};
 use super::spinner::Spinner;
 use super::{DrillArgs, RTO_SECONDS};
 use crate::failure::usage;
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// The default of `--recovery-timeout`.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -32,10 +34,10 @@ pub(super) struct ChaosArgs {
     time: Option<Duration>,
     /// Shell command that breaks a node; {node} is its host, {id} its number. Repeat the option for more kinds of faults
     #[arg(long, value_name = "COMMAND")]
-    faults: Vec<Template>,
+    faults: Vec<CommandTemplate>,
     /// Shell command that brings the node back, half of --duration after each fault
     #[arg(long, value_name = "COMMAND", requires = "faults")]
-    heal: Option<Template>,
+    heal: Option<CommandTemplate>,
     /// Maximum number of nodes that one fault hits; the cluster must survive it [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4), value_name = "N", requires = "faults")]
     max_down: Option<u32>,
@@ -54,9 +56,9 @@ pub(super) struct ChaosArgs {
 ///
 /// # Errors
 /// Fails before the first fault if the cluster is not healthy, or would not survive the faults.
-pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, args: &DrillArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
-    let options = Options {
+    let options = ChaosOptions {
         time: args.chaos.time,
         repeat: args.repeat,
         faults: args.chaos.faults.clone(),
@@ -76,7 +78,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
     let spinner = Spinner::new();
     let progress = |text| spinner.line(text);
     let stop = CancellationToken::new();
-    let load = rounds::Options {
+    let load = rounds::LoadOptions {
         prefix: args.chaos.prefix.clone().unwrap_or_else(|| PREFIX.to_owned()),
         time: None,
         clients: args.clients,
@@ -89,7 +91,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
     };
     let work = async {
         let mut rounds = start_load(global, load, &progress, &stop).await?;
-        let mut chaos = Chaos::new(&options, &client, &progress, &stop, rounds.dir().to_owned(), &primary);
+        let mut chaos = ChaosRun::new(&options, &client, &progress, &stop, rounds.dir().to_owned(), &primary);
         chaos.inject_all(&mut rounds).await;
         anyhow::Ok(chaos.report(rounds.finish().await, &primary))
     };
@@ -109,7 +111,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
     Ok(exit(report.verdict, is_interrupted))
 }
 
-fn question(primary: &StatusResponse, chaos: &Options) -> String {
+fn question(primary: &StatusResponse, chaos: &ChaosOptions) -> String {
     let nodes: Vec<_> = primary.members.iter().map(|m| format!("{} at {}", m.node_id, m.client_addr)).collect();
     let at_once = if chaos.max_down > 1 { format!("up to {} nodes", chaos.max_down) } else { "one node".to_owned() };
     let mut lines = vec![format!("cluster  {}: nodes {}", primary.cluster_id, nodes.join(", "))];

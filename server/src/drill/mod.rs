@@ -18,7 +18,9 @@ use mainstay_drill::page::write_report;
 use mainstay_drill::report::{DrillReport, create_dir, html, table};
 use mainstay_drill::scenario::{modes, two_sites};
 use mainstay_drill::store::ScratchStore;
-use mainstay_drill::{Choice, Options, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios};
+use mainstay_drill::{
+    DrillOptions, DrillSelection, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios,
+};
 use mainstay_node::codes::Exit;
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
@@ -27,7 +29,7 @@ use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
 use super::failure::usage;
-use super::{Global, connect, output};
+use super::{GlobalArgs, connect, output};
 use chaos::ChaosArgs;
 use signals::signaled;
 use spinner::Spinner;
@@ -83,7 +85,7 @@ Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check faile
 pub struct DrillArgs {
     /// Scenario to run
     #[arg(value_parser = choices())]
-    scenario: Choice,
+    scenario: DrillSelection,
     /// Write report.html and report.json into this directory
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
@@ -196,20 +198,28 @@ fn one_of<T: Copy + Send + Sync + 'static>(
         .try_map(move |name| values.iter().copied().find(|value| describe(*value).0 == name).ok_or("unknown name"))
 }
 
-fn choices() -> impl TypedValueParser<Value = Choice> {
-    let linked = linked::FAULTS.map(|fault| Choice::Linked(Some(fault)));
-    let groups = [Choice::Linked(None), Choice::All, Choice::Strategies, Choice::Chaos, Choice::Restore];
-    one_of(Scenario::ALL.map(Choice::One).into_iter().chain(linked).chain(groups), |choice| match choice {
-        Choice::One(scenario) => (scenario.as_str(), scenario.about().help),
-        Choice::Linked(Some(fault)) => {
+fn choices() -> impl TypedValueParser<Value = DrillSelection> {
+    let linked = linked::FAULTS.map(|fault| DrillSelection::Linked(Some(fault)));
+    let groups = [
+        DrillSelection::Linked(None),
+        DrillSelection::All,
+        DrillSelection::Strategies,
+        DrillSelection::Chaos,
+        DrillSelection::Restore,
+    ];
+    one_of(Scenario::ALL.map(DrillSelection::One).into_iter().chain(linked).chain(groups), |choice| match choice {
+        DrillSelection::One(scenario) => (scenario.as_str(), scenario.description().help),
+        DrillSelection::Linked(Some(fault)) => {
             let [name, help, _] = linked::LIST[fault as usize];
             (name, help)
         }
-        Choice::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
-        Choice::All => ("all", "The first eight scenarios, one after the other"),
-        Choice::Strategies => ("strategies", "Compare four ways to survive a lost region"),
-        Choice::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
-        Choice::Restore => ("restore", "A full restore of your own backups at --repository, into a scratch directory"),
+        DrillSelection::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
+        DrillSelection::All => ("all", "The first eight scenarios, one after the other"),
+        DrillSelection::Strategies => ("strategies", "Compare four ways to survive a lost region"),
+        DrillSelection::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
+        DrillSelection::Restore => {
+            ("restore", "A full restore of your own backups at --repository, into a scratch directory")
+        }
     })
 }
 
@@ -249,10 +259,10 @@ fn archive_interval(text: &str) -> Result<u64, String> {
 }
 
 impl DrillArgs {
-    fn restore_options(&self, global: &Global) -> anyhow::Result<restore::Options> {
+    fn restore_options(&self, global: &GlobalArgs) -> anyhow::Result<restore::RestoreDrillOptions> {
         let BackupsArgs { repository, key_file, timeline, failed_at } = self.backups.clone();
         let repository = repository.or_else(|| std::env::var("MAINSTAY_REPOSITORY").ok());
-        Ok(restore::Options {
+        Ok(restore::RestoreDrillOptions {
             repository: repository.ok_or_else(|| usage("restore needs --repository URL"))?,
             key_file: key_file.or_else(|| std::env::var_os("MAINSTAY_KEY_FILE").map(file::expand_home)),
             timeline: timeline.map(|id| id.to_string()),
@@ -265,8 +275,8 @@ impl DrillArgs {
         })
     }
 
-    fn options(&self, scratch_repository: Option<Arc<ScratchStore>>) -> Options {
-        Options {
+    fn options(&self, scratch_repository: Option<Arc<ScratchStore>>) -> DrillOptions {
+        DrillOptions {
             mode: self.mode.clone(),
             delay: self.delay.unwrap_or(modes::DELAY),
             degrade_after: self.degrade_after.unwrap_or(two_sites::DEGRADE_AFTER),
@@ -291,12 +301,12 @@ impl DrillArgs {
 
     /// Rejects flags that belong to another scenario.
     fn check_scope(&self) -> anyhow::Result<()> {
-        let (is_chaos, is_restore) = (self.scenario == Choice::Chaos, self.scenario == Choice::Restore);
+        let (is_chaos, is_restore) = (self.scenario == DrillSelection::Chaos, self.scenario == DrillSelection::Restore);
         let has_mode = self.mode != ["quorum"];
         let shapes_cluster = has_mode || self.nodes != 3 || self.sabotage.is_some();
         let has_store = self.scratch_repository.is_some();
-        let takes_store =
-            self.scenario == Choice::All || ScratchStore::SCENARIOS.map(Choice::One).contains(&self.scenario);
+        let takes_store = self.scenario == DrillSelection::All
+            || ScratchStore::SCENARIOS.map(DrillSelection::One).contains(&self.scenario);
         let rules = [
             (is_chaos && shapes_cluster, "chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"),
             (is_chaos && self.compare.is_some(), "--compare does not apply to chaos, whose faults are random"),
@@ -320,13 +330,16 @@ impl DrillArgs {
                 has_store && self.sabotage == Some(Sabotage::DropArchiveObject),
                 "--sabotage drop-archive-object needs a bucket on this machine",
             ),
-            (self.scenario == Choice::One(Scenario::Modes) && has_mode, "modes compares all modes; leave out --mode"),
+            (
+                self.scenario == DrillSelection::One(Scenario::Modes) && has_mode,
+                "modes compares all modes; leave out --mode",
+            ),
             (
                 self.delay.is_some() && !self.scenario.scenarios().contains(&Scenario::Modes),
                 "--delay needs the scenario modes",
             ),
             (
-                self.scenario == Choice::One(Scenario::TwoSites)
+                self.scenario == DrillSelection::One(Scenario::TwoSites)
                     && (has_mode && self.mode != ["sync"] || self.nodes != 3),
                 "two-sites has four nodes and a witness in mode sync; leave out --mode and --nodes",
             ),
@@ -353,7 +366,7 @@ impl DrillArgs {
         if self.max_lag.is_some() && !takes_bound {
             bail!("--max-lag needs the scenario primary-crash and --mode async, or the scenario modes");
         }
-        if self.scenario == Choice::Strategies && self.mode.len() > 1 {
+        if self.scenario == DrillSelection::Strategies && self.mode.len() > 1 {
             bail!("strategies compares them in one mode; give only one");
         }
         if scenarios.contains(&Scenario::ZoneLoss) {
@@ -394,7 +407,7 @@ fn list() -> Vec<[&'static str; 3]> {
         "none: your own backups are restored into a scratch directory",
         "the restore of one node meets your RPO and RTO",
     ];
-    let scenarios = Scenario::ALL.map(Scenario::about).map(|s| [s.name, s.fault, s.must_hold]);
+    let scenarios = Scenario::ALL.map(Scenario::description).map(|s| [s.name, s.fault, s.must_hold]);
     scenarios.into_iter().chain([chaos, restore]).chain(linked::LIST).collect()
 }
 
@@ -402,7 +415,7 @@ impl DrillCommand {
     /// Whether the command works on the cluster at `--endpoints`.
     #[must_use]
     pub fn is_chaos(&self) -> bool {
-        matches!(self, DrillCommand::Run(args) if args.scenario == Choice::Chaos)
+        matches!(self, DrillCommand::Run(args) if args.scenario == DrillSelection::Chaos)
     }
 }
 
@@ -410,7 +423,7 @@ impl DrillCommand {
 ///
 /// # Errors
 /// Fails if the flags are invalid, or if the drill cannot do its work.
-pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, command: DrillCommand) -> anyhow::Result<Exit> {
     let format = global.output;
     let DrillCommand::Run(args) = command else {
         let rows = list();
@@ -429,7 +442,7 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
     let old = args.compare.as_deref().map(comparison::read).transpose()?;
     args.report.as_deref().map(create_dir).transpose()?;
     output::note_if_unoptimized();
-    if args.scenario == Choice::Chaos {
+    if args.scenario == DrillSelection::Chaos {
         return chaos::run(global, &args).await;
     }
     let Some(mut report) = measure(global, &args).await? else {
@@ -451,13 +464,13 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
 }
 
 /// Runs the drill, and cleans up however it ends. Returns `None` after Ctrl-C.
-async fn measure(global: &Global, args: &DrillArgs) -> anyhow::Result<Option<DrillReport>> {
+async fn measure(global: &GlobalArgs, args: &DrillArgs) -> anyhow::Result<Option<DrillReport>> {
     let store = args.scratch_repository.as_deref().map(ScratchStore::new).transpose()?.map(Arc::new);
     let spinner = Spinner::new();
     let progress = |text| spinner.line(text);
     let drill = async {
         match args.scenario {
-            Choice::Restore => {
+            DrillSelection::Restore => {
                 let options = args.restore_options(global)?;
                 if let Ok(repository) = mainstay_backup::Repository::open(&options.repository) {
                     crate::backup::relation::warn(global, &repository).await;
@@ -508,7 +521,7 @@ mod tests {
     #[test]
     fn the_command_line_names_scenarios_and_sabotage_as_reports_do() {
         for scenario in Scenario::ALL {
-            assert_eq!(parse(&[scenario.as_str()]).unwrap().scenario, Choice::One(scenario));
+            assert_eq!(parse(&[scenario.as_str()]).unwrap().scenario, DrillSelection::One(scenario));
         }
         assert_eq!(Scenario::QUICK, Scenario::ALL[..8]);
         for way in sabotages().possible_values().unwrap() {

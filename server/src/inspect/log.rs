@@ -15,13 +15,13 @@ use mainstay_engine::{Lsn, Position};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::plural::{counted, counted_as};
-use mainstay_status::format::text::{Text, escaped};
+use mainstay_status::format::text::{JsonBytes, escaped};
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
-use super::{Place, find_place, keyspace, name, print_verdict};
+use super::{PathKind, keyspace, name, path_kind, print_verdict};
 use crate::failure;
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 
 /// Show segments and records of the log, and records removed after a failover
 #[derive(Debug, Args)]
@@ -55,8 +55,8 @@ pub struct LogArgs {
     verify: bool,
 }
 
-pub(super) fn run(format: Format, fs: &Arc<dyn Fs>, args: &LogArgs) -> anyhow::Result<Exit> {
-    let found = find_place(&**fs, &args.path, "log")?;
+pub(super) fn run(format: OutputFormat, fs: &Arc<dyn Fs>, args: &LogArgs) -> anyhow::Result<Exit> {
+    let found = path_kind(&**fs, &args.path, "log")?;
     if args.verify {
         return verify(format, fs, &found);
     }
@@ -125,13 +125,13 @@ fn segment(file: &LogFile, next: Option<Position>) -> Segment {
     }
 }
 
-fn summary(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> {
+fn summary(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Result<Exit> {
     let (path, files, tails, evidence) = match at {
-        Place::Directory(dir) => {
+        PathKind::Directory(dir) => {
             let files = inspect::log_files(&**fs, &dir.join("log"))?;
             (dir, files, inspect::cut_tails(&**fs, dir)?, inspect::state_files(fs, dir)?.evidence)
         }
-        Place::File(path) => match CutTailFile::read(&**fs, path)? {
+        PathKind::File(path) => match CutTailFile::read(&**fs, path)? {
             Some(tail) => (path, Vec::new(), vec![tail], None),
             None => (path, vec![LogFile::read(&**fs, path)?], Vec::new(), None),
         },
@@ -201,10 +201,10 @@ struct RecordLine<'a> {
 struct OpLine<'a> {
     op: &'static str,
     keyspace: String,
-    key: Text<'a>,
+    key: JsonBytes<'a>,
     /// For a range delete: the end of the range (exclusive); empty for the end of the keyspace.
     #[serde(skip_serializing_if = "Option::is_none")]
-    end: Option<Text<'a>>,
+    end: Option<JsonBytes<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_bytes: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -215,7 +215,7 @@ fn op(op: Op<'_>) -> OpLine<'_> {
     let line = |op, space, key| OpLine {
         op,
         keyspace: keyspace(space),
-        key: Text(key),
+        key: JsonBytes(key),
         end: None,
         value_bytes: None,
         expiry_us: None,
@@ -228,14 +228,14 @@ fn op(op: Op<'_>) -> OpLine<'_> {
         }
         Op::Delete { keyspace, key } => line("delete", keyspace, key),
         Op::DeleteRange { keyspace, start, end } => {
-            OpLine { end: Some(Text(end)), ..line("delete range", keyspace, start) }
+            OpLine { end: Some(JsonBytes(end)), ..line("delete range", keyspace, start) }
         }
     }
 }
 
 struct Lines<W> {
     out: W,
-    format: Format,
+    format: OutputFormat,
     from: Lsn,
     to: Lsn,
 }
@@ -269,8 +269,8 @@ impl<W: Write> Lines<W> {
             ops: all,
         };
         match self.format {
-            Format::Json => json_line(&mut self.out, &line),
-            Format::Table => self.text(&line),
+            OutputFormat::Json => json_line(&mut self.out, &line),
+            OutputFormat::Table => self.text(&line),
         }
     }
 
@@ -298,7 +298,7 @@ impl<W: Write> Lines<W> {
     }
 }
 
-fn records(format: Format, fs: &dyn Fs, at: &Place, args: &LogArgs) -> anyhow::Result<Exit> {
+fn records(format: OutputFormat, fs: &dyn Fs, at: &PathKind, args: &LogArgs) -> anyhow::Result<Exit> {
     let from = Lsn(args.from.unwrap_or(0));
     let to = Lsn(args.to.unwrap_or(u64::MAX));
     if from > to {
@@ -306,7 +306,7 @@ fn records(format: Format, fs: &dyn Fs, at: &Place, args: &LogArgs) -> anyhow::R
     }
     let mut lines = Lines { out: output::stdout(), format, from, to };
     match at {
-        Place::File(path) if CutTailFile::read(fs, path)?.is_some() => {
+        PathKind::File(path) if CutTailFile::read(fs, path)?.is_some() => {
             let mut records = RecordFile::open(fs, path)?;
             let mut offset = 0;
             while let Some(r) = records.next()? {
@@ -315,8 +315,8 @@ fn records(format: Format, fs: &dyn Fs, at: &Place, args: &LogArgs) -> anyhow::R
                 offset += bytes;
             }
         }
-        Place::File(path) => segment_records(fs, &mut lines, &LogFile::read(fs, path)?)?,
-        Place::Directory(dir) => {
+        PathKind::File(path) => segment_records(fs, &mut lines, &LogFile::read(fs, path)?)?,
+        PathKind::Directory(dir) => {
             let files = inspect::log_files(fs, &dir.join("log"))?;
             for (n, file) in files.iter().enumerate() {
                 let last = files.get(n + 1).and_then(LogFile::header).map_or(Lsn::MAX, |h| h.base.lsn);
@@ -352,7 +352,7 @@ fn segment_records(fs: &dyn Fs, lines: &mut Lines<impl Write>, file: &LogFile) -
 }
 
 #[derive(Serialize)]
-struct Checked {
+struct VerifySummary {
     segments: usize,
     records: u64,
     bytes: u64,
@@ -360,21 +360,21 @@ struct Checked {
     last_lsn: Option<u64>,
     last_epoch: Option<u64>,
     last_chain: Option<String>,
-    torn_tail: Option<Torn>,
+    torn_tail: Option<TornWrite>,
     cut_tails: usize,
 }
 
 #[derive(Serialize)]
-struct Torn {
+struct TornWrite {
     file: String,
     offset: u64,
     bytes: u64,
     lsn: u64,
 }
 
-fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> {
+fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Result<Exit> {
     let (path, check) = match at {
-        Place::Directory(dir) => {
+        PathKind::Directory(dir) => {
             // Read the evidence before the log: the log of a running node may grow meanwhile.
             let state = inspect::state_files(fs, dir)?;
             let manifest = inspect::read_state(fs, dir);
@@ -386,7 +386,7 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
             check.findings.extend(state.findings.into_iter().filter(|f| f.path.ends_with("EVIDENCE")));
             (dir, check)
         }
-        Place::File(path) => match CutTailFile::read(&**fs, path)? {
+        PathKind::File(path) => match CutTailFile::read(&**fs, path)? {
             Some(tail) => {
                 let (records, finding) = tail.check(&**fs)?;
                 let check = LogCheck { findings: finding.into_iter().collect(), ..LogCheck::default() };
@@ -397,7 +397,7 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
     };
     let bytes = check.segments.iter().map(|s| s.file.bytes).chain(check.tails.iter().map(|(t, _)| t.bytes)).sum();
     let end = check.end();
-    let checked = Checked {
+    let checked = VerifySummary {
         segments: check.segments.len(),
         records: check.records() + if check.segments.is_empty() { check.tails.iter().map(|t| t.1).sum() } else { 0 },
         bytes,
@@ -405,7 +405,7 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
         last_lsn: end.map(|p| p.lsn.0),
         last_epoch: end.map(|p| p.epoch.0),
         last_chain: end.map(|p| p.chain.to_string()),
-        torn_tail: check.unfinished.as_ref().map(|u| Torn {
+        torn_tail: check.unfinished.as_ref().map(|u| TornWrite {
             file: u.path.display().to_string(),
             offset: u.offset,
             bytes: u.bytes,
@@ -417,7 +417,7 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
     print_verdict(format, path, checked, &summary, notes(&check), &check.findings)
 }
 
-fn describe(c: &Checked, path: &Path) -> String {
+fn describe(c: &VerifySummary, path: &Path) -> String {
     let range = c.first_lsn.zip(c.last_lsn).filter(|(first, last)| first <= last);
     let range = range.map(|(first, last)| format!(", LSN {first} to {last}")).unwrap_or_default();
     let segments = c.segments;

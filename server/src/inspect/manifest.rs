@@ -15,8 +15,8 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
-use super::{Damage, Place, find_place, print_verdict};
-use crate::output::{self, Format};
+use super::{Damage, PathKind, path_kind, print_verdict};
+use crate::output::{self, OutputFormat};
 
 /// Show which tables make up the tree, and how it changed
 #[derive(Debug, Args)]
@@ -41,8 +41,8 @@ pub struct ManifestArgs {
     verify: bool,
 }
 
-pub(super) fn run(format: Format, fs: &Arc<dyn Fs>, args: &ManifestArgs) -> anyhow::Result<Exit> {
-    let found = find_place(&**fs, &args.path, "manifest")?;
+pub(super) fn run(format: OutputFormat, fs: &Arc<dyn Fs>, args: &ManifestArgs) -> anyhow::Result<Exit> {
+    let found = path_kind(&**fs, &args.path, "manifest")?;
     if args.verify {
         return verify(format, fs, &found);
     }
@@ -54,20 +54,20 @@ pub(super) fn run(format: Format, fs: &Arc<dyn Fs>, args: &ManifestArgs) -> anyh
         }
     };
     let view = match &found {
-        Place::File(path) => inspect::read_manifest(fs, path, &mut on_edit)?,
-        Place::Directory(dir) if args.edits => {
+        PathKind::File(path) => inspect::read_manifest(fs, path, &mut on_edit)?,
+        PathKind::Directory(dir) if args.edits => {
             let path = inspect::current_manifest(fs, &dir.join("manifest"))?;
             inspect::read_manifest(fs, &path, &mut on_edit)?
         }
-        Place::Directory(dir) => inspect::read_state(fs, dir)?,
+        PathKind::Directory(dir) => inspect::read_state(fs, dir)?,
     };
     written?;
     out.flush()?;
     drop(out);
     if !args.edits {
         let identity = match &found {
-            Place::Directory(dir) => inspect::state_files(fs, dir)?.identity,
-            Place::File(_) => None,
+            PathKind::Directory(dir) => inspect::state_files(fs, dir)?.identity,
+            PathKind::File(_) => None,
         };
         let identity = identity.map(|i| (i.cluster.to_string(), i.timeline.to_string()));
         state(format, &view, identity)?;
@@ -79,7 +79,7 @@ pub(super) fn run(format: Format, fs: &Arc<dyn Fs>, args: &ManifestArgs) -> anyh
 }
 
 #[derive(Serialize)]
-struct At {
+struct PositionOutput {
     epoch: u64,
     lsn: u64,
     commit_ts_us: u64,
@@ -88,15 +88,15 @@ struct At {
     chain: Option<String>,
 }
 
-impl From<Position> for At {
+impl From<Position> for PositionOutput {
     fn from(p: Position) -> Self {
         let chain = Some(p.chain.to_string());
         Self { epoch: p.epoch.0, lsn: p.lsn.0, commit_ts_us: p.ts.0, commit_time: time::utc(p.ts.0), chain }
     }
 }
 
-fn at((epoch, lsn, ts): (Epoch, Lsn, CommitTs)) -> At {
-    At { epoch: epoch.0, lsn: lsn.0, commit_ts_us: ts.0, commit_time: time::utc(ts.0), chain: None }
+fn at((epoch, lsn, ts): (Epoch, Lsn, CommitTs)) -> PositionOutput {
+    PositionOutput { epoch: epoch.0, lsn: lsn.0, commit_ts_us: ts.0, commit_time: time::utc(ts.0), chain: None }
 }
 
 #[derive(Serialize)]
@@ -133,10 +133,10 @@ struct State {
     format: u32,
     bytes: u64,
     edits: u64,
-    flushed: At,
+    flushed: PositionOutput,
     history_floor_lsn: u64,
     history_floor_time: String,
-    epochs: Vec<At>,
+    epochs: Vec<PositionOutput>,
     timeline_start: Option<Timeline>,
     tables: Vec<Table>,
     torn_at: Option<u64>,
@@ -150,7 +150,7 @@ struct Timeline {
     fork_lsn: u64,
 }
 
-fn state(format: Format, v: &ManifestView, identity: Option<(String, String)>) -> anyhow::Result<()> {
+fn state(format: OutputFormat, v: &ManifestView, identity: Option<(String, String)>) -> anyhow::Result<()> {
     let s = &v.state;
     let (cluster, timeline) = identity.unzip();
     let state = State {
@@ -206,24 +206,24 @@ struct Edit {
     bytes: u64,
     added: Vec<Table>,
     removed: Vec<String>,
-    flushed: Option<At>,
-    epochs: Vec<At>,
+    flushed: Option<PositionOutput>,
+    epochs: Vec<PositionOutput>,
     timeline: Option<String>,
     history_floor_lsn: Option<u64>,
 }
 
-fn edit(out: &mut impl Write, format: Format, e: &ManifestEdit) -> anyhow::Result<()> {
+fn edit(out: &mut impl Write, format: OutputFormat, e: &ManifestEdit) -> anyhow::Result<()> {
     let edit = Edit {
         offset: e.offset,
         bytes: e.bytes,
         added: e.added.iter().map(Table::from).collect(),
         removed: e.removed.iter().map(|i| id(*i)).collect(),
-        flushed: e.flushed.map(At::from),
+        flushed: e.flushed.map(PositionOutput::from),
         epochs: e.epochs.iter().copied().map(at).collect(),
         timeline: e.timeline.map(|t| t.timeline.to_string()),
         history_floor_lsn: e.floor.map(|(lsn, _)| lsn.0),
     };
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         return json_line(out, &edit);
     }
     writeln!(out, "edit at offset {}, {} bytes", edit.offset, edit.bytes)?;
@@ -251,23 +251,23 @@ fn edit(out: &mut impl Write, format: Format, e: &ManifestEdit) -> anyhow::Resul
 }
 
 #[derive(Serialize)]
-struct Checked {
+struct VerifySummary {
     edits: u64,
     tables: u64,
     torn_at: Option<u64>,
 }
 
-fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> {
+fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Result<Exit> {
     let (path, checked, findings): (&Path, _, _) = match at {
-        Place::Directory(dir) => {
+        PathKind::Directory(dir) => {
             let mut check = inspect::check_manifest(fs, dir)?;
             check.findings.extend(inspect::state_files(fs, dir)?.findings);
-            (dir, Checked { edits: check.edits, tables: check.tables, torn_at: check.torn }, check.findings)
+            (dir, VerifySummary { edits: check.edits, tables: check.tables, torn_at: check.torn }, check.findings)
         }
-        Place::File(path) => {
+        PathKind::File(path) => {
             let view = inspect::read_manifest(fs, path, |_| ())?;
             let tables = view.state.tables.len() as u64;
-            (path, Checked { edits: view.edits, tables, torn_at: view.torn }, view.finding.into_iter().collect())
+            (path, VerifySummary { edits: view.edits, tables, torn_at: view.torn }, view.finding.into_iter().collect())
         }
     };
     let notes = checked.torn_at.map(|at| {

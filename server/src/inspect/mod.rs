@@ -18,8 +18,8 @@ use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
-use super::failure::Hint;
-use super::{Global, output};
+use super::failure::HintedError;
+use super::{GlobalArgs, output};
 
 /// Show the contents of a data directory's files, and find damage
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,7 @@ pub enum InspectCommand {
     Manifest(manifest::ManifestArgs),
 }
 
-pub(super) fn run(global: &Global, command: InspectCommand) -> anyhow::Result<Exit> {
+pub(super) fn run(global: &GlobalArgs, command: InspectCommand) -> anyhow::Result<Exit> {
     let fs: Arc<dyn Fs> = Arc::new(OsFs::new());
     match command {
         InspectCommand::Log(args) => log::run(global.output, &fs, &args),
@@ -50,7 +50,7 @@ pub(super) fn run(global: &Global, command: InspectCommand) -> anyhow::Result<Ex
 }
 
 /// What a path refers to.
-enum Place {
+enum PathKind {
     /// A data directory or a checkpoint.
     Directory(PathBuf),
     File(PathBuf),
@@ -60,8 +60,8 @@ enum Place {
 ///
 /// # Errors
 /// Fails with exit code 5 if `path` is neither.
-fn find_place(fs: &dyn Fs, path: &Path, part: &str) -> anyhow::Result<Place> {
-    let missing = |what: String| Hint {
+fn path_kind(fs: &dyn Fs, path: &Path, part: &str) -> anyhow::Result<PathKind> {
+    let missing = |what: String| HintedError {
         what,
         next: format!(
             "PATH must be a data directory or a checkpoint with a folder `{part}`, or a file from that folder"
@@ -72,15 +72,15 @@ fn find_place(fs: &dyn Fs, path: &Path, part: &str) -> anyhow::Result<Place> {
         return Err(missing(format!("{} does not exist", path.display())).into());
     }
     if fs.list(path).is_err() {
-        return Ok(Place::File(path.to_owned()));
+        return Ok(PathKind::File(path.to_owned()));
     }
     if fs.exists(&path.join(part))? {
-        return Ok(Place::Directory(path.to_owned()));
+        return Ok(PathKind::Directory(path.to_owned()));
     }
     match path.parent() {
         Some(parent) if path.file_name().is_some_and(|n| n == part) => {
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-            Ok(Place::Directory(parent.to_owned()))
+            Ok(PathKind::Directory(parent.to_owned()))
         }
         _ => Err(missing(format!("{} has no folder `{part}`", path.display())).into()),
     }
@@ -116,7 +116,7 @@ struct Verdict<T> {
 
 /// Prints the result of `--verify`. `summary` describes what was checked.
 fn print_verdict<T: Serialize>(
-    format: output::Format,
+    format: output::OutputFormat,
     path: &Path,
     checked: T,
     summary: &str,

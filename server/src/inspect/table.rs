@@ -15,14 +15,14 @@ use mainstay_engine::value::Value;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::plural::{counted, counted_as};
-use mainstay_status::format::text::{Text, escaped};
+use mainstay_status::format::text::{JsonBytes, escaped};
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
 use super::manifest::level;
-use super::{Place, find_place, keyspace, name, print_verdict};
+use super::{PathKind, keyspace, name, path_kind, print_verdict};
 use crate::failure;
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 
 /// Show properties, blocks and entries of tables
 #[derive(Debug, Args)]
@@ -63,22 +63,22 @@ pub struct TableArgs {
     verify: bool,
 }
 
-pub(super) fn run(format: Format, fs: &Arc<dyn Fs>, args: &TableArgs) -> anyhow::Result<Exit> {
-    let found = find_place(&**fs, &args.path, "tables")?;
+pub(super) fn run(format: OutputFormat, fs: &Arc<dyn Fs>, args: &TableArgs) -> anyhow::Result<Exit> {
+    let found = path_kind(&**fs, &args.path, "tables")?;
     match &found {
         _ if args.verify => verify(format, fs, &found),
-        Place::Directory(_) if args.blocks || args.entries => {
+        PathKind::Directory(_) if args.blocks || args.entries => {
             Err(failure::usage("--blocks and --entries need the file of a single table"))
         }
-        Place::Directory(dir) => list(format, fs, dir),
-        Place::File(path) if args.blocks => blocks(format, &TableView::open(fs, path)?),
-        Place::File(path) if args.entries => entries(format, &TableView::open(fs, path)?, args),
-        Place::File(path) => properties(format, path, &TableView::open(fs, path)?),
+        PathKind::Directory(dir) => list(format, fs, dir),
+        PathKind::File(path) if args.blocks => blocks(format, &TableView::open(fs, path)?),
+        PathKind::File(path) if args.entries => entries(format, &TableView::open(fs, path)?, args),
+        PathKind::File(path) => properties(format, path, &TableView::open(fs, path)?),
     }
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct ListOutput {
     path: String,
     tables: Vec<Row>,
 }
@@ -111,7 +111,7 @@ fn key_text(key: &SpacedKey) -> String {
     format!("{}:{}", keyspace(key.keyspace), escaped(&key.key))
 }
 
-fn list(format: Format, fs: &Arc<dyn Fs>, dir: &Path) -> anyhow::Result<Exit> {
+fn list(format: OutputFormat, fs: &Arc<dyn Fs>, dir: &Path) -> anyhow::Result<Exit> {
     let mut placed = inspect::read_state(fs, dir)?.state.tables;
     placed.sort_by_key(|t| t.level.unwrap_or(u8::MAX));
     let mut tables = Vec::new();
@@ -143,7 +143,7 @@ fn list(format: Format, fs: &Arc<dyn Fs>, dir: &Path) -> anyhow::Result<Exit> {
         }
         tables.push(row);
     }
-    let listed = Listed { path: dir.display().to_string(), tables };
+    let listed = ListOutput { path: dir.display().to_string(), tables };
     output::print(format, &listed, || {
         let head = ["table", "level", "size", "entries", "deletes", "ranges", "lsn", "first key", "last key"];
         let rows = listed.tables.iter().map(|t| {
@@ -199,7 +199,7 @@ struct RangeLine {
     lsn: u64,
 }
 
-fn properties(format: Format, path: &Path, view: &TableView) -> anyhow::Result<Exit> {
+fn properties(format: OutputFormat, path: &Path, view: &TableView) -> anyhow::Result<Exit> {
     let p = view.properties();
     let (min_key, max_key) = p.keys.as_ref().map(|(low, high)| (key_text(low), key_text(high))).unzip();
     let all = Properties {
@@ -269,7 +269,7 @@ struct BlockLine {
     separator: String,
 }
 
-fn blocks(format: Format, view: &TableView) -> anyhow::Result<Exit> {
+fn blocks(format: OutputFormat, view: &TableView) -> anyhow::Result<Exit> {
     let mut out = output::stdout();
     let mut damaged = 0;
     for block in view.blocks()? {
@@ -291,8 +291,8 @@ fn blocks(format: Format, view: &TableView) -> anyhow::Result<Exit> {
             separator: key_text(&b.separator),
         };
         match format {
-            Format::Json => json_line(&mut out, &line)?,
-            Format::Table => {
+            OutputFormat::Json => json_line(&mut out, &line)?,
+            OutputFormat::Table => {
                 let BlockLine { number, offset, bytes, raw_bytes, codec, entries, separator } = line;
                 writeln!(
                     out,
@@ -312,11 +312,11 @@ fn blocks(format: Format, view: &TableView) -> anyhow::Result<Exit> {
 #[derive(Serialize)]
 struct EntryLine<'a> {
     keyspace: String,
-    key: Text<'a>,
+    key: JsonBytes<'a>,
     lsn: u64,
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Text<'a>>,
+    value: Option<JsonBytes<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_bytes: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -325,7 +325,7 @@ struct EntryLine<'a> {
     superseded_by: Option<u64>,
 }
 
-fn entries(format: Format, view: &TableView, args: &TableArgs) -> anyhow::Result<Exit> {
+fn entries(format: OutputFormat, view: &TableView, args: &TableArgs) -> anyhow::Result<Exit> {
     let start = args.start.as_deref().unwrap_or_default();
     let end = args.end.as_deref().unwrap_or_default();
     if !end.is_empty() && end <= start {
@@ -351,19 +351,19 @@ fn entries(format: Format, view: &TableView, args: &TableArgs) -> anyhow::Result
     Ok(Exit::Ok)
 }
 
-fn entry(out: &mut impl Write, format: Format, e: EntryView<'_>) -> anyhow::Result<()> {
+fn entry(out: &mut impl Write, format: OutputFormat, e: EntryView<'_>) -> anyhow::Result<()> {
     let value = e.envelope.and_then(|envelope| Value::decode(envelope).ok());
     let line = EntryLine {
         keyspace: keyspace(e.keyspace),
-        key: Text(e.key),
+        key: JsonBytes(e.key),
         lsn: e.lsn.0,
         kind: if e.envelope.is_some() { "put" } else { "delete" },
-        value: value.map(|v| Text(v.data)),
+        value: value.map(|v| JsonBytes(v.data)),
         value_bytes: value.map(|v| v.data.len()),
         expiry_us: value.and_then(|v| v.expiry).map(|t| t.0),
         superseded_by: e.superseded_by.map(|l| l.0),
     };
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         return json_line(out, &line);
     }
     let by = e.superseded_by.map(|Lsn(l)| format!("\tsuperseded by {l}")).unwrap_or_default();
@@ -373,16 +373,16 @@ fn entry(out: &mut impl Write, format: Format, e: EntryView<'_>) -> anyhow::Resu
 }
 
 #[derive(Serialize)]
-struct Checked {
+struct VerifySummary {
     tables: u64,
     bytes: u64,
     unnamed: u64,
 }
 
-fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> {
+fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Result<Exit> {
     let (path, check): (&Path, TablesCheck) = match at {
-        Place::Directory(dir) => (dir, inspect::check_tables(fs, dir)?),
-        Place::File(path) => {
+        PathKind::Directory(dir) => (dir, inspect::check_tables(fs, dir)?),
+        PathKind::File(path) => {
             let (bytes, findings): (u64, Vec<Finding>) = inspect::check_table(fs, path, None)?;
             (path, TablesCheck { tables: 1, bytes, findings, ..TablesCheck::default() })
         }
@@ -395,6 +395,6 @@ fn verify(format: Format, fs: &Arc<dyn Fs>, at: &Place) -> anyhow::Result<Exit> 
         ));
     }
     let summary = format!("{}: {}, {} read", path.display(), counted(check.tables, "table"), size::bytes(check.bytes));
-    let checked = Checked { tables: check.tables, bytes: check.bytes, unnamed: check.unnamed };
+    let checked = VerifySummary { tables: check.tables, bytes: check.bytes, unnamed: check.unnamed };
     print_verdict(format, path, checked, &summary, notes, &check.findings)
 }

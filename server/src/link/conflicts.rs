@@ -7,12 +7,12 @@ use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::Conflict;
 use mainstay_status::format::json::json_line;
-use mainstay_status::format::text::{Text, escaped};
+use mainstay_status::format::text::{JsonBytes, escaped};
 use mainstay_status::format::time;
 use serde::Serialize;
 
-use crate::Global;
-use crate::output::{self, Format};
+use crate::GlobalArgs;
+use crate::output::{self, OutputFormat};
 
 /// Maximum number of rows of the table.
 const ROWS_MAX: usize = 1000;
@@ -54,62 +54,62 @@ Examples:
 }
 
 #[derive(Serialize)]
-struct Listed<'a> {
+struct ConflictRow<'a> {
     id: &'a str,
-    key: Text<'a>,
+    key: JsonBytes<'a>,
     time: String,
     /// The start of the value.
-    lost: Text<'a>,
+    lost: JsonBytes<'a>,
     lost_bytes: u64,
     is_increment: bool,
     may_include_known: bool,
     lost_from: &'a str,
     /// The start of the value, or `None` if a delete won.
-    winner: Option<Text<'a>>,
+    winner: Option<JsonBytes<'a>>,
     winner_from: &'a str,
 }
 
-impl<'a> Listed<'a> {
+impl<'a> ConflictRow<'a> {
     fn new(c: &'a Conflict) -> Self {
         Self {
             id: &c.id,
-            key: Text(&c.key),
+            key: JsonBytes(&c.key),
             time: time::utc(c.found_us),
-            lost: Text(&c.lost),
+            lost: JsonBytes(&c.lost),
             lost_bytes: c.lost_bytes,
             is_increment: c.is_increment,
             may_include_known: c.may_include_known,
             lost_from: &c.lost_from,
-            winner: c.winner.as_deref().map(Text),
+            winner: c.winner.as_deref().map(JsonBytes),
             winner_from: &c.winner_from,
         }
     }
 }
 
-pub(super) async fn run(global: &Global, client: &Client, args: ConflictsArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, client: &Client, args: ConflictsArgs) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
-    struct Taken<'a> {
-        key: Text<'a>,
+    struct TakeOutput<'a> {
+        key: JsonBytes<'a>,
         lsn: u64,
     }
     let Some(Action::Take { id, force }) = args.action else {
         return list(global.output, client, args.prefix.unwrap_or_default().as_bytes()).await;
     };
     let taken = client.take_conflict(&id, force).await?;
-    output::print(global.output, &Taken { key: Text(&taken.key), lsn: taken.lsn }, || {
+    output::print(global.output, &TakeOutput { key: JsonBytes(&taken.key), lsn: taken.lsn }, || {
         format!("wrote {} again at LSN {}", escaped(&taken.key), taken.lsn)
     })?;
     Ok(Exit::Ok)
 }
 
-async fn list(format: Format, client: &Client, prefix: &[u8]) -> anyhow::Result<Exit> {
+async fn list(format: OutputFormat, client: &Client, prefix: &[u8]) -> anyhow::Result<Exit> {
     let mut rows = Vec::new();
     let mut from = Vec::new();
     while rows.len() <= ROWS_MAX {
         let page = client.conflicts(prefix, &from).await?;
-        if format == Format::Json {
+        if format == OutputFormat::Json {
             let mut out = output::stdout();
-            page.conflicts.iter().try_for_each(|conflict| json_line(&mut out, &Listed::new(conflict)))?;
+            page.conflicts.iter().try_for_each(|conflict| json_line(&mut out, &ConflictRow::new(conflict)))?;
             out.flush()?;
         } else {
             rows.extend(page.conflicts.iter().map(row));
@@ -119,7 +119,7 @@ async fn list(format: Format, client: &Client, prefix: &[u8]) -> anyhow::Result<
         }
         from = page.next.into();
     }
-    if format == Format::Table {
+    if format == OutputFormat::Table {
         let is_cut = rows.len() > ROWS_MAX;
         rows.truncate(ROWS_MAX);
         output::print(format, &(), || match rows.is_empty() {

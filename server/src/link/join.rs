@@ -16,10 +16,10 @@ use mainstay_status::links::{name, warnings};
 use prost::Message;
 use serde::Serialize;
 
-use super::{Compared, until_compared};
-use crate::Global;
+use super::{CompareOutput, until_compared};
+use crate::GlobalArgs;
 use crate::failure::usage;
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 
 /// The start of an invitation. The rest is the message `Invitation` in Base64.
 const START: &str = "mainstay-invitation:";
@@ -71,9 +71,9 @@ pub struct JoinArgs {
     yes: bool,
 }
 
-pub(super) async fn invite(global: &Global, client: &Client, args: InviteArgs) -> anyhow::Result<Exit> {
+pub(super) async fn invite(global: &GlobalArgs, client: &Client, args: InviteArgs) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
-    struct Invited<'a> {
+    struct InviteOutput<'a> {
         invitation: &'a str,
         name: &'a str,
         addresses: &'a [String],
@@ -84,10 +84,10 @@ pub(super) async fn invite(global: &Global, client: &Client, args: InviteArgs) -
     let expires = time::utc_seconds(invitation.expires_us);
     let contact = invitation.contact.unwrap_or_default();
     let name = name(contact.cluster.as_ref());
-    let invited = Invited { invitation: &text, name, addresses: &contact.addresses, expires: &expires };
+    let invited = InviteOutput { invitation: &text, name, addresses: &contact.addresses, expires: &expires };
     // Only the invitation goes to stdout, so that it can be redirected to a file.
     output::print(global.output, &invited, || text.clone())?;
-    if global.output == Format::Table {
+    if global.output == OutputFormat::Table {
         let addresses = contact.addresses.join(", ");
         output::eprint(format!(
             "one cluster can join {name} at {addresses} until {expires}; keep the invitation secret"
@@ -96,11 +96,11 @@ pub(super) async fn invite(global: &Global, client: &Client, args: InviteArgs) -
     Ok(Exit::Ok)
 }
 
-pub(super) async fn join(global: &Global, client: &Client, args: JoinArgs) -> anyhow::Result<Exit> {
+pub(super) async fn join(global: &GlobalArgs, client: &Client, args: JoinArgs) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
-    struct Joined<'a> {
+    struct JoinOutput<'a> {
         #[serde(flatten)]
-        compared: Compared<'a>,
+        compared: CompareOutput<'a>,
         kept_data: bool,
     }
     let invitation = read(&args.file.to_string_lossy())?;
@@ -119,15 +119,19 @@ pub(super) async fn join(global: &Global, client: &Client, args: JoinArgs) -> an
     let link = &joined.link;
     warnings(&client.links().await?).iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
     let c = until_compared(global, client, link).await?;
-    output::print(global.output, &Joined { compared: Compared::new(link, c), kept_data: joined.kept_data }, || {
-        let kept =
-            if joined.kept_data { "; this cluster was in the group already, so it has kept its data" } else { "" };
-        format!(
-            "linked with {link}: {} pulled or deleted here, {} received{kept}",
-            counted_as(c.differences, "key was", "keys were"),
-            size::bytes(c.bytes)
-        )
-    })?;
+    output::print(
+        global.output,
+        &JoinOutput { compared: CompareOutput::new(link, c), kept_data: joined.kept_data },
+        || {
+            let kept =
+                if joined.kept_data { "; this cluster was in the group already, so it has kept its data" } else { "" };
+            format!(
+                "linked with {link}: {} pulled or deleted here, {} received{kept}",
+                counted_as(c.differences, "key was", "keys were"),
+                size::bytes(c.bytes)
+            )
+        },
+    )?;
     Ok(Exit::Ok)
 }
 

@@ -4,22 +4,23 @@ use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
-use mainstay_status::links::{Link, Links, at_most, warnings};
+use mainstay_status::links::{LinkOverview, LinksOverview, at_most, warnings};
 use mainstay_status::{attention, judge_links};
 use serde::Serialize;
 
-use crate::{Global, output};
+use crate::{GlobalArgs, output};
 
-pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, client: &Client) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
     struct List {
         #[serde(flatten)]
-        links: Links,
+        links: LinksOverview,
         attention: Vec<String>,
         warnings: Vec<String>,
     }
     let all = client.links().await?;
-    let list = List { links: Links::new(&all), attention: attention(&judge_links(&all)), warnings: warnings(&all) };
+    let list =
+        List { links: LinksOverview::new(&all), attention: attention(&judge_links(&all)), warnings: warnings(&all) };
     output::print(global.output, &list, || {
         let mut text =
             output::table(&["link", "state", "not there yet", "behind", "conflicts"], list.links.links.iter().map(row));
@@ -33,7 +34,7 @@ pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit
     Ok(if list.attention.is_empty() { Exit::Ok } else { Exit::Warnings })
 }
 
-fn row(link: &Link) -> Vec<String> {
+fn row(link: &LinkOverview) -> Vec<String> {
     let state = link
         .compared_keys
         .map_or_else(|| link.state.clone(), |keys| format!("{}, {}", link.state, counted(keys, "key")));

@@ -16,9 +16,9 @@ use mainstay_status::links::name;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::failure::Hint;
+use super::failure::HintedError;
 use super::progress::Progress;
-use super::{Global, connect, output};
+use super::{GlobalArgs, connect, output};
 
 /// Time between two questions for the progress of a comparison.
 const POLL_EVERY: Duration = Duration::from_millis(100);
@@ -81,20 +81,20 @@ pub struct CompareArgs {
 
 /// The result of a comparison.
 #[derive(Serialize)]
-struct Compared<'a> {
+struct CompareOutput<'a> {
     link: &'a str,
     keys: u64,
     differences: u64,
     bytes: u64,
 }
 
-impl<'a> Compared<'a> {
+impl<'a> CompareOutput<'a> {
     const fn new(link: &'a str, c: LinkComparison) -> Self {
         Self { link, keys: c.keys, differences: c.differences, bytes: c.bytes }
     }
 }
 
-pub(super) async fn run(global: &Global, command: LinkCommand) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, command: LinkCommand) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     match command {
         LinkCommand::Invite(args) => join::invite(global, &client, args).await,
@@ -106,7 +106,7 @@ pub(super) async fn run(global: &Global, command: LinkCommand) -> anyhow::Result
     }
 }
 
-async fn remove(global: &Global, client: &Client, args: RemoveArgs) -> anyhow::Result<Exit> {
+async fn remove(global: &GlobalArgs, client: &Client, args: RemoveArgs) -> anyhow::Result<Exit> {
     let RemoveArgs { name, yes } = args;
     let question =
         format!("Remove the link to {name}? To link the clusters again, one of them has to give up its data.");
@@ -120,10 +120,10 @@ async fn remove(global: &Global, client: &Client, args: RemoveArgs) -> anyhow::R
     Ok(Exit::Ok)
 }
 
-async fn compare(global: &Global, client: &Client, link: &str) -> anyhow::Result<Exit> {
+async fn compare(global: &GlobalArgs, client: &Client, link: &str) -> anyhow::Result<Exit> {
     client.compare_link(link).await?;
     let c = until_compared(global, client, link).await?;
-    output::print(global.output, &Compared::new(link, c), || {
+    output::print(global.output, &CompareOutput::new(link, c), || {
         format!(
             "compared {} with {link}: {} differed, {} received",
             counted(c.keys, "key"),
@@ -135,7 +135,7 @@ async fn compare(global: &Global, client: &Client, link: &str) -> anyhow::Result
 }
 
 /// Shows the progress of a link's comparison until it has ended. Gives up if the link is down for the time of `--timeout`.
-async fn until_compared(global: &Global, client: &Client, link: &str) -> anyhow::Result<LinkComparison> {
+async fn until_compared(global: &GlobalArgs, client: &Client, link: &str) -> anyhow::Result<LinkComparison> {
     let mut progress = Progress::records("compare", 0);
     let mut last_up = Instant::now();
     let result = loop {
@@ -152,7 +152,7 @@ async fn until_compared(global: &Global, client: &Client, link: &str) -> anyhow:
         } else if last_up.elapsed() > global.timeout {
             let what = format!("the link to {link} is down: {}", status.last_error);
             let next = "the cluster keeps trying; `mainstay link list` shows the state of the link".to_owned();
-            break Err(Hint { what, next, exit: Exit::Unavailable }.into());
+            break Err(HintedError { what, next, exit: Exit::Unavailable }.into());
         }
         let c = status.comparison.unwrap_or_default();
         progress.update(c.keys, 0, || format!("{} received", size::bytes(c.bytes)));

@@ -13,9 +13,9 @@ use mainstay_node::codes::Exit;
 use super::process_tree::ProcessTree;
 
 /// On drop, the guard ends without killing anything.
-pub(super) struct Guard(ChildStdin);
+pub(super) struct GuardProcess(ChildStdin);
 
-impl Guard {
+impl GuardProcess {
     pub(super) fn start() -> anyhow::Result<Self> {
         let mut command = Command::new(mainstay_node::own_binary());
         command.args(["lock", "--guard", "unused-key"]).env_remove("MAINSTAY_ENDPOINTS");
@@ -36,7 +36,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for GuardProcess {
     fn drop(&mut self) {
         self.send("done\n");
     }

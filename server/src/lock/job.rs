@@ -14,22 +14,22 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process};
 use signal_hook::low_level::siginfo::Origin;
 use tokio::signal::unix::{self, SignalKind};
 
-use super::guard::Guard;
+use super::guard::GuardProcess;
 use super::process_tree::ProcessTree;
-use crate::failure::Hint;
+use crate::failure::HintedError;
 use crate::system;
 
-pub(super) struct Job {
+pub(super) struct LockedCommand {
     pid: Pid,
     tree: ProcessTree,
     child_ended: unix::Signal,
-    _guard: Guard,
+    _guard: GuardProcess,
 }
 
-impl Job {
+impl LockedCommand {
     /// # Errors
     /// The command cannot be started. The exit code is then that of a shell.
-    pub(super) fn start(command: &mut Command, mut guard: Guard) -> anyhow::Result<Self> {
+    pub(super) fn start(command: &mut Command, mut guard: GuardProcess) -> anyhow::Result<Self> {
         let child_ended = unix::signal(SignalKind::child()).context("cannot handle signals")?;
         system::adopt_orphans();
         let tree = ProcessTree::of_later_children()?;
@@ -41,7 +41,7 @@ impl Job {
                 _ => (126, "check that it is an executable file; a script needs a #! line"),
             };
             let what = format!("cannot run {:?}: {e}", command.get_program());
-            Hint { what, next: next.to_owned(), exit: Exit::Command(code) }
+            HintedError { what, next: next.to_owned(), exit: Exit::Command(code) }
         })?;
         guard.arm(child.id());
         Ok(Self { pid: Pid::from_child(&child), tree, child_ended, _guard: guard })
@@ -59,7 +59,7 @@ impl Job {
         }
     }
 
-    /// Passes a signal on to the command. Must not be called after [`Job::wait`] has returned.
+    /// Passes a signal on to the command. Must not be called after [`LockedCommand::wait`] has returned.
     pub(super) fn forward(&self, origin: &Origin) {
         let Some(signal) = Signal::from_named_raw(origin.signal) else { return };
         // The terminal sends Ctrl-C to the whole group, and many programs skip their cleanup after a second one.

@@ -23,11 +23,11 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook_tokio::SignalsInfo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::failure::{Hint, usage};
+use crate::failure::{HintedError, usage};
 use crate::notation::Notation;
-use crate::{Format, Global, connect, output, system};
-use guard::Guard;
-use job::Job;
+use crate::{GlobalArgs, OutputFormat, connect, output, system};
+use guard::GuardProcess;
+use job::LockedCommand;
 
 /// The most time that the lease has left when the command gets SIGTERM. With a short TTL, it is a quarter of that.
 const NOTICE_MAX: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ pub struct LockArgs {
 
 type Signals = SignalsInfo<WithOrigin>;
 
-pub(crate) async fn run(global: &Global, args: LockArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: LockArgs) -> anyhow::Result<Exit> {
     if args.guard {
         return guard::run().await;
     }
@@ -95,7 +95,7 @@ pub(crate) async fn run(global: &Global, args: LockArgs) -> anyhow::Result<Exit>
     // A handler would undo what `nohup` or a shell has ignored, also for the command.
     let heeded = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2].into_iter().filter(|s| system::heeds(*s));
     let mut signals = Signals::new(heeded).context("cannot handle signals")?;
-    let guard = Guard::start()?;
+    let guard = GuardProcess::start()?;
     let taken = tokio::select! {
         biased;
         Some(origin) = signals.next() => Err(Ok(killed_by(origin.signal))),
@@ -124,7 +124,7 @@ pub(crate) async fn run(global: &Global, args: LockArgs) -> anyhow::Result<Exit>
 }
 
 /// Returns `None` if another client holds the lock for too long.
-async fn take(client: &Client, args: &LockArgs, format: Format) -> mainstay_client::Result<Option<Lock>> {
+async fn take(client: &Client, args: &LockArgs, format: OutputFormat) -> mainstay_client::Result<Option<Lock>> {
     let wait = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let end = wait.and_then(|wait| Instant::now().checked_add(wait));
     // The first and the last attempt have their whole timeout, so that an unavailable cluster does not pass for a holder.
@@ -133,7 +133,7 @@ async fn take(client: &Client, args: &LockArgs, format: Format) -> mainstay_clie
     if first.is_some() || end.is_some_and(|end| end <= Instant::now()) {
         return Ok(first);
     }
-    if format != Format::Json && std::io::stderr().is_terminal() {
+    if format != OutputFormat::Json && std::io::stderr().is_terminal() {
         output::eprint(format!("waiting for the lock {:?}", args.key));
     }
     let waiting = async {
@@ -154,7 +154,9 @@ async fn take(client: &Client, args: &LockArgs, format: Format) -> mainstay_clie
 fn give_up(args: &LockArgs) -> anyhow::Result<Exit> {
     let what = format!("another client holds the lock {:?}, so the command was not started", args.key);
     let next = "wait longer with --wait; if the key was written with `mainstay put`, delete it".to_owned();
-    args.conflict_exit_code.map(Exit::Command).ok_or_else(|| Hint { what, next, exit: Exit::ConditionNotMet }.into())
+    args.conflict_exit_code
+        .map(Exit::Command)
+        .ok_or_else(|| HintedError { what, next, exit: Exit::ConditionNotMet }.into())
 }
 
 /// Even if the outcome of the claim is unknown, the command has not run. So exit code 7 would mislead.
@@ -164,7 +166,7 @@ fn not_taken(error: mainstay_client::Error) -> anyhow::Error {
         return anyhow::Error::new(error).context(WHAT);
     }
     let next = "look at `mainstay status`, and try again".to_owned();
-    Hint { what: format!("{WHAT}: {error}"), next, exit: Exit::Unavailable }.into()
+    HintedError { what: format!("{WHAT}: {error}"), next, exit: Exit::Unavailable }.into()
 }
 
 /// Runs the command until it ends, or until the lock is lost.
@@ -173,7 +175,7 @@ async fn hold(
     lock: &Lock,
     args: &LockArgs,
     signals: &mut Signals,
-    guard: Guard,
+    guard: GuardProcess,
 ) -> anyhow::Result<Exit> {
     let notice = NOTICE_MAX.min(args.ttl / 4);
     // The last fifth of the notice is for finding and killing the processes.
@@ -181,7 +183,7 @@ async fn hold(
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     command.env("MAINSTAY_LOCK_KEY", &args.key).env("MAINSTAY_LOCK_TOKEN", lock.token().to_string());
-    let mut job = Job::start(&mut command, guard)?;
+    let mut job = LockedCommand::start(&mut command, guard)?;
     let mut lost = std::pin::pin!(async {
         tokio::select! {
             biased;
@@ -199,7 +201,7 @@ async fn hold(
                 job.terminate(grace()).await;
                 let what = format!("the lock {:?} {why}, so the command was ended", args.key);
                 let next = format!("check how far the command has come before you run it again{advice}");
-                return Err(Hint { what, next, exit: Exit::Unknown }.into());
+                return Err(HintedError { what, next, exit: Exit::Unknown }.into());
             }
             // This comes first, because the command may already have ended after the same Ctrl-C.
             Some(origin) = signals.next() => {
@@ -237,10 +239,10 @@ async fn until_key_changed(client: &Client, key: &str, token: u64) {
     }
 }
 
-async fn release(lock: Lock, format: Format) {
+async fn release(lock: Lock, format: OutputFormat) {
     let left = lock.time_left();
     let is_released = matches!(timeout(left.min(RELEASE_TIMEOUT), lock.unlock()).await, Ok(Ok(())));
-    if !is_released && left > RELEASE_TIMEOUT && format != Format::Json {
+    if !is_released && left > RELEASE_TIMEOUT && format != OutputFormat::Json {
         output::eprint("warning: cannot release the lock, so it stays taken until its TTL has passed");
     }
 }

@@ -12,11 +12,11 @@ use mainstay_engine::fs::OpenMode;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
-use mainstay_status::{Answer, Overview, ask};
+use mainstay_status::{ClusterOverview, EndpointResponse, ask};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Collect information for support
 #[derive(Debug, Subcommand)]
@@ -49,7 +49,7 @@ struct Bundle {
     created: String,
     /// Version of this binary. Each node has its own.
     version: &'static str,
-    cluster: Overview,
+    cluster: ClusterOverview,
     nodes: Vec<NodeBundle>,
 }
 
@@ -65,22 +65,27 @@ struct NodeBundle {
 }
 
 #[derive(Serialize)]
-struct Written {
+struct BundleOutput {
     file: String,
     nodes: usize,
     missing: usize,
 }
 
-pub(crate) async fn run(global: &Global, command: DebugCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, command: DebugCommand) -> anyhow::Result<Exit> {
     let DebugCommand::Bundle(args) = command;
     let client = connect::client(global)?;
     let answers = ask(&client).await;
     let nodes = futures::future::join_all(answers.iter().map(|answer| node(&client, answer))).await;
     let missing = nodes.iter().filter(|n| n.error.is_some()).count();
-    let written = Written { file: args.file.display().to_string(), nodes: nodes.len() - missing, missing };
+    let written = BundleOutput { file: args.file.display().to_string(), nodes: nodes.len() - missing, missing };
     let version = env!("CARGO_PKG_VERSION");
-    let bundle =
-        Bundle { schema: 1, created: time::utc(time::now_us()), version, cluster: Overview::new(&answers), nodes };
+    let bundle = Bundle {
+        schema: 1,
+        created: time::utc(time::now_us()),
+        version,
+        cluster: ClusterOverview::new(&answers),
+        nodes,
+    };
     write(&args.file, &serde_json::to_vec_pretty(&bundle)?)?;
     output::print(global.output, &written, || {
         let missing = if missing > 0 { format!("; {missing} did not answer") } else { String::new() };
@@ -89,7 +94,7 @@ pub(crate) async fn run(global: &Global, command: DebugCommand) -> anyhow::Resul
     Ok(if missing > 0 { Exit::Warnings } else { Exit::Ok })
 }
 
-async fn node(client: &Client, (addr, status): &Answer) -> NodeBundle {
+async fn node(client: &Client, (addr, status): &EndpointResponse) -> NodeBundle {
     let missing = |e: String| NodeBundle { addr: addr.clone(), error: Some(e), ..NodeBundle::default() };
     let status = match status {
         Ok(status) => status,

@@ -27,8 +27,8 @@ use x509_parser::pem::parse_x509_pem;
 use crate::backup::with_warnings;
 use crate::failure::classify;
 use crate::server::NodeArgs;
-use crate::system::{self, Storage};
-use crate::{Global, output};
+use crate::system::{self, StorageKind};
+use crate::{GlobalArgs, output};
 
 /// Number of syncs to measure, and the maximum time for all of them.
 const SYNCS: usize = 200;
@@ -101,7 +101,7 @@ struct Report {
     findings: Vec<Finding>,
 }
 
-pub(crate) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: DoctorArgs) -> anyhow::Result<Exit> {
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;
     layers.warnings().chain(config.warnings()).for_each(|warning| output::eprint(format!("warning: {warning}")));
@@ -193,22 +193,22 @@ fn file_system(dir: &Path) -> Finding {
         Err(e) => return Finding::warning(CHECK, format!("it cannot be identified: {e}"), "check it yourself"),
     };
     match kind {
-        Storage::Memory => Finding::problem(
+        StorageKind::Memory => Finding::problem(
             CHECK,
             format!("{} is in memory, and a reboot deletes it", dir.display()),
             "choose a directory on a disk with --data",
         ),
-        Storage::Container => Finding::warning(
+        StorageKind::Container => Finding::warning(
             CHECK,
             format!("{} is part of the container, and is deleted with it", dir.display()),
             "mount a volume there",
         ),
-        Storage::Network => Finding::warning(
+        StorageKind::Network => Finding::warning(
             CHECK,
             format!("{} is on a network file system, which can lose synced data", dir.display()),
             "use a local disk: the other nodes and the repository hold the copies",
         ),
-        Storage::Local => Finding::ok(CHECK, "local disk"),
+        StorageKind::Local => Finding::ok(CHECK, "local disk"),
     }
 }
 

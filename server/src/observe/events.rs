@@ -5,15 +5,15 @@ use std::io::Write;
 use clap::Args;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::DiagnoseResponse;
-use mainstay_status::Answer;
-use mainstay_status::events::{Event, Merged, merge};
+use mainstay_status::EndpointResponse;
+use mainstay_status::events::{Event, MergedEvent, merge};
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::time;
 use serde::Serialize;
 
 use super::status::ask;
-use crate::output::{self, Format};
-use crate::{Global, connect};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
 
 /// Show what has happened in the cluster
 #[derive(Debug, Args)]
@@ -32,11 +32,11 @@ pub struct EventsArgs {
 }
 
 /// The events of all nodes in a period.
-pub(crate) struct Collected {
-    pub(crate) answers: Vec<Answer>,
+pub(crate) struct CollectedEvents {
+    pub(crate) answers: Vec<EndpointResponse>,
     /// The nodes that answered.
     pub(crate) nodes: Vec<(String, DiagnoseResponse)>,
-    pub(crate) events: Vec<Merged>,
+    pub(crate) events: Vec<MergedEvent>,
     /// The addresses of the nodes that did not answer.
     pub(crate) missing: Vec<String>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Collected {
 ///
 /// # Errors
 /// No node answers.
-pub(crate) async fn collect(global: &Global, since_us: u64) -> anyhow::Result<Collected> {
+pub(crate) async fn collect(global: &GlobalArgs, since_us: u64) -> anyhow::Result<CollectedEvents> {
     let client = connect::client(global)?;
     let answers = ask(global).await?;
     let client = &client;
@@ -62,27 +62,27 @@ pub(crate) async fn collect(global: &Global, since_us: u64) -> anyhow::Result<Co
         }
     }
     let events = nodes.iter().flat_map(|(_, d)| &d.events).filter_map(|e| Event::parse(e.as_bytes())).collect();
-    Ok(Collected { answers, nodes, events: merge(events), missing })
+    Ok(CollectedEvents { answers, nodes, events: merge(events), missing })
 }
 
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
     #[serde(flatten)]
-    event: &'a Merged,
+    event: &'a MergedEvent,
 }
 
-pub(crate) async fn run(global: &Global, args: EventsArgs) -> anyhow::Result<Exit> {
-    let Collected { events, missing, .. } = collect(global, args.since).await?;
+pub(crate) async fn run(global: &GlobalArgs, args: EventsArgs) -> anyhow::Result<Exit> {
+    let CollectedEvents { events, missing, .. } = collect(global, args.since).await?;
     let mut out = output::stdout();
     match global.output {
-        Format::Json => {
+        OutputFormat::Json => {
             for event in &events {
                 json_line(&mut out, &Line { time: time::utc(event.time_us), event })?;
             }
         }
-        Format::Table if events.is_empty() => output::eprint("no events"),
-        Format::Table => {
+        OutputFormat::Table if events.is_empty() => output::eprint("no events"),
+        OutputFormat::Table => {
             let rows = events.iter().map(|e| {
                 let nodes: Vec<_> = e.nodes.iter().map(ToString::to_string).collect();
                 vec![time::utc_seconds(e.time_us), nodes.join(","), e.event.clone(), e.text.clone()]

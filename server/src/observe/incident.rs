@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use mainstay_client::LostWrites;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::time;
-use mainstay_status::incident::{self, Facts, Report};
-use mainstay_status::{Overview, recovery};
+use mainstay_status::incident::{self, IncidentFacts, IncidentReport};
+use mainstay_status::{ClusterOverview, recovery};
 
-use super::events::{Collected, collect};
-use crate::{Global, connect, output};
+use super::events::{CollectedEvents, collect};
+use crate::{GlobalArgs, connect, output};
 
 /// Write a report about an incident
 #[derive(Debug, Subcommand)]
@@ -40,12 +40,12 @@ pub struct ReportArgs {
     until: u64,
 }
 
-pub(crate) async fn run(global: &Global, command: IncidentCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, command: IncidentCommand) -> anyhow::Result<Exit> {
     let IncidentCommand::Report(args) = command;
     if args.since >= args.until {
         return Err(crate::failure::usage("--since must be earlier than --until"));
     }
-    let Collected { answers, nodes, mut events, mut missing } = collect(global, 0).await?;
+    let CollectedEvents { answers, nodes, mut events, mut missing } = collect(global, 0).await?;
     // The old primary was elected before the incident, and may explain its end only after it.
     let mut failovers = incident::failovers(&events);
     failovers.retain(|f| (args.since..=args.until).contains(&f.time_us));
@@ -64,17 +64,17 @@ pub(crate) async fn run(global: &Global, command: IncidentCommand) -> anyhow::Re
     lost.retain(|(_, l)| (args.since..=args.until).contains(&l.commit_ts_us));
     let mut recoveries = recovery::collect(Vec::new(), nodes.iter().map(|(_, node)| node));
     recoveries.retain(|r| r.overlaps(args.since, args.until));
-    let facts = Facts {
+    let facts = IncidentFacts {
         recoveries,
         from_us: args.since,
         to_us: args.until,
-        overview: Overview::new(&answers),
+        overview: ClusterOverview::new(&answers),
         events,
         failovers,
         lost,
         missing,
     };
-    let report = Report::new(facts);
+    let report = IncidentReport::new(facts);
     output::print(global.output, &report, || report.to_string())?;
     Ok(if report.is_complete() { Exit::Ok } else { Exit::Warnings })
 }

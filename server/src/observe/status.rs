@@ -3,10 +3,10 @@
 use clap::Args;
 use mainstay_node::codes::Exit;
 
-use crate::failure::Hint;
-use crate::{Global, connect, output};
+use crate::failure::HintedError;
+use crate::{GlobalArgs, connect, output};
 pub(crate) use mainstay_status::primary;
-use mainstay_status::{Answer, Overview, Row, Verdict};
+use mainstay_status::{ClusterOverview, EndpointResponse, NodeRow, Verdict};
 
 /// Show the nodes, what a failure would lose now, and the RPO and RTO
 #[derive(Debug, Args)]
@@ -19,9 +19,9 @@ Examples:
 Exit code 3 if anything needs attention; 8 if no node answers. Notes do not change it.")]
 pub struct StatusArgs {}
 
-pub(crate) async fn run(global: &Global, _: StatusArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, _: StatusArgs) -> anyhow::Result<Exit> {
     let answers = ask(global).await?;
-    let overview = Overview::new(&answers);
+    let overview = ClusterOverview::new(&answers);
     output::print(global.output, &overview, || text(&overview))?;
     Ok(if overview.verdict == Verdict::Ok { Exit::Ok } else { Exit::Warnings })
 }
@@ -30,7 +30,7 @@ pub(crate) async fn run(global: &Global, _: StatusArgs) -> anyhow::Result<Exit> 
 ///
 /// # Errors
 /// Fails if no endpoint answers.
-pub(crate) async fn ask(global: &Global) -> anyhow::Result<Vec<Answer>> {
+pub(crate) async fn ask(global: &GlobalArgs) -> anyhow::Result<Vec<EndpointResponse>> {
     let answers = mainstay_status::ask(&connect::client(global)?).await;
     if answers.iter().any(|(_, r)| r.is_ok()) {
         return Ok(answers);
@@ -42,12 +42,16 @@ pub(crate) async fn ask(global: &Global) -> anyhow::Result<Vec<Answer>> {
     } else {
         "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
     };
-    Err(Hint { what: format!("no node answers ({})", each.join("; ")), next: next.into(), exit: Exit::Unavailable }
-        .into())
+    Err(HintedError {
+        what: format!("no node answers ({})", each.join("; ")),
+        next: next.into(),
+        exit: Exit::Unavailable,
+    }
+    .into())
 }
 
 /// Returns the table of the nodes. It shows their versions only if they differ.
-fn table(nodes: &[Row]) -> String {
+fn table(nodes: &[NodeRow]) -> String {
     let mut versions = nodes.iter().filter_map(|n| n.version.as_ref());
     let are_mixed = versions.next().is_some_and(|first| versions.any(|other| other != first));
     let unknown = || "?".to_owned();
@@ -69,7 +73,7 @@ fn table(nodes: &[Row]) -> String {
     output::table(&head, rows)
 }
 
-fn text(r: &Overview) -> String {
+fn text(r: &ClusterOverview) -> String {
     let [survival, loss] = &r.sentences;
     let failover = r.last_failover.iter().chain(&r.earlier_failovers).map(|f| &f.sentence);
     let more: String = r

@@ -12,19 +12,19 @@ use mainstay_node::metrics::read::{Histogram, durations};
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::events::{Event, Level};
 use mainstay_status::format::time;
-use mainstay_status::{Answer, Overview, Row, Verdict};
+use mainstay_status::{ClusterOverview, EndpointResponse, NodeRow, Verdict};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::callers;
 use super::status::ask;
-use super::traffic::{self, Traffic};
+use super::traffic::{self, ClusterTraffic};
 use crate::failure::usage;
 use crate::notation::Notation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 use crate::terminal::{Line, Terminal, Tone, is_interactive};
-use crate::{Global, connect, output};
+use crate::{GlobalArgs, connect, output};
 
 /// Time between two requests to the nodes.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -58,18 +58,18 @@ enum Page {
 /// What is known about the cluster.
 #[derive(Debug, Default)]
 struct State {
-    answers: Vec<Answer>,
+    answers: Vec<EndpointResponse>,
     /// What clients do: a name, the requests per second, and half and 99 % of their durations in seconds.
     load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
     /// What each caller uses per second, the busiest first.
     callers: Vec<(String, CallerTotals)>,
-    traffic: Traffic,
+    traffic: ClusterTraffic,
     /// Oldest first.
     events: Vec<Event>,
 }
 
-pub(crate) async fn run(global: &Global, args: TopArgs) -> anyhow::Result<Exit> {
-    if global.output == Format::Json {
+pub(crate) async fn run(global: &GlobalArgs, args: TopArgs) -> anyhow::Result<Exit> {
+    if global.output == OutputFormat::Json {
         return print_json(global, &args.separator).await;
     }
     if !is_interactive() {
@@ -92,9 +92,9 @@ pub(crate) async fn run(global: &Global, args: TopArgs) -> anyhow::Result<Exit> 
     }
 }
 
-async fn print_json(global: &Global, separator: &str) -> anyhow::Result<Exit> {
+async fn print_json(global: &GlobalArgs, separator: &str) -> anyhow::Result<Exit> {
     let answers = ask(global).await?;
-    let Traffic { merged, missing } = traffic::ask(&connect::client(global)?, &answers, separator).await;
+    let ClusterTraffic { merged, missing } = traffic::ask(&connect::client(global)?, &answers, separator).await;
     if let (None, Some((_, error))) = (&merged, missing.first()) {
         return Err(error.clone().into());
     }
@@ -103,7 +103,7 @@ async fn print_json(global: &Global, separator: &str) -> anyhow::Result<Exit> {
     let json = mainstay_status::traffic::json(&merged.unwrap_or_default(), &missing, |name, bytes| {
         Notation::default().field(name, bytes)
     });
-    output::print(Format::Json, &json, String::new)?;
+    output::print(OutputFormat::Json, &json, String::new)?;
     Ok(if missing.is_empty() { Exit::Ok } else { Exit::Warnings })
 }
 
@@ -240,7 +240,7 @@ fn share(wanted: [usize; 4], mut room: usize) -> [usize; 4] {
 
 /// Returns the verdict, the nodes and their load.
 fn cluster(state: &State) -> Vec<Line> {
-    let overview = Overview::new(&state.answers);
+    let overview = ClusterOverview::new(&state.answers);
     let plain = |text: String| vec![(Tone::Plain, text)];
     let [survival, loss] = &overview.sentences;
     let is_safe = overview.verdict == Verdict::Ok;
@@ -263,7 +263,7 @@ fn cluster(state: &State) -> Vec<Line> {
     out
 }
 
-fn nodes(nodes: &[Row]) -> Vec<Line> {
+fn nodes(nodes: &[NodeRow]) -> Vec<Line> {
     let rows = nodes.iter().map(|n| {
         let id = n.id.map_or_else(|| "?".to_owned(), |id| id.to_string());
         vec![id, n.addr.clone(), n.role.clone(), n.commit_lsn.to_string(), n.lag()]
@@ -321,7 +321,7 @@ mod tests {
         let node = |node_id| {
             (format!("a:{node_id}"), Ok(StatusResponse { node_id, role: "primary".into(), ..Default::default() }))
         };
-        let traffic = Traffic { merged: Some(TrafficResponse { busiest, slow_requests }), missing: Vec::new() };
+        let traffic = ClusterTraffic { merged: Some(TrafficResponse { busiest, slow_requests }), missing: Vec::new() };
         let state = State { answers: vec![node(1)], callers: vec![Default::default(); 8], traffic, ..State::default() };
         let lines = lines(&state, Page::Overview, 80, 24);
         let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
@@ -340,7 +340,7 @@ mod tests {
             event: "started".into(),
             level: Level::Info,
             text: format!("event {time_us}"),
-            details: mainstay_status::events::Details::default(),
+            details: mainstay_status::events::EventDetails::default(),
         };
         let state = State {
             answers: vec![("a:1".into(), Ok(status))],

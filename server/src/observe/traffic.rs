@@ -2,7 +2,7 @@
 
 use mainstay_client::{BusyKey, Client, Error, Rates, SlowRequest, TrafficResponse};
 use mainstay_node::service::prefix_end;
-use mainstay_status::Answer;
+use mainstay_status::EndpointResponse;
 use mainstay_status::format::size::{bytes, millis};
 use mainstay_status::format::text::escaped;
 
@@ -16,14 +16,14 @@ const COLUMNS_PER_CALLER: usize = 60;
 
 /// The traffic of the nodes that have reported theirs, and the addresses of the others with their errors.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct ClusterTraffic {
     /// `None` if no node has.
     pub(super) merged: Option<TrafficResponse>,
     pub(super) missing: Vec<(String, Error)>,
 }
 
 /// Asks the nodes that are up and have data.
-pub(super) async fn ask(client: &Client, answers: &[Answer], separator: &str) -> Traffic {
+pub(super) async fn ask(client: &Client, answers: &[EndpointResponse], separator: &str) -> ClusterTraffic {
     let nodes = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(|status| status.role != "witness"));
     let asked =
         nodes.map(|(addr, _)| async move { client.traffic(addr, separator).await.map_err(|e| (addr.clone(), e)) });
@@ -31,7 +31,7 @@ pub(super) async fn ask(client: &Client, answers: &[Answer], separator: &str) ->
     for answer in futures::future::join_all(asked).await {
         answer.map_or_else(|failed| missing.push(failed), |traffic| all.push(traffic));
     }
-    Traffic { merged: (!all.is_empty()).then(|| mainstay_status::traffic::merge(all)), missing }
+    ClusterTraffic { merged: (!all.is_empty()).then(|| mainstay_status::traffic::merge(all)), missing }
 }
 
 fn caller(user: &str, address: &str) -> String {

@@ -21,14 +21,14 @@ use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::text::hex;
 use mainstay_tasks::spawn_blocking;
 
-use super::{Keys, NodeDamage, Report, Table, key};
-use crate::failure::Hint;
+use super::{DamageReport, DamagedTableRow, KeyRange, NodeDamage, key};
+use crate::failure::HintedError;
 
 /// Size of one part when a file is sent to a node, in bytes.
 const PART_BYTES: u64 = 1 << 20;
 
 /// Options of a repair.
-pub(crate) struct Options<'a> {
+pub(crate) struct RepairOptions<'a> {
     /// Repair only this table.
     pub(crate) table: Option<u128>,
     /// File with a good copy of the table.
@@ -44,11 +44,11 @@ pub(crate) struct Options<'a> {
 pub(crate) async fn repair(
     dir: &Path,
     repository: Option<Repository>,
-    options: &Options<'_>,
-) -> anyhow::Result<Report> {
+    options: &RepairOptions<'_>,
+) -> anyhow::Result<DamageReport> {
     let env = Env::real();
     let Some(identity) = Identity::read(&env, dir)? else {
-        return Err(Hint {
+        return Err(HintedError {
             what: format!("{} is not the data directory of a node", dir.display()),
             next: "pass the same --data that the node is started with".to_owned(),
             exit: Exit::NotFound,
@@ -86,7 +86,7 @@ pub(crate) async fn repair(
         rows.push(row);
     }
     if let Some(id) = only.filter(|_| rows.is_empty()) {
-        return Err(Hint {
+        return Err(HintedError {
             what: format!("{} has no damaged table {id:032x}", dir.display()),
             next: "`mainstay repair --data DIR --dry-run` lists the damaged tables".to_owned(),
             exit: Exit::NotFound,
@@ -102,7 +102,7 @@ pub(crate) async fn repair(
         )
     });
     let node = NodeDamage { node: None, addr: dir.display().to_string(), read: None, tables: rows, other, next };
-    Ok(Report { ok: !left, nodes: vec![node], silent: Vec::new() })
+    Ok(DamageReport { ok: !left, nodes: vec![node], silent: Vec::new() })
 }
 
 fn file_of(finding: &Finding, files: &[TableFile]) -> Option<TableFile> {
@@ -110,13 +110,13 @@ fn file_of(finding: &Finding, files: &[TableFile]) -> Option<TableFile> {
     files.iter().find(|f| f.id == id).copied()
 }
 
-fn row(fs: &Arc<dyn Fs>, file: &TableFile, finding: &Finding) -> Table {
+fn row(fs: &Arc<dyn Fs>, file: &TableFile, finding: &Finding) -> DamagedTableRow {
     // The table's own properties, if they are readable.
     let properties = TableView::open(fs, &finding.path).ok().map(|t| t.properties());
     let (first, last) = properties.as_ref().map_or_else(Default::default, |p| p.lsns);
     let spaced = |k: &SpacedKey| key(&[&[k.keyspace.0][..], &k.key].concat());
-    let keys = properties.and_then(|p| p.keys).map(|(a, b)| Keys { first: spaced(&a), last: spaced(&b) });
-    Table {
+    let keys = properties.and_then(|p| p.keys).map(|(a, b)| KeyRange { first: spaced(&a), last: spaced(&b) });
+    DamagedTableRow {
         id: format!("{:032x}", file.id),
         file: finding.path.display().to_string(),
         what: finding.to_string(),
@@ -149,7 +149,7 @@ impl Locks {
 /// Adds advice to the error for a directory that is in use.
 fn in_use(e: anyhow::Error) -> anyhow::Error {
     match e.downcast_ref::<Error>() {
-        Some(Error::InUse(_)) => Hint {
+        Some(Error::InUse(_)) => HintedError {
             what: e.to_string(),
             next: "the node is running; use `mainstay repair --node HOST:PORT`, which repairs it without stopping it"
                 .to_owned(),
@@ -225,7 +225,7 @@ pub(crate) fn part(file: &dyn File, at: u64) -> Option<Vec<u8>> {
 /// Fails if the file is not a table or is damaged.
 pub(crate) fn table_id(path: &Path) -> anyhow::Result<u128> {
     let fs: Arc<dyn Fs> = Arc::new(OsFs::new());
-    let view = TableView::open(&fs, path).map_err(|e| Hint {
+    let view = TableView::open(&fs, path).map_err(|e| HintedError {
         what: format!("{} is not a good copy of a table: {}", path.display(), without_advice(&e.to_string())),
         next: format!("`mainstay inspect table {} --verify` shows the damage", path.display()),
         exit: Exit::Failed,

@@ -18,10 +18,10 @@ use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
 use super::backup::key::KeyArgs;
-use super::failure::{Hint, usage};
+use super::failure::{HintedError, usage};
 use super::observe::status::ask;
 use super::progress::Progress;
-use super::{Global, connect, output};
+use super::{GlobalArgs, connect, output};
 
 /// Check all tables and sealed log segments of running nodes for damage
 #[derive(Debug, Args)]
@@ -96,7 +96,7 @@ fn parse_id(text: &str) -> Result<u128, String> {
 
 /// The result of a scrub or a repair.
 #[derive(Serialize)]
-pub(crate) struct Report {
+pub(crate) struct DamageReport {
     /// Whether all damage is repaired and, after a scrub, every file was read.
     pub(crate) ok: bool,
     pub(crate) nodes: Vec<NodeDamage>,
@@ -104,7 +104,7 @@ pub(crate) struct Report {
     pub(crate) silent: Vec<String>,
 }
 
-impl Report {
+impl DamageReport {
     fn of(nodes: Vec<NodeDamage>, silent: Vec<String>) -> Self {
         Self { ok: nodes.iter().all(|n| !n.damaged() && n.is_complete()), nodes, silent }
     }
@@ -117,8 +117,8 @@ pub(crate) struct NodeDamage {
     /// Client address of the node, or its data directory.
     pub(crate) addr: String,
     /// What a scrub read.
-    pub(crate) read: Option<Read>,
-    pub(crate) tables: Vec<Table>,
+    pub(crate) read: Option<ScrubCoverage>,
+    pub(crate) tables: Vec<DamagedTableRow>,
     /// Damage to the log or the manifest, which cannot be repaired with a copy.
     pub(crate) other: Vec<String>,
     /// What the user can do about the remaining damage.
@@ -126,7 +126,7 @@ pub(crate) struct NodeDamage {
 }
 
 #[derive(Default, Serialize)]
-pub(crate) struct Read {
+pub(crate) struct ScrubCoverage {
     files: u64,
     /// Files that were deleted before the scrub reached them.
     files_gone: u64,
@@ -140,7 +140,7 @@ pub(crate) struct Read {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Table {
+pub(crate) struct DamagedTableRow {
     pub(crate) id: String,
     pub(crate) file: String,
     pub(crate) what: String,
@@ -148,7 +148,7 @@ pub(crate) struct Table {
     pub(crate) bytes: u64,
     pub(super) blake3: String,
     pub(crate) entries: u64,
-    pub(crate) keys: Option<Keys>,
+    pub(crate) keys: Option<KeyRange>,
     pub(crate) min_lsn: u64,
     pub(crate) max_lsn: u64,
     /// Source of the good copy; `None` if the table is still damaged.
@@ -158,7 +158,7 @@ pub(crate) struct Table {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Keys {
+pub(crate) struct KeyRange {
     pub(crate) first: String,
     pub(crate) last: String,
 }
@@ -172,9 +172,9 @@ pub(crate) fn key(with_space: &[u8]) -> String {
     }
 }
 
-impl From<&DamagedTable> for Table {
+impl From<&DamagedTable> for DamagedTableRow {
     fn from(t: &DamagedTable) -> Self {
-        let keys = Keys { first: key(&t.min_key), last: key(&t.max_key) };
+        let keys = KeyRange { first: key(&t.min_key), last: key(&t.max_key) };
         Self {
             id: hex(&t.id),
             file: t.path.clone(),
@@ -205,7 +205,7 @@ impl NodeDamage {
     fn text(&self) -> String {
         let who = self.node.map_or_else(String::new, |n| format!("node {n} at "));
         let mut out = format!("{who}{}: ", self.addr);
-        if let Some(Read { files, files_gone, bytes, unread_files, .. }) = &self.read {
+        if let Some(ScrubCoverage { files, files_gone, bytes, unread_files, .. }) = &self.read {
             out += &format!("{} checked, {}; ", counted(files, "file"), size::bytes(*bytes));
             if *files_gone > 0 {
                 out += &format!("deleted meanwhile: {files_gone}; ");
@@ -248,16 +248,16 @@ impl NodeDamage {
     }
 }
 
-pub(crate) fn print(global: &Global, report: &Report) -> anyhow::Result<()> {
+pub(crate) fn print(global: &GlobalArgs, report: &DamageReport) -> anyhow::Result<()> {
     output::print(global.output, report, || report.nodes.iter().map(NodeDamage::text).collect::<Vec<_>>().join("\n"))
 }
 
-pub(crate) async fn scrub(global: &Global, args: ScrubArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn scrub(global: &GlobalArgs, args: ScrubArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let mut nodes = Vec::new();
     let (reachable, silent) = nodes_of(global, &client, args.node).await?;
     for (addr, status) in reachable {
-        let mut read = Read::default();
+        let mut read = ScrubCoverage::default();
         if let Err(e) = read_all(&client, &addr, status.node_id, args.rate, &mut read).await {
             read.ended = Some(e.to_string());
         }
@@ -268,7 +268,7 @@ pub(crate) async fn scrub(global: &Global, args: ScrubArgs) -> anyhow::Result<Ex
         });
         nodes.push(node(&addr, &status, Some(read), &found));
     }
-    let report = Report::of(nodes, silent);
+    let report = DamageReport::of(nodes, silent);
     print(global, &report)?;
     if report.nodes.iter().any(NodeDamage::damaged) {
         return Ok(Exit::NegativeVerdict);
@@ -280,7 +280,7 @@ pub(crate) async fn scrub(global: &Global, args: ScrubArgs) -> anyhow::Result<Ex
 }
 
 /// Scrubs one node.
-async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut Read) -> anyhow::Result<()> {
+async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut ScrubCoverage) -> anyhow::Result<()> {
     let mut progress = Progress::bytes("scrub", 0);
     let mut messages = client.scrub(addr, rate).await?;
     let mut total = None;
@@ -307,7 +307,7 @@ async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut Re
 }
 
 /// The error for a scrub that found no damage but did not read everything.
-fn incomplete(report: &Report) -> Hint {
+fn incomplete(report: &DamageReport) -> HintedError {
     let mut what: Vec<String> = Vec::new();
     for n in &report.nodes {
         let Some(read) = &n.read else { continue };
@@ -319,21 +319,21 @@ fn incomplete(report: &Report) -> Hint {
             what.push(format!("{}: {e}", n.addr));
         }
     }
-    Hint {
+    HintedError {
         what: format!("the scrub is incomplete, so there may be damage: {}", what.join("; ")),
         next: "fix the cause (see `mainstay status` and the node's log), then run `mainstay scrub` again".to_owned(),
         exit: Exit::Failed,
     }
 }
 
-fn node(addr: &str, status: &StatusResponse, read: Option<Read>, found: &ListDamageResponse) -> NodeDamage {
-    let tables = found.tables.iter().map(Table::from).collect();
+fn node(addr: &str, status: &StatusResponse, read: Option<ScrubCoverage>, found: &ListDamageResponse) -> NodeDamage {
+    let tables = found.tables.iter().map(DamagedTableRow::from).collect();
     NodeDamage { node: Some(status.node_id), addr: addr.to_owned(), read, tables, other: found.log.clone(), next: None }
 }
 
 /// Returns the given node, or all endpoints that answer and may have data; and the endpoints that do not answer.
 async fn nodes_of(
-    global: &Global,
+    global: &GlobalArgs,
     client: &Client,
     node: Option<String>,
 ) -> anyhow::Result<(Vec<(String, StatusResponse)>, Vec<String>)> {
@@ -359,10 +359,10 @@ async fn nodes_of(
     Ok((all, silent))
 }
 
-pub(crate) async fn repair(global: &Global, args: RepairArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn repair(global: &GlobalArgs, args: RepairArgs) -> anyhow::Result<Exit> {
     if let Some(dir) = &args.data {
         let repository = args.repository.as_deref().map(|url| args.key.open(url)).transpose()?;
-        let options = closed::Options { table: args.table, from: args.from.as_deref(), dry_run: args.dry_run };
+        let options = closed::RepairOptions { table: args.table, from: args.from.as_deref(), dry_run: args.dry_run };
         let report = closed::repair(dir, repository, &options).await?;
         print(global, &report)?;
         return exit_code(&report, args.dry_run);
@@ -404,20 +404,20 @@ pub(crate) async fn repair(global: &Global, args: RepairArgs) -> anyhow::Result<
     }
     let nodes = with_advice(nodes);
     if let Some(id) = only.filter(|_| nodes.iter().all(|n| n.tables.is_empty())) {
-        return Err(Hint {
+        return Err(HintedError {
             what: format!("table {id:032x} is not known to be damaged on any of these nodes"),
             next: "`mainstay scrub` checks all files and lists the damage".to_owned(),
             exit: Exit::NotFound,
         }
         .into());
     }
-    let report = Report::of(nodes, silent);
+    let report = DamageReport::of(nodes, silent);
     print(global, &report)?;
     exit_code(&report, args.dry_run)
 }
 
 /// Returns the exit code. Remaining damage is an error with advice, except in a dry run.
-fn exit_code(report: &Report, dry_run: bool) -> anyhow::Result<Exit> {
+fn exit_code(report: &DamageReport, dry_run: bool) -> anyhow::Result<Exit> {
     if report.ok {
         return Ok(if report.silent.is_empty() { Exit::Ok } else { Exit::Warnings });
     }
@@ -428,7 +428,7 @@ fn exit_code(report: &Report, dry_run: bool) -> anyhow::Result<Exit> {
     let other: usize = report.nodes.iter().map(|n| n.other.len()).sum();
     let other = if other > 0 { format!(", {}", counted(other, "other file")) } else { String::new() };
     let next: Vec<String> = report.nodes.iter().filter_map(|n| n.next.clone()).collect();
-    Err(Hint {
+    Err(HintedError {
         what: format!("still damaged: {}{other}", counted(left, "table")),
         next: next.join("\n      "),
         exit: Exit::Failed,

@@ -10,7 +10,7 @@ use mainstay_node::config::{Config, ConfigLayers, KEYS, ValueOrigin};
 use serde::Serialize;
 
 use super::NodeArgs;
-use crate::{Global, output};
+use crate::{GlobalArgs, output};
 
 /// Show and check the configuration
 #[derive(Debug, Subcommand)]
@@ -53,17 +53,17 @@ pub struct CheckArgs {
 }
 
 #[derive(Serialize)]
-struct Printed {
-    values: BTreeMap<&'static str, PrintedValue>,
+struct PrintOutput {
+    values: BTreeMap<&'static str, ValueOutput>,
 }
 
 #[derive(Serialize)]
-struct PrintedValue {
+struct ValueOutput {
     value: Option<String>,
     origin: String,
 }
 
-pub(crate) fn run(global: &Global, command: ConfigCommand) -> anyhow::Result<Exit> {
+pub(crate) fn run(global: &GlobalArgs, command: ConfigCommand) -> anyhow::Result<Exit> {
     match command {
         ConfigCommand::Print(args) => {
             let layers = args.config.layers(&global.tls)?;
@@ -94,9 +94,9 @@ fn origin(layers: &ConfigLayers, path: &str) -> String {
     layers.get(path).map_or(ValueOrigin::Default, |v| v.origin.clone()).to_string()
 }
 
-fn document(layers: &ConfigLayers, config: &Config) -> Printed {
-    let value = |path| PrintedValue { value: config.text(path), origin: origin(layers, path) };
-    Printed { values: KEYS.iter().map(|k| (k.path, value(k.path))).collect() }
+fn document(layers: &ConfigLayers, config: &Config) -> PrintOutput {
+    let value = |path| ValueOutput { value: config.text(path), origin: origin(layers, path) };
+    PrintOutput { values: KEYS.iter().map(|k| (k.path, value(k.path))).collect() }
 }
 
 fn toml(layers: &ConfigLayers, config: &Config, with_origin: bool) -> String {

@@ -16,7 +16,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use super::Global;
+use super::GlobalArgs;
 use super::failure::usage;
 pub(super) use node_args::NodeArgs;
 
@@ -46,7 +46,7 @@ pub struct ServerArgs {
     end_with: Option<i32>,
 }
 
-pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: ServerArgs) -> anyhow::Result<Exit> {
     if let Some(parent) = args.end_with {
         crate::system::end_with(parent)?;
     }

@@ -11,11 +11,11 @@ use mainstay_replication::policy::{MaxLag, Policy};
 use mainstay_replication::rule::{self, CommitRule, DiskId, Mode, NodeId, Part};
 use mainstay_replication::survival::{AvailabilityImpact, CommitBlocker, DurabilityImpact, FailureImpact};
 
-use super::Answer;
+use super::EndpointResponse;
 
 /// What the nodes have answered at one moment.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct ClusterFacts {
     /// That moment, in microseconds since the Unix epoch.
     pub now_us: u64,
     /// Each endpoint with its node, or with the reason why it does not answer.
@@ -24,7 +24,7 @@ pub struct Facts {
 
 /// A fact that a node may be unable to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reported<T> {
+pub enum ReportedValue<T> {
     /// The node has measured it.
     Known(T),
     /// The node has tried, and failed.
@@ -50,8 +50,8 @@ pub struct NodeFacts {
     /// Only in mode `sync`, and if its release says so.
     pub(crate) min_in_sync: Option<u64>,
     /// `None` on a node without data.
-    pub(crate) history: Option<History>,
-    pub(crate) lsns: Lsns,
+    pub(crate) history: Option<DataIdentity>,
+    pub(crate) lsns: Watermarks,
     /// The ID and the address of the primary, if it is alive as far as this node can tell.
     pub(crate) live_primary: Option<(u64, String)>,
     /// Its most serious problem.
@@ -75,7 +75,7 @@ pub struct NodeFacts {
     /// What endangers its backups, although they work now.
     pub(crate) backup_warnings: Vec<String>,
     /// What is still in the repository after an instant restore.
-    pub(crate) remote: Option<Remote>,
+    pub(crate) remote: Option<RemoteTableFacts>,
     /// `None` if its release does not say so.
     pub(crate) checks_users: Option<bool>,
     /// Its settings for callers without a user.
@@ -86,7 +86,7 @@ pub struct NodeFacts {
 #[derive(Clone, Debug)]
 pub enum Role {
     /// It orders the writes.
-    Primary(Box<Primary>),
+    Primary(Box<PrimaryFacts>),
     /// It appends the log of the primary.
     Replica,
     /// It asks for votes.
@@ -96,21 +96,21 @@ pub enum Role {
     /// It only votes.
     Witness,
     /// It follows the archive of another cluster.
-    Standby(Standby),
+    Standby(StandbyFacts),
     /// A role of a newer release.
     Other(String),
 }
 
 /// The cluster and the timeline that data belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct History {
+pub(crate) struct DataIdentity {
     pub(crate) cluster: String,
     pub(crate) timeline: String,
 }
 
 /// The watermarks of a node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lsns {
+pub(crate) struct Watermarks {
     pub(crate) durable: u64,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
@@ -119,7 +119,7 @@ pub(crate) struct Lsns {
 
 /// Tables that a node has not fetched yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Remote {
+pub(crate) struct RemoteTableFacts {
     pub(crate) repository: String,
     pub(crate) tables: u64,
     pub(crate) bytes: u64,
@@ -129,7 +129,7 @@ pub(crate) struct Remote {
 
 /// What a standby knows about the archive.
 #[derive(Clone, Debug)]
-pub struct Standby {
+pub struct StandbyFacts {
     pub(crate) repository: String,
     /// Time since it had everything that was archived. `None` if it has not had that since its start.
     pub lag_ms: Option<u64>,
@@ -142,7 +142,7 @@ pub struct Standby {
 
 /// What only a primary knows.
 #[derive(Clone, Debug)]
-pub struct Primary {
+pub struct PrimaryFacts {
     pub(crate) id: u64,
     /// `None` for a mode of a newer release.
     pub(crate) mode: Option<Mode>,
@@ -152,15 +152,15 @@ pub struct Primary {
     pub(crate) commit_lsn: u64,
     /// The last write that a client may take for done. In mode `async` or with the level `local`, it can be above the commit LSN.
     pub(crate) acknowledged_lsn: u64,
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<MemberFacts>,
     /// The other members with data.
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<ReplicaFacts>,
     /// Number of nodes that can fail now without loss and without an operator.
     pub(crate) tolerated_failures: u32,
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
     /// What each loss would cost. Empty if its release does not say so.
-    pub if_lost: Vec<(Lost, FailureImpact)>,
+    pub if_lost: Vec<(FailureDomain, FailureImpact)>,
     /// `None` if its release lacks that setting.
     pub(crate) degrade_after_ms: Option<u64>,
     /// The voters that follow it, but do not reach each other.
@@ -174,17 +174,17 @@ pub struct Primary {
     pub(crate) earlier_failovers: Vec<v1::FailoverLoss>,
     pub(crate) clocks: Option<v1::ClockDifference>,
     pub(crate) time: Option<v1::ClusterTime>,
-    pub(crate) suspended_users: Reported<u64>,
+    pub(crate) suspended_users: ReportedValue<u64>,
     /// `None` if the cluster has never had links.
-    pub links: Option<Links>,
+    pub links: Option<LinkFacts>,
     /// `None` without a repository.
-    pub archive: Option<Archive>,
+    pub archive: Option<ArchiveFacts>,
 }
 
 /// What a failure destroys.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Lost {
+pub enum FailureDomain {
     /// One member.
     Node(u64),
     /// All members in a zone, and those without one.
@@ -193,7 +193,7 @@ pub enum Lost {
 
 /// A member of the cluster, as the primary sees it.
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
+pub(crate) struct MemberFacts {
     pub(crate) id: u64,
     /// `None` if only a newer release knows its part.
     pub(crate) part: Option<Part>,
@@ -210,7 +210,7 @@ pub(crate) struct Member {
 
 /// The progress of a replica, as the primary sees it.
 #[derive(Clone, Debug)]
-pub struct Replica {
+pub struct ReplicaFacts {
     /// Its number in the cluster.
     pub id: u64,
     pub(crate) addr: String,
@@ -230,7 +230,7 @@ pub struct Replica {
 
 /// The links of a cluster.
 #[derive(Clone, Debug)]
-pub struct Links {
+pub struct LinkFacts {
     /// `None` if the primary could not read them.
     pub(crate) state: Option<v1::ListLinksResponse>,
     /// The objective `link.rpo`.
@@ -239,14 +239,14 @@ pub struct Links {
 
 /// The first repository.
 #[derive(Clone, Debug)]
-pub struct Archive {
+pub struct ArchiveFacts {
     /// What is known about its contents.
-    pub repository: Repository,
+    pub repository: RepositoryFacts,
     /// The archive has writes that the log lacks.
     pub is_diverged: bool,
     /// The age of the oldest acknowledged write of a client that is not archived, if there is one.
-    pub(crate) exposure: Reported<Option<u64>>,
-    pub(crate) base: Base,
+    pub(crate) exposure: ReportedValue<Option<u64>>,
+    pub(crate) base: NewestBaseBackup,
     /// Commit timestamps of the oldest moment that can be restored, and of the last archived record.
     pub(crate) oldest_us: Option<u64>,
     pub(crate) archived_us: Option<u64>,
@@ -268,12 +268,12 @@ pub struct Archive {
     pub(crate) failing: Vec<String>,
     /// The restore points of instant restores that remain although no member has told the primary that it needs one.
     pub(crate) unused_points: Vec<String>,
-    pub(crate) copy: Option<Repository>,
+    pub(crate) copy: Option<RepositoryFacts>,
 }
 
 /// The newest base backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Base {
+pub(crate) enum NewestBaseBackup {
     Unknown,
     None,
     /// Its commit timestamp.
@@ -282,7 +282,7 @@ pub(crate) enum Base {
 
 /// What the primary knows about each of its repositories.
 #[derive(Clone, Debug)]
-pub struct Repository {
+pub struct RepositoryFacts {
     /// Without credentials.
     pub(crate) url: String,
     /// Whether it is a directory on the file system of the primary's data.
@@ -299,7 +299,7 @@ pub struct Repository {
     pub(crate) gap: Option<(u64, u64)>,
     /// Why the last audit was not completed.
     pub(crate) audit_error: Option<String>,
-    pub(crate) damage: Option<Damage>,
+    pub(crate) damage: Option<RepositoryDamage>,
     /// When the primary last found that it had lost something, and what. That may be repaired.
     pub(crate) last_loss: Option<(u64, String)>,
     /// `None` if it was never tested.
@@ -308,15 +308,15 @@ pub struct Repository {
 
 /// What a restore to the newest write needs and a repository lacks.
 #[derive(Clone, Debug)]
-pub(crate) struct Damage {
+pub(crate) struct RepositoryDamage {
     pub(crate) what: String,
     /// The last record that can be restored, if that is known.
-    pub(crate) restorable: Option<Restorable>,
+    pub(crate) restorable: Option<RestorableRecord>,
 }
 
 /// A record that can be restored.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Restorable {
+pub(crate) struct RestorableRecord {
     pub(crate) lsn: u64,
     pub(crate) ts_us: u64,
     pub(crate) age_ms: u64,
@@ -349,7 +349,7 @@ fn number(n: u64) -> Option<u64> {
 }
 
 /// A word of a newer release counts as the worst one.
-fn loss_cost(c: &v1::LossCost) -> (Lost, FailureImpact) {
+fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
     let data = [DurabilityImpact::Safe, DurabilityImpact::Bounded].into_iter().find(|data| data.as_str() == c.data);
     let writes = [AvailabilityImpact::Continue, AvailabilityImpact::Resume]
         .into_iter()
@@ -360,13 +360,13 @@ fn loss_cost(c: &v1::LossCost) -> (Lost, FailureImpact) {
         writes: writes.unwrap_or(AvailabilityImpact::Stop),
         wait: Duration::from_millis(c.wait_ms),
     };
-    (text(&c.zone).map_or(Lost::Node(c.node_id), Lost::Zone), impact)
+    (text(&c.zone).map_or(FailureDomain::Node(c.node_id), FailureDomain::Zone), impact)
 }
 
-impl Facts {
+impl ClusterFacts {
     /// The members that need the repository for some of their tables. Those of older releases tell only this command, not the primary.
     pub(crate) fn with_remote_tables(&self) -> Vec<u64> {
-        let says_so = |m: &Member| self.nodes().any(|node| node.id == m.id && node.remote.is_some());
+        let says_so = |m: &MemberFacts| self.nodes().any(|node| node.id == m.id && node.remote.is_some());
         let members = self.primary().into_iter().flat_map(|primary| &primary.members);
         members.filter(|m| m.has_remote_tables || says_so(m)).map(|m| m.id).collect()
     }
@@ -380,9 +380,10 @@ impl Facts {
 
     /// Reads the answers of the nodes.
     #[must_use]
-    pub fn new(answers: &[Answer], now_us: u64) -> Self {
-        let endpoint =
-            |(addr, answer): &Answer| (addr.clone(), answer.as_ref().map(NodeFacts::new).map_err(Clone::clone));
+    pub fn new(answers: &[EndpointResponse], now_us: u64) -> Self {
+        let endpoint = |(addr, answer): &EndpointResponse| {
+            (addr.clone(), answer.as_ref().map(NodeFacts::new).map_err(Clone::clone))
+        };
         Self { now_us, endpoints: answers.iter().map(endpoint).collect() }
     }
 
@@ -402,12 +403,12 @@ impl Facts {
     }
 
     /// What that node knows as the primary.
-    pub fn primary(&self) -> Option<&Primary> {
+    pub fn primary(&self) -> Option<&PrimaryFacts> {
         self.primary_node()?.1.primary()
     }
 
     /// The first standby, if the endpoints name only standbys.
-    pub(crate) fn only_standby(&self) -> Option<&Standby> {
+    pub(crate) fn only_standby(&self) -> Option<&StandbyFacts> {
         let mut all = self.endpoints.iter().map(|(_, node)| node.as_ref().ok()?.standby());
         all.next()?.filter(|_| all.all(|other| other.is_some()))
     }
@@ -423,22 +424,22 @@ impl NodeFacts {
     #[must_use]
     pub fn new(s: &StatusResponse) -> Self {
         let role = match (s.role.as_str(), &s.standby) {
-            ("standby", Some(standby)) => Role::Standby(Standby::new(standby)),
-            ("primary", _) => Role::Primary(Box::new(Primary::new(s))),
+            ("standby", Some(standby)) => Role::Standby(StandbyFacts::new(standby)),
+            ("primary", _) => Role::Primary(Box::new(PrimaryFacts::new(s))),
             ("replica", _) => Role::Replica,
             ("candidate", _) => Role::Candidate,
             ("joining", _) => Role::Joining,
             ("witness", _) => Role::Witness,
             (other, _) => Role::Other(other.to_owned()),
         };
-        let remote = |r: &v1::RemoteData| Remote {
+        let remote = |r: &v1::RemoteData| RemoteTableFacts {
             repository: r.repository.clone(),
             tables: r.tables,
             bytes: r.bytes,
             left_ms: number(r.left_ms),
             error: text(&r.last_error),
         };
-        let voters: Vec<_> = s.members.iter().map(Member::new).filter(Member::votes).map(|m| m.id).collect();
+        let voters: Vec<_> = s.members.iter().map(MemberFacts::new).filter(MemberFacts::votes).map(|m| m.id).collect();
         Self {
             id: s.node_id,
             role,
@@ -449,8 +450,8 @@ impl NodeFacts {
             newest_format: s.newest_format.max(1),
             mode: s.mode.clone(),
             min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode == "sync"),
-            history: text(&s.cluster_id).map(|cluster| History { cluster, timeline: s.timeline.clone() }),
-            lsns: Lsns {
+            history: text(&s.cluster_id).map(|cluster| DataIdentity { cluster, timeline: s.timeline.clone() }),
+            lsns: Watermarks {
                 durable: s.durable_lsn,
                 commit: s.commit_lsn,
                 applied: s.applied_lsn,
@@ -476,12 +477,12 @@ impl NodeFacts {
 
     /// What this node knows as the primary, if it is one.
     #[must_use]
-    pub fn primary(&self) -> Option<&Primary> {
+    pub fn primary(&self) -> Option<&PrimaryFacts> {
         if let Role::Primary(primary) = &self.role { Some(primary) } else { None }
     }
 
     /// Returns what it says as a standby, if it is one.
-    pub const fn standby(&self) -> Option<&Standby> {
+    pub const fn standby(&self) -> Option<&StandbyFacts> {
         if let Role::Standby(standby) = &self.role { Some(standby) } else { None }
     }
 }
@@ -500,7 +501,7 @@ impl Role {
     }
 }
 
-impl Standby {
+impl StandbyFacts {
     fn new(s: &v1::StandbyStatus) -> Self {
         Self {
             repository: s.repository.clone(),
@@ -512,14 +513,14 @@ impl Standby {
     }
 }
 
-impl Primary {
+impl PrimaryFacts {
     /// Reads the answer of a primary.
     #[must_use]
     pub fn new(s: &StatusResponse) -> Self {
         let suspended_users = match (s.checks_users, s.users) {
-            (_, Some(users)) => users.suspended.map_or(Reported::Unknown, Reported::Known),
-            (Some(false), None) => Reported::Known(0),
-            (_, None) => Reported::OlderRelease,
+            (_, Some(users)) => users.suspended.map_or(ReportedValue::Unknown, ReportedValue::Known),
+            (Some(false), None) => ReportedValue::Known(0),
+            (_, None) => ReportedValue::OlderRelease,
         };
         // Only a primary that has had links names their objective.
         let has_links = s.links.is_some() || s.link_rpo_ms > 0;
@@ -531,8 +532,8 @@ impl Primary {
             is_degraded: s.degraded,
             commit_lsn: s.commit_lsn,
             acknowledged_lsn: s.commit_lsn.max(s.acknowledged_lsn),
-            members: s.members.iter().map(Member::new).collect(),
-            replicas: s.peers.iter().map(Replica::new).collect(),
+            members: s.members.iter().map(MemberFacts::new).collect(),
+            replicas: s.peers.iter().map(ReplicaFacts::new).collect(),
             tolerated_failures: s.tolerated_failures,
             spare_after_ms: s.spare_after_ms,
             zones: s.zones.clone(),
@@ -550,8 +551,12 @@ impl Primary {
             clocks: s.clocks,
             time: s.time,
             suspended_users,
-            links: has_links.then(|| Links { state: s.links.clone(), rpo_ms: s.link_rpo_ms }),
-            archive: s.archive.as_ref().filter(|a| !a.repository.is_empty()).map(|a| Archive::new(a, s.archived_lsn)),
+            links: has_links.then(|| LinkFacts { state: s.links.clone(), rpo_ms: s.link_rpo_ms }),
+            archive: s
+                .archive
+                .as_ref()
+                .filter(|a| !a.repository.is_empty())
+                .map(|a| ArchiveFacts::new(a, s.archived_lsn)),
         }
     }
 
@@ -574,7 +579,7 @@ impl Primary {
     /// The commit rule, unless the release of the primary does not report enough of it.
     pub(crate) fn rule(&self) -> Option<CommitRule> {
         let mode = self.mode?;
-        let member = |m: &Member| {
+        let member = |m: &MemberFacts| {
             Some(rule::Member {
                 node: NodeId(m.id),
                 disk: DiskId(m.id),
@@ -601,7 +606,7 @@ impl Primary {
     }
 
     /// The members with a part.
-    pub(crate) fn members_that_are(&self, part: Part) -> impl Iterator<Item = &Member> {
+    pub(crate) fn members_that_are(&self, part: Part) -> impl Iterator<Item = &MemberFacts> {
         self.members.iter().filter(move |m| m.part == Some(part))
     }
 
@@ -611,7 +616,7 @@ impl Primary {
     }
 }
 
-impl Member {
+impl MemberFacts {
     fn new(m: &v1::Member) -> Self {
         use Part::{Joining, Learner, Spare, Voter, Witness};
         Self {
@@ -632,7 +637,7 @@ impl Member {
     }
 }
 
-impl Replica {
+impl ReplicaFacts {
     fn new(p: &v1::PeerStatus) -> Self {
         Self {
             id: p.node_id,
@@ -647,32 +652,36 @@ impl Replica {
     }
 }
 
-impl Archive {
+impl ArchiveFacts {
     fn new(a: &v1::ArchiveStatus, archived_lsn: u64) -> Self {
-        let repository = Repository {
+        let repository = RepositoryFacts {
             is_on_own_disk: a.on_own_disk,
             is_gone: a.gone,
             end_lsn: number(archived_lsn),
             lag_ms: (!a.lag_unknown).then_some(a.lag_ms),
             error: text(&a.last_error),
-            ..Repository::audited(&a.repository, a.check.as_ref(), a.test_restore.as_ref())
+            ..RepositoryFacts::audited(&a.repository, a.check.as_ref(), a.test_restore.as_ref())
         };
-        let copy = |c: &v1::CopyStatus| Repository {
+        let copy = |c: &v1::CopyStatus| RepositoryFacts {
             is_on_own_disk: c.on_own_disk,
             is_gone: c.gone,
             end_lsn: number(c.copied_lsn),
             lag_ms: number(c.copied_lsn).map(|_| c.lag_ms),
             error: text(&c.last_error),
             gap: number(c.gap_last).map(|last| (c.gap_first, last)),
-            ..Repository::audited(&c.repository, c.check.as_ref(), c.test_restore.as_ref())
+            ..RepositoryFacts::audited(&c.repository, c.check.as_ref(), c.test_restore.as_ref())
         };
         Self {
             repository,
             is_diverged: a.diverged,
-            exposure: a.exposure.map_or(Reported::OlderRelease, |e| {
-                if e.unknown { Reported::Unknown } else { Reported::Known(e.age_ms) }
+            exposure: a.exposure.map_or(ReportedValue::OlderRelease, |e| {
+                if e.unknown { ReportedValue::Unknown } else { ReportedValue::Known(e.age_ms) }
             }),
-            base: if a.no_base { Base::None } else { number(a.base_ts_us).map_or(Base::Unknown, Base::At) },
+            base: if a.no_base {
+                NewestBaseBackup::None
+            } else {
+                number(a.base_ts_us).map_or(NewestBaseBackup::Unknown, NewestBaseBackup::At)
+            },
             oldest_us: number(a.oldest_restorable_us),
             archived_us: number(a.archived_ts_us),
             needed_log_bytes: a.needed_log_bytes,
@@ -691,15 +700,15 @@ impl Archive {
     /// The exposure in milliseconds, if it is known. For an older release, the lag stands in for it.
     pub fn exposure_ms(&self) -> Option<u64> {
         match self.exposure {
-            Reported::Known(ms) => Some(ms.unwrap_or(0)),
-            Reported::Unknown => None,
-            Reported::OlderRelease => self.repository.lag_ms,
+            ReportedValue::Known(ms) => Some(ms.unwrap_or(0)),
+            ReportedValue::Unknown => None,
+            ReportedValue::OlderRelease => self.repository.lag_ms,
         }
     }
 
     /// The commit timestamp of the newest base backup.
     pub const fn base_us(&self) -> Option<u64> {
-        if let Base::At(us) = self.base { Some(us) } else { None }
+        if let NewestBaseBackup::At(us) = self.base { Some(us) } else { None }
     }
 
     /// The commit timestamps of the oldest and the newest moment that can be restored, as far as they are known.
@@ -715,16 +724,16 @@ impl Archive {
     }
 
     /// Each repository, with its name in messages.
-    pub(crate) fn repositories(&self) -> impl Iterator<Item = (&'static str, &Repository)> {
+    pub(crate) fn repositories(&self) -> impl Iterator<Item = (&'static str, &RepositoryFacts)> {
         [("archive", &self.repository)].into_iter().chain(self.copy.iter().map(|copy| ("copy", copy)))
     }
 }
 
-impl Repository {
+impl RepositoryFacts {
     fn audited(url: &str, check: Option<&v1::RepositoryCheck>, test: Option<&v1::TestRestore>) -> Self {
         let damage = |c: &v1::RepositoryCheck| {
-            let record = |lsn| Restorable { lsn, ts_us: c.restorable_ts_us, age_ms: c.lost_ms };
-            Some(Damage { what: text(&c.damage)?, restorable: number(c.restorable_lsn).map(record) })
+            let record = |lsn| RestorableRecord { lsn, ts_us: c.restorable_ts_us, age_ms: c.lost_ms };
+            Some(RepositoryDamage { what: text(&c.damage)?, restorable: number(c.restorable_lsn).map(record) })
         };
         let tested = |t: &v1::TestRestore| TestRestore {
             ended_us: t.ended_us,

@@ -3,13 +3,13 @@
 use mainstay_proto::v1::{FailoverLoss, MaxLag};
 use serde::Serialize;
 
-use super::facts::Primary;
+use super::facts::PrimaryFacts;
 use crate::format::plural::counted_as;
 use crate::format::{size, time};
 
 /// The bound of mode `async`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Bound {
+pub(crate) struct LossBound {
     max_lag_ms: Option<u64>,
     max_lag_bytes: Option<u64>,
     /// `auto` or `never`.
@@ -20,17 +20,17 @@ pub(crate) struct Bound {
 
 /// What a failover without the former primary has lost.
 #[derive(Debug, Serialize)]
-pub struct Failover {
+pub struct FailoverSummary {
     from_node: u64,
     /// Not known until that node has returned.
     lost_records: Option<u64>,
     pub sentence: String,
 }
 
-pub(super) fn bound(p: &Primary) -> Option<Bound> {
+pub(super) fn bound(p: &PrimaryFacts) -> Option<LossBound> {
     let b = p.bound?;
     let MaxLag { ms, bytes } = b.max_lag?;
-    Some(Bound {
+    Some(LossBound {
         max_lag_ms: (ms > 0).then_some(ms),
         max_lag_bytes: (bytes > 0).then_some(bytes),
         loss: if b.automatic { "auto" } else { "never" },
@@ -38,20 +38,20 @@ pub(super) fn bound(p: &Primary) -> Option<Bound> {
     })
 }
 
-pub(super) fn last(p: &Primary) -> Option<Failover> {
+pub(super) fn last(p: &PrimaryFacts) -> Option<FailoverSummary> {
     Some(describe("Last", p.last_failover.as_ref()?, p))
 }
 
-pub(super) fn earlier(p: &Primary) -> Vec<Failover> {
+pub(super) fn earlier(p: &PrimaryFacts) -> Vec<FailoverSummary> {
     p.earlier_failovers.iter().map(|loss| describe("Earlier", loss, p)).collect()
 }
 
-fn describe(which: &str, loss: &FailoverLoss, p: &Primary) -> Failover {
+fn describe(which: &str, loss: &FailoverLoss, p: &PrimaryFacts) -> FailoverSummary {
     // Older releases know only the failover to the present primary.
     let node = if loss.to_node_id == 0 { p.id } else { loss.to_node_id };
     let when = if loss.time_us == 0 { String::new() } else { format!(" at {}", time::utc_seconds(loss.time_us)) };
     let sentence = format!("{which} failover{when}: node {node} {}.", failover_loss_text(loss));
-    Failover { from_node: loss.node_id, lost_records: loss.records, sentence }
+    FailoverSummary { from_node: loss.node_id, lost_records: loss.records, sentence }
 }
 
 pub(super) fn amount(max_lag: Option<MaxLag>) -> String {

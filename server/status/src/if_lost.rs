@@ -5,24 +5,24 @@ use std::fmt;
 use mainstay_replication::survival::{AvailabilityImpact, DurabilityImpact, FailureImpact};
 use serde::Serialize;
 
-use super::facts::{Lost, Primary};
+use super::facts::{FailureDomain, PrimaryFacts};
 use super::failovers::amount;
-use super::{Loss, objectives};
+use super::{PotentialLoss, objectives};
 use crate::format::plural::counted;
 use crate::format::{size, time};
 
 /// The cost of one loss in JSON.
 #[derive(Debug, Serialize)]
-pub(super) struct Entry {
+pub(super) struct ImpactEntry {
     #[serde(flatten)]
-    lost: Lost,
+    lost: FailureDomain,
     data: &'static str,
     writes: &'static str,
     relies_on: Option<u64>,
     wait_ms: u64,
 }
 
-impl fmt::Display for Lost {
+impl fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),
@@ -31,8 +31,8 @@ impl fmt::Display for Lost {
     }
 }
 
-pub(super) fn entries(p: &Primary) -> Vec<Entry> {
-    let entry = |(lost, impact): &(Lost, FailureImpact)| Entry {
+pub(super) fn entries(p: &PrimaryFacts) -> Vec<ImpactEntry> {
+    let entry = |(lost, impact): &(FailureDomain, FailureImpact)| ImpactEntry {
         lost: lost.clone(),
         data: impact.data.as_str(),
         writes: impact.writes.as_str(),
@@ -43,14 +43,14 @@ pub(super) fn entries(p: &Primary) -> Vec<Entry> {
 }
 
 /// Returns the cells for each zone and for all nodes, or nothing for a cluster without zones.
-pub(super) fn table(p: &Primary) -> Vec<[String; 3]> {
-    let zones = p.if_lost.iter().filter(|(lost, _)| matches!(lost, Lost::Zone(_)));
+pub(super) fn table(p: &PrimaryFacts) -> Vec<[String; 3]> {
+    let zones = p.if_lost.iter().filter(|(lost, _)| matches!(lost, FailureDomain::Zone(_)));
     let mut rows: Vec<_> = zones.map(|(lost, impact)| [lost.to_string(), data(p, *impact), writes(*impact)]).collect();
     rows.extend((!rows.is_empty()).then(|| all_nodes(p)));
     rows
 }
 
-fn data(p: &Primary, impact: FailureImpact) -> String {
+fn data(p: &PrimaryFacts, impact: FailureImpact) -> String {
     let verdict = match (impact.data, p.bound) {
         (DurabilityImpact::Safe, _) => "safe".to_owned(),
         (DurabilityImpact::Bounded, Some(bound)) => format!("at most {} at risk", amount(bound.max_lag)),
@@ -68,22 +68,22 @@ fn writes(impact: FailureImpact) -> String {
     }
 }
 
-fn all_nodes(p: &Primary) -> [String; 3] {
+fn all_nodes(p: &PrimaryFacts) -> [String; 3] {
     let loss = match &p.archive {
         Some(archive) if archive.repository.is_on_own_disk => {
-            Loss::Everything("the repository is on the primary's disk")
+            PotentialLoss::Everything("the repository is on the primary's disk")
         }
         _ => p.site_loss(),
     };
     let data = match loss {
-        Loss::Nothing => "safe".to_owned(),
-        Loss::Last { ms: Some(ms), .. } => format!("{} at risk", size::millis(ms)),
-        Loss::Last { records, ms: None } => format!("{} at risk", counted(records, "record")),
-        Loss::Everything(_) => "all at risk".to_owned(),
-        Loss::Unknown(_) => "unknown".to_owned(),
+        PotentialLoss::Nothing => "safe".to_owned(),
+        PotentialLoss::Last { ms: Some(ms), .. } => format!("{} at risk", size::millis(ms)),
+        PotentialLoss::Last { records, ms: None } => format!("{} at risk", counted(records, "record")),
+        PotentialLoss::Everything(_) => "all at risk".to_owned(),
+        PotentialLoss::Unknown(_) => "unknown".to_owned(),
     };
     let writes = match (loss, p.archive.as_ref().and_then(|archive| objectives::rto(loss, archive).1)) {
-        (Loss::Everything(why), _) => format!("stop: {why}"),
+        (PotentialLoss::Everything(why), _) => format!("stop: {why}"),
         (_, Some(ms)) => format!("after a restore (about {} for one node)", size::millis(ms.max(1000))),
         (_, None) => "after a restore of unknown duration".to_owned(),
     };
@@ -92,14 +92,14 @@ fn all_nodes(p: &Primary) -> [String; 3] {
 
 /// Describes the losses that cost more now than before. Those with the same change share a sentence.
 #[must_use]
-pub fn worse(before: &Primary, now: &Primary) -> Vec<String> {
+pub fn worse(before: &PrimaryFacts, now: &PrimaryFacts) -> Vec<String> {
     let mut changes: Vec<(String, Vec<String>)> = Vec::new();
     for (lost, new) in &now.if_lost {
         let Some((_, old)) = before.if_lost.iter().find(|(other, _)| other == lost) else { continue };
         let of_data =
             (new.data > old.data).then(|| format!("data: {} (before: {})", data(now, *new), data(before, *old)));
         // Only zones have a row in the table, and the short pause for a single node is what mode `sync` is chosen for.
-        let counts = matches!(lost, Lost::Zone(_)) || new.writes == AvailabilityImpact::Stop;
+        let counts = matches!(lost, FailureDomain::Zone(_)) || new.writes == AvailabilityImpact::Stop;
         let is_slower = counts && (new.writes, new.wait) > (old.writes, old.wait);
         let of_writes = is_slower.then(|| format!("writes: {} (before: {})", writes(*new), writes(*old)));
         let change = of_data.into_iter().chain(of_writes).collect::<Vec<_>>().join("; ");
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::judge::tests::{cluster, in_zones, primary};
 
-    fn sites(mode: Mode, min_in_sync: u8) -> Primary {
+    fn sites(mode: Mode, min_in_sync: u8) -> PrimaryFacts {
         in_zones(&mut cluster(5), "aabbC", mode, min_in_sync).clone()
     }
 

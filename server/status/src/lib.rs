@@ -35,18 +35,18 @@ use mainstay_proto::v1::{ArchiveStatus, StatusResponse};
 pub use failovers::failover_loss_text;
 pub use finding::{Finding, Kind, Level, attention};
 pub use judge::{Verdict, judge, judge_links, judge_node, offset_text};
-pub use loss::Loss;
-pub use overview::{Overview, Row};
+pub use loss::PotentialLoss;
+pub use overview::{ClusterOverview, NodeRow};
 
 /// Says why the hook for a new primary waits, and names the way out.
 pub const HOOK_WAITS: &str = "the hook for a new primary waits for the repository, which must show that no other cluster has taken \
                               over. If none has, run `mainstay cluster promote --accept-loss --node ADDRESS` with this node";
 
 /// An endpoint and its answer.
-pub type Answer = (String, Result<StatusResponse, String>);
+pub type EndpointResponse = (String, Result<StatusResponse, String>);
 
 /// Requests the status of all members of the cluster.
-pub async fn ask(client: &Client) -> Vec<Answer> {
+pub async fn ask(client: &Client) -> Vec<EndpointResponse> {
     let all = client.status_all().await;
     all.into_iter().map(|(e, r)| (e, r.map_err(|e| chain(&e)))).collect()
 }
@@ -66,7 +66,7 @@ fn chain(e: &dyn std::error::Error) -> String {
 
 /// Returns the reachable primary with the highest epoch.
 #[must_use]
-pub fn primary(answers: &[Answer]) -> Option<(&str, &StatusResponse)> {
+pub fn primary(answers: &[EndpointResponse]) -> Option<(&str, &StatusResponse)> {
     let up = answers.iter().filter_map(|(e, r)| Some((e.as_str(), r.as_ref().ok()?)));
     up.filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch)
 }

@@ -8,18 +8,18 @@ use crate::format::size;
 
 /// The links of a cluster.
 #[derive(Debug, Serialize)]
-pub struct Links {
+pub struct LinksOverview {
     /// Name of this cluster.
     pub(crate) name: String,
     pub(crate) joining: bool,
     pub(crate) markers: u64,
     /// One for each other cluster.
-    pub links: Vec<Link>,
+    pub links: Vec<LinkOverview>,
 }
 
 /// A link. `None` means that a figure is unknown.
 #[derive(Debug, Serialize)]
-pub struct Link {
+pub struct LinkOverview {
     /// The name of the other cluster.
     pub name: String,
     pub(crate) addresses: Vec<String>,
@@ -55,11 +55,11 @@ pub fn compared_keys(link: &LinkStatus) -> Option<u64> {
 }
 
 /// How a cluster protects its keys: whether it uses TLS, and whether it checks users, if it says so.
-pub type Protection = (bool, Option<bool>);
+pub type SecuritySettings = (bool, Option<bool>);
 
 /// Returns a warning if only one cluster of a link uses TLS, or checks users.
 #[must_use]
-pub fn protection_differs(link: &str, here: Protection, there: Protection) -> Option<String> {
+pub fn protection_differs(link: &str, here: SecuritySettings, there: SecuritySettings) -> Option<String> {
     let both = [("use TLS", here.0, there.0), ("check users", here.1.unwrap_or(here.0), there.1.unwrap_or(there.0))];
     let (what, is_here, _) = both.into_iter().find(|(_, here, there)| here != there)?;
     let (open, other) = if is_here { ("that", "this") } else { ("this", "that") };
@@ -89,12 +89,12 @@ pub fn at_most(ms: u64) -> String {
     size::millis(ms.div_ceil(step).saturating_mul(step))
 }
 
-impl Links {
+impl LinksOverview {
     /// Describes the answer of a primary.
     #[must_use]
     pub fn new(all: &ListLinksResponse) -> Self {
         let here = name(all.cluster.as_ref());
-        let link = |link: &LinkStatus| Link {
+        let link = |link: &LinkStatus| LinkOverview {
             name: name(link.cluster.as_ref()).to_owned(),
             addresses: link.addresses.clone(),
             state: link.state.clone(),

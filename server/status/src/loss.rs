@@ -4,11 +4,11 @@ use mainstay_engine::limits::records_between;
 use mainstay_replication::rule::{Mode, Part};
 use mainstay_replication::survival::DurabilityImpact;
 
-use super::facts::{Base, Lost, Primary, Reported, Repository};
+use super::facts::{FailureDomain, NewestBaseBackup, PrimaryFacts, ReportedValue, RepositoryFacts};
 
 /// What a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum PotentialLoss {
     /// No acknowledged write.
     Nothing,
     /// The last records.
@@ -24,7 +24,7 @@ pub enum Loss {
     Unknown(&'static str),
 }
 
-impl Loss {
+impl PotentialLoss {
     /// The age of the oldest lost write in milliseconds. `None` if it is not known, or if everything is lost.
     #[must_use]
     pub const fn ms(self) -> Option<u64> {
@@ -46,13 +46,13 @@ impl Loss {
     }
 }
 
-impl Primary {
+impl PrimaryFacts {
     /// What is lost if the disk of the primary fails.
     #[must_use]
-    pub fn primary_loss(&self) -> Loss {
+    pub fn primary_loss(&self) -> PotentialLoss {
         let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
         let Some(newest) = by_progress else { return self.site_loss() };
-        let is_safe = match self.if_lost.iter().find(|(lost, _)| *lost == Lost::Node(self.id)) {
+        let is_safe = match self.if_lost.iter().find(|(lost, _)| *lost == FailureDomain::Node(self.id)) {
             Some((_, cost)) => cost.data == DurabilityImpact::Safe,
             // An older release does not say so. A learner has a copy, but a commit does not wait for it.
             None => {
@@ -61,7 +61,7 @@ impl Primary {
             }
         };
         if is_safe {
-            return Loss::Nothing;
+            return PotentialLoss::Nothing;
         }
         // With a bound, the election does not wait for the replica with the newest log.
         let kept = if self.bound.is_some() { newest.durable_lsn.min(self.commit_lsn) } else { newest.durable_lsn };
@@ -70,49 +70,51 @@ impl Primary {
 
     /// What is lost with the data of all nodes.
     #[must_use]
-    pub fn site_loss(&self) -> Loss {
-        let Some(archive) = &self.archive else { return Loss::Everything("no repository is configured") };
+    pub fn site_loss(&self) -> PotentialLoss {
+        let Some(archive) = &self.archive else { return PotentialLoss::Everything("no repository is configured") };
         let repository = &archive.repository;
         if repository.is_gone {
-            return Loss::Everything("the repository has disappeared");
+            return PotentialLoss::Everything("the repository has disappeared");
         }
         if archive.is_diverged {
-            return Loss::Unknown("the archive belongs to another history of this cluster");
+            return PotentialLoss::Unknown("the archive belongs to another history of this cluster");
         }
         self.damage_loss(repository).unwrap_or(match (archive.base, repository.end_lsn) {
-            (Base::None, _) => Loss::Everything("there is no base backup to restore from"),
-            (Base::At(_), Some(_)) if archive.exposure == Reported::Known(None) => Loss::Nothing,
-            (Base::At(_), Some(end)) => self.after(end, archive.exposure_ms()),
-            _ => Loss::Unknown("no archived data is known yet"),
+            (NewestBaseBackup::None, _) => PotentialLoss::Everything("there is no base backup to restore from"),
+            (NewestBaseBackup::At(_), Some(_)) if archive.exposure == ReportedValue::Known(None) => {
+                PotentialLoss::Nothing
+            }
+            (NewestBaseBackup::At(_), Some(end)) => self.after(end, archive.exposure_ms()),
+            _ => PotentialLoss::Unknown("no archived data is known yet"),
         })
     }
 
     /// What is lost with the data of all nodes and the first repository, or `None` without a copy.
     #[must_use]
-    pub fn copy_loss(&self) -> Option<Loss> {
+    pub fn copy_loss(&self) -> Option<PotentialLoss> {
         let copy = self.archive.as_ref()?.copy.as_ref()?;
         Some(self.damage_loss(copy).unwrap_or(match copy.end_lsn {
-            _ if copy.is_gone => Loss::Everything("the copy has disappeared"),
-            None => Loss::Unknown("no copied data is known yet"),
+            _ if copy.is_gone => PotentialLoss::Everything("the copy has disappeared"),
+            None => PotentialLoss::Unknown("no copied data is known yet"),
             Some(end) => self.after(end, copy.lag_ms),
         }))
     }
 
     /// What a restore would lose because of damage, or `None` if there is none.
-    fn damage_loss(&self, repository: &Repository) -> Option<Loss> {
+    fn damage_loss(&self, repository: &RepositoryFacts) -> Option<PotentialLoss> {
         Some(match repository.damage.as_ref()?.restorable {
-            None => Loss::Unknown("the repository lacks objects that a restore needs"),
+            None => PotentialLoss::Unknown("the repository lacks objects that a restore needs"),
             Some(last) => {
-                Loss::Last { records: records_between(last.lsn, self.acknowledged_lsn), ms: Some(last.age_ms) }
+                PotentialLoss::Last { records: records_between(last.lsn, self.acknowledged_lsn), ms: Some(last.age_ms) }
             }
         })
     }
 
     /// The loss of all acknowledged writes after a record.
-    const fn after(&self, kept: u64, ms: Option<u64>) -> Loss {
+    const fn after(&self, kept: u64, ms: Option<u64>) -> PotentialLoss {
         match records_between(kept, self.acknowledged_lsn) {
-            0 => Loss::Nothing,
-            records => Loss::Last { records, ms },
+            0 => PotentialLoss::Nothing,
+            records => PotentialLoss::Last { records, ms },
         }
     }
 }

@@ -4,13 +4,13 @@
 
 use serde::Serialize;
 
-use super::Loss;
-use super::facts::{Archive, Primary};
+use super::PotentialLoss;
+use super::facts::{ArchiveFacts, PrimaryFacts};
 use crate::format::size;
 
 /// The objectives `recovery.rpo` and `recovery.rto`.
 #[derive(Debug, Default, Serialize)]
-pub struct Objectives {
+pub struct ObjectivesOverview {
     rpo_objective_ms: Option<u64>,
     rto_objective_ms: Option<u64>,
     /// `None` without an objective, and if it cannot be checked.
@@ -21,8 +21,8 @@ pub struct Objectives {
     pub sentences: Vec<String>,
 }
 
-impl Objectives {
-    pub(super) fn new(primary: &Primary) -> Self {
+impl ObjectivesOverview {
+    pub(super) fn new(primary: &PrimaryFacts) -> Self {
         let Some(archive) = &primary.archive else { return Self::default() };
         let loss = primary.site_loss();
         let (rpo_met, rpo) = compare("RPO", rpo(loss), archive.rpo_ms);
@@ -35,21 +35,23 @@ impl Objectives {
 /// A figure in words, and in milliseconds if it is known.
 type Figure = (String, Option<u64>);
 
-fn rpo(loss: Loss) -> Figure {
+fn rpo(loss: PotentialLoss) -> Figure {
     match loss {
-        Loss::Nothing => ("a restore would lose nothing now".to_owned(), Some(0)),
-        Loss::Last { ms: Some(ms), .. } => (format!("a restore would lose {} now", size::millis(ms)), Some(ms)),
-        Loss::Everything(_) => ("nothing can be restored".to_owned(), Some(u64::MAX)),
-        Loss::Last { ms: None, .. } | Loss::Unknown(_) => ("the loss is unknown".to_owned(), None),
+        PotentialLoss::Nothing => ("a restore would lose nothing now".to_owned(), Some(0)),
+        PotentialLoss::Last { ms: Some(ms), .. } => {
+            (format!("a restore would lose {} now", size::millis(ms)), Some(ms))
+        }
+        PotentialLoss::Everything(_) => ("nothing can be restored".to_owned(), Some(u64::MAX)),
+        PotentialLoss::Last { ms: None, .. } | PotentialLoss::Unknown(_) => ("the loss is unknown".to_owned(), None),
     }
 }
 
-pub(super) fn rto(loss: Loss, archive: &Archive) -> Figure {
+pub(super) fn rto(loss: PotentialLoss, archive: &ArchiveFacts) -> Figure {
     let unknown = |text: &str| (text.to_owned(), None);
     let repository = &archive.repository;
     match (loss, archive.predicted_restore_ms) {
-        (Loss::Everything(_), _) => rpo(loss),
-        (Loss::Unknown(_), _) => unknown("the time of a restore is unknown"),
+        (PotentialLoss::Everything(_), _) => rpo(loss),
+        (PotentialLoss::Unknown(_), _) => unknown("the time of a restore is unknown"),
         _ if repository.test_error().is_some() => unknown("the last test restore failed"),
         _ if repository.damage.is_some() => unknown("the repository is damaged"),
         _ if repository.error.is_some() => unknown("the repository is failing"),
@@ -77,15 +79,15 @@ fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::Reported;
+    use crate::facts::ReportedValue;
     use crate::judge::tests::{archive, cluster, failed_test, primary};
 
-    fn with(change: fn(&mut Archive)) -> Objectives {
+    fn with(change: fn(&mut ArchiveFacts)) -> ObjectivesOverview {
         let mut facts = cluster(1);
         let a = archive(&mut facts);
         (a.rpo_ms, a.rto_ms, a.predicted_restore_ms) = (Some(10_000), Some(900_000), Some(180_000));
         change(a);
-        Objectives::new(primary(&mut facts))
+        ObjectivesOverview::new(primary(&mut facts))
     }
 
     #[test]
@@ -99,10 +101,13 @@ mod tests {
             let objectives = with(change);
             (objectives.rpo_met, objectives.rto_met)
         };
-        assert_eq!(met(|a| a.exposure = Reported::Known(Some(10_001))), (Some(false), Some(true)));
-        assert_eq!(met(|a| a.exposure = Reported::Unknown), (None, Some(true)));
+        assert_eq!(met(|a| a.exposure = ReportedValue::Known(Some(10_001))), (Some(false), Some(true)));
+        assert_eq!(met(|a| a.exposure = ReportedValue::Unknown), (None, Some(true)));
         assert_eq!(met(|a| a.repository.lag_ms = Some(10_001)), (Some(false), Some(true)), "an older release");
-        assert_eq!(met(|a| (a.repository.lag_ms, a.exposure) = (Some(10_001), Reported::Known(None))).0, Some(true));
+        assert_eq!(
+            met(|a| (a.repository.lag_ms, a.exposure) = (Some(10_001), ReportedValue::Known(None))).0,
+            Some(true)
+        );
         assert_eq!(met(|a| a.predicted_restore_ms = Some(900_001)), (Some(true), Some(false)));
         assert_eq!(met(|a| a.predicted_restore_ms = None), (Some(true), None));
         assert_eq!(met(|a| a.repository.is_gone = true), (Some(false), Some(false)));

@@ -3,16 +3,17 @@
 use mainstay_engine::limits::records_between;
 use serde::Serialize;
 
-use super::facts::{Facts, NodeFacts, Primary, Replica, Repository};
+use super::facts::{ClusterFacts, NodeFacts, PrimaryFacts, ReplicaFacts, RepositoryFacts};
 use super::{
-    Answer, Finding, Level, Verdict, attention, failovers, if_lost, judge, links, objectives, sentences, spares, zones,
+    EndpointResponse, Finding, Level, Verdict, attention, failovers, if_lost, judge, links, objectives, sentences,
+    spares, zones,
 };
 use crate::format::plural::counted;
 use crate::format::time::now_us;
 
 /// The state of a cluster.
 #[derive(Debug, Serialize)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// Decides the exit code.
     pub verdict: Verdict,
     /// How many more nodes can fail. `None` without a primary.
@@ -23,16 +24,16 @@ pub struct Overview {
     mode: String,
     min_in_sync: Option<u64>,
     /// Empty without a primary, and if its release is older.
-    if_lost: Vec<if_lost::Entry>,
+    if_lost: Vec<if_lost::ImpactEntry>,
     /// The same for people: what is lost, and what happens to the data and to writes. Empty without zones.
     #[serde(skip)]
     pub loss_table: Vec<[String; 3]>,
     primary_loss: Option<String>,
-    bounded_loss: Option<failovers::Bound>,
+    bounded_loss: Option<failovers::LossBound>,
     /// The last failover in mode `async` with a bound.
-    pub last_failover: Option<failovers::Failover>,
+    pub last_failover: Option<failovers::FailoverSummary>,
     /// Earlier ones that have lost writes, or may have.
-    pub earlier_failovers: Vec<failovers::Failover>,
+    pub earlier_failovers: Vec<failovers::FailoverSummary>,
     /// By how much the time of the cluster is ahead of the clocks of its machines.
     time_offset_ms: Option<i64>,
     archive_lag_ms: Option<u64>,
@@ -51,7 +52,7 @@ pub struct Overview {
     predicted_restore_ms: Option<u64>,
     /// The RPO and the RTO.
     #[serde(flatten)]
-    pub objectives: objectives::Objectives,
+    pub objectives: objectives::ObjectivesOverview,
     /// What a failure of nodes would cost, and what the loss of all disks would.
     pub sentences: [String; 2],
     /// What a restore to the newest write needs and the repository lacks.
@@ -61,9 +62,9 @@ pub struct Overview {
     pub repository_sentences: Vec<String>,
     /// Whether the cluster survives the loss of a zone.
     #[serde(flatten)]
-    pub zones: zones::Zones,
+    pub zones: zones::ZonesOverview,
     /// The links to other clusters, if there are any.
-    links: Option<links::Links>,
+    links: Option<links::LinksOverview>,
     /// What the spares can do, if there are any.
     pub spares: Option<String>,
     /// While the nodes run different versions: until when the older one can return.
@@ -76,7 +77,7 @@ pub struct Overview {
     pub cluster: String,
     timeline: String,
     /// The members, and other endpoints that were asked.
-    pub nodes: Vec<Row>,
+    pub nodes: Vec<NodeRow>,
 }
 
 /// The second repository.
@@ -91,7 +92,7 @@ struct Copy {
 
 /// The state of one node.
 #[derive(Debug, Default, Serialize)]
-pub struct Row {
+pub struct NodeRow {
     /// `None` for an unknown endpoint that does not answer.
     #[serde(rename = "node")]
     pub id: Option<u64>,
@@ -123,16 +124,16 @@ pub struct Row {
     pub trouble: String,
 }
 
-impl Overview {
+impl ClusterOverview {
     /// Combines the answers of all nodes.
     #[must_use]
-    pub fn new(answers: &[Answer]) -> Self {
-        Self::of(&Facts::new(answers, now_us()))
+    pub fn new(answers: &[EndpointResponse]) -> Self {
+        Self::of(&ClusterFacts::new(answers, now_us()))
     }
 
     /// Judges the facts, and describes them.
     #[must_use]
-    pub fn of(facts: &Facts) -> Self {
+    pub fn of(facts: &ClusterFacts) -> Self {
         let findings = judge(facts);
         let primary = facts.primary();
         let archive = primary.and_then(|p| p.archive.as_ref());
@@ -162,13 +163,13 @@ impl Overview {
             test_restore_ok: test.map(|test| test.error.is_none()),
             test_restore: test.map(|test| sentences::test_restore(facts, test, "")),
             predicted_restore_ms: archive.and_then(|a| a.predicted_restore_ms),
-            objectives: primary.map(objectives::Objectives::new).unwrap_or_default(),
+            objectives: primary.map(objectives::ObjectivesOverview::new).unwrap_or_default(),
             sentences: sentences::headline(facts),
             repository_damage: archive.and_then(|a| Some(a.repository.damage.clone()?.what)),
             copy: primary.zip(archive.and_then(|a| a.copy.as_ref())).map(|(p, copy)| Copy::new(p, copy)),
             repository_sentences: primary.map(|p| sentences::repositories(facts, p)).unwrap_or_default(),
-            zones: primary.map(zones::Zones::new).unwrap_or_default(),
-            links: primary.and_then(|p| p.links.as_ref()?.state.as_ref()).map(links::Links::new),
+            zones: primary.map(zones::ZonesOverview::new).unwrap_or_default(),
+            links: primary.and_then(|p| p.links.as_ref()?.state.as_ref()).map(links::LinksOverview::new),
             spares: primary.and_then(spares::sentence),
             upgrade: sentences::upgrade(facts),
             attention: attention(&findings),
@@ -191,41 +192,42 @@ impl Overview {
 }
 
 impl Copy {
-    fn new(primary: &Primary, copy: &Repository) -> Self {
+    fn new(primary: &PrimaryFacts, copy: &RepositoryFacts) -> Self {
         let loss = primary.copy_loss();
         Self {
             repository: copy.url.clone(),
-            rpo_ms: loss.and_then(super::Loss::ms),
-            rpo_records: loss.and_then(super::Loss::records),
+            rpo_ms: loss.and_then(super::PotentialLoss::ms),
+            rpo_records: loss.and_then(super::PotentialLoss::records),
             test_restore_ok: copy.test.as_ref().map(|test| test.error.is_none()),
         }
     }
 }
 
 /// Returns a row for each endpoint, and for each replica that only the primary has named.
-fn rows(facts: &Facts) -> Vec<Row> {
+fn rows(facts: &ClusterFacts) -> Vec<NodeRow> {
     let mut unlisted: Vec<_> = facts.primary().iter().flat_map(|p| &p.replicas).collect();
     let all = unlisted.clone();
     let mut out = Vec::new();
     for (addr, node) in &facts.endpoints {
-        let is_it = |r: &&Replica| node.as_ref().map_or(r.addr == *addr, |node| r.id == node.id);
+        let is_it = |r: &&ReplicaFacts| node.as_ref().map_or(r.addr == *addr, |node| r.id == node.id);
         unlisted.retain(|r| !is_it(r));
         // The lag of a replica is unknown without its primary.
         let lag_unknown = node.as_ref().ok().is_none_or(|node| node.history.is_some() && node.primary().is_none());
-        let seen = all.iter().copied().find(is_it).map_or(Row { lag_unknown, ..Row::default() }, Row::of_replica);
-        let seen = Row { addr: addr.clone(), ..seen };
+        let seen =
+            all.iter().copied().find(is_it).map_or(NodeRow { lag_unknown, ..NodeRow::default() }, NodeRow::of_replica);
+        let seen = NodeRow { addr: addr.clone(), ..seen };
         out.push(match node {
-            Ok(node) => Row::of_node(node, seen),
-            Err(why) => Row { role: "unreachable".to_owned(), trouble: why.clone(), ..seen },
+            Ok(node) => NodeRow::of_node(node, seen),
+            Err(why) => NodeRow { role: "unreachable".to_owned(), trouble: why.clone(), ..seen },
         });
     }
-    out.extend(unlisted.into_iter().map(Row::of_replica));
+    out.extend(unlisted.into_iter().map(NodeRow::of_replica));
     out
 }
 
-impl Row {
+impl NodeRow {
     /// What the primary knows about another node.
-    fn of_replica(r: &Replica) -> Self {
+    fn of_replica(r: &ReplicaFacts) -> Self {
         Self {
             id: Some(r.id),
             same_id: Some(r.id),
@@ -278,7 +280,7 @@ mod tests {
         let mut facts = cluster(3);
         _ = facts.endpoints.remove(1);
         facts.endpoints[1].1 = Err("refused".to_owned());
-        let nodes: Vec<_> = Overview::of(&facts).nodes.into_iter().map(|n| (n.id, n.role)).collect();
+        let nodes: Vec<_> = ClusterOverview::of(&facts).nodes.into_iter().map(|n| (n.id, n.role)).collect();
         assert_eq!(nodes, [(1, "primary"), (3, "unreachable"), (2, "(streaming)")].map(|(id, r)| (Some(id), r.into())));
     }
 
@@ -287,14 +289,14 @@ mod tests {
         let mut facts = cluster(3);
         archive(&mut facts).repository.lag_ms = None;
         primary(&mut facts).replicas[0].lag_ms = None;
-        let shown = Overview::of(&facts);
+        let shown = ClusterOverview::of(&facts);
         assert_eq!((shown.archive_lag_ms, shown.archive_lag_records), (None, Some(20)));
         assert_eq!(
-            shown.nodes.iter().map(Row::lag).collect::<Vec<_>>(),
+            shown.nodes.iter().map(NodeRow::lag).collect::<Vec<_>>(),
             ["-", "10 records, age unknown", "10 records, 3 ms"]
         );
         _ = facts.endpoints.remove(0);
-        let shown = Overview::of(&facts);
+        let shown = ClusterOverview::of(&facts);
         assert_eq!(
             (shown.verdict, shown.survives_node_failures, shown.nodes[0].lag()),
             (Verdict::Down, None, "?".into())
@@ -306,10 +308,10 @@ mod tests {
     fn only_warnings_need_attention() {
         let mut facts = cluster(3);
         archive(&mut facts).repository.is_on_own_disk = true;
-        let shown = Overview::of(&facts);
+        let shown = ClusterOverview::of(&facts);
         assert_eq!((shown.verdict, shown.attention.len(), shown.notes().count()), (Verdict::Ok, 0, 1));
         node(&mut facts, 2).trouble = Some("the disk is full".into());
-        let shown = Overview::of(&facts);
+        let shown = ClusterOverview::of(&facts);
         assert_eq!(shown.verdict, Verdict::Warning);
         assert_eq!(shown.attention, ["node 2: the disk is full; see `mainstay runbook node-in-trouble`"]);
         let expected = r#"{"kind":"node_in_trouble","level":"warning","node":2,"runbook":"node-in-trouble","text":"node 2: the disk is full"}"#;

@@ -9,7 +9,7 @@ use crate::format::time::utc_seconds;
 
 /// The record of a recovery, with what follows from it.
 #[derive(Clone, Debug, Serialize)]
-pub struct Described {
+pub struct RecoverySummary {
     /// What is known.
     #[serde(flatten)]
     pub record: Recovery,
@@ -25,11 +25,14 @@ pub struct Described {
 
 /// Returns all recoveries that some nodes know, oldest first, together with those in `all`. Tries are part of the recovery after them.
 #[must_use]
-pub fn collect<'a>(mut all: Vec<Recovery>, nodes: impl IntoIterator<Item = &'a DiagnoseResponse>) -> Vec<Described> {
+pub fn collect<'a>(
+    mut all: Vec<Recovery>,
+    nodes: impl IntoIterator<Item = &'a DiagnoseResponse>,
+) -> Vec<RecoverySummary> {
     let known = nodes.into_iter().flat_map(|node| &node.recoveries);
     known.filter_map(|json| serde_json::from_str::<Recovery>(json).ok()).for_each(|r| r.merge_into(&mut all));
     let is_try = |record: &&Recovery| all.iter().any(|later| later.has_try(record));
-    all.iter().filter(|record| !is_try(record)).cloned().map(Described::new).collect()
+    all.iter().filter(|record| !is_try(record)).cloned().map(RecoverySummary::new).collect()
 }
 
 /// Returns an achieved RPO or RTO in words.
@@ -59,7 +62,7 @@ pub fn judged(achieved: AchievedObjective) -> String {
     format!("{}, the objective of {objective} {outcome}", figure(achieved))
 }
 
-impl Described {
+impl RecoverySummary {
     /// Judges a record.
     #[must_use]
     pub fn new(record: Recovery) -> Self {

@@ -1,7 +1,7 @@
 //! The sentences that say which failures a cluster survives, and what they would lose.
 
-use super::Loss;
-use super::facts::{Facts, Primary, Repository, Standby, TestRestore};
+use super::PotentialLoss;
+use super::facts::{ClusterFacts, PrimaryFacts, RepositoryFacts, StandbyFacts, TestRestore};
 use super::failovers::amount;
 use crate::format::plural::{counted, counted_as};
 use crate::format::size;
@@ -10,7 +10,7 @@ use crate::format::size;
 const LOSS_SHOWN_MS: u64 = 24 * 3_600_000;
 
 /// Returns the first two lines of `status`.
-pub(super) fn headline(facts: &Facts) -> [String; 2] {
+pub(super) fn headline(facts: &ClusterFacts) -> [String; 2] {
     match (facts.primary(), facts.only_standby()) {
         (Some(primary), _) => [survival(facts, primary), loss(primary)],
         (None, Some(standby)) => of_standby(standby),
@@ -18,7 +18,7 @@ pub(super) fn headline(facts: &Facts) -> [String; 2] {
     }
 }
 
-fn of_standby(s: &Standby) -> [String; 2] {
+fn of_standby(s: &StandbyFacts) -> [String; 2] {
     let lag = match s.lag_ms {
         Some(ms) => format!("It had everything that was archived {} ago.", size::millis(ms)),
         None => "It does not have everything that is archived yet.".to_owned(),
@@ -27,7 +27,7 @@ fn of_standby(s: &Standby) -> [String; 2] {
 }
 
 /// Says whether there may be a primary although it has not answered, so that nobody promotes another node.
-fn without_primary(facts: &Facts) -> String {
+fn without_primary(facts: &ClusterFacts) -> String {
     match facts.nodes().find_map(|node| Some((node.id, node.live_primary.as_ref()?))) {
         Some((id, (primary, addr))) => {
             format!("Node {id} still follows node {primary} as the primary, but that does not answer here at {addr}.")
@@ -36,7 +36,7 @@ fn without_primary(facts: &Facts) -> String {
     }
 }
 
-fn survival(facts: &Facts, p: &Primary) -> String {
+fn survival(facts: &ClusterFacts, p: &PrimaryFacts) -> String {
     let all = p.replicas.len() + 1;
     let up = p.replicas.iter().filter(|r| r.is_connected).count() + 1;
     let mode = p.mode_text();
@@ -62,7 +62,7 @@ fn survival(facts: &Facts, p: &Primary) -> String {
     format!("Survives the failure of any {nodes} now{how}{condition} ({state}).")
 }
 
-fn loss(p: &Primary) -> String {
+fn loss(p: &PrimaryFacts) -> String {
     let repository = p.archive.as_ref().map(|archive| &archive.repository);
     let site = loss_text(p.site_loss(), "archive", repository);
     // A repository beside the data does not survive the disk.
@@ -73,10 +73,10 @@ fn loss(p: &Primary) -> String {
     format!("If the primary died now, {}; if {} now, {site}.", primary_loss(p), all_lost(is_beside, ""))
 }
 
-pub(super) fn primary_loss(p: &Primary) -> String {
+pub(super) fn primary_loss(p: &PrimaryFacts) -> String {
     match p.primary_loss() {
         _ if p.replicas.is_empty() => "there is no replica".to_owned(),
-        Loss::Last { records, .. } => format!("the last {} would be lost", counted(records, "record")),
+        PotentialLoss::Last { records, .. } => format!("the last {} would be lost", counted(records, "record")),
         _ => "no acknowledged write would be lost".to_owned(),
     }
 }
@@ -85,21 +85,23 @@ fn all_lost(is_beside: bool, also: &str) -> String {
     if is_beside { format!("all data directories{also} were lost") } else { format!("all disks{also} died") }
 }
 
-fn loss_text(loss: Loss, name: &str, repository: Option<&Repository>) -> String {
+fn loss_text(loss: PotentialLoss, name: &str, repository: Option<&RepositoryFacts>) -> String {
     let place = repository.map_or_else(String::new, |r| format!(" ({name}: {})", r.url));
     match loss {
-        Loss::Nothing => format!("nothing acknowledged would be lost{place}"),
-        Loss::Last { records, ms: Some(ms) } => {
+        PotentialLoss::Nothing => format!("nothing acknowledged would be lost{place}"),
+        PotentialLoss::Last { records, ms: Some(ms) } => {
             format!("the last {} would be lost, {}{place}", size::millis(ms), counted(records, "record"))
         }
-        Loss::Last { records, ms: None } => format!("the last {} would be lost{place}", counted(records, "record")),
-        Loss::Everything(why) => format!("everything would be lost: {why}"),
-        Loss::Unknown(why) => format!("everything may be lost: {why}{place}"),
+        PotentialLoss::Last { records, ms: None } => {
+            format!("the last {} would be lost{place}", counted(records, "record"))
+        }
+        PotentialLoss::Everything(why) => format!("everything would be lost: {why}"),
+        PotentialLoss::Unknown(why) => format!("everything may be lost: {why}{place}"),
     }
 }
 
 /// Describes the last test restore. `of` names the repository, unless it is the first one.
-pub(super) fn test_restore(facts: &Facts, test: &TestRestore, of: &str) -> String {
+pub(super) fn test_restore(facts: &ClusterFacts, test: &TestRestore, of: &str) -> String {
     let age = size::millis(facts.age_ms(test.ended_us));
     let took = size::millis(test.took_ms);
     match (&test.error, test.percent) {
@@ -115,7 +117,7 @@ pub(super) fn test_restore(facts: &Facts, test: &TestRestore, of: &str) -> Strin
 }
 
 /// Describes the copy, and the losses of the repositories that were repaired.
-pub(super) fn repositories(facts: &Facts, p: &Primary) -> Vec<String> {
+pub(super) fn repositories(facts: &ClusterFacts, p: &PrimaryFacts) -> Vec<String> {
     let Some(archive) = &p.archive else { return Vec::new() };
     let mut out = Vec::new();
     if let Some((copy, loss)) = archive.copy.as_ref().zip(p.copy_loss()) {
@@ -134,7 +136,7 @@ pub(super) fn repositories(facts: &Facts, p: &Primary) -> Vec<String> {
 }
 
 /// Says until when the older version can return, if the nodes run different ones.
-pub(super) fn upgrade(facts: &Facts) -> Option<String> {
+pub(super) fn upgrade(facts: &ClusterFacts) -> Option<String> {
     let mut versions: Vec<_> = facts.nodes().map(|node| node.version.as_str()).collect();
     versions.sort_unstable();
     versions.dedup();
@@ -150,7 +152,7 @@ mod tests {
     use mainstay_replication::rule::{Mode, Part};
 
     use super::*;
-    use crate::facts::Base;
+    use crate::facts::NewestBaseBackup;
     use crate::judge::tests::{Change, archive, cluster, node, primary};
 
     /// Returns the second line for a cluster with this many nodes.
@@ -188,8 +190,8 @@ mod tests {
         );
         let cases: [(u64, Change, &str); 7] = [
             (1, |f| archive(f).repository.end_lsn = None, "everything may be lost: no archived data is known yet"),
-            (1, |f| archive(f).base = Base::Unknown, "everything may be lost"),
-            (1, |f| archive(f).base = Base::None, "no base backup to restore from"),
+            (1, |f| archive(f).base = NewestBaseBackup::Unknown, "everything may be lost"),
+            (1, |f| archive(f).base = NewestBaseBackup::None, "no base backup to restore from"),
             (1, |f| archive(f).repository.is_gone = true, "the repository has disappeared"),
             (1, |f| archive(f).repository.lag_ms = None, "the last 20 records would be lost"),
             (3, |f| primary(f).mode = Some(Mode::Async), "the last 10 records would be lost"),

@@ -2,10 +2,10 @@
 
 use mainstay_replication::rule::Part::{self, Spare, Voter};
 
-use super::facts::Primary;
+use super::facts::PrimaryFacts;
 use crate::format::size;
 
-fn with_part(p: &Primary, part: Part) -> impl Iterator<Item = u64> {
+fn with_part(p: &PrimaryFacts, part: Part) -> impl Iterator<Item = u64> {
     p.members_that_are(part).map(|m| m.id)
 }
 
@@ -16,12 +16,12 @@ fn names(nodes: &[u64]) -> String {
 
 /// Returns the spares that have caught up.
 #[must_use]
-pub fn ready(p: &Primary) -> Vec<u64> {
+pub fn ready(p: &PrimaryFacts) -> Vec<u64> {
     p.members_that_are(Spare).filter(|m| m.caught_up == Some(true)).map(|m| m.id).collect()
 }
 
 /// Says what the spares can do, if there are any.
-pub(super) fn sentence(p: &Primary) -> Option<String> {
+pub(super) fn sentence(p: &PrimaryFacts) -> Option<String> {
     let all: Vec<_> = with_part(p, Spare).collect();
     let ready = ready(p);
     if ready.is_empty() {
@@ -33,7 +33,7 @@ pub(super) fn sentence(p: &Primary) -> Option<String> {
 
 /// Describes the votes that spares have taken between two reports.
 #[must_use]
-pub fn used(before: &Primary, now: &Primary) -> Option<String> {
+pub fn used(before: &PrimaryFacts, now: &PrimaryFacts) -> Option<String> {
     let changed = |from, to| -> Vec<u64> {
         with_part(before, from).filter(|id| with_part(now, to).any(|other| other == *id)).collect()
     };

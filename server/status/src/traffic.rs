@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use mainstay_proto::v1::{BusyCaller, BusyKey, Rates, SlowRequest, TrafficResponse};
 use serde_json::{Value, json};
 
-use crate::usage::{Field, with_fields};
+use crate::usage::{JsonFieldEncoder, with_fields};
 
 /// Maximum number of callers of a key.
 const CALLERS_MAX: usize = 5;
@@ -97,7 +97,7 @@ pub fn merge(nodes: impl IntoIterator<Item = TrafficResponse>) -> TrafficRespons
 }
 
 /// Returns the JSON of the traffic. `missing` has the addresses of the nodes that did not report theirs.
-pub fn json(traffic: &TrafficResponse, missing: &[String], field: impl Field) -> Value {
+pub fn json(traffic: &TrafficResponse, missing: &[String], field: impl JsonFieldEncoder) -> Value {
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let with_rates = |value: Value, rates: Option<Rates>| {
         let [reads, writes, read, written] = figures(rates);

@@ -4,9 +4,9 @@ use mainstay_proto::v1::{ChildUsage, UsageResponse};
 use serde_json::{Value, json};
 
 /// Returns the name and the value of a JSON field for some bytes. Commands and the HTTP API write them differently.
-pub trait Field: Fn(&str, &[u8]) -> (String, Value) {}
+pub trait JsonFieldEncoder: Fn(&str, &[u8]) -> (String, Value) {}
 
-impl<F: Fn(&str, &[u8]) -> (String, Value)> Field for F {}
+impl<F: Fn(&str, &[u8]) -> (String, Value)> JsonFieldEncoder for F {}
 
 pub(crate) fn with_fields(mut object: Value, fields: impl IntoIterator<Item = (String, Value)>) -> Value {
     fields.into_iter().for_each(|(name, value)| object[name] = value);
@@ -14,7 +14,7 @@ pub(crate) fn with_fields(mut object: Value, fields: impl IntoIterator<Item = (S
 }
 
 /// Returns the JSON of a response.
-pub fn json(usage: &UsageResponse, field: impl Field) -> Value {
+pub fn json(usage: &UsageResponse, field: impl JsonFieldEncoder) -> Value {
     let child = |c: &ChildUsage| {
         let value = json!({
             "is_prefix": c.is_prefix, "stored_bytes": c.stored_bytes, "live_keys": c.live_keys, "live_bytes": c.live_bytes, "counted": c.counted,

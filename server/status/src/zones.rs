@@ -5,12 +5,12 @@ use std::time::Duration;
 use mainstay_replication::rule::{Mode, Part, are_apart};
 use serde::Serialize;
 
-use super::facts::Primary;
+use super::facts::PrimaryFacts;
 use crate::format::time;
 
 /// The zones of a cluster, as its primary reports them.
 #[derive(Debug, Default, Serialize)]
-pub struct Zones {
+pub struct ZonesOverview {
     /// `None` without a primary, and if no voter has a zone.
     survives_zone_loss: Option<bool>,
     /// The zones that the cluster cannot do without.
@@ -25,8 +25,8 @@ pub struct Zones {
     pub sentences: Vec<String>,
 }
 
-impl Zones {
-    pub(super) fn new(p: &Primary) -> Self {
+impl ZonesOverview {
+    pub(super) fn new(p: &PrimaryFacts) -> Self {
         let critical_zones: Vec<_> = p.zones.iter().filter(|z| !z.can_fail).map(|z| z.name.clone()).collect();
         Self {
             survives_zone_loss: p.survives_zone_loss(),
@@ -42,7 +42,7 @@ impl Zones {
     }
 }
 
-fn survival(p: &Primary, critical: &[String]) -> Option<String> {
+fn survival(p: &PrimaryFacts, critical: &[String]) -> Option<String> {
     if p.survives_zone_loss()? {
         let names: Vec<_> = p.zones.iter().map(|zone| zone.name.as_str()).collect();
         let loss = if p.bound.is_some() { ", and loses writes within max_lag" } else { "" };
@@ -59,7 +59,7 @@ fn survival(p: &Primary, critical: &[String]) -> Option<String> {
 }
 
 /// Says how long a stall can be before the primary's zone has the only copy of new writes.
-fn stall(p: &Primary) -> Option<String> {
+fn stall(p: &PrimaryFacts) -> Option<String> {
     let (rule, wait) = (p.rule()?, Duration::from_millis(p.degrade_after_ms?));
     let setting = format!("node.degrade_after is {} on the primary", time::duration(wait));
     let own = &rule.member(rule.primary)?.zone;
@@ -85,7 +85,7 @@ fn stall(p: &Primary) -> Option<String> {
     })
 }
 
-fn preference(p: &Primary) -> Option<String> {
+fn preference(p: &PrimaryFacts) -> Option<String> {
     let own = &p.members.iter().find(|m| m.id == p.id && !p.preferred_zones.is_empty())?.zone;
     let preferred = p.preferred_zones.join(" or ");
     Some(if own.as_ref().is_some_and(|zone| p.preferred_zones.contains(zone)) {
@@ -95,7 +95,7 @@ fn preference(p: &Primary) -> Option<String> {
     })
 }
 
-fn times(p: &Primary) -> Option<String> {
+fn times(p: &PrimaryFacts) -> Option<String> {
     let area = match p.times.as_deref()? {
         "continent" => "one continent",
         "world" => "the world",

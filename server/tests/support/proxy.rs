@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use mainstay_drill::network::{Cut, Direction, Network};
+use mainstay_drill::network::{CutDirection, Network, SiteCut};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -87,7 +87,7 @@ impl Proxy {
         let routes =
             Routes { fault: Fault::None, node: node.to_owned(), admits: Box::new(|_| true), connections: Vec::new() };
         let (routes, network) = (Arc::new(Mutex::new(routes)), Arc::new(Network::new(Duration::ZERO)));
-        let (shared, line) = (Arc::clone(&routes), Arc::clone(&network));
+        let (shared, shared_network) = (Arc::clone(&routes), Arc::clone(&network));
         let mut all = JoinSet::new();
         all.spawn(async move {
             let mut connections = JoinSet::new();
@@ -97,7 +97,12 @@ impl Proxy {
                 if routes.fault == Fault::Reset || !(routes.admits)(from) {
                     continue;
                 }
-                let task = connections.spawn(connect(near, routes.node.clone(), Arc::clone(&line), Arc::clone(&sent)));
+                let task = connections.spawn(connect(
+                    near,
+                    routes.node.clone(),
+                    Arc::clone(&shared_network),
+                    Arc::clone(&sent),
+                ));
                 routes.connections.push((task, sent));
             }
         });
@@ -134,11 +139,11 @@ impl Proxy {
             Fault::None => (Duration::ZERO, 0, None),
             Fault::Delay(time) => (time, 0, None),
             Fault::Slow(rate) => (Duration::ZERO, rate, None),
-            Fault::HoldRequests => (Duration::ZERO, 0, Some(Direction::To)),
-            Fault::HoldResponses => (Duration::ZERO, 0, Some(Direction::From)),
-            Fault::Drop | Fault::Reset => (Duration::ZERO, 0, Some(Direction::Both)),
+            Fault::HoldRequests => (Duration::ZERO, 0, Some(CutDirection::To)),
+            Fault::HoldResponses => (Duration::ZERO, 0, Some(CutDirection::From)),
+            Fault::Drop | Fault::Reset => (Duration::ZERO, 0, Some(CutDirection::Both)),
         };
-        self.network.cut(cut.map(|direction| Cut { site: NODE, direction }));
+        self.network.cut(cut.map(|direction| SiteCut { site: NODE, direction }));
         self.network.set_round_trip(NODE, 2 * delay);
         self.network.set_rate(CLIENTS, rate);
         self.network.set_rate(NODE, rate);

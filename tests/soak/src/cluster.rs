@@ -12,18 +12,18 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_bucket::{Behavior, Bucket};
 use mainstay_client::{Client, Tls};
-use mainstay_drill::network::{Cut, Network};
+use mainstay_drill::network::{Network, SiteCut};
 use tokio::time::Instant;
 
-use crate::judge::{Mark, broken};
+use crate::judge::{RestorableMoment, broken};
 use crate::ledger::Ledger;
-use crate::load::{Doors, Load, User};
+use crate::load::{Load, ProtocolClients, User};
 use crate::machine::SHORT_TIMERS;
-use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, PEER_PORT, Side, SoakNode};
+use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, NodeRole, PEER_PORT, SoakNode};
 use crate::shell::{Shell, Status};
 use crate::story::Line;
 use crate::system::connects;
-use crate::{Machine, printed, until};
+use crate::{Binaries, printed, until};
 
 /// The token of administrators and nodes, in a cluster with users but without TLS.
 const ADMIN_TOKEN: &str = "a-token-that-is-only-good-for-a-test";
@@ -66,12 +66,12 @@ pub(crate) struct Cluster {
     /// Its position among the clusters of the story.
     pub(crate) index: usize,
     pub(crate) dir: PathBuf,
-    pub(crate) machine: Arc<Machine>,
+    pub(crate) binaries: Arc<Binaries>,
     pub(crate) nodes: Vec<SoakNode>,
     pub(crate) repository: Option<Store>,
     pub(crate) copy: Option<Store>,
     pub(crate) network: Network,
-    pub(crate) cuts: Vec<Cut>,
+    pub(crate) cuts: Vec<SiteCut>,
     /// The lines to the client ports. This program reaches a node from the site with that node's ID. All else is at site 0.
     pub(crate) front: Network,
     /// The steps `slow`, `narrow`, `hide` and `fill` that are in effect.
@@ -85,7 +85,7 @@ pub(crate) struct Cluster {
     /// Whether a byte was changed on any of its disks.
     pub(crate) was_damaged: bool,
     /// The moments to which it can be restored, oldest first.
-    pub(crate) marks: Vec<Mark>,
+    pub(crate) marks: Vec<RestorableMoment>,
     /// The flags that `restore` has printed for the present members.
     pub(crate) printed_flags: Option<Vec<String>>,
     /// The printed commands that were checked.
@@ -107,7 +107,13 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Prepares the cluster that a line describes.
-    pub(crate) fn new(setup: &Line, index: usize, dir: PathBuf, machine: &Arc<Machine>, ledger: &Arc<Ledger>) -> Self {
+    pub(crate) fn new(
+        setup: &Line,
+        index: usize,
+        dir: PathBuf,
+        binaries: &Arc<Binaries>,
+        ledger: &Arc<Ledger>,
+    ) -> Self {
         static NETS: AtomicU32 = AtomicU32::new(0);
         let store = |has_all_since| Store {
             bucket: Bucket::start(),
@@ -122,7 +128,7 @@ impl Cluster {
             setup: setup.clone(),
             index,
             dir,
-            machine: Arc::clone(machine),
+            binaries: Arc::clone(binaries),
             nodes: Vec::new(),
             repository: setup.has("repository").then(|| store(Some(Instant::now()))),
             copy: (setup.has("repository") && setup.has("copy")).then(|| store(None)),
@@ -157,7 +163,7 @@ impl Cluster {
 
     async fn create_secrets(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let (shell, dir) = (Shell { binary: self.machine.binary.clone(), env: Vec::new() }, self.dir.display());
+        let (shell, dir) = (Shell { binary: self.binaries.binary.clone(), env: Vec::new() }, self.dir.display());
         if self.setup.has("tls") {
             for words in ["cert create-ca", "cert create-node node", "cert create-client admin --admin"] {
                 shell.must(&format!("{words} --dir {dir}")).await?;
@@ -184,7 +190,7 @@ impl Cluster {
         let mode: String = ["mode", "min-in-sync", "max-lag", "loss"].into_iter().filter_map(flag).collect();
         for node in &mut self.nodes {
             node.set_flag("--peers", (count > 1).then(|| peers.join(",")).as_deref());
-            if let Some(old) = self.machine.old.as_ref().filter(|_| node.id == 1 && self.setup.has("old-node")) {
+            if let Some(old) = self.binaries.old.as_ref().filter(|_| node.id == 1 && self.setup.has("old-node")) {
                 node.binary.clone_from(old);
                 node.backup_flags
                     .truncate(node.backup_flags.iter().position(|f| f == "--copy-to").unwrap_or(usize::MAX));
@@ -212,7 +218,7 @@ impl Cluster {
             fs::write(&file, PASSWORD)?;
             // The last release has no passwords.
             let has_password =
-                self.setup.has("password") && !self.setup.has("old-node") && self.machine.knows("--token-without-tls");
+                self.setup.has("password") && !self.setup.has("old-node") && self.binaries.knows("--token-without-tls");
             if has_password {
                 self.shell().must(&format!("user password app < {}", file.display())).await?;
             }
@@ -220,7 +226,7 @@ impl Cluster {
         }
         if self.setup.has("standby") && self.repository.is_some() {
             let standby = self.add_node("voter")?;
-            standby.side = Side::Standby;
+            standby.side = NodeRole::Standby;
             standby.add_flags("--standby");
             standby.start("", None)?;
         }
@@ -252,7 +258,7 @@ impl Cluster {
     /// Prepares a node with the next ID, and does not start it.
     pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut SoakNode> {
         let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
-        let mut node = SoakNode::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
+        let mut node = SoakNode::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.binaries.binary)?;
         (node.part, node.pid, node.env) = (part.to_owned(), pid, self.env());
         let [mut client, mut peer, http, etcd] =
             [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
@@ -352,9 +358,9 @@ impl Cluster {
             self.printed_flags.iter_mut().flatten().for_each(rename);
             for node in self.nodes.iter_mut().filter(|node| node.backup_flags.concat().contains(&old)) {
                 node.backup_flags.iter_mut().for_each(rename);
-                if node.side == Side::Standby {
+                if node.side == NodeRole::Standby {
                     node.kill().await;
-                    node.side = Side::Gone;
+                    node.side = NodeRole::Gone;
                 }
             }
         }
@@ -363,7 +369,7 @@ impl Cluster {
 
     /// Starts a new node that joins the members. Returns its ID.
     pub(crate) fn join(&mut self, part: &str) -> anyhow::Result<u32> {
-        let members = self.addresses(Side::Member, PEER_PORT).join(",");
+        let members = self.addresses(NodeRole::Member, PEER_PORT).join(",");
         let node = self.add_node(part)?;
         node.set_flag("--join", Some(&members));
         node.start("", None)?;
@@ -374,16 +380,20 @@ impl Cluster {
         self.nodes.iter_mut().find(|node| node.id == id).with_context(|| format!("there is no node {id}"))
     }
 
-    pub(crate) fn on(&mut self, side: Side) -> impl Iterator<Item = &mut SoakNode> {
+    pub(crate) fn on(&mut self, side: NodeRole) -> impl Iterator<Item = &mut SoakNode> {
         self.nodes.iter_mut().filter(move |node| node.side == side)
     }
 
     /// The IDs of the members and of the standby.
     pub(crate) fn in_use(&self) -> Vec<u32> {
-        self.nodes.iter().filter(|node| matches!(node.side, Side::Member | Side::Standby)).map(|node| node.id).collect()
+        self.nodes
+            .iter()
+            .filter(|node| matches!(node.side, NodeRole::Member | NodeRole::Standby))
+            .map(|node| node.id)
+            .collect()
     }
 
-    pub(crate) fn addresses(&self, side: Side, port: u16) -> Vec<String> {
+    pub(crate) fn addresses(&self, side: NodeRole, port: u16) -> Vec<String> {
         self.nodes.iter().filter(|node| node.side == side).map(|node| node.address(port)).collect()
     }
 
@@ -394,10 +404,10 @@ impl Cluster {
 
     /// The shell of an administrator of the members.
     pub(crate) fn shell(&self) -> Shell {
-        self.shell_of(Side::Member)
+        self.shell_of(NodeRole::Member)
     }
 
-    pub(crate) fn shell_of(&self, side: Side) -> Shell {
+    pub(crate) fn shell_of(&self, side: NodeRole) -> Shell {
         let mut env = self.env();
         env.push(("MAINSTAY_ENDPOINTS", self.addresses(side, CLIENT_PORT).join(",")));
         let path = |path: PathBuf| path.display().to_string();
@@ -406,11 +416,11 @@ impl Cluster {
             env.extend([("MAINSTAY_TOKEN", ADMIN_TOKEN.to_owned()), ("MAINSTAY_TOKEN_WITHOUT_TLS", "true".to_owned())]);
         }
         env.extend(self.setup.has("encrypted").then(|| ("MAINSTAY_KEY_FILE", path(self.key_file()))));
-        Shell { binary: self.machine.binary.clone(), env }
+        Shell { binary: self.binaries.binary.clone(), env }
     }
 
     /// A new client of an administrator.
-    pub(crate) fn client(&self, side: Side) -> anyhow::Result<Client> {
+    pub(crate) fn client(&self, side: NodeRole) -> anyhow::Result<Client> {
         let mut builder =
             Client::builder().endpoints(self.addresses(side, CLIENT_PORT)).timeout(Duration::from_secs(3));
         if self.setup.has("tls") {
@@ -428,9 +438,9 @@ impl Cluster {
 
     /// Points the load to the present members.
     pub(crate) fn reconnect(&self) -> anyhow::Result<()> {
-        let ips = self.nodes.iter().filter(|node| node.side == Side::Member).map(|node| node.ip.clone()).collect();
+        let ips = self.nodes.iter().filter(|node| node.side == NodeRole::Member).map(|node| node.ip.clone()).collect();
         let ca = self.setup.has("tls").then(|| fs::read(self.dir.join("ca.crt"))).transpose()?;
-        self.load.use_doors(Doors::new(ips, ca, self.user.clone())?);
+        self.load.use_doors(ProtocolClients::new(ips, ca, self.user.clone())?);
         Ok(())
     }
 
@@ -449,7 +459,7 @@ impl Cluster {
             self.timelines.push(timeline.to_owned());
         }
         if status.is_fine && self.cuts.is_empty() {
-            self.on(Side::Member).for_each(|node| node.is_spoiled = node.hidden.is_some());
+            self.on(NodeRole::Member).for_each(|node| node.is_spoiled = node.hidden.is_some());
             self.ledger.close_excuses(self.index);
         }
         self.check_advice(&status.complaints()).await?;
@@ -472,7 +482,7 @@ impl Cluster {
     }
 
     /// Waits until the nodes of a side accept a write and a read. Returns whether they do.
-    pub(crate) async fn works(&self, side: Side, limit: Duration) -> anyhow::Result<bool> {
+    pub(crate) async fn works(&self, side: NodeRole, limit: Duration) -> anyhow::Result<bool> {
         until(limit, async || {
             let client = self.client(side)?;
             let write = mainstay_client::Write::new().put("probe", "1").replicated();

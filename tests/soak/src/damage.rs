@@ -14,28 +14,28 @@ const RECORD_LSN: usize = 40;
 
 /// How long damage may stay unnoticed, unless something reads it earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Hidden {
+pub(crate) enum DetectionDeadline {
     UntilScrub,
     /// A scrub leaves out the segment that the node is writing to.
     UntilStart,
 }
 
 /// Damages the largest table. Returns `None` if there is none.
-pub(crate) fn table(data: &Path) -> Option<Hidden> {
+pub(crate) fn table(data: &Path) -> Option<DetectionDeadline> {
     let (bytes, path) =
         files(&data.join("tables")).filter_map(|path| Some((path.metadata().ok()?.len(), path))).max()?;
-    change(&path, bytes / 2).map(|()| Hidden::UntilScrub)
+    change(&path, bytes / 2).map(|()| DetectionDeadline::UntilScrub)
 }
 
 /// Damages a record in the oldest log segment. Returns `None` if there is no suitable one.
-pub(crate) fn log(data: &Path) -> Option<Hidden> {
+pub(crate) fn log(data: &Path) -> Option<DetectionDeadline> {
     let mut paths: Vec<_> = files(&data.join("log")).filter(|path| path.extension() == Some("log".as_ref())).collect();
     paths.sort_unstable();
     let mut segments = paths.iter().filter_map(|path| Some((path, fs::read(path).ok()?)));
     let mut next = || segments.find(|(_, bytes)| bytes.starts_with(SEGMENT_MAGIC));
     let (path, bytes) = next()?;
     change(path, durable_byte(&bytes)? as u64)?;
-    Some(if next().is_some() { Hidden::UntilScrub } else { Hidden::UntilStart })
+    Some(if next().is_some() { DetectionDeadline::UntilScrub } else { DetectionDeadline::UntilStart })
 }
 
 /// Returns a position in the middle one of the records that a later frame calls durable. Damage to others looks like a torn write.

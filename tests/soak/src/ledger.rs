@@ -51,18 +51,18 @@ pub(crate) struct Attempt {
 
 /// An operation on a register, whose values are all different. 0 means that the key does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum RegisterOp {
     Read(u64),
     Write(u64),
     Swap { from: u64, to: u64 },
 }
 
-/// An [`Access`] that has or may have happened.
+/// An [`RegisterOp`] that has or may have happened.
 #[derive(Clone, Debug)]
-pub(crate) struct Visit {
+pub(crate) struct RegisterCall {
     pub(crate) cluster: usize,
     pub(crate) key: String,
-    pub(crate) access: Access,
+    pub(crate) access: RegisterOp,
     pub(crate) sent: Instant,
     /// `None` if the outcome is unknown.
     pub(crate) answered: Option<Instant>,
@@ -70,7 +70,7 @@ pub(crate) struct Visit {
 
 /// A time in which a client was sure to have the lock of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Hold {
+pub(crate) struct LockInterval {
     pub(crate) cluster: usize,
     pub(crate) from: Instant,
     pub(crate) to: Instant,
@@ -78,7 +78,7 @@ pub(crate) struct Hold {
 
 /// A cluster may lose what it had up to some moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Excuse {
+pub(crate) struct AllowedLoss {
     pub(crate) cluster: usize,
     /// `None` while the moment has not come.
     pub(crate) until: Option<Instant>,
@@ -90,11 +90,11 @@ pub(crate) struct Excuse {
 
 /// The contents of the [`Ledger`].
 #[derive(Debug, Default)]
-pub(crate) struct Entries {
+pub(crate) struct LedgerEntries {
     pub(crate) attempts: Vec<Attempt>,
-    pub(crate) visits: Vec<Visit>,
-    pub(crate) holds: Vec<Hold>,
-    pub(crate) excuses: Vec<Excuse>,
+    pub(crate) visits: Vec<RegisterCall>,
+    pub(crate) holds: Vec<LockInterval>,
+    pub(crate) excuses: Vec<AllowedLoss>,
     /// Clusters with an epoch whose primary has said that it handed over all writes.
     pub(crate) handed_over: Vec<(usize, u64)>,
     /// Whether a machine had a wrong clock.
@@ -111,10 +111,10 @@ pub(crate) struct Entries {
 
 /// The record of one story, for all of its clusters.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(Mutex<Entries>);
+pub(crate) struct Ledger(Mutex<LedgerEntries>);
 
 impl Ledger {
-    pub(crate) fn entries(&self) -> MutexGuard<'_, Entries> {
+    pub(crate) fn entries(&self) -> MutexGuard<'_, LedgerEntries> {
         self.0.lock()
     }
 
@@ -138,29 +138,29 @@ impl Ledger {
 
     /// Lets a cluster lose what it had at some moment.
     pub(crate) fn excuse(&self, cluster: usize, at: Instant, keeps_archived: bool) {
-        self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived, saved_at: None });
+        self.entries().excuses.push(AllowedLoss { cluster, until: Some(at), keeps_archived, saved_at: None });
     }
 
     /// Lets a cluster lose what it has got between a snapshot or a mark, and its return there.
     pub(crate) fn excuse_since(&self, cluster: usize, saved_at: Option<Instant>, at: Instant) {
-        self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived: false, saved_at });
+        self.entries().excuses.push(AllowedLoss { cluster, until: Some(at), keeps_archived: false, saved_at });
     }
 
     /// Lets a cluster lose everything until [`Ledger::close_excuses`]. A primary that was given up may still take writes.
     pub(crate) fn open_excuse(&self, cluster: usize) {
-        self.entries().excuses.push(Excuse { cluster, until: None, keeps_archived: false, saved_at: None });
+        self.entries().excuses.push(AllowedLoss { cluster, until: None, keeps_archived: false, saved_at: None });
     }
 
     pub(crate) fn close_excuses(&self, cluster: usize) {
-        for excuse in self.entries().excuses.iter_mut().filter(|excuse| excuse.cluster == cluster) {
-            excuse.until.get_or_insert_with(Instant::now);
+        for allowed_loss in self.entries().excuses.iter_mut().filter(|allowed_loss| allowed_loss.cluster == cluster) {
+            allowed_loss.until.get_or_insert_with(Instant::now);
         }
     }
 }
 
-impl Entries {
-    fn excuses_at(&self, cluster: usize, at: Instant) -> impl Iterator<Item = &Excuse> {
-        let applies = move |e: &&Excuse| e.cluster == cluster && e.until.is_none_or(|until| at <= until);
+impl LedgerEntries {
+    fn excuses_at(&self, cluster: usize, at: Instant) -> impl Iterator<Item = &AllowedLoss> {
+        let applies = move |e: &&AllowedLoss| e.cluster == cluster && e.until.is_none_or(|until| at <= until);
         self.excuses.iter().filter(applies).filter(|_| !self.is_strict)
     }
 
@@ -173,9 +173,10 @@ impl Entries {
     pub(crate) fn is_binding(&self, attempt: &Attempt, cluster: usize, now: Instant) -> bool {
         let is_promised = matches!(attempt.outcome, Outcome::Acked { at, epoch, .. } if at <= now
             && (attempt.outcome.is_committed() || self.is_strict || self.handed_over.contains(&(cluster, epoch))));
-        let keeps = |excuse: &Excuse| {
-            let is_saved = matches!(attempt.outcome, Outcome::Acked { at, .. } if Some(at) < excuse.saved_at);
-            is_saved && attempt.outcome.is_committed() || excuse.keeps_archived && attempt.outcome.has_level("archived")
+        let keeps = |allowed_loss: &AllowedLoss| {
+            let is_saved = matches!(attempt.outcome, Outcome::Acked { at, .. } if Some(at) < allowed_loss.saved_at);
+            is_saved && attempt.outcome.is_committed()
+                || allowed_loss.keeps_archived && attempt.outcome.has_level("archived")
         };
         let is_own = attempt.cluster == cluster && is_promised && self.excuses_at(cluster, attempt.sent).all(keeps);
         is_own || attempt.seen.iter().any(|(by, at)| *by == cluster && *at <= now && !self.is_excused(cluster, *at))

@@ -14,7 +14,7 @@ pub(crate) const SHORT_TIMERS: &str = "MAINSTAY_SHORT_TIMERS";
 
 /// The binaries.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct Binaries {
     pub(crate) binary: PathBuf,
     /// That of the last release.
     pub(crate) old: Option<PathBuf>,
@@ -22,7 +22,7 @@ pub(crate) struct Machine {
     help: String,
 }
 
-impl Machine {
+impl Binaries {
     /// Starts this program again in a namespace for mounts, if it may. Small disks disappear with it then, however it ends.
     pub(crate) fn prepare(binary: Option<PathBuf>, old: Option<PathBuf>) -> anyhow::Result<Self> {
         let this = std::env::current_exe()?;

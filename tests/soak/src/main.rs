@@ -32,8 +32,8 @@ use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use judge::Broken;
-use machine::Machine;
+use judge::Violation;
+use machine::Binaries;
 use play::play;
 use search::Search;
 use story::{Story, parse_duration};
@@ -93,7 +93,7 @@ struct Tally {
 
 struct Soak {
     args: Args,
-    machine: Arc<Machine>,
+    binaries: Arc<Binaries>,
     tally: Mutex<Tally>,
 }
 
@@ -102,7 +102,7 @@ impl Soak {
         let read = |path: &PathBuf| {
             let story = Story::parse(&fs::read_to_string(path)?);
             let needs_old = story.0.iter().any(|line| line.has("old-node"));
-            anyhow::ensure!(!needs_old || self.machine.old.is_some(), "`old-node` needs --old");
+            anyhow::ensure!(!needs_old || self.binaries.old.is_some(), "`old-node` needs --old");
             Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), story))
         };
         let read = |path| read(path).with_context(|| format!("cannot read {}", path.display()));
@@ -117,7 +117,7 @@ impl Soak {
 
     async fn search(&self) -> anyhow::Result<()> {
         let seed = self.args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
-        let missing = self.machine.missing();
+        let missing = self.binaries.missing();
         println!("seed {seed}; left out for lack of a right, a program or a flag: {missing:?}");
         let (search, end) = (Mutex::new(Search::new(seed, missing)), Instant::now() + self.args.time);
         let one = async |number: usize| {
@@ -135,7 +135,7 @@ impl Soak {
     /// Plays a story, and reports the result. If it could be played, returns which lines have had an effect, and whether it has passed.
     async fn judge(&self, name: &str, story: &Story) -> anyhow::Result<Option<(Vec<bool>, bool)>> {
         let began = Instant::now();
-        let played = play(story, &self.machine).await?;
+        let played = play(story, &self.binaries).await?;
         let file = self.args.findings.join(format!("{name}.story"));
         if played.result.is_err() || !self.args.stories.is_empty() {
             fs::create_dir_all(&self.args.findings)?;
@@ -151,7 +151,7 @@ impl Soak {
         };
         let comment: String = format!("{error:#}").lines().map(|line| format!("# {line}\n")).collect();
         fs::write(&file, format!("{comment}{story}"))?;
-        let Some(Broken { kind, what }) = error.downcast_ref() else {
+        let Some(Violation { kind, what }) = error.downcast_ref() else {
             self.tally.lock().unplayed += 1;
             println!("{name}: cannot be played, see {}\n{comment}", file.display());
             return Ok(None);
@@ -176,8 +176,8 @@ impl Soak {
         let end = Instant::now() + self.args.shorten.filter(|_| is_new).unwrap_or(default);
         let (mut shortest, mut needed) = (story.clone(), 0);
         while let Some(shorter) = shortest.shorter().into_iter().nth(needed).filter(|_| Instant::now() < end) {
-            let result = play(&shorter, &self.machine).await?.result;
-            if result.is_err_and(|e| e.downcast_ref::<Broken>().is_some_and(|broken| broken.kind == kind)) {
+            let result = play(&shorter, &self.binaries).await?.result;
+            if result.is_err_and(|e| e.downcast_ref::<Violation>().is_some_and(|broken| broken.kind == kind)) {
                 shortest = shorter;
             } else {
                 needed += 1;
@@ -196,9 +196,9 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let machine = Arc::new(Machine::prepare(args.binary.clone(), args.old.clone())?);
+    let binaries = Arc::new(Binaries::prepare(args.binary.clone(), args.old.clone())?);
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let soak = Soak { args, machine, tally: Mutex::default() };
+    let soak = Soak { args, binaries, tally: Mutex::default() };
     let ended = tokio::runtime::Runtime::new()?.block_on(async {
         let [term, interrupt, hangup] = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
         let (mut term, mut interrupt, mut hangup) = (term?, interrupt?, hangup?);

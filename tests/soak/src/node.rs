@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use mainstay_drill::process::{NodeProcess, Signal};
 use tokio::time::Instant;
 
-use crate::damage::Hidden;
+use crate::damage::DetectionDeadline;
 use crate::judge::broken;
 
 pub(crate) const CLIENT_PORT: u16 = 27400;
@@ -26,7 +26,7 @@ const SMALL_DISK: &str = "size=256m";
 
 /// What a node is to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum NodeRole {
     Member,
     Standby,
     /// It continues the same data elsewhere: as a clone, or in a region that was given up.
@@ -41,7 +41,7 @@ pub(crate) enum Side {
 #[derive(Debug)]
 pub(crate) struct SoakNode {
     pub(crate) id: u32,
-    pub(crate) side: Side,
+    pub(crate) side: NodeRole,
     /// `voter`, `witness`, `learner` or `spare`, when it joined.
     pub(crate) part: String,
     pub(crate) ip: String,
@@ -58,13 +58,13 @@ pub(crate) struct SoakNode {
     /// Whether its disk was wiped, set back or damaged since `status` was last fine.
     pub(crate) is_spoiled: bool,
     /// Set while it may have damage that it cannot know of. It stays spoiled until then, whatever `status` says.
-    pub(crate) hidden: Option<Hidden>,
+    pub(crate) hidden: Option<DetectionDeadline>,
     /// Whether a command may have removed it.
     pub(crate) may_be_removed: bool,
     /// When it was killed, unless it has been started since.
     pub(crate) killed_at: Option<Instant>,
     /// The damage that its snapshot may have.
-    saved_damage: Option<Hidden>,
+    saved_damage: Option<DetectionDeadline>,
     /// Its key, its log and its snapshot.
     dir: PathBuf,
     is_mounted: bool,
@@ -76,7 +76,7 @@ impl SoakNode {
         fs::create_dir_all(dir.join("disk"))?;
         Ok(Self {
             id,
-            side: Side::Member,
+            side: NodeRole::Member,
             part: "voter".to_owned(),
             ip,
             binary: binary.to_owned(),
@@ -217,7 +217,7 @@ impl SoakNode {
     /// Copies the data directory. The node must not write meanwhile.
     pub(crate) async fn save_disk(&mut self) -> anyhow::Result<()> {
         // The node may have found its damage, and not repaired it yet.
-        self.saved_damage = self.is_spoiled.then_some(Hidden::UntilStart);
+        self.saved_damage = self.is_spoiled.then_some(DetectionDeadline::UntilStart);
         let _ = fs::remove_dir_all(self.dir.join("snapshot"));
         if self.data().exists() { copy(&self.data(), &self.dir.join("snapshot")).await } else { Ok(()) }
     }

@@ -40,13 +40,13 @@ pub(crate) fn words(command: &str) -> anyhow::Result<Vec<String>> {
 
 /// The command with which `restore` says to start its node.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Start {
+pub(crate) struct StartCommand {
     pub(crate) data: String,
     /// The words after the directory, except for `--take-over`: only the operator knows whether the old cluster is gone.
     pub(crate) flags: Vec<String>,
 }
 
-impl Start {
+impl StartCommand {
     pub(crate) fn find(text: &str) -> anyhow::Result<Self> {
         let command = commands(text).find(|command| command.starts_with("server "));
         match &command.map(words).transpose()?.unwrap_or_default()[..] {
@@ -65,19 +65,19 @@ impl Shell {
         let mut words = words(command)?;
         words.retain(|word| word != "…");
         words.extend((!is_runbook).then(|| "--help".to_owned()));
-        let ran = self.run_words(&words, "/dev/null").await?;
-        let is_invalid = ran.err.contains("invalid value") && !has_placeholder(command);
-        let is_wrong = if is_runbook { ran.code != 0 } else { ran.is_unknown() || is_invalid };
-        ensure!(!is_wrong, broken("advice", format!("`mainstay {command}` is advised, but fails: {}", ran.err)));
+        let output = self.run_words(&words, "/dev/null").await?;
+        let is_invalid = output.err.contains("invalid value") && !has_placeholder(command);
+        let is_wrong = if is_runbook { output.code != 0 } else { output.is_unknown() || is_invalid };
+        ensure!(!is_wrong, broken("advice", format!("`mainstay {command}` is advised, but fails: {}", output.err)));
         Ok(())
     }
 
     /// Runs a printed command, and says yes if it asks.
-    pub(crate) async fn run_printed(&self, command: &str) -> anyhow::Result<crate::shell::Ran> {
+    pub(crate) async fn run_printed(&self, command: &str) -> anyhow::Result<crate::shell::CommandOutput> {
         let mut words = words(command)?;
-        let ran = self.run_words(&words, "/dev/null").await?;
-        if ran.code == 0 || !ran.err.contains("--yes") {
-            return Ok(ran);
+        let output = self.run_words(&words, "/dev/null").await?;
+        if output.code == 0 || !output.err.contains("--yes") {
+            return Ok(output);
         }
         words.push("--yes".to_owned());
         self.run_words(&words, "/dev/null").await
@@ -93,13 +93,13 @@ mod tests {
         let text = "see `mainstay status`; run it with `mainstay server --data '/my data' --take-over --repository \
                     's3://b?x=1&y=2' --set \"a=*/5 *\" 'it'\\''s'`, or with `mainstay server --data d`";
         let flags = ["--repository", "s3://b?x=1&y=2", "--set", "a=*/5 *", "it's"].map(str::to_owned).to_vec();
-        assert_eq!(Start::find(text).unwrap(), Start { data: "/my data".to_owned(), flags });
+        assert_eq!(StartCommand::find(text).unwrap(), StartCommand { data: "/my data".to_owned(), flags });
     }
 
     #[test]
     fn a_start_command_that_cannot_be_pasted_is_a_finding() {
         for flags in ["--data d --repository s3://b?x=1&y=2", "--data d --set 'a", "--data d\n--moved", "--node-id 1"] {
-            let error = Start::find(&format!("`mainstay server {flags}`")).unwrap_err();
+            let error = StartCommand::find(&format!("`mainstay server {flags}`")).unwrap_err();
             assert!(error.to_string().starts_with("advice: "), "{flags}");
         }
     }

@@ -24,13 +24,13 @@ pub(crate) struct Shell {
 
 /// A finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Exit code 3 is a success with a warning.
     pub(crate) fn has_succeeded(&self) -> bool {
         matches!(self.code, 0 | 3)
@@ -58,12 +58,12 @@ pub(crate) fn command(binary: &std::path::Path) -> Command {
 
 impl Shell {
     /// Runs a command, whose words are separated by spaces and may end with `< FILE`. Fails only if it crashes or hangs.
-    pub(crate) async fn run(&self, words: &str) -> anyhow::Result<Ran> {
+    pub(crate) async fn run(&self, words: &str) -> anyhow::Result<CommandOutput> {
         let (words, input) = words.split_once(" < ").unwrap_or((words, "/dev/null"));
         self.run_words(&words.split_whitespace().map(str::to_owned).collect::<Vec<_>>(), input).await
     }
 
-    pub(crate) async fn run_words(&self, arguments: &[String], input: &str) -> anyhow::Result<Ran> {
+    pub(crate) async fn run_words(&self, arguments: &[String], input: &str) -> anyhow::Result<CommandOutput> {
         let (mut command, words) = (command(&self.binary), arguments.join(" "));
         command.args(arguments).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
         let takes_base = ["backup create", "backup restore-point"].iter().any(|name| words.starts_with(name));
@@ -73,23 +73,23 @@ impl Shell {
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         match output.status.code() {
-            Some(code) if !err.contains("panicked") => Ok(Ran { code, out, err }),
+            Some(code) if !err.contains("panicked") => Ok(CommandOutput { code, out, err }),
             _ => Err(broken("crash", format!("`mainstay {words}` ended with {}: {err}", output.status))),
         }
     }
 
     /// Runs a command without which the story cannot go on. Returns its output.
     pub(crate) async fn must(&self, words: &str) -> anyhow::Result<String> {
-        let Ran { code, out, err } = self.run(words).await?;
+        let CommandOutput { code, out, err } = self.run(words).await?;
         anyhow::ensure!(code == 0 || code == 3, "`mainstay {words}` exited with {code}: {err}");
         Ok(out)
     }
 
     pub(crate) async fn status(&self) -> anyhow::Result<Status> {
-        let ran = self.run("status -o json --timeout 2s").await?;
-        let mut status = Status { is_fine: ran.code == 0, json: ran.json(), err: ran.err };
+        let output = self.run("status -o json --timeout 2s").await?;
+        let mut status = Status { is_fine: output.code == 0, json: output.json(), err: output.err };
         if !status.is_fine && status.complaints().is_empty() {
-            status.err = format!("`status` exits with {}: {}\n", ran.code, ran.out.trim());
+            status.err = format!("`status` exits with {}: {}\n", output.code, output.out.trim());
         }
         Ok(status)
     }

@@ -25,8 +25,8 @@ impl Script {
             let plan = work.plan(id);
             work.acknowledged(id, &plan);
             let (_, changes) = work.build(id, &plan);
-            let value = |change: &Change| match change {
-                Change::Put { key, bytes: 1.., .. } => content(SEED, id, key),
+            let value = |change: &KeyChange| match change {
+                KeyChange::Put { key, bytes: 1.., .. } => content(SEED, id, key),
                 _ => Vec::new(),
             };
             let values = changes.iter().map(value).collect();
@@ -38,21 +38,23 @@ impl Script {
     }
 
     /// Acknowledges all writes, and executes those that are not dropped. After a failover, their LSNs are used again.
-    fn check(&mut self, dropped: Range<u64>, fails_over: bool) -> Comparison {
-        let mut map = Contents::new();
+    fn check(&mut self, dropped: Range<u64>, fails_over: bool) -> CheckResult {
+        let mut map = FoundKeys::new();
         for (a, values) in self.attempts.iter_mut().zip(&self.values) {
             let is_new = fails_over && a.id >= dropped.end;
             let (epoch, lsn) = if is_new { (2, a.id - dropped.end + dropped.start) } else { (1, a.id) };
             a.reply = Reply::Acked { epoch, lsn, level: String::new(), commit_ts_us: 0 };
             for (change, value) in a.changes.iter().zip(values).filter(|_| !dropped.contains(&a.id)) {
                 match change {
-                    Change::Put { key, .. } => map.insert(key.clone(), Found { value: value.clone(), version: lsn }),
-                    Change::Delete { key } => map.remove(key),
-                    Change::DeleteRange { .. } => panic!("no client of the load does this"),
+                    KeyChange::Put { key, .. } => {
+                        map.insert(key.clone(), FoundValue { value: value.clone(), version: lsn })
+                    }
+                    KeyChange::Delete { key } => map.remove(key),
+                    KeyChange::DeleteRange { .. } => panic!("no client of the load does this"),
                 };
             }
         }
-        let compared = compare(&self.attempts, &[], &map, Expected { upto: None, epoch_before: 1 });
+        let compared = compare(&self.attempts, &[], &map, ExpectedState { upto: None, epoch_before: 1 });
         assert_eq!(compared.lost, dropped.clone().collect(), "{dropped:?} were dropped");
         let (lost, present) = (dropped.end - dropped.start, compared.counts.present);
         assert_eq!(compared.counts, Counts { lost, present, superseded: WRITES - lost - present, ..Counts::default() });

@@ -5,16 +5,16 @@ use crate::workload::content;
 
 const SEED: u64 = 7;
 
-fn put(id: u64, key: &str) -> Change {
-    Change::put(key, &content(SEED, id, key))
+fn put(id: u64, key: &str) -> KeyChange {
+    KeyChange::put(key, &content(SEED, id, key))
 }
 
-fn delete(key: &str) -> Change {
-    Change::Delete { key: key.to_owned() }
+fn delete(key: &str) -> KeyChange {
+    KeyChange::Delete { key: key.to_owned() }
 }
 
-fn attempt(id: u64, mut changes: Vec<Change>, reply: Reply) -> Attempt {
-    changes.push(Change::put(&receipt_key(id), b""));
+fn attempt(id: u64, mut changes: Vec<KeyChange>, reply: Reply) -> Attempt {
+    changes.push(KeyChange::put(&receipt_key(id), b""));
     Attempt { id, sent_us: id * 1000, replied_us: id * 1000 + 500, changes, reply }
 }
 
@@ -23,38 +23,38 @@ fn ack(epoch: u64, lsn: u64) -> Reply {
 }
 
 /// Acknowledged in epoch 1, at the LSN `id`.
-fn acked(id: u64, changes: Vec<Change>) -> Attempt {
+fn acked(id: u64, changes: Vec<KeyChange>) -> Attempt {
     attempt(id, changes, ack(1, id))
 }
 
-fn unknown(id: u64, changes: Vec<Change>) -> Attempt {
+fn unknown(id: u64, changes: Vec<KeyChange>) -> Attempt {
     attempt(id, changes, Reply::Unknown { code: "BROKEN".into() })
 }
 
-fn insert(found: &mut Contents, key: &str, id: u64, version: u64) {
+fn insert(found: &mut FoundKeys, key: &str, id: u64, version: u64) {
     let value = if key == receipt_key(id) { Vec::new() } else { content(SEED, id, key) };
-    found.insert(key.to_owned(), Found { value, version });
+    found.insert(key.to_owned(), FoundValue { value, version });
 }
 
-fn execute(found: &mut Contents, a: &Attempt, lsn: u64) {
+fn execute(found: &mut FoundKeys, a: &Attempt, lsn: u64) {
     for change in &a.changes {
         match change {
-            Change::Put { key, .. } => insert(found, key, a.id, lsn),
-            Change::Delete { key } => _ = found.remove(key),
-            Change::DeleteRange { start, end } => found.retain(|key, _| !(start..end).contains(&key)),
+            KeyChange::Put { key, .. } => insert(found, key, a.id, lsn),
+            KeyChange::Delete { key } => _ = found.remove(key),
+            KeyChange::DeleteRange { start, end } => found.retain(|key, _| !(start..end).contains(&key)),
         }
     }
 }
 
 /// Returns the data after these writes. One that was not acknowledged gets its ID as its LSN.
-fn after<'a>(attempts: impl IntoIterator<Item = &'a Attempt>) -> Contents {
-    let mut found = Contents::new();
+fn after<'a>(attempts: impl IntoIterator<Item = &'a Attempt>) -> FoundKeys {
+    let mut found = FoundKeys::new();
     attempts.into_iter().for_each(|a| execute(&mut found, a, a.acked().map_or(a.id, |(_, lsn)| lsn)));
     found
 }
 
-fn evaluate(attempts: &[Attempt], found: &Contents) -> Comparison {
-    compare(attempts, &[], found, Expected { upto: None, epoch_before: 1 })
+fn evaluate(attempts: &[Attempt], found: &FoundKeys) -> CheckResult {
+    compare(attempts, &[], found, ExpectedState { upto: None, epoch_before: 1 })
 }
 
 /// `k1` to `k9`, each from its own write.
@@ -68,7 +68,7 @@ fn complete_data_has_no_findings() {
     let c = evaluate(&attempts, &after(&attempts));
     assert_eq!(c.counts, Counts { present: 9, ..Counts::default() });
     assert!(c.prefix_rule_holds() && c.findings.is_empty());
-    assert_eq!(rpo(&attempts, &c, &[100_000]), Rpo::default());
+    assert_eq!(rpo(&attempts, &c, &[100_000]), MeasuredLoss::default());
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn writes_after_the_fault_are_counted_separately() {
     assert_eq!((c.counts.lost, c.holes, rpo(&attempts, &c, &[15_000]).after_fault), (1, 0, 0));
     let c = evaluate(&attempts, &without(&[9, 20]));
     assert_eq!((c.counts.lost, c.holes, rpo(&attempts, &c, &[15_000]).after_fault), (2, 1, 1));
-    let c = compare(&attempts, &[], &without(&[9]), Expected { upto: None, epoch_before: 2 });
+    let c = compare(&attempts, &[], &without(&[9]), ExpectedState { upto: None, epoch_before: 2 });
     assert_eq!(c.holes, 2, "an epoch before the fault must not lose its end");
 }
 
@@ -143,7 +143,7 @@ fn an_unknown_write_must_be_complete_or_absent() {
 #[test]
 fn an_unknown_write_does_not_excuse_the_loss_of_an_acknowledged_one() {
     let attempts = [unknown(1, vec![put(1, "hot")]), acked(5, vec![put(5, "hot")])];
-    for (mut found, lost) in [(Contents::new(), 1), (after(&attempts[1..]), 0)] {
+    for (mut found, lost) in [(FoundKeys::new(), 1), (after(&attempts[1..]), 0)] {
         execute(&mut found, &attempts[0], 9);
         let counts = Counts { lost, superseded: 1 - lost, unknown_landed: 1, ..Counts::default() };
         assert_eq!(evaluate(&attempts, &found).counts, counts);
@@ -168,8 +168,11 @@ fn unexpected_keys_and_values_are_found() {
     assert_eq!(evaluate(&attempts, &found).counts, Counts { present: 2, ..Counts::default() });
     assert_eq!(evaluate(&attempts, &after(&attempts)).counts.phantom, 1, "it was refused");
     let with = |key: &str, value, version| {
-        evaluate(&attempts, &found.clone().into_iter().chain([(key.to_owned(), Found { value, version })]).collect())
-            .counts
+        evaluate(
+            &attempts,
+            &found.clone().into_iter().chain([(key.to_owned(), FoundValue { value, version })]).collect(),
+        )
+        .counts
     };
     for key in ["b", "z", &receipt_key(4)] {
         assert_eq!(with(key, content(SEED, 1, key), 1).phantom, 1, "nobody wrote {key}");
@@ -188,10 +191,11 @@ fn unexpected_keys_and_values_are_found() {
 #[test]
 fn a_restored_state_must_be_exact() {
     let mut attempts = nine();
-    attempts.push(acked(10, vec![Change::DeleteRange { start: "k1".into(), end: "k4".into() }]));
+    attempts.push(acked(10, vec![KeyChange::DeleteRange { start: "k1".into(), end: "k4".into() }]));
     attempts.push(unknown(11, vec![delete("k1")]));
-    let at =
-        |writes, upto| compare(&attempts, &[], &after(&attempts[..writes]), Expected { upto, epoch_before: 1 }).counts;
+    let at = |writes, upto| {
+        compare(&attempts, &[], &after(&attempts[..writes]), ExpectedState { upto, epoch_before: 1 }).counts
+    };
     assert_eq!(at(9, Some(9)), Counts { present: 9, unknown_absent: 1, ..Counts::default() });
     assert_eq!(at(10, None), Counts { present: 7, superseded: 3, unknown_absent: 1, ..Counts::default() });
     assert_eq!(at(8, Some(9)).lost, 1, "before the target");
@@ -201,7 +205,7 @@ fn a_restored_state_must_be_exact() {
 #[test]
 fn a_value_may_be_put_back_after_a_delete() {
     let mut attempts = nine();
-    attempts.push(acked(10, vec![Change::DeleteRange { start: "k1".into(), end: "k3".into() }]));
+    attempts.push(acked(10, vec![KeyChange::DeleteRange { start: "k1".into(), end: "k3".into() }]));
     // Both keys get their old values again, in one write.
     attempts.push(acked(11, vec![put(1, "k1"), put(2, "k2")]));
     let mut found = after(&attempts);
@@ -215,12 +219,13 @@ fn a_value_may_be_put_back_after_a_delete() {
 fn a_read_is_stale_if_it_misses_an_earlier_write_that_is_not_lost() {
     let attempts = [1, 2, 3].map(|id| acked(id, vec![put(id, &hot_key(1))]));
     let stale = |survivors, sent_us, version| {
-        let reads = [HotRead { sent_us, versions: vec![0, version] }];
-        compare(&attempts, &reads, &after(&attempts[..survivors]), Expected::default()).stale_reads
+        let reads = [HotKeyRead { sent_us, versions: vec![0, version] }];
+        compare(&attempts, &reads, &after(&attempts[..survivors]), ExpectedState::default()).stale_reads
     };
     assert_eq!([3, 2, 0].map(|version| stale(3, 4000, version)), [0, 1, 1]);
     assert_eq!([3, 2, 1].map(|version| stale(3, 3400, version)), [0, 0, 1], "write 3 is in flight");
     assert_eq!([2, 1].map(|version| stale(2, 4000, version)), [0, 1], "write 3 is lost");
-    let without_data = compare_reads(&attempts, &[2, 3].map(|lsn| HotRead { sent_us: 4000, versions: vec![0, lsn] }));
+    let without_data =
+        compare_reads(&attempts, &[2, 3].map(|lsn| HotKeyRead { sent_us: 4000, versions: vec![0, lsn] }));
     assert_eq!((without_data.stale_reads, without_data.counts), (1, Counts::default()));
 }

@@ -16,19 +16,19 @@ use mainstay_status::format::plural::{counted, counted_as};
 
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
-use super::network::{Cut, Direction, Network};
+use super::network::{CutDirection, Network, SiteCut};
 use super::scratch::{
-    Cluster, ClusterOptions, ScratchDir, ScratchNode, primary, run_json, wait_for, wait_for_full_recovery,
+    ClusterOptions, ScratchCluster, ScratchDir, ScratchNode, primary, run_json, wait_for, wait_for_full_recovery,
 };
-use super::{Choice, Options, Progress, Verdict};
+use super::{DrillOptions, DrillSelection, ProgressCallback, Verdict};
 use report::LinkedReport;
-use writes::{Attempt, Data, Ledger, Reply};
+use writes::{Attempt, ClusterContents, Ledger, Reply};
 
 const NAMES: [&str; 2] = ["eu", "us"];
 /// Delay between the regions in each direction.
 const DELAY: Duration = Duration::from_millis(40);
 /// Cuts `eu` off from `us`. The site of a cluster is its index in [`NAMES`].
-const CUT: Cut = Cut { site: 0, direction: Direction::Both };
+const CUT: SiteCut = SiteCut { site: 0, direction: CutDirection::Both };
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two scans of both clusters.
@@ -73,12 +73,13 @@ pub const FAULTS: [Fault; 3] = [Fault::RegionLoss, Fault::Cut, Fault::Restore];
 /// # Errors
 /// Fails if something went wrong before a fault.
 pub(super) async fn run_all(
-    choice: Choice,
-    options: &Options,
-    progress: Progress<'_>,
+    choice: DrillSelection,
+    options: &DrillOptions,
+    progress: ProgressCallback<'_>,
 ) -> anyhow::Result<Vec<LinkedReport>> {
     let mut reports = Vec::new();
-    let is_chosen = |fault: &&Fault| [Choice::Linked(None), Choice::Linked(Some(**fault))].contains(&choice);
+    let is_chosen =
+        |fault: &&Fault| [DrillSelection::Linked(None), DrillSelection::Linked(Some(**fault))].contains(&choice);
     let all = FAULTS.iter().filter(is_chosen).count() * options.mode.len() * options.repeat as usize;
     for fault in FAULTS.iter().filter(is_chosen) {
         ensure!(options.clients >= 2, "linked clusters need at least 2 clients, one in each region");
@@ -100,10 +101,10 @@ pub(super) async fn run_all(
 
 /// The state of a run.
 struct LinkedRun<'a> {
-    options: &'a Options,
-    progress: Progress<'a>,
+    options: &'a DrillOptions,
+    progress: ProgressCallback<'a>,
     clock: Clock,
-    clusters: [Cluster; 2],
+    clusters: [ScratchCluster; 2],
     /// The drill's own clients, each for one cluster.
     clients: [Client; 2],
     network: Network,
@@ -114,14 +115,14 @@ struct LinkedRun<'a> {
 }
 
 async fn run_once(
-    options: &Options,
+    options: &DrillOptions,
     fault: Fault,
     report: LinkedReport,
-    progress: Progress<'_>,
+    progress: ProgressCallback<'_>,
 ) -> anyhow::Result<LinkedReport> {
     let mut run = LinkedRun::new(options, report, progress)?;
     run.link().await?;
-    let [eu, us] = run.clusters.each_ref().map(Cluster::endpoints);
+    let [eu, us] = run.clusters.each_ref().map(ScratchCluster::endpoints);
     // The clients return sooner than by default, so that a short run includes that.
     let switching = Switching { return_after: Duration::from_secs(1), ..Switching::default() };
     let client = |first: &[String], fallback| {
@@ -153,7 +154,7 @@ async fn run_once(
 }
 
 impl<'a> LinkedRun<'a> {
-    fn new(options: &'a Options, report: LinkedReport, progress: Progress<'a>) -> anyhow::Result<Self> {
+    fn new(options: &'a DrillOptions, report: LinkedReport, progress: ProgressCallback<'a>) -> anyhow::Result<Self> {
         let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
         let cluster = |name: &str, repository| {
             let cluster_options = ClusterOptions {
@@ -164,7 +165,7 @@ impl<'a> LinkedRun<'a> {
                 archive_interval_ms: options.archive_interval_ms,
                 can_cut: false,
             };
-            Cluster::new(&scratch, &cluster_options, None)
+            ScratchCluster::new(&scratch, &cluster_options, None)
         };
         let clusters = [cluster(NAMES[0], Some(scratch.repository()?))?, cluster(NAMES[1], None)?];
         let clients = [Client::connect(clusters[0].endpoints())?, Client::connect(clusters[1].endpoints())?];
@@ -266,7 +267,7 @@ impl<'a> LinkedRun<'a> {
         if fault != Fault::Cut {
             self.clusters[0].start().await?;
         }
-        let has_all = |both: &[Data; 2]| due.iter().all(|a| both.iter().all(|data| a.is_in(data)));
+        let has_all = |both: &[ClusterContents; 2]| due.iter().all(|a| both.iter().all(|data| a.is_in(data)));
         self.wait_for_data("both clusters to have all writes", has_all).await?;
         let converged_us = self.mark("both clusters have all writes");
         self.report.converged_s = Some((converged_us - begun_us) as f64 / 1e6);
@@ -274,10 +275,14 @@ impl<'a> LinkedRun<'a> {
         Ok(())
     }
 
-    async fn wait_for_data(&self, what: &str, is_done: impl Fn(&[Data; 2]) -> bool) -> anyhow::Result<[Data; 2]> {
+    async fn wait_for_data(
+        &self,
+        what: &str,
+        is_done: impl Fn(&[ClusterContents; 2]) -> bool,
+    ) -> anyhow::Result<[ClusterContents; 2]> {
         let look = || async {
             let both = tokio::try_join!(writes::read(&self.clients[0]), writes::read(&self.clients[1]));
-            let done = both.ok().map(<[Data; 2]>::from).filter(&is_done);
+            let done = both.ok().map(<[ClusterContents; 2]>::from).filter(&is_done);
             if done.is_none() {
                 tokio::time::sleep(SCAN_EVERY).await;
             }

@@ -5,11 +5,11 @@ use serde::Serialize;
 
 use super::writes::{Attempt, Reply};
 use crate::Verdict;
-use crate::measure::{Sample, SampleKind, Step, series};
+use crate::measure::{CallSample, SampleKind, SeriesPoint, series};
 
 /// The last writes of a cluster.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Tail {
+pub(crate) struct LastWrites {
     pub(crate) seconds: f64,
     pub(crate) writes: u64,
 }
@@ -24,9 +24,9 @@ pub(crate) struct LinkedReport {
     pub(crate) acked: usize,
     pub(crate) unknown: usize,
     /// What `us` would miss, according to the status of `eu`.
-    pub(crate) promised: Option<Tail>,
+    pub(crate) promised: Option<LastWrites>,
     /// What it missed of the writes that were acknowledged before this status.
-    pub(crate) missed: Option<Tail>,
+    pub(crate) missed: Option<LastWrites>,
     /// Writes that it also missed, but that were acknowledged after the status.
     pub(crate) missed_after_status: usize,
     /// Acknowledged writes that neither cluster has at the end.
@@ -41,7 +41,7 @@ pub(crate) struct LinkedReport {
     /// When the fault began, and when both clusters had all earlier writes, on the drill's clock.
     pub(crate) fault_at_s: Option<f64>,
     pub(crate) converged_at_s: Option<f64>,
-    pub(crate) series: Vec<Step>,
+    pub(crate) series: Vec<SeriesPoint>,
 }
 
 impl LinkedReport {
@@ -74,8 +74,8 @@ impl LinkedReport {
         let ages_us: Vec<_> = missed.iter().filter_map(|a| asked_us.checked_sub(a.replied_us)).collect();
         let oldest_ms = ages_us.iter().max().map_or(0, |us| us / 1000);
         let count = ages_us.len() as u64;
-        self.promised = Some(Tail { seconds: ms as f64 / 1e3, writes });
-        self.missed = Some(Tail { seconds: oldest_ms as f64 / 1e3, writes: count });
+        self.promised = Some(LastWrites { seconds: ms as f64 / 1e3, writes });
+        self.missed = Some(LastWrites { seconds: oldest_ms as f64 / 1e3, writes: count });
         self.missed_after_status = missed.len() - ages_us.len();
         if oldest_ms > ms || count > writes {
             self.reasons.push(format!(
@@ -91,11 +91,11 @@ impl LinkedReport {
         self.unknown = count(Reply::Unknown);
         let sample = |a: &Attempt| {
             let (at, epoch) = (a.replied_us, (a.reply == Reply::Acked).then_some(0));
-            Sample { kind: SampleKind::Write, intended_us: at, sent_us: at, done_us: at, ledger_us: 0, epoch }
+            CallSample { kind: SampleKind::Write, intended_us: at, sent_us: at, done_us: at, ledger_us: 0, epoch }
         };
         let replied: Vec<_> = attempts.iter().map(sample).collect();
         // The ledger of linked clusters has no latencies.
-        self.series = series(&replied).into_iter().map(|step| Step { p99_ms: None, ..step }).collect();
+        self.series = series(&replied).into_iter().map(|step| SeriesPoint { p99_ms: None, ..step }).collect();
         if let Some(s) = self.first_write_s.filter(|s| *s > self.rto_seconds) {
             self.reasons.push(format!("the outage took {s:.3} s, objective {} s", self.rto_seconds));
         }

@@ -19,7 +19,7 @@ use crate::measure::Clock;
 pub(super) const COUNTER: &str = "count";
 
 /// The keys and values of a cluster.
-pub(super) type Data = BTreeMap<String, String>;
+pub(super) type ClusterContents = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Op {
@@ -51,7 +51,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn is_in(&self, data: &Data) -> bool {
+    pub(super) fn is_in(&self, data: &ClusterContents) -> bool {
         data.contains_key(&receipt(self.id))
     }
 }
@@ -146,9 +146,9 @@ impl Ledger {
 }
 
 /// Reads all keys of a cluster.
-pub(super) async fn read(client: &Client) -> mainstay_client::Result<Data> {
+pub(super) async fn read(client: &Client) -> mainstay_client::Result<ClusterContents> {
     let mut entries = client.scan(Scan::all()).await?;
-    let mut data = Data::new();
+    let mut data = ClusterContents::new();
     while let Some(entry) = entries.next().await? {
         data.insert(String::from_utf8_lossy(&entry.key).into(), String::from_utf8_lossy(&entry.value).into());
     }
@@ -157,9 +157,9 @@ pub(super) async fn read(client: &Client) -> mainstay_client::Result<Data> {
 
 /// Compares the data with what its receipts demand. `listed` has the keys and values in the list of conflicts. Returns the
 /// differences.
-pub(super) fn check(attempts: &[Attempt], data: &Data, listed: &BTreeSet<(String, String)>) -> Vec<String> {
+pub(super) fn check(attempts: &[Attempt], data: &ClusterContents, listed: &BTreeSet<(String, String)>) -> Vec<String> {
     let mut wrong = Vec::new();
-    let mut expected = Data::new();
+    let mut expected = ClusterContents::new();
     let mut increments = 0;
     // A writer deletes a key only after its put, so the order of the ledger is right.
     for attempt in attempts.iter().filter(|attempt| attempt.is_in(data)) {
@@ -199,7 +199,7 @@ mod tests {
         let attempt = |(id, op)| Attempt { id, op, reply: Reply::Acked, replied_us: 0, region: 0, side: Side::First };
         let mut attempts: Vec<_> = (0..).zip(ops).map(attempt).collect();
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-        let mut good: Data = (0..7).map(|id| (receipt(id), String::new())).collect();
+        let mut good: ClusterContents = (0..7).map(|id| (receipt(id), String::new())).collect();
         good.extend([pair("own/0", "0"), pair("count", "2"), pair("both/0", "5")]);
         let listed = BTreeSet::from([pair("both/0", "6")]);
         assert_eq!(check(&attempts, &good, &listed), [""; 0]);

@@ -19,12 +19,12 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::command::{self, Template};
-use super::health::{self, Healthy, LOOK_EVERY};
+use super::command::{self, CommandTemplate};
+use super::health::{self, HealthyCluster, LOOK_EVERY};
 use super::judge;
-use super::rounds::{LoadResult, Rounds};
+use super::rounds::{LoadResult, RoundRunner};
 use super::tally::Measurements;
-use crate::{Progress, Verdict};
+use crate::{ProgressCallback, Verdict};
 
 /// A node that takes this long to answer has been hit by the fault.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -32,12 +32,12 @@ const SILENCE: Duration = Duration::from_secs(1);
 const LISTED_MAX: usize = 1000;
 
 /// Which faults are injected, and for how long.
-pub struct Options {
+pub struct ChaosOptions {
     /// Time in which new faults begin. If it is `None`, each kind of fault is injected `repeat` times.
     pub time: Option<Duration>,
     pub repeat: u32,
-    pub faults: Vec<Template>,
-    pub heal: Option<Template>,
+    pub faults: Vec<CommandTemplate>,
+    pub heal: Option<CommandTemplate>,
     /// Number of node failures that the cluster must survive.
     pub max_down: u32,
     /// Time before each fault, and between a fault and the command that heals it.
@@ -48,7 +48,7 @@ pub struct Options {
     pub seed: u64,
 }
 
-impl Options {
+impl ChaosOptions {
     /// Checks that the faults fit the cluster.
     pub fn check(&self, primary: &StatusResponse) -> anyhow::Result<()> {
         let voters = count(primary, &["voter", "witness"]);
@@ -134,39 +134,39 @@ pub async fn wait_until_ready(client: &Client, max_down: u32, timeout: Duration)
 }
 
 /// Why no further fault may follow.
-enum Halt {
+enum HaltReason {
     /// The cluster has failed the drill.
     Failed(String),
     /// The drill cannot do its work.
     Unchecked(String),
 }
 
-pub struct Chaos<'a> {
-    options: &'a Options,
+pub struct ChaosRun<'a> {
+    options: &'a ChaosOptions,
     client: &'a Client,
-    progress: Progress<'a>,
+    progress: ProgressCallback<'a>,
     stop: &'a CancellationToken,
     /// Directory for the output of commands.
     dir: PathBuf,
     random: SeededRng,
     /// The kinds of faults. `None` is the switchover.
-    kinds: Vec<(Option<&'a Template>, FaultSummary)>,
+    kinds: Vec<(Option<&'a CommandTemplate>, FaultSummary)>,
     faults: VecDeque<FaultReport>,
-    halts: Vec<Halt>,
+    halts: Vec<HaltReason>,
 }
 
-impl<'a> Chaos<'a> {
+impl<'a> ChaosRun<'a> {
     pub fn new(
-        options: &'a Options,
+        options: &'a ChaosOptions,
         client: &'a Client,
-        progress: Progress<'a>,
+        progress: ProgressCallback<'a>,
         stop: &'a CancellationToken,
         dir: PathBuf,
         primary: &StatusResponse,
     ) -> Self {
         let switchover = can_switch_over(primary).then_some(None);
-        let kind = |command: Option<&'a Template>| {
-            let fault = command.map_or_else(|| "switchover".to_owned(), Template::to_string);
+        let kind = |command: Option<&'a CommandTemplate>| {
+            let fault = command.map_or_else(|| "switchover".to_owned(), CommandTemplate::to_string);
             (command, FaultSummary { fault, ..FaultSummary::default() })
         };
         let kinds = switchover.into_iter().chain(options.faults.iter().map(Some)).map(kind).collect();
@@ -186,7 +186,7 @@ impl<'a> Chaos<'a> {
     }
 
     /// Injects each kind of fault once in random order, and then again.
-    pub async fn inject_all(&mut self, rounds: &mut Rounds<'_>) {
+    pub async fn inject_all(&mut self, rounds: &mut RoundRunner<'_>) {
         let begun = Instant::now();
         for pass in 0.. {
             if self.options.time.is_none() && pass == self.options.repeat {
@@ -208,11 +208,11 @@ impl<'a> Chaos<'a> {
 
     /// Injects a fault when the cluster is ready for it, and waits for the recovery. Returns `None` if the run has ended.
     async fn inject_next(&mut self, kind: usize, begun: Instant) -> Option<FaultReport> {
-        let Options { max_down, recovery_timeout, .. } = *self.options;
+        let ChaosOptions { max_down, recovery_timeout, .. } = *self.options;
         self.pause().await;
         let ready = self.stop.run_until_cancelled(health::wait(self.client, max_down, recovery_timeout)).await?;
         let before = ready
-            .map_err(|why| self.halts.push(Halt::Failed(format!("the cluster did not stay healthy: {why}"))))
+            .map_err(|why| self.halts.push(HaltReason::Failed(format!("the cluster did not stay healthy: {why}"))))
             .ok()?;
         if self.stop.is_cancelled() || self.options.time.is_some_and(|time| begun.elapsed() >= time) {
             return None;
@@ -237,7 +237,7 @@ impl<'a> Chaos<'a> {
             acted = acting => acted,
             never = self.watch(&mut had_effect) => match never {},
         };
-        self.halts.extend(acted.err().map(|e| Halt::Unchecked(format!("stopped early: {e:#}"))));
+        self.halts.extend(acted.err().map(|e| HaltReason::Unchecked(format!("stopped early: {e:#}"))));
         let mut reprotected_s = None;
         had_effect |= self.shows_effect().await;
         match health::wait(self.client, max_down, recovery_timeout).await {
@@ -245,7 +245,9 @@ impl<'a> Chaos<'a> {
                 had_effect |= !after.is_same(&before);
                 reprotected_s = Some(injected.elapsed().as_secs_f64());
             }
-            Err(why) => self.halts.push(Halt::Failed(format!("the cluster did not recover from `{name}`: {why}"))),
+            Err(why) => {
+                self.halts.push(HaltReason::Failed(format!("the cluster did not recover from `{name}`: {why}")))
+            }
         }
         let hit_primary = nodes.contains(&primary);
         Some(FaultReport {
@@ -261,7 +263,7 @@ impl<'a> Chaos<'a> {
     }
 
     /// Chooses up to `--max-down` members.
-    fn victims(&self, cluster: &Healthy, with_primary: bool) -> Vec<Member> {
+    fn victims(&self, cluster: &HealthyCluster, with_primary: bool) -> Vec<Member> {
         let (mut victims, mut others): (Vec<_>, Vec<_>) =
             cluster.primary.members.iter().cloned().partition(|m| m.node_id == cluster.primary.node_id);
         let count = 1 + self.random.below(self.options.max_down.into());
@@ -286,8 +288,14 @@ impl<'a> Chaos<'a> {
         Ok(())
     }
 
-    async fn break_and_heal(&self, command: &Template, victims: &[Member], all: &[Member]) -> anyhow::Result<()> {
-        let fill = |template: &Template| victims.iter().map(|m| template.fill(m, all)).collect::<Result<Vec<_>, _>>();
+    async fn break_and_heal(
+        &self,
+        command: &CommandTemplate,
+        victims: &[Member],
+        all: &[Member],
+    ) -> anyhow::Result<()> {
+        let fill =
+            |template: &CommandTemplate| victims.iter().map(|m| template.fill(m, all)).collect::<Result<Vec<_>, _>>();
         // Break nothing unless the commands that heal it are valid, too.
         let breaking = fill(command)?;
         let healing = self.options.heal.as_ref().map(fill).transpose()?.unwrap_or_default();
@@ -349,8 +357,8 @@ impl<'a> Chaos<'a> {
         let LoadResult { measured, mut failed, mut unchecked } = ended;
         for halt in self.halts {
             match halt {
-                Halt::Failed(why) => failed.push(why),
-                Halt::Unchecked(why) => unchecked.push(why),
+                HaltReason::Failed(why) => failed.push(why),
+                HaltReason::Unchecked(why) => unchecked.push(why),
             }
         }
         let (gap_s, objective_s) = (measured.longest_gap_s, self.options.rto_seconds);

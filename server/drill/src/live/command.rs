@@ -17,9 +17,9 @@ const OUTPUT_BYTES: u64 = 400;
 
 /// A shell command with `{node}` or `{id}` in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Template(String);
+pub struct CommandTemplate(String);
 
-impl std::str::FromStr for Template {
+impl std::str::FromStr for CommandTemplate {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -30,13 +30,13 @@ impl std::str::FromStr for Template {
     }
 }
 
-impl std::fmt::Display for Template {
+impl std::fmt::Display for CommandTemplate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Template {
+impl CommandTemplate {
     /// Returns the command for a member.
     ///
     /// # Errors
@@ -105,7 +105,7 @@ mod tests {
         let member =
             |(node_id, addr): (u64, &&str)| Member { node_id, client_addr: (*addr).into(), ..Member::default() };
         let all: Vec<Member> = (1..).zip(addrs).map(member).collect();
-        template.parse::<Template>().unwrap().fill(&all[0], &all)
+        template.parse::<CommandTemplate>().unwrap().fill(&all[0], &all)
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(fill("echo {node}", &["[fd00::1]:7400"]).unwrap(), "echo fd00::1");
         assert_eq!(fill("echo {node} {id}", &["a:1", "a:2"]).unwrap(), "echo a 1");
         assert!(fill("echo {node}", &["a:1", "a:2"]).is_err());
-        assert!("echo".parse::<Template>().is_err());
+        assert!("echo".parse::<CommandTemplate>().is_err());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_client::{Client, StatusResponse};
 use mainstay_status::format::plural::counted;
-use mainstay_status::{self as status, Answer};
+use mainstay_status::{self as status, EndpointResponse};
 use tokio::time::Instant;
 
 /// Time between two looks at the cluster.
@@ -12,13 +12,13 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// A cluster whose members are all up.
 #[derive(Debug)]
-pub(super) struct Healthy {
+pub(super) struct HealthyCluster {
     pub(super) primary: StatusResponse,
     /// How often each member was started, in the order of the members.
     starts: Vec<u64>,
 }
 
-impl Healthy {
+impl HealthyCluster {
     /// Whether there was no election and no restart in between.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.primary.epoch == other.primary.epoch && self.starts == other.starts
@@ -27,7 +27,7 @@ impl Healthy {
 
 /// Checks that all members are up and have the log up to `lsn`, and that the cluster survives the failure of `failures`
 /// nodes. Otherwise, says why not.
-pub(super) fn examine(answers: &[Answer], lsn: u64, failures: u32) -> Result<Healthy, String> {
+pub(super) fn examine(answers: &[EndpointResponse], lsn: u64, failures: u32) -> Result<HealthyCluster, String> {
     let (_, primary) = status::primary(answers).ok_or("there is no primary")?;
     let mut starts = Vec::new();
     for member in &primary.members {
@@ -57,11 +57,11 @@ pub(super) fn examine(answers: &[Answer], lsn: u64, failures: u32) -> Result<Hea
             primary.mode
         ));
     }
-    Ok(Healthy { primary: primary.clone(), starts })
+    Ok(HealthyCluster { primary: primary.clone(), starts })
 }
 
 /// Waits until the cluster is healthy, and all nodes have what was committed when the wait began.
-pub(super) async fn wait(client: &Client, failures: u32, timeout: Duration) -> Result<Healthy, String> {
+pub(super) async fn wait(client: &Client, failures: u32, timeout: Duration) -> Result<HealthyCluster, String> {
     let begun = Instant::now();
     let mut goal = None;
     loop {
@@ -95,7 +95,7 @@ mod tests {
     fn is_healthy(change: impl Fn(&mut Vec<StatusResponse>)) -> bool {
         let mut nodes = three();
         change(&mut nodes);
-        let answers: Vec<Answer> = nodes.into_iter().map(|s| (String::new(), Ok(s))).collect();
+        let answers: Vec<EndpointResponse> = nodes.into_iter().map(|s| (String::new(), Ok(s))).collect();
         examine(&answers, 9, 1).is_ok()
     }
 

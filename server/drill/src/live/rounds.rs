@@ -21,13 +21,13 @@ use mainstay_tasks::spawn_blocking;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::tally::{Measurements, Tally};
-use crate::Progress;
-use crate::checker::{Comparison, Contents, Expected, Found, compare, compare_reads};
+use super::tally::{LoadTally, Measurements};
+use crate::ProgressCallback;
+use crate::checker::{CheckResult, ExpectedState, FoundKeys, FoundValue, compare, compare_reads};
 use crate::ledger::{self, Ledger};
 use crate::measure::Clock;
 use crate::scratch::ScratchDir;
-use crate::workload::{HotRead, Load, Prefixes, Workload};
+use crate::workload::{HotKeyRead, Prefixes, RunningLoad, Workload};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
 const ROUND_TIME: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ledgers that are kept because their check failed.
 const EVIDENCE_MAX: usize = 10;
 
-pub struct Options {
+pub struct LoadOptions {
     pub prefix: String,
     /// How long the load runs at most.
     pub time: Option<Duration>,
@@ -68,20 +68,20 @@ pub struct LoadResult {
 struct WrittenKeys {
     prefix: String,
     ledger: PathBuf,
-    reads: Vec<HotRead>,
+    reads: Vec<HotKeyRead>,
 }
 
 struct Round {
     work: Arc<Workload>,
-    load: Load,
+    load: RunningLoad,
     written: WrittenKeys,
     ends: Instant,
 }
 
-/// A running load. Call [`Rounds::finish`], or its keys stay in the cluster.
-pub struct Rounds<'a> {
-    options: Options,
-    progress: Progress<'a>,
+/// A running load. Call [`RoundRunner::finish`], or its keys stay in the cluster.
+pub struct RoundRunner<'a> {
+    options: LoadOptions,
+    progress: ProgressCallback<'a>,
     /// Canceled when the run cannot or must not continue.
     stop: CancellationToken,
     client: Client,
@@ -97,22 +97,22 @@ pub struct Rounds<'a> {
     unread: Vec<WrittenKeys>,
     /// The records that stay; `None` after their check has failed.
     records: Option<WrittenKeys>,
-    tally: Tally,
+    tally: LoadTally,
     evidence: usize,
     /// Why the checks have ended early.
     trouble: Option<String>,
     scratch: ScratchDir,
 }
 
-impl<'a> Rounds<'a> {
+impl<'a> RoundRunner<'a> {
     /// Writes the records that stay, and starts the load. `connect` returns a new client for each call.
     ///
     /// # Errors
     /// Fails if the cluster does not answer, or rejects reads, writes or deletes under the prefix.
     pub async fn start(
         connect: impl Fn() -> anyhow::Result<Client>,
-        options: Options,
-        progress: Progress<'a>,
+        options: LoadOptions,
+        progress: ProgressCallback<'a>,
         stop: CancellationToken,
     ) -> anyhow::Result<Self> {
         let prefix = format!("{}{:016x}/", options.prefix, OsRng.next_u64());
@@ -125,7 +125,7 @@ impl<'a> Rounds<'a> {
         // Write nothing that could not be deleted at the end.
         client.write(delete(&prefix)).await.with_context(|| format!("cannot write keys under {prefix}"))?;
         progress(format!("writing {} a second under {prefix}", counted(options.writes_per_second, "time")));
-        let tally = Tally::new(&prefix, options.clients, options.writes_per_second)?;
+        let tally = LoadTally::new(&prefix, options.clients, options.writes_per_second)?;
         let mut rounds = Self {
             options,
             progress,
@@ -182,7 +182,7 @@ impl<'a> Rounds<'a> {
         let prefix = format!("{}{name}/", self.prefix);
         let ledger = self.scratch.join(&format!("ledger-{name}"));
         let prefixes = Prefixes { writes: prefix.clone(), records: format!("{}records/", self.prefix) };
-        let Options { seed, records, .. } = self.options;
+        let LoadOptions { seed, records, .. } = self.options;
         let work = Workload::under(prefixes, self.clock, Ledger::create(&ledger)?, seed, records);
         Ok((work, WrittenKeys { prefix, ledger, reads: Vec::new() }))
     }
@@ -196,7 +196,7 @@ impl<'a> Rounds<'a> {
         let (work, written) = self.workload(&format!("{:08}", self.started_rounds))?;
         work.end_at(self.end_us());
         let rate = self.options.writes_per_second;
-        let load = Load::with_clients(&work, &self.writers, self.client.clone(), rate);
+        let load = RunningLoad::with_clients(&work, &self.writers, self.client.clone(), rate);
         let time = ROUND_TIME.min(Duration::from_secs(ROUND_WRITES.into()) / rate);
         Ok(Round { work, load, written, ends: Instant::now() + time })
     }
@@ -288,19 +288,19 @@ impl<'a> Rounds<'a> {
     }
 
     /// Compares keys with their ledger. Also returns the error codes of the writes that were not acknowledged.
-    async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(Comparison, Vec<ledger::Reply>)> {
+    async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(CheckResult, Vec<ledger::Reply>)> {
         let found = with_retries(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
         let (path, reads) = (written.ledger.clone(), written.reads.clone());
         let comparing = spawn_blocking(move || {
             let attempts = ledger::read(&path)?.attempts;
-            let compared = compare(&attempts, &reads, &found, Expected::default());
+            let compared = compare(&attempts, &reads, &found, ExpectedState::default());
             Ok((compared, attempts.into_iter().filter(|a| a.acked().is_none()).map(|a| a.reply).collect()))
         });
         comparing.await?
     }
 
     /// Counts the last comparison of a round, and deletes its keys and its ledger.
-    async fn retire(&mut self, written: &WrittenKeys, (compared, failures): &(Comparison, Vec<ledger::Reply>)) {
+    async fn retire(&mut self, written: &WrittenKeys, (compared, failures): &(CheckResult, Vec<ledger::Reply>)) {
         self.tally.add_comparison(&written.prefix, compared);
         self.tally.add_failures(failures);
         if !compared.findings.is_empty() && self.evidence < EVIDENCE_MAX {
@@ -359,12 +359,12 @@ fn delete(prefix: &str) -> Write {
 }
 
 /// Returns the keys under a prefix, without the prefix.
-async fn read(client: &Client, prefix: &str) -> mainstay_client::Result<Contents> {
+async fn read(client: &Client, prefix: &str) -> mainstay_client::Result<FoundKeys> {
     let mut entries = client.scan(Scan::prefix(prefix)).await?;
-    let mut found = Contents::new();
+    let mut found = FoundKeys::new();
     while let Some(e) = entries.next().await? {
         let key = String::from_utf8_lossy(e.key.get(prefix.len()..).unwrap_or_default()).into_owned();
-        found.insert(key, Found { value: e.value, version: e.version });
+        found.insert(key, FoundValue { value: e.value, version: e.version });
     }
     Ok(found)
 }

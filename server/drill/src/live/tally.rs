@@ -7,9 +7,9 @@ use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::time;
 use serde::Serialize;
 
-use crate::checker::{Comparison, Counts};
+use crate::checker::{CheckResult, Counts};
 use crate::ledger::Reply;
-use crate::measure::{Sample, SampleKind};
+use crate::measure::{CallSample, SampleKind};
 
 /// A time without an acknowledged write counts as an interruption from this length on. At a low rate, it must also be as
 /// long as [`INTERRUPTION_WRITES`] writes take.
@@ -109,7 +109,7 @@ impl Measurements {
 }
 
 /// The sums so far. Times are microseconds since the load began.
-pub(super) struct Tally {
+pub(super) struct LoadTally {
     sum: Measurements,
     writes_us: Histogram<u64>,
     reads_us: Histogram<u64>,
@@ -119,9 +119,9 @@ pub(super) struct Tally {
     end_us: u64,
     last_ack_us: u64,
     /// Writes that ended after the end of their round. Those of the next round may lie between them.
-    late_writes: Vec<Sample>,
+    late_writes: Vec<CallSample>,
     /// Writes that have failed or were shed since the last acknowledgement.
-    unanswered: Vec<Sample>,
+    unanswered: Vec<CallSample>,
     /// Latencies of the writes that were shed in interruptions below [`OVERLOAD_INTERRUPTION_US`]. Only the whole run shows whether
     /// they have failed, or the load was too high.
     briefly_shed_us: Histogram<u64>,
@@ -132,7 +132,7 @@ pub(super) struct Tally {
     progress_us: u64,
 }
 
-impl Tally {
+impl LoadTally {
     pub(super) fn new(prefix: &str, clients: u32, writes_per_second: u32) -> anyhow::Result<Self> {
         let threshold_us = INTERRUPTION_US.max(INTERRUPTION_WRITES * 1_000_000 / u64::from(writes_per_second));
         let interruptions = Interruptions { threshold_s: threshold_us as f64 / 1e6, ..Interruptions::default() };
@@ -161,7 +161,7 @@ impl Tally {
     }
 
     /// Adds the calls of a round, which sent its last one before `end_us`.
-    pub(super) fn add_calls(&mut self, samples: &[Sample], end_us: u64) {
+    pub(super) fn add_calls(&mut self, samples: &[CallSample], end_us: u64) {
         for s in samples {
             let us = s.done_us.saturating_sub(s.intended_us + s.ledger_us);
             self.sum.ledger_max_ms = self.sum.ledger_max_ms.max(s.ledger_us as f64 / 1e3);
@@ -243,7 +243,7 @@ impl Tally {
     }
 
     /// Adds the last comparison of the keys under `prefix` with their ledger.
-    pub(super) fn add_comparison(&mut self, prefix: &str, compared: &Comparison) {
+    pub(super) fn add_comparison(&mut self, prefix: &str, compared: &CheckResult) {
         let Counts { present, superseded, lost, resurrected, phantom, torn, wrong, unknown_landed, unknown_absent } =
             compared.counts;
         let sum = &mut self.sum.counts;
@@ -342,10 +342,10 @@ mod tests {
     use super::*;
 
     /// Writes that take 1 ms in the cluster and 3 ms in the ledger.
-    fn acked(ms: impl Iterator<Item = u64>, epoch: u64) -> Vec<Sample> {
+    fn acked(ms: impl Iterator<Item = u64>, epoch: u64) -> Vec<CallSample> {
         let write = |ms| {
             let (intended_us, done_us) = (ms * 1000 - 4000, ms * 1000);
-            Sample {
+            CallSample {
                 kind: SampleKind::Write,
                 intended_us,
                 sent_us: intended_us,
@@ -357,8 +357,8 @@ mod tests {
         ms.map(write).collect()
     }
 
-    fn shed(ms: impl Iterator<Item = u64>) -> Vec<Sample> {
-        let at = |us| Sample {
+    fn shed(ms: impl Iterator<Item = u64>) -> Vec<CallSample> {
+        let at = |us| CallSample {
             kind: SampleKind::Shed,
             intended_us: us,
             sent_us: us,
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn writes_that_are_shed_during_an_interruption_fail_and_count_in_the_latency() {
-        let mut tally = Tally::new("p/", 1, 1000).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 1000).unwrap();
         tally.add_calls(&[acked(1001..=2000, 1), shed(2100..3000)].concat(), 3_000_000);
         tally.add_calls(&[shed(3000..3500), acked(3500..3600, 1)].concat(), 3_600_000);
         let measured = tally.end();
@@ -385,7 +385,7 @@ mod tests {
     #[test]
     fn under_too_high_a_load_only_a_long_interruption_fails_writes() {
         let failed = |pause_ms: u64| {
-            let mut tally = Tally::new("p/", 1, 1000).unwrap();
+            let mut tally = LoadTally::new("p/", 1, 1000).unwrap();
             let bursts = (100..=6000).step_by(100).chain([6000 + pause_ms]);
             tally.add_calls(&[acked(bursts, 1), shed(10..6000 + pause_ms)].concat(), (6000 + pause_ms) * 1000);
             tally.end().failed
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn a_cluster_that_pauses_again_and_again_is_not_overloaded() {
-        let mut tally = Tally::new("p/", 1, 1000).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 1000).unwrap();
         for ms in [0, 2400, 4800] {
             // A few writes are shed while the backlog drains.
             let calls = [acked(ms + 10..ms + 600, 1), shed(ms + 20..ms + 30), shed(ms + 700..ms + 2400)];
@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn an_endless_interruption_needs_bounded_memory() {
-        let mut tally = Tally::new("p/", 1, 10).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 10).unwrap();
         for round in 0..100 {
             tally.add_calls(&shed((0..100).map(|n| round * 10_000 + n * 100)), (round + 1) * 10_000_000);
             assert!(tally.unanswered.len() <= 700);
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn an_interruption_across_two_rounds_counts_once() {
-        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 100).unwrap();
         // One write of the first round is acknowledged long after the second round has its first answers.
         tally.add_calls(&acked((10..=700).step_by(10).chain([1900]), 1), 1_000_000);
         tally.add_calls(&acked((1500..2000).step_by(10), 2), 2_000_000);
@@ -428,14 +428,14 @@ mod tests {
 
     #[test]
     fn an_interruption_that_never_ends_counts() {
-        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 100).unwrap();
         tally.add_calls(&acked((10..=500).step_by(10), 1), 3_000_000);
         assert_eq!(tally.end().interruptions.longest[0].seconds, 2.5);
     }
 
     #[test]
     fn a_long_run_keeps_only_the_longest_interruptions() {
-        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        let mut tally = LoadTally::new("p/", 1, 100).unwrap();
         tally.add_calls(&acked((1..=1000).map(|n| n * 1000).chain([1_005_000]), 1), 1_005_001_000);
         let all = tally.end().interruptions;
         assert_eq!((all.count, all.longest.len(), all.longest[0].seconds), (1001, INTERRUPTIONS_MAX, 5.0));

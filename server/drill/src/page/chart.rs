@@ -14,11 +14,14 @@ pub(crate) const ORANGE: RGBColor = RGBColor(250, 205, 140);
 pub(crate) const CREAM: RGBColor = RGBColor(253, 244, 205);
 pub const GRAY: RGBColor = RGBColor(217, 221, 227);
 
-pub type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+pub type ChartArea<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// Draws a chart once for a page and once for a phone, where a scaled one could not be read. `draw` also gets the number of labels
 /// that fit side by side.
-pub fn in_two_widths(height: u32, draw: impl Fn(&Area<'_>, usize) -> anyhow::Result<()>) -> anyhow::Result<Markup> {
+pub fn in_two_widths(
+    height: u32,
+    draw: impl Fn(&ChartArea<'_>, usize) -> anyhow::Result<()>,
+) -> anyhow::Result<Markup> {
     let svg = |width, labels| {
         let mut svg = String::new();
         let area = SVGBackend::with_string(&mut svg, (width, height)).into_drawing_area();

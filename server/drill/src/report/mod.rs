@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::Serialize;
 
-use super::checker::{Counts, Rpo};
+use super::checker::{Counts, MeasuredLoss};
 use super::fault::Sabotage;
-use super::measure::{Latency, Step};
-use super::strategies::Strategy;
+use super::measure::{Latency, SeriesPoint};
+use super::strategies::StrategySummary;
 use super::verdict::{Objectives, Verdict};
-use super::{Options, Scenario};
+use super::{DrillOptions, Scenario};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
 pub(super) const SCHEMA: u32 = 1;
@@ -38,7 +38,7 @@ pub struct DrillReport {
     pub(super) options: Option<OptionsReport>,
     /// When the drill began, in UTC.
     pub(crate) begun: String,
-    pub(crate) host: Host,
+    pub(crate) host: HostInfo,
     /// The object storage of `--scratch-repository`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store: Option<super::store::StoreReport>,
@@ -46,19 +46,19 @@ pub struct DrillReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) linked_runs: Vec<super::linked::report::LinkedReport>,
     /// Runs and losses for each scenario and mode.
-    pub(crate) summary: Vec<Summary>,
+    pub(crate) summary: Vec<ScenarioSummary>,
     /// Scenarios that this machine cannot run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) skipped: Vec<Skipped>,
+    pub(crate) skipped: Vec<SkippedScenario>,
     /// The comparison of `strategies`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) strategies: Vec<Strategy>,
+    pub(crate) strategies: Vec<StrategySummary>,
     /// The result of `restore`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore: Option<super::restore::RestoreReport>,
     /// The comparison with an earlier report.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub comparison: Option<super::comparison::Comparison>,
+    pub comparison: Option<super::comparison::ReportComparison>,
 }
 
 impl DrillReport {
@@ -70,7 +70,7 @@ impl DrillReport {
             method: METHOD,
             options: None,
             begun: jiff::Timestamp::now().to_string(),
-            host: Host {
+            host: HostInfo {
                 os: std::env::consts::OS,
                 architecture: std::env::consts::ARCH,
                 cpus: std::thread::available_parallelism().map_or(1, usize::from),
@@ -100,16 +100,16 @@ pub(super) struct OptionsReport {
     degrade_after_s: f64,
 }
 
-impl From<&Options> for OptionsReport {
-    fn from(options: &Options) -> Self {
-        let Options { nodes, clients, duration, repeat, archive_interval_ms, degrade_after, .. } = *options;
+impl From<&DrillOptions> for OptionsReport {
+    fn from(options: &DrillOptions) -> Self {
+        let DrillOptions { nodes, clients, duration, repeat, archive_interval_ms, degrade_after, .. } = *options;
         let (duration_s, degrade_after_s) = (duration.as_secs_f64(), degrade_after.as_secs_f64());
         Self { nodes, clients, duration_s, repeat, archive_interval_ms, degrade_after_s }
     }
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Host {
+pub(crate) struct HostInfo {
     pub(crate) os: &'static str,
     pub(crate) architecture: &'static str,
     pub(crate) cpus: usize,
@@ -135,14 +135,14 @@ pub(crate) struct ModeCosts {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Skipped {
+pub(crate) struct SkippedScenario {
     pub(crate) scenario: &'static str,
     pub(crate) why: String,
 }
 
 /// The copies of the data right before a region or zone is lost. The bucket counts as one.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Copies {
+pub(crate) struct CopyCounts {
     pub(crate) all: usize,
     /// Those outside that region or zone.
     pub(crate) elsewhere: usize,
@@ -191,7 +191,7 @@ pub(super) fn restore_ends(from_s: f64, to_s: f64, phase: impl Fn(&str) -> Optio
 
 /// Recovery times in seconds since the fault, and the time of each phase.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Rto {
+pub(crate) struct RecoveryTimes {
     pub(crate) first_read_s: Option<f64>,
     pub(crate) first_write_s: Option<f64>,
     pub(crate) sustained_s: Option<f64>,
@@ -208,10 +208,10 @@ pub(crate) struct Rto {
     pub(crate) basis: &'static str,
 }
 
-impl Rto {
+impl RecoveryTimes {
     /// Returns the longest of each time, or `None` if one recovery lacks it.
-    pub(super) fn worst(recoveries: &[Recovery]) -> Self {
-        let longest = |clock: fn(&Rto) -> Option<f64>| {
+    pub(super) fn worst(recoveries: &[FaultRecovery]) -> Self {
+        let longest = |clock: fn(&RecoveryTimes) -> Option<f64>| {
             recoveries.iter().map(|r| clock(&r.rto)).try_fold(0.0, |longest: f64, s| Some(longest.max(s?)))
         };
         let slowest = recoveries
@@ -236,10 +236,10 @@ impl Rto {
 
 /// A fault of a run with several faults.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Recovery {
+pub(super) struct FaultRecovery {
     pub(super) fault: String,
     #[serde(flatten)]
-    pub(super) rto: Rto,
+    pub(super) rto: RecoveryTimes,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -298,10 +298,10 @@ pub(crate) struct RunReport {
     pub(super) unknown: u64,
     /// Writes that only the failing nodes had, acknowledged or not. `None` if the scenario holds back no data.
     pub(crate) writes_at_risk: Option<u64>,
-    pub(crate) rpo: Rpo,
+    pub(crate) rpo: MeasuredLoss,
     /// If all nodes were lost: the longest time that a write can wait until it is in the repository, including its upload.
     pub(crate) worst_lag_s: Option<f64>,
-    pub(crate) rto: Rto,
+    pub(crate) rto: RecoveryTimes,
     /// The figure that is compared with the RTO: `recovery_s`, or a longer pause of writes. `None` if service did not come back in time.
     pub(crate) outage_s: Option<f64>,
     /// The time of the longest recovery.
@@ -317,7 +317,7 @@ pub(crate) struct RunReport {
     pub(crate) faults_at_s: Vec<f64>,
     /// All faults, if there are several. `rto` then has the longest times.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) recoveries: Vec<Recovery>,
+    pub(super) recoveries: Vec<FaultRecovery>,
     pub(super) counts: Counts,
     pub(crate) prefix_rule_holds: bool,
     /// False if a failover has lost more than `--max-lag` allows.
@@ -329,7 +329,7 @@ pub(crate) struct RunReport {
     pub(super) pitr: Option<PointInTimeRestore>,
     /// What the cluster itself reports about the recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) cluster_report: Option<super::scenario::OwnReport>,
+    pub(super) cluster_report: Option<super::scenario::ReportedRecovery>,
     pub(crate) load: LoadReport,
     pub(crate) dataset: Dataset,
     pub(super) ledger: LedgerReport,
@@ -340,10 +340,10 @@ pub(crate) struct RunReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) results: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) copies: Option<Copies>,
+    pub(super) copies: Option<CopyCounts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) costs: Option<ModeCosts>,
-    pub(crate) series: Vec<Step>,
+    pub(crate) series: Vec<SeriesPoint>,
 }
 
 impl RunReport {
@@ -360,14 +360,14 @@ impl RunReport {
     }
 
     /// Returns the times of each fault.
-    pub(crate) fn clocks(&self) -> Vec<&Rto> {
+    pub(crate) fn clocks(&self) -> Vec<&RecoveryTimes> {
         if self.recoveries.is_empty() { vec![&self.rto] } else { self.recoveries.iter().map(|r| &r.rto).collect() }
     }
 }
 
 /// Summary of all runs of a scenario and mode.
 #[derive(Debug, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct ScenarioSummary {
     pub(crate) scenario: &'static str,
     pub(crate) mode: String,
     pub(crate) runs: usize,
@@ -380,17 +380,17 @@ pub(crate) struct Summary {
 }
 
 /// Summarizes the runs of each scenario and mode.
-pub(super) fn summary(runs: &[RunReport]) -> Vec<Summary> {
+pub(super) fn summary(runs: &[RunReport]) -> Vec<ScenarioSummary> {
     let mut groups: BTreeMap<(&'static str, &str), Vec<&RunReport>> = BTreeMap::new();
     for run in runs {
         groups.entry((run.scenario, &run.mode)).or_default().push(run);
     }
     let sum = |((scenario, mode), runs): ((&'static str, &str), Vec<&RunReport>)| {
         let with_loss = runs.iter().filter(|r| r.rpo.writes > 0).count();
-        let clocks: Vec<&Rto> = runs.iter().flat_map(|r| r.clocks()).collect();
+        let clocks: Vec<&RecoveryTimes> = runs.iter().flat_map(|r| r.clocks()).collect();
         let mut first_write: Vec<f64> = clocks.iter().filter_map(|c| c.first_write_s).collect();
         first_write.sort_by(f64::total_cmp);
-        Summary {
+        ScenarioSummary {
             scenario,
             mode: mode.to_owned(),
             runs: runs.len(),
@@ -407,12 +407,12 @@ pub(super) fn summary(runs: &[RunReport]) -> Vec<Summary> {
 /// Writes `report.json` into a directory, and creates the directory if necessary. Returns the path of the file.
 pub(crate) fn write_json(dir: &Path, body: &impl Serialize) -> anyhow::Result<PathBuf> {
     #[derive(Serialize)]
-    struct Versioned<T> {
+    struct VersionedDocument<T> {
         schema: u32,
         #[serde(flatten)]
         body: T,
     }
-    write_file(dir, "report.json", &serde_json::to_vec_pretty(&Versioned { schema: SCHEMA, body })?)
+    write_file(dir, "report.json", &serde_json::to_vec_pretty(&VersionedDocument { schema: SCHEMA, body })?)
 }
 
 /// Writes a file of a report, and creates the directory if necessary. Returns the path of the file.
@@ -449,11 +449,11 @@ mod tests {
 
     #[test]
     fn a_run_reports_its_slowest_recovery() {
-        let recovery = |write: f64, read: Option<f64>| Recovery {
+        let recovery = |write: f64, read: Option<f64>| FaultRecovery {
             fault: String::new(),
-            rto: Rto { first_write_s: Some(write), first_read_s: read, ..Rto::default() },
+            rto: RecoveryTimes { first_write_s: Some(write), first_read_s: read, ..RecoveryTimes::default() },
         };
-        let worst = Rto::worst(&[recovery(0.3, Some(0.1)), recovery(0.5, None), recovery(0.4, Some(0.2))]);
+        let worst = RecoveryTimes::worst(&[recovery(0.3, Some(0.1)), recovery(0.5, None), recovery(0.4, Some(0.2))]);
         assert_eq!((worst.first_write_s, worst.first_read_s), (Some(0.5), None), "one recovery had no read");
     }
 }

@@ -4,13 +4,13 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 
 use crate::Scenario;
-use crate::comparison::Comparison;
-use crate::linked::report::{LinkedReport, Tail};
+use crate::comparison::ReportComparison;
+use crate::linked::report::{LastWrites, LinkedReport};
 use crate::measure::Latency;
 use crate::page::{Table, met};
-use crate::report::{Copies, DrillReport, ModeCosts, RunReport};
-use crate::restore::{Basis, Check, RestoreReport};
-use crate::strategies::Strategy;
+use crate::report::{CopyCounts, DrillReport, ModeCosts, RunReport};
+use crate::restore::{ObjectiveCheck, RestoreReport, RpoBasis};
+use crate::strategies::StrategySummary;
 
 /// The table shows a second interruption if it lasts at least this many seconds.
 const NOTABLE_GAP_S: f64 = 1.0;
@@ -218,7 +218,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
 
 /// Returns the measurements of a restore of real backups.
 pub(crate) fn restore(r: &RestoreReport) -> Table {
-    let checked = |name: &str, c: Check| {
+    let checked = |name: &str, c: ObjectiveCheck| {
         let objective = c.objective_s.map_or_else(|| "none".to_owned(), |s| format!("{s} s"));
         vec![name.to_owned(), seconds(c.measured_s), objective, met(c.is_met).to_owned()]
     };
@@ -228,9 +228,9 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
     if let (Some(timeline), Some(lsn), Some(at)) = (&r.timeline, r.lsn, &r.commit_time) {
         let age = "age of the newest write";
         table.rows = match r.rpo_basis {
-            Basis::Cluster => vec![checked("oldest missing write (RPO)", r.rpo), time(age, r.age_s)],
-            Basis::FailedAt => vec![checked("its age at the failure (RPO)", r.rpo), time(age, r.age_s)],
-            Basis::Age => vec![checked(age, r.rpo)],
+            RpoBasis::Cluster => vec![checked("oldest missing write (RPO)", r.rpo), time(age, r.age_s)],
+            RpoBasis::FailedAt => vec![checked("its age at the failure (RPO)", r.rpo), time(age, r.age_s)],
+            RpoBasis::Age => vec![checked(age, r.rpo)],
         };
         table.rows.reverse();
         table.rows.extend([
@@ -248,11 +248,11 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
     let ahead =
         |s| format!("the cluster's time was {s:.1} s ahead of the repository's clock, so the age includes that");
     table.remarks.extend(r.time_ahead_s.map(ahead));
-    if r.rpo_basis == Basis::Age && r.lsn.is_some() {
+    if r.rpo_basis == RpoBasis::Age && r.lsn.is_some() {
         table.remarks.push(
             "no running cluster at --endpoints has said what is missing, so the age stands in for the RPO".to_owned(),
         );
-    } else if r.rpo_basis == Basis::Cluster && !r.is_recorded {
+    } else if r.rpo_basis == RpoBasis::Cluster && !r.is_recorded {
         table
             .remarks
             .push("the cluster has not recorded this drill, which takes release 0.5.0 and the role backup".to_owned());
@@ -267,7 +267,7 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
 }
 
 /// Returns what has become better or worse.
-pub(crate) fn changes(c: &Comparison) -> Table {
+pub(crate) fn changes(c: &ReportComparison) -> Table {
     let rows = c.changes.iter().map(|c| {
         let change = if c.is_better { "better" } else { "worse" };
         [c.scenario.as_str(), c.measure, &c.old, &c.new, change].map(str::to_owned).to_vec()
@@ -303,7 +303,7 @@ pub(crate) fn changes(c: &Comparison) -> Table {
 
 fn linked_runs(runs: &[LinkedReport]) -> Table {
     let dash = || "-".to_owned();
-    let tail = |t: Option<Tail>| t.map_or_else(dash, |t| format!("{:.2} s, {}", t.seconds, t.writes));
+    let tail = |t: Option<LastWrites>| t.map_or_else(dash, |t| format!("{:.2} s, {}", t.seconds, t.writes));
     let row = |r: &LinkedReport| {
         vec![
             r.scenario.to_owned(),
@@ -340,7 +340,7 @@ fn linked_runs(runs: &[LinkedReport]) -> Table {
     Table { head, rows: runs.iter().map(row).collect(), remarks: reasons.chain([meaning.to_owned()]).collect() }
 }
 
-fn strategies(strategies: &[Strategy]) -> Table {
+fn strategies(strategies: &[StrategySummary]) -> Table {
     let head = &[
         "strategy",
         "runs",
@@ -353,8 +353,8 @@ fn strategies(strategies: &[Strategy]) -> Table {
         "running",
         "verdict",
     ];
-    let row = |s: &Strategy| {
-        let copies = |count: fn(Copies) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
+    let row = |s: &StrategySummary| {
+        let copies = |count: fn(CopyCounts) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
         vec![
             s.strategy.to_owned(),
             s.runs.to_string(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use mainstay_client::Client;
 
-use crate::scratch::{Cluster, wait_for};
+use crate::scratch::{ScratchCluster, wait_for};
 
 /// The least time for which the data of a primary is held back before its writes are counted.
 pub(super) const HOLD_TIME: Duration = Duration::from_millis(200);
@@ -16,7 +16,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits for `time`, and then until the nodes in `failing` have writes that all others lack. The caller has cut their lines.
 /// Returns the number of these writes, which is 0 if none comes.
-pub(super) async fn await_writes(cluster: &Cluster, client: &Client, failing: &[u32], time: Duration) -> u64 {
+pub(super) async fn await_writes(cluster: &ScratchCluster, client: &Client, failing: &[u32], time: Duration) -> u64 {
     let end_of_logs = async |is_failing| {
         let nodes = cluster.nodes.iter().filter(|node| failing.contains(&node.id) == is_failing);
         let answers = try_join_all(nodes.map(|node| client.status(&node.client))).await.ok()?;

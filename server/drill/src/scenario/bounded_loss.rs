@@ -13,17 +13,17 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::max_lag::max_lag_message;
 use rustix::process::Signal;
 
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
-use crate::checker::{Comparison, Rpo};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
+use crate::checker::{CheckResult, MeasuredLoss};
 use crate::ledger::{Attempt, Reply};
 use crate::measure::first_write_of_epoch_after;
-use crate::network::{Cut, Direction};
-use crate::scratch::{Cluster, primary, wait_for, wait_for_full_recovery};
+use crate::network::{CutDirection, SiteCut};
+use crate::scratch::{ScratchCluster, primary, wait_for, wait_for_full_recovery};
 
 /// The least time for which the records of the primary are held back before it is killed. Its leases end at about that time.
 const HOLD_TIME: Duration = Duration::from_millis(250);
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let max_lag = run.options.max_lag.context("this scenario needs --max-lag")?;
     let (mut cluster, client) = run.create_cluster().await?;
     set_bound(run, &client, max_lag).await?;
@@ -56,7 +56,7 @@ pub(super) async fn set_bound(run: &mut ScenarioRun<'_>, client: &Client, max_la
 /// Kills the primary, and starts it again when another node has taken over.
 async fn kill(
     run: &mut ScenarioRun<'_>,
-    cluster: &mut Cluster,
+    cluster: &mut ScratchCluster,
     client: &Client,
     holds_back: bool,
 ) -> anyhow::Result<()> {
@@ -67,7 +67,7 @@ async fn kill(
     let what = format!("{before}SIGKILL to the primary, node {id}");
     let fault_us = run.fault(what.clone()).await?;
     if let Some(network) = network {
-        network.cut(Some(Cut { site: id, direction: Direction::From }));
+        network.cut(Some(SiteCut { site: id, direction: CutDirection::From }));
         run.add_writes_at_risk(at_risk::await_writes(cluster, client, &[id], HOLD_TIME).await);
         run.end_step("hold back the data", run.clock.us());
     }
@@ -91,13 +91,17 @@ async fn kill(
 }
 
 /// Checks what each epoch has lost against the bound. Returns the loss: all writes, and the time of the worst failover.
-pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &Comparison) -> Option<Rpo> {
+pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &CheckResult) -> Option<MeasuredLoss> {
     let max_lag = run.options.max_lag?;
     let mut epochs: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| compared.lost.contains(&a.id)) {
         epochs.entry(attempt.acked()?.0).or_default().push(attempt);
     }
-    let mut rpo = Rpo { writes: compared.counts.lost, first_lost_lsn: compared.first_lost_lsn, ..Rpo::default() };
+    let mut rpo = MeasuredLoss {
+        writes: compared.counts.lost,
+        first_lost_lsn: compared.first_lost_lsn,
+        ..MeasuredLoss::default()
+    };
     let mut most_bytes = 0;
     for (epoch, lost) in &epochs {
         let (time, bytes) = size(lost);

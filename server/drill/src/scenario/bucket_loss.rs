@@ -3,18 +3,18 @@
 
 use anyhow::{Context, ensure};
 use mainstay_client::{Client, ReadOptions};
-use mainstay_status::Loss;
-use mainstay_status::facts::Primary;
+use mainstay_status::PotentialLoss;
+use mainstay_status::facts::PrimaryFacts;
 use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, read_all};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, read_all};
 use crate::fault::lose_bucket;
 use crate::measure::{SampleKind, first};
-use crate::scratch::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
+use crate::scratch::{ClusterOptions, ScratchCluster, primary, wait_for, wait_for_full_recovery};
 use crate::workload::connect;
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client) = run.create_cluster().await?;
     base_backup(run, &cluster.endpoints()).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
@@ -25,7 +25,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.await_sustained(fault_us, 0).await;
     let samples = run.work.samples_since(fault_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, fault_us).map(|at| run.since_fault(at));
-    await_loss(&client, "the status to show the loss", |loss| matches!(loss, Loss::Everything(_))).await?;
+    await_loss(&client, "the status to show the loss", |loss| matches!(loss, PotentialLoss::Everything(_))).await?;
     let noticed_us = run.mark("the status says that nothing could be restored");
     run.rto.phases.insert("detect", run.since_fault(noticed_us));
 
@@ -39,7 +39,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
         wait_for_full_recovery(&client, run.options.nodes, false, STEP_TIMEOUT).await?;
     }
     run.mark("all nodes were restarted with a new bucket");
-    let is_restorable = |loss| matches!(loss, Loss::Nothing | Loss::Last { .. });
+    let is_restorable = |loss| matches!(loss, PotentialLoss::Nothing | PotentialLoss::Last { .. });
     await_loss(&client, "a base backup in the new bucket", is_restorable).await?;
     run.await_reprotected(&client).await;
 
@@ -47,7 +47,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     wait_for("the archive to have all writes", STEP_TIMEOUT, || async { client.wait_archived().await.ok() }).await?;
     let data = run.restore(&["--to-latest", "--new-cluster"], None, false).await?;
     let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.cluster_options("single") };
-    let mut single = Cluster::new(&run.scratch, &options, Some(data))?;
+    let mut single = ScratchCluster::new(&run.scratch, &options, Some(data))?;
     single.start().await?;
     let restored = connect(&single.endpoints())?;
     let (found, _) = read_all(&restored, ReadOptions::default()).await.context("cannot read the restored data")?;
@@ -57,9 +57,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 }
 
 /// Waits until the primary says what the loss of all nodes would cost.
-async fn await_loss(client: &Client, what: &str, is_it: impl Fn(Loss) -> bool) -> anyhow::Result<()> {
+async fn await_loss(client: &Client, what: &str, is_it: impl Fn(PotentialLoss) -> bool) -> anyhow::Result<()> {
     wait_for(what, STEP_TIMEOUT, || async {
-        primary(client).await.filter(|(_, s)| is_it(Primary::new(s).site_loss())).map(drop)
+        primary(client).await.filter(|(_, s)| is_it(PrimaryFacts::new(s).site_loss())).map(drop)
     })
     .await
 }

@@ -8,12 +8,12 @@ use serde::Serialize;
 
 use super::ScenarioRun;
 use super::failover::{Fault, recover};
-use crate::measure::{Clock, Sample};
-use crate::network::Direction;
-use crate::report::Rto;
-use crate::scratch::Cluster;
-use crate::workload::{Load, Plan, preload_key};
-use crate::{Options, Progress, Scenario, can_cut};
+use crate::measure::{CallSample, Clock};
+use crate::network::CutDirection;
+use crate::report::RecoveryTimes;
+use crate::scratch::ScratchCluster;
+use crate::workload::{PlannedChange, RunningLoad, preload_key};
+use crate::{DrillOptions, ProgressCallback, Scenario, can_cut};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
 const RECORDS_LEFT: u64 = 100;
@@ -51,8 +51,8 @@ pub struct AccidentReport {
 /// A running cluster under load.
 pub struct DemoCluster<'a> {
     // Fields are dropped in this order: the directory of the nodes, which belongs to the run, must be last.
-    _load: Load,
-    cluster: Cluster,
+    _load: RunningLoad,
+    cluster: ScratchCluster,
     client: Client,
     run: ScenarioRun<'a>,
 }
@@ -62,7 +62,7 @@ impl<'a> DemoCluster<'a> {
     ///
     /// # Errors
     /// Fails if the nodes do not start, or do not accept the load.
-    pub async fn start(options: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
+    pub async fn start(options: &'a DrillOptions, progress: ProgressCallback<'a>) -> anyhow::Result<Self> {
         // The network can be cut only in this scenario.
         let scenario = if can_cut() { Scenario::Partition } else { Scenario::PrimaryCrash };
         let mut run = ScenarioRun::new(options, scenario, "quorum", options.seed, progress)?;
@@ -87,7 +87,7 @@ impl<'a> DemoCluster<'a> {
     }
 
     /// Returns a function that reads the newest samples of the load while an accident happens.
-    pub fn samples(&self) -> impl Fn(u64) -> Vec<Sample> + use<> {
+    pub fn samples(&self) -> impl Fn(u64) -> Vec<CallSample> + use<> {
         let work = std::sync::Arc::clone(&self.run.work);
         move |since_us| work.samples_since(since_us)
     }
@@ -105,7 +105,7 @@ impl<'a> DemoCluster<'a> {
         self.run.faults_us.clear();
         let mut report = match accident {
             Accident::Kill => self.fail(Fault::Kill).await?,
-            Accident::Cut => self.fail(Fault::Cut(Direction::Both)).await?,
+            Accident::Cut => self.fail(Fault::Cut(CutDirection::Both)).await?,
             Accident::Delete => self.delete().await?,
         };
         self.check(&mut report).await?;
@@ -115,7 +115,7 @@ impl<'a> DemoCluster<'a> {
     async fn fail(&mut self, fault: Fault) -> anyhow::Result<AccidentReport> {
         recover(&mut self.run, &mut self.cluster, &self.client, fault).await?;
         let recovery = self.run.recoveries.pop().context("the recovery was not measured")?;
-        let Rto { first_write_s, reprotected_s, .. } = recovery.rto;
+        let RecoveryTimes { first_write_s, reprotected_s, .. } = recovery.rto;
         Ok(AccidentReport {
             accident: recovery.fault,
             back_after_s: first_write_s,
@@ -130,14 +130,14 @@ impl<'a> DemoCluster<'a> {
         let client = &self.client;
         let start = preload_key(0);
         let end = preload_key(self.run.options.records.saturating_sub(RECORDS_LEFT));
-        let delete = Plan::DeleteRange(start.clone(), end.clone());
+        let delete = PlannedChange::DeleteRange(start.clone(), end.clone());
         let deleted = work.once(client, &[delete]).await?.context("the delete was not acknowledged")?;
         let begun_us = self.run.clock.us();
         let before = ReadOptions { at_lsn: deleted.lsn - 1, ..ReadOptions::default() };
         let mut old = client.scan(Scan::range(start, end).read(before)).await?;
         let mut plan = Vec::new();
         while let Some(e) = old.next().await? {
-            plan.push(Plan::PutBack(String::from_utf8_lossy(&e.key).into_owned(), e.value));
+            plan.push(PlannedChange::PutBack(String::from_utf8_lossy(&e.key).into_owned(), e.value));
         }
         for batch in plan.chunks(BATCH) {
             work.once(client, batch).await?.context("the old values were not written back")?;

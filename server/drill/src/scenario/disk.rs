@@ -9,11 +9,11 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_status::format::plural::counted;
 
 use super::failover::new_primary;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun};
 use crate::measure::{SampleKind, first, first_write_of_epoch_after, latency, longest_gap, rate};
-use crate::scratch::{Cluster, POLL_EVERY, ScratchNode, wait_for};
-use crate::volume::{FileSystem, Freezer, Volume};
-use crate::workload::Load;
+use crate::scratch::{POLL_EVERY, ScratchCluster, ScratchNode, wait_for};
+use crate::volume::{FileSystem, Volume, VolumeFreezer};
+use crate::workload::RunningLoad;
 
 /// The node with the volume.
 const NODE: u32 = 1;
@@ -30,15 +30,15 @@ const BETWEEN_STALLS: Duration = Duration::from_millis(20);
 async fn create_cluster_with_volume(
     run: &mut ScenarioRun<'_>,
     kind: FileSystem,
-) -> anyhow::Result<(Cluster, Client, Volume, Load)> {
-    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+) -> anyhow::Result<(ScratchCluster, Client, Volume, RunningLoad)> {
+    let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     let volume = Volume::give(cluster.node(NODE)?, kind, &run.scratch, run.options.records);
     let client = run.start_and_preload(&mut cluster).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     Ok((cluster, client, volume, load))
 }
 
-pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Tmpfs).await?;
     let epoch = run.make_primary(&client, NODE).await?;
     let node = cluster.nodes.iter().find(|n| n.id == NODE).context("there is no node with a volume")?;
@@ -101,7 +101,7 @@ async fn use_up_log(client: &Client, volume: &Volume, node: &ScratchNode) -> any
     std::future::pending().await
 }
 
-pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Ext4).await?;
     let mut freezer = volume.freezer(cluster.node(NODE)?)?;
     run.make_primary(&client, NODE).await?;
@@ -114,7 +114,11 @@ pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> 
     run.conclude(&mut cluster, &client, load).await
 }
 
-async fn stall_repeatedly(run: &mut ScenarioRun<'_>, client: &Client, freezer: &mut Freezer) -> anyhow::Result<()> {
+async fn stall_repeatedly(
+    run: &mut ScenarioRun<'_>,
+    client: &Client,
+    freezer: &mut VolumeFreezer,
+) -> anyhow::Result<()> {
     let what = format!("the disk of the primary, node {NODE}, stalls for {} ms at a time", STALL.as_millis());
     let fault_us = run.fault(what.clone()).await?;
     let end = tokio::time::Instant::now() + run.options.duration / 2;
@@ -146,9 +150,9 @@ async fn stall_repeatedly(run: &mut ScenarioRun<'_>, client: &Client, freezer: &
 
 async fn stall_until_failover(
     run: &mut ScenarioRun<'_>,
-    cluster: &Cluster,
+    cluster: &ScratchCluster,
     client: &Client,
-    freezer: &mut Freezer,
+    freezer: &mut VolumeFreezer,
 ) -> anyhow::Result<()> {
     let epoch = run.make_primary(client, NODE).await?;
     let what = format!("the disk of the primary, node {NODE}, stops");

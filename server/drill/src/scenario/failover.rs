@@ -11,12 +11,12 @@ use futures::future::select_ok;
 use mainstay_client::Client;
 use rustix::process::Signal;
 
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::Scenario;
 use crate::measure::{SampleKind, first, first_failure};
-use crate::network::{Cut, Direction};
-use crate::scratch::{Cluster, wait_for, wait_for_full_recovery};
-use crate::workload::Load;
+use crate::network::{CutDirection, SiteCut};
+use crate::scratch::{ScratchCluster, wait_for, wait_for_full_recovery};
+use crate::workload::RunningLoad;
 
 /// Time until the operator ends the fault in mode `async`.
 const OPERATOR_TAKES: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(super) enum Fault {
     /// Pause the primary.
     Pause,
     /// Disconnect the primary from the other nodes, but not from its clients.
-    Cut(Direction),
+    Cut(CutDirection),
     /// Stop this node with SIGTERM.
     Stop(u32),
 }
@@ -40,9 +40,9 @@ impl Fault {
         match self {
             Fault::Kill => format!("SIGKILL to the primary, node {node}"),
             Fault::Pause => format!("SIGSTOP to the primary, node {node}"),
-            Fault::Cut(Direction::Both) => format!("the primary, node {node}, is cut off"),
-            Fault::Cut(Direction::From) => format!("messages from the primary, node {node}, do not arrive"),
-            Fault::Cut(Direction::To) => format!("messages to the primary, node {node}, do not arrive"),
+            Fault::Cut(CutDirection::Both) => format!("the primary, node {node}, is cut off"),
+            Fault::Cut(CutDirection::From) => format!("messages from the primary, node {node}, do not arrive"),
+            Fault::Cut(CutDirection::To) => format!("messages to the primary, node {node}, do not arrive"),
             Fault::Stop(_) => format!("SIGTERM to node {node}"),
         }
     }
@@ -52,16 +52,16 @@ impl Fault {
         matches!(self, Fault::Pause | Fault::Cut(_))
     }
 
-    fn begin(self, cluster: &mut Cluster, node: u32) -> anyhow::Result<()> {
+    fn begin(self, cluster: &mut ScratchCluster, node: u32) -> anyhow::Result<()> {
         match self {
             Fault::Kill => cluster.node(node)?.signal(Signal::KILL),
             Fault::Pause => cluster.node(node)?.signal(Signal::STOP),
-            Fault::Cut(direction) => cut(cluster, Some(Cut { site: node, direction })),
+            Fault::Cut(direction) => cut(cluster, Some(SiteCut { site: node, direction })),
             Fault::Stop(_) => cluster.node(node)?.signal(Signal::TERM),
         }
     }
 
-    async fn end(self, cluster: &mut Cluster, node: u32) -> anyhow::Result<()> {
+    async fn end(self, cluster: &mut ScratchCluster, node: u32) -> anyhow::Result<()> {
         match self {
             Fault::Pause => cluster.node(node)?.signal(Signal::CONT),
             Fault::Cut(_) => cut(cluster, None),
@@ -77,19 +77,19 @@ impl Fault {
     }
 }
 
-fn cut(cluster: &Cluster, cut: Option<Cut>) -> anyhow::Result<()> {
+fn cut(cluster: &ScratchCluster, cut: Option<SiteCut>) -> anyhow::Result<()> {
     cluster.network.as_ref().context("this cluster's network cannot be cut")?.cut(cut);
     Ok(())
 }
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client) = run.create_cluster().await?;
     let half = run.options.duration / 2;
     let load = run.measure_baseline(&cluster.endpoints(), half).await?;
     let begun_us = run.clock.us();
     let faults: Vec<Fault> = match run.scenario {
         Scenario::PrimaryPause => vec![Fault::Pause],
-        Scenario::Partition => [Direction::Both, Direction::From, Direction::To].map(Fault::Cut).to_vec(),
+        Scenario::Partition => [CutDirection::Both, CutDirection::From, CutDirection::To].map(Fault::Cut).to_vec(),
         Scenario::RollingRestart => (1..=run.options.nodes).map(Fault::Stop).collect(),
         _ => vec![Fault::Kill],
     };
@@ -112,7 +112,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 /// Injects a fault and waits until the cluster has recovered completely.
 pub(super) async fn recover(
     run: &mut ScenarioRun<'_>,
-    cluster: &mut Cluster,
+    cluster: &mut ScratchCluster,
     client: &Client,
     fault: Fault,
 ) -> anyhow::Result<()> {
@@ -127,12 +127,12 @@ pub(super) async fn recover(
     let fault_us = run.fault(what.clone()).await?;
     fault.begin(cluster, id)?;
     let begun_us = run.clock.us();
-    let old_primary_load = fault.keeps_process().then(|| Load::call_old_primary(&run.work, primary_addr));
+    let old_primary_load = fault.keeps_process().then(|| RunningLoad::call_old_primary(&run.work, primary_addr));
 
     if needs_operator {
         tokio::time::sleep(OPERATOR_TAKES).await;
     } else if hits_primary {
-        if matches!(fault, Fault::Cut(Direction::Both | Direction::From)) {
+        if matches!(fault, Fault::Cut(CutDirection::Both | CutDirection::From)) {
             run.add_writes_at_risk(at_risk::await_writes(cluster, client, &[id], at_risk::HOLD_TIME).await);
         }
         let clock = run.clock;
@@ -181,7 +181,7 @@ pub(super) async fn recover(
 }
 
 /// Waits until a node other than `old` is primary in an epoch after `epoch`.
-pub(super) async fn new_primary(cluster: &Cluster, old: u32, client: &Client, epoch: u64) -> anyhow::Result<()> {
+pub(super) async fn new_primary(cluster: &ScratchCluster, old: u32, client: &Client, epoch: u64) -> anyhow::Result<()> {
     let looking = cluster.nodes.iter().filter(|n| n.id != old).map(|node| {
         let leads = move || async move {
             let status = client.status(&node.client).await.ok()?;

@@ -4,30 +4,33 @@
 
 use anyhow::{Context, bail};
 
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun};
 use crate::fault::{Sabotage, drop_archive_object, lose_acked};
 use crate::ledger::fnv;
-use crate::scratch::{Cluster, ClusterOptions, run_json, wait_for};
-use crate::workload::{Plan, connect, preload_key};
+use crate::scratch::{ClusterOptions, ScratchCluster, run_json, wait_for};
+use crate::workload::{PlannedChange, connect, preload_key};
 
 /// Key written to check that the restored node accepts writes. It is not compared.
 const CANARY: &str = "zzz/drill-canary";
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client) = run.create_cluster().await?;
     let endpoints = cluster.endpoints();
     let quarter = run.options.duration / 4;
     let base = base_backup(run, &endpoints).await?;
     let load = run.measure_baseline(&endpoints, quarter * 2).await?;
     load.stop().await;
-    let last_good = run.work.once(&client, &[Plan::Put("good/last".to_owned())]).await?;
+    let last_good = run.work.once(&client, &[PlannedChange::Put("good/last".to_owned())]).await?;
     let target = last_good.context("the last good write was not acknowledged")?.lsn;
     run.mark(format!("the last good write is at LSN {target}"));
 
     let start = preload_key(0);
     let end = preload_key(run.options.records.div_ceil(10));
     run.mark(format!("an operator deletes {start}..{end}"));
-    run.work.once(&client, &[Plan::DeleteRange(start.clone(), end)]).await?.context("the delete was refused")?;
+    run.work
+        .once(&client, &[PlannedChange::DeleteRange(start.clone(), end)])
+        .await?
+        .context("the delete was refused")?;
     let load = run.start_load(&endpoints)?;
     tokio::time::sleep(quarter).await;
     load.stop().await;
@@ -50,7 +53,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     // The old cluster keeps running, so the restored node needs a new cluster ID.
     let data = run.restore(&["--to-lsn", &text, "--new-cluster"], Some(target), true).await?;
     let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.cluster_options("single") };
-    let mut single = Cluster::new(&run.scratch, &options, Some(data))?;
+    let mut single = ScratchCluster::new(&run.scratch, &options, Some(data))?;
     let starting = run.clock.us();
     single.start().await?;
     let restored = connect(&single.endpoints())?;
@@ -72,7 +75,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     found.remove(CANARY);
     run.check_processes(&mut single);
     run.check_processes(&mut cluster);
-    Ok(ReadBack { found, upto: Some(target) })
+    Ok(ReadBackData { found, upto: Some(target) })
 }
 
 /// Takes a base backup. Returns its LSN.

@@ -1,20 +1,20 @@
 //! The end of a run: compares what was read back with the ledger, and builds the report.
 
-use super::{ReadBack, ScenarioRun, bounded_loss};
+use super::{ReadBackData, ScenarioRun, bounded_loss};
 use crate::Scenario;
-use crate::checker::{Comparison, Contents, Expected, compare, has_lost_all, rpo};
-use crate::ledger::{self, Recorded, Reply};
+use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare, has_lost_all, rpo};
+use crate::ledger::{self, LedgerContents, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
-use crate::report::{Dataset, LedgerReport, LoadReport, Rto, RunReport, steps};
-use crate::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
+use crate::report::{Dataset, LedgerReport, LoadReport, RecoveryTimes, RunReport, steps};
+use crate::verdict::{AllowedLoss, Objectives, RunMeasurements, Verdict, evaluate};
 
 impl ScenarioRun<'_> {
-    fn allowed(&self) -> Allowed {
+    fn allowed(&self) -> AllowedLoss {
         match self.scenario {
-            scenario if scenario.loses_region() => Allowed::Tail,
-            Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
-            Scenario::Modes if self.mode == "async" => Allowed::Tail,
-            _ => Allowed::Nothing,
+            scenario if scenario.loses_region() => AllowedLoss::Tail,
+            Scenario::PrimaryCrash if self.options.max_lag.is_some() => AllowedLoss::Tail,
+            Scenario::Modes if self.mode == "async" => AllowedLoss::Tail,
+            _ => AllowedLoss::Nothing,
         }
     }
 
@@ -33,19 +33,22 @@ impl ScenarioRun<'_> {
     }
 
     /// Compares what was read back with the ledger.
-    fn judge(&mut self, ReadBack { found, upto }: &ReadBack) -> anyhow::Result<(Recorded, Comparison, Facts)> {
+    fn judge(
+        &mut self,
+        ReadBackData { found, upto }: &ReadBackData,
+    ) -> anyhow::Result<(LedgerContents, CheckResult, RunMeasurements)> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if self.recoveries.is_empty() {
             self.end_first_write();
         } else {
-            self.rto = Rto::worst(&self.recoveries);
+            self.rto = RecoveryTimes::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
         let compared = compare(
             &recorded.attempts,
             &self.work.reads(),
             found,
-            Expected { upto: *upto, epoch_before: self.epoch_before },
+            ExpectedState { upto: *upto, epoch_before: self.epoch_before },
         );
         self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
@@ -64,7 +67,7 @@ impl ScenarioRun<'_> {
         }
         let acked_before_fault =
             recorded.attempts.iter().filter(|a| a.acked().is_some() && a.replied_us <= fault_us).count() as u64;
-        let facts = Facts {
+        let facts = RunMeasurements {
             acked_before_fault,
             counts: compared.counts.clone(),
             // A write can arrive between the count and the kill. If it is lost, it was at risk, too.
@@ -83,7 +86,7 @@ impl ScenarioRun<'_> {
     pub(super) fn evaluate(
         mut self,
         seed: u64,
-        read_back: &ReadBack,
+        read_back: &ReadBackData,
         archive_size: (u64, u64),
     ) -> anyhow::Result<RunReport> {
         let (recorded, compared, facts) = self.judge(read_back)?;
@@ -170,7 +173,7 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn dataset(&self, found: &Contents, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
+    fn dataset(&self, found: &FoundKeys, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
         Dataset {
             records: self.options.records,
             keys_found: found.len() as u64,
@@ -181,7 +184,7 @@ impl ScenarioRun<'_> {
     }
 }
 
-fn tally(recorded: &Recorded) -> (u64, u64, u64, u64) {
+fn tally(recorded: &LedgerContents) -> (u64, u64, u64, u64) {
     let count = |f: fn(&Reply) -> bool| recorded.attempts.iter().filter(|a| f(&a.reply)).count() as u64;
     let acked = count(|t| matches!(t, Reply::Acked { .. }));
     let refused = count(|t| matches!(t, Reply::Refused { .. }));

@@ -14,14 +14,14 @@ use rustix::process::Signal;
 
 use super::at_risk::{self, HOLD_TIME};
 use super::bounded_loss::set_bound;
-use super::{ReadBack, ScenarioRun};
+use super::{ReadBackData, ScenarioRun};
 use crate::busy;
 use crate::measure::{SampleKind, call_latency, first};
-use crate::network::{Cut, Direction, Network};
+use crate::network::{CutDirection, Network, SiteCut};
 use crate::report::ModeCosts;
-use crate::scratch::Cluster;
-use crate::system::Ticks;
-use crate::workload::Load;
+use crate::scratch::ScratchCluster;
+use crate::system::CpuTicks;
+use crate::workload::RunningLoad;
 
 /// The default round-trip times to the near replica and to the far ones.
 pub const DELAY: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
@@ -40,7 +40,7 @@ pub(crate) fn compared(max_lag: Option<MaxLag>) -> Vec<(&'static str, Option<Max
     vec![("sync", None), ("semi-sync:1", None), ("quorum", None), ("async", bound), ("async", None)]
 }
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client) = run.create_cluster().await?;
     let network = cluster.network.take().context("this cluster's network cannot be delayed")?;
     if let Some(max_lag) = run.options.max_lag {
@@ -51,7 +51,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 
     let held_us = run.fault("the network holds back the data of the primary").await?;
     run.rto.basis = "from the moment when the network holds back the data";
-    network.cut(Some(Cut { site: PRIMARY, direction: Direction::From }));
+    network.cut(Some(SiteCut { site: PRIMARY, direction: CutDirection::From }));
     run.add_writes_at_risk(at_risk::await_writes(&cluster, &client, &[PRIMARY], HOLD_TIME).await);
     let primary = cluster.node(PRIMARY)?;
     primary.signal(Signal::KILL)?;
@@ -76,16 +76,20 @@ fn needs_operator(run: &ScenarioRun<'_>) -> bool {
 }
 
 /// Starts the load, and measures its latency with all replicas healthy, and with a slow one.
-async fn measure_latency(run: &mut ScenarioRun<'_>, cluster: &Cluster, network: &Network) -> anyhow::Result<Load> {
+async fn measure_latency(
+    run: &mut ScenarioRun<'_>,
+    cluster: &ScratchCluster,
+    network: &Network,
+) -> anyhow::Result<RunningLoad> {
     let [near, far] = run.options.delay;
     let slow = far + SLOWER_BY;
     for node in cluster.nodes.iter().filter(|node| node.id != PRIMARY) {
         network.set_round_trip(node.id, if node.id == NEAR { near } else { far });
     }
-    let (begun_us, ticks) = (run.clock.us(), Ticks::now());
+    let (begun_us, ticks) = (run.clock.us(), CpuTicks::now());
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
 
-    let too_busy = busy::why(ticks.zip(Ticks::now()), &run.work.samples_since(begun_us));
+    let too_busy = busy::why(ticks.zip(CpuTicks::now()), &run.work.samples_since(begun_us));
     let slow_us = run.mark(format!("the near replica is slow: {slow:?} away"));
     network.set_round_trip(NEAR, slow);
     tokio::time::sleep(run.options.duration / 4).await;

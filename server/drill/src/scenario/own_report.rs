@@ -5,7 +5,7 @@ use mainstay_status::format::plural::counted_as;
 use serde::{Deserialize, Serialize};
 
 use super::{STEP_TIMEOUT, ScenarioRun};
-use crate::checker::Rpo;
+use crate::checker::MeasuredLoss;
 use crate::scratch::{run_json, wait_for};
 
 /// The drill and the nodes read their clocks at slightly different moments.
@@ -13,7 +13,7 @@ const SLACK_S: f64 = 0.25;
 
 /// What `mainstay report` says about the recovery. Times are in seconds.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct OwnReport {
+pub(crate) struct ReportedRecovery {
     rpo_at_least_s: f64,
     rpo_at_most_s: f64,
     rto_s: f64,
@@ -33,7 +33,7 @@ struct Figure {
 }
 
 #[derive(Deserialize)]
-struct Printed {
+struct ReportOutput {
     rpo: Figure,
     rto: Figure,
     lost_writes_at_least: Option<u64>,
@@ -46,28 +46,28 @@ pub(super) async fn read(
     endpoints: &[String],
     dead_us: u64,
     started_us: u64,
-) -> anyhow::Result<OwnReport> {
+) -> anyhow::Result<ReportedRecovery> {
     let (dir, endpoints) = (run.scratch.join("report").display().to_string(), endpoints.join(","));
     let args = ["report", &dir, "--since", "1d", "--repository", &run.repository, "--endpoints", &endpoints];
     let recovery = || async {
         let printed = run_json(&args).await.ok()?.0.pointer("/recoveries/0")?.clone();
-        serde_json::from_value::<Printed>(printed).ok().filter(|recovery| recovery.is_archive_read)
+        serde_json::from_value::<ReportOutput>(printed).ok().filter(|recovery| recovery.is_archive_read)
     };
-    let printed = wait_for("the recovery in the report", STEP_TIMEOUT, recovery).await.context("`mainstay report`")?;
+    let output = wait_for("the recovery in the report", STEP_TIMEOUT, recovery).await.context("`mainstay report`")?;
     let s = |ms: u64| ms as f64 / 1e3;
-    Ok(OwnReport {
-        rpo_at_least_s: s(printed.rpo.at_least_ms),
-        rpo_at_most_s: s(printed.rpo.ms),
-        rto_s: s(printed.rto.ms),
-        lost_writes_at_least: printed.lost_writes_at_least.unwrap_or(0),
+    Ok(ReportedRecovery {
+        rpo_at_least_s: s(output.rpo.at_least_ms),
+        rpo_at_most_s: s(output.rpo.ms),
+        rto_s: s(output.rto.ms),
+        lost_writes_at_least: output.lost_writes_at_least.unwrap_or(0),
         dying_s: run.since_fault(dead_us),
         back_s: (run.since_fault(started_us), run.since_fault(run.clock.us())),
     })
 }
 
-impl OwnReport {
+impl ReportedRecovery {
     /// Returns the figures of both, side by side, and says why their RTOs differ.
-    pub(super) fn beside(&self, ledger: &Rpo, sustained_s: Option<f64>) -> String {
+    pub(super) fn beside(&self, ledger: &MeasuredLoss, sustained_s: Option<f64>) -> String {
         let sustained = sustained_s.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.2} s"));
         format!(
             "RPO {:.2} s in the ledger, at most {:.2} s in the cluster's own report. RTO {sustained} until clients have sustained \
@@ -77,7 +77,7 @@ impl OwnReport {
     }
 
     /// Returns how the report contradicts the ledger. `unknown` writes may have been executed without an acknowledgement.
-    pub(super) fn contradictions(&self, ledger: &Rpo, unknown: u64) -> Vec<String> {
+    pub(super) fn contradictions(&self, ledger: &MeasuredLoss, unknown: u64) -> Vec<String> {
         let Self { rpo_at_least_s, rpo_at_most_s, rto_s, lost_writes_at_least, dying_s, back_s: (earliest, latest) } =
             *self;
         let (lost_s, lost) = (ledger.seconds, ledger.writes);
@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn each_bound_of_the_report_must_hold() {
-        let ledger = Rpo { writes: 40, seconds: 0.8, ..Rpo::default() };
-        let good = OwnReport {
+        let ledger = MeasuredLoss { writes: 40, seconds: 0.8, ..MeasuredLoss::default() };
+        let good = ReportedRecovery {
             rpo_at_least_s: 0.0,
             rpo_at_most_s: 0.9,
             rto_s: 2.0,
@@ -119,11 +119,11 @@ mod tests {
         let both = good.beside(&ledger, Some(2.5));
         assert!(both.contains("RTO 2.50 s until clients") && both.contains("accepts writes: 2.00 s"), "{both}");
         for wrong in [
-            OwnReport { rpo_at_most_s: 0.5, ..good },
-            OwnReport { rpo_at_least_s: 1.2, ..good },
-            OwnReport { lost_writes_at_least: 43, ..good },
-            OwnReport { rto_s: 1.0, ..good },
-            OwnReport { rto_s: 3.3, ..good },
+            ReportedRecovery { rpo_at_most_s: 0.5, ..good },
+            ReportedRecovery { rpo_at_least_s: 1.2, ..good },
+            ReportedRecovery { lost_writes_at_least: 43, ..good },
+            ReportedRecovery { rto_s: 1.0, ..good },
+            ReportedRecovery { rto_s: 3.3, ..good },
         ] {
             assert_eq!(wrong.contradictions(&ledger, 2).len(), 1, "{wrong:?}");
         }

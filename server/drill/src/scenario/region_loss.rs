@@ -9,14 +9,14 @@ use mainstay_status::format::time::{now_us, utc};
 use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, own_report, standby, upload_cycle};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, own_report, standby, upload_cycle};
 use crate::catalog::Scenario;
 use crate::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
 use crate::measure::{SampleKind, first};
-use crate::scratch::{Cluster, primary, wait_for};
+use crate::scratch::{ScratchCluster, primary, wait_for};
 use crate::workload::{connect, preload_key};
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let (mut cluster, client) = create_cluster(run).await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
@@ -69,11 +69,11 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let (found, lsn) = run.read_back(&client).await?;
     run.compare_replicas(&new_cluster, &found, lsn).await?;
     run.check_processes(&mut new_cluster);
-    Ok(ReadBack { found, upto: None })
+    Ok(ReadBackData { found, upto: None })
 }
 
-async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, Client)> {
-    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(ScratchCluster, Client)> {
+    let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     if run.scenario == Scenario::AccountLoss {
         let copy = run.scratch.other_repository()?;
         cluster.nodes.iter_mut().for_each(|node| node.set_flag("--copy-to", copy.clone()));
@@ -94,7 +94,7 @@ async fn copied_lsn(client: &Client) -> Option<u64> {
 }
 
 /// Destroys what the scenario loses.
-async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<()> {
+async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut ScratchCluster, client: &Client) -> anyhow::Result<()> {
     let loses_bucket = run.scenario == Scenario::AccountLoss;
     upload_cycle::await_worst_moment(run, client).await?;
     let fault_us = run.clock.us();
@@ -113,7 +113,7 @@ async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Clie
 }
 
 /// Restores a new cluster and starts it. Also returns when the start began.
-async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(Cluster, u64)> {
+async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(ScratchCluster, u64)> {
     let mut flags = vec!["--to-latest", "--failed-at", failed_at];
     flags.extend((run.scenario == Scenario::InstantRestore).then_some("--instant"));
     let data = run.restore(&flags, None, false).await?;
@@ -125,7 +125,7 @@ async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(
         run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
     }
     let starting = run.clock.us();
-    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("fresh"), Some(data))?;
+    let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("fresh"), Some(data))?;
     cluster.start().await?;
     Ok((cluster, starting))
 }

@@ -5,16 +5,16 @@ use rustix::process::Signal;
 
 use super::{STEP_TIMEOUT, ScenarioRun};
 use crate::Scenario;
-use crate::scratch::{Cluster, ClusterOptions, run_json, wait_for};
+use crate::scratch::{ClusterOptions, ScratchCluster, run_json, wait_for};
 use crate::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.
-pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<Cluster>> {
+pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<ScratchCluster>> {
     if !matches!(run.scenario, Scenario::PilotLight | Scenario::WarmStandby) {
         return Ok(None);
     }
     let options = ClusterOptions { nodes: 1, mode: None, ..run.cluster_options("standby") };
-    let mut standby = Cluster::new(&run.scratch, &options, None)?;
+    let mut standby = ScratchCluster::new(&run.scratch, &options, None)?;
     let client = connect(&standby.endpoints())?;
     let node = standby.node(1)?;
     node.set_flag("--set", "archive.standby=true".to_owned());
@@ -34,7 +34,7 @@ pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<
 }
 
 /// Makes the standby the primary.
-pub(super) async fn promote(run: &mut ScenarioRun<'_>, mut standby: Cluster) -> anyhow::Result<Cluster> {
+pub(super) async fn promote(run: &mut ScenarioRun<'_>, mut standby: ScratchCluster) -> anyhow::Result<ScratchCluster> {
     let node = standby.node(1)?;
     if !node.is_running() {
         node.start().await?;

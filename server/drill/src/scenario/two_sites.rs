@@ -12,10 +12,10 @@ use mainstay_client::{Client, StatusResponse};
 use mainstay_status::format::time;
 
 use super::failover::new_primary;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, at_risk};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
 use crate::measure::{SampleKind, first};
-use crate::network::{Cut, Direction, Network};
-use crate::scratch::{Cluster, ScratchNode, primary, wait_for};
+use crate::network::{CutDirection, Network, SiteCut};
+use crate::scratch::{ScratchCluster, ScratchNode, primary, wait_for};
 
 /// The setting `node.degrade_after`, unless the user gives another one.
 pub const DEGRADE_AFTER: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ const A: Site = Site { zone: "a", nodes: [1, 2] };
 const B: Site = Site { zone: "b", nodes: [3, 4] };
 
 impl Site {
-    fn of(self, cluster: &mut Cluster) -> impl Iterator<Item = &mut ScratchNode> {
+    fn of(self, cluster: &mut ScratchCluster) -> impl Iterator<Item = &mut ScratchNode> {
         cluster.nodes.iter_mut().filter(move |node| self.nodes.contains(&node.id))
     }
 
@@ -45,8 +45,8 @@ impl Site {
         format!("zone {} is destroyed: nodes {:?}, with the primary", self.zone, self.nodes)
     }
 
-    fn cuts(self) -> [Cut; 2] {
-        self.nodes.map(|site| Cut { site, direction: Direction::Both })
+    fn cuts(self) -> [SiteCut; 2] {
+        self.nodes.map(|site| SiteCut { site, direction: CutDirection::Both })
     }
 
     /// Returns what a primary says about the data and the writes if this site is lost.
@@ -55,7 +55,7 @@ impl Site {
     }
 }
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let mut cluster = prepare(run)?;
     let network = cluster.network.take().context("this cluster's network cannot be cut")?;
     let client = run.start_and_preload(&mut cluster).await?;
@@ -83,10 +83,10 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.conclude(&mut cluster, &client, load).await
 }
 
-fn prepare(run: &ScenarioRun<'_>) -> anyhow::Result<Cluster> {
+fn prepare(run: &ScenarioRun<'_>) -> anyhow::Result<ScratchCluster> {
     let mut options = run.cluster_options("node");
     options.nodes += 1;
-    let mut cluster = Cluster::new(&run.scratch, &options, None)?;
+    let mut cluster = ScratchCluster::new(&run.scratch, &options, None)?;
     for (node, zone) in cluster.nodes.iter_mut().zip([A.zone, A.zone, B.zone, B.zone, "c"]) {
         node.set_flag("--zone", zone.to_owned());
         node.set_flag("--min-in-sync", "2".to_owned());
@@ -122,7 +122,7 @@ async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) ->
 /// Destroys the primary's site, and waits until the other one serves. Returns whether the status has called the data safe.
 async fn lose(
     run: &mut ScenarioRun<'_>,
-    cluster: &mut Cluster,
+    cluster: &mut ScratchCluster,
     network: &Network,
     client: &Client,
     site: Site,
@@ -161,7 +161,7 @@ async fn lose(
 /// Starts the first site with empty disks. Its nodes are removed first, which spares them the wait for their old places.
 async fn rebuild(
     run: &mut ScenarioRun<'_>,
-    cluster: &mut Cluster,
+    cluster: &mut ScratchCluster,
     network: &Network,
     client: &Client,
 ) -> anyhow::Result<()> {

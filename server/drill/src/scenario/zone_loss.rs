@@ -5,9 +5,9 @@ use anyhow::ensure;
 use rustix::process::Signal;
 
 use super::failover::new_primary;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun};
 use crate::measure::{SampleKind, first};
-use crate::scratch::{Cluster, ScratchNode, primary, wait_for};
+use crate::scratch::{ScratchCluster, ScratchNode, primary, wait_for};
 
 /// The first zone is lost. It has node 1, and no other zone has more nodes.
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
@@ -16,8 +16,8 @@ fn is_lost(node: &ScratchNode) -> bool {
     node.id % 3 == 1
 }
 
-pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
+    let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     for (node, zone) in cluster.nodes.iter_mut().zip(ZONES.iter().cycle()) {
         node.set_flag("--zone", (*zone).to_owned());
     }

@@ -10,7 +10,7 @@ use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
 use crate::config::check_max_lag;
-use crate::events::{Details, EventLog, HandOverCause, Kind};
+use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 use crate::service::{Code, Failure, RetryClass};
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
@@ -68,7 +68,7 @@ impl ClusterAdmin {
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
         let primary = self.driver.switch_over((to != 0).then_some(NodeId(to))).await.map_err(failure)?;
         let text = format!("handed over to node {primary}, as an operator requested");
-        self.events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Switchover));
+        self.events.emit_with(Kind::HandedOver, text, EventDetails::of_hand_over(HandOverCause::Switchover));
         Ok(primary)
     }
 

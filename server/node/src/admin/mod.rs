@@ -33,7 +33,7 @@ use tokio::sync::mpsc;
 use crate::access::suspended_users;
 use crate::archive::{Archive, leave_record, promotion};
 use crate::config::Config;
-use crate::events::{Details, Kind};
+use crate::events::{EventDetails, Kind};
 use crate::host::Host;
 use crate::links::LinkManager;
 use crate::metrics::StorageFacts;
@@ -312,7 +312,7 @@ impl Node {
         self.host.events.emit_with(
             kind,
             text,
-            Details { loss_ms: rpo_ms, took_ms: rto_ms, is_only_listed, ..Details::default() },
+            EventDetails { loss_ms: rpo_ms, took_ms: rto_ms, is_only_listed, ..EventDetails::default() },
         );
     }
 

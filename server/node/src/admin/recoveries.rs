@@ -14,7 +14,7 @@ use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
-use mainstay_status::recovery::Described;
+use mainstay_status::recovery::RecoverySummary;
 use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -115,7 +115,7 @@ impl RecoveryRecords {
                 return;
             }
             for recovery in all.iter().filter(|recovery| recovery.successor_us.is_some()) {
-                let text = |recovery: &Recovery| Described::new(recovery.clone()).text;
+                let text = |recovery: &Recovery| RecoverySummary::new(recovery.clone()).text;
                 match stored.iter().find(|old| old.timeline == recovery.timeline && old.successor_us.is_some()) {
                     None => events.emit(Kind::Recovered, text(recovery)),
                     Some(old) if text(old) != text(recovery) => events.emit(Kind::RecoveryMeasured, text(recovery)),

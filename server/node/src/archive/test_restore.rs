@@ -32,7 +32,7 @@ use tokio::process::Command;
 use super::copy::CopyState;
 use super::term::OwnerSession;
 use crate::config::Config;
-use crate::events::{Details, EventLog, Kind};
+use crate::events::{EventDetails, EventLog, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 
 /// Keys of the last results in the system keyspace.
@@ -284,7 +284,7 @@ impl RepositoryTester {
                 String::new()
             };
             let text = format!("the test restore{from} succeeded in {}{part}", millis_up(ms));
-            let details = Details { took_ms: (percent == 100).then_some(ms), ..Details::default() };
+            let details = EventDetails { took_ms: (percent == 100).then_some(ms), ..EventDetails::default() };
             self.shared.events.emit_with(Kind::TestRestoreSucceeded, text, details);
         } else {
             self.shared

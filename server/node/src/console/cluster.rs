@@ -7,11 +7,11 @@ use std::time::Duration;
 use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member, TrafficRequest, TrafficResponse};
 use mainstay_replication::rule::Part;
-use mainstay_status::facts::{Archive, Facts, Primary, TestRestore};
+use mainstay_status::facts::{ArchiveFacts, ClusterFacts, PrimaryFacts, TestRestore};
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::millis;
-use mainstay_status::recovery::{self, Described};
-use mainstay_status::{Loss, Overview, primary};
+use mainstay_status::recovery::{self, RecoverySummary};
+use mainstay_status::{ClusterOverview, PotentialLoss, primary};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -56,11 +56,11 @@ pub(super) struct ConsoleView {
     /// The repository that this node follows, if it is a standby.
     standby_of: Option<String>,
     /// Oldest first.
-    recoveries: Vec<Described>,
+    recoveries: Vec<RecoverySummary>,
     /// The cells of the table "If lost".
     loss_table: Vec<[String; 3]>,
     #[serde(flatten)]
-    overview: Overview,
+    overview: ClusterOverview,
     members: Vec<MemberView>,
 }
 
@@ -231,7 +231,7 @@ impl ConsoleView {
         let answers: Vec<_> =
             diagnoses.iter().map(|(addr, d)| (addr.clone(), d.as_ref().map(status).map_err(Clone::clone))).collect();
         let own = answers.iter().find_map(|(_, a)| a.as_ref().ok()).cloned().unwrap_or_default();
-        let facts = Facts::new(&answers, now_us);
+        let facts = ClusterFacts::new(&answers, now_us);
         let lead = facts.primary();
         let best = primary(&answers).map_or(&own, |(_, s)| s);
         let find =
@@ -244,7 +244,7 @@ impl ConsoleView {
             members.push(MemberView::new(&member, diagnosis, lead));
         }
         members.sort_by_key(|m| m.id);
-        let overview = Overview::of(&facts);
+        let overview = ClusterOverview::of(&facts);
         Self {
             node: own.node_id,
             time_us: facts.now_us,
@@ -262,7 +262,7 @@ impl ConsoleView {
 }
 
 impl ArchiveView {
-    fn new(a: &Archive) -> Self {
+    fn new(a: &ArchiveFacts) -> Self {
         let test = |t: &TestRestore| TestView {
             ended_us: t.ended_us,
             took_ms: t.took_ms,
@@ -279,18 +279,18 @@ impl ArchiveView {
     }
 }
 
-fn short(loss: Loss) -> String {
+fn short(loss: PotentialLoss) -> String {
     match loss {
-        Loss::Nothing => "nothing".to_owned(),
-        Loss::Last { records, ms: None | Some(0) } => counted(records, "record"),
-        Loss::Last { ms: Some(ms), .. } => format!("the last {}", millis(ms)),
-        Loss::Everything(_) => "everything".to_owned(),
-        Loss::Unknown(_) => "unknown".to_owned(),
+        PotentialLoss::Nothing => "nothing".to_owned(),
+        PotentialLoss::Last { records, ms: None | Some(0) } => counted(records, "record"),
+        PotentialLoss::Last { ms: Some(ms), .. } => format!("the last {}", millis(ms)),
+        PotentialLoss::Everything(_) => "everything".to_owned(),
+        PotentialLoss::Unknown(_) => "unknown".to_owned(),
     }
 }
 
 impl MemberView {
-    fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&Primary>) -> Self {
+    fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&PrimaryFacts>) -> Self {
         let peer = lead.and_then(|l| l.replicas.iter().find(|r| r.id == m.node_id));
         // The primary does not know the log of a node that has never answered it.
         let peer = peer.filter(|p| p.is_connected || p.durable_lsn > 0);

@@ -28,7 +28,7 @@ use crate::protocols::http::query::QueryParameters;
 use crate::protocols::http::same_site::only_console;
 use crate::service::{Code, Failure, RetryClass};
 use cluster::ClusterMonitor;
-use mainstay_status::events::{Merged, merge};
+use mainstay_status::events::{MergedEvent, merge};
 pub(crate) use trend::TrendHistory;
 
 /// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.
@@ -125,7 +125,7 @@ async fn last_hour(State(trend): State<Arc<TrendHistory>>, uri: Uri) -> Result<R
 async fn events(State(cluster): State<Arc<ClusterMonitor>>, uri: Uri) -> Result<Response, Failure> {
     #[derive(Serialize)]
     struct Events {
-        events: Vec<Merged>,
+        events: Vec<MergedEvent>,
         /// Client addresses of the nodes that do not answer.
         missing: Vec<String>,
     }

@@ -1,8 +1,8 @@
 //! Metrics from the node's status: its role, the other nodes, and what a failure would lose.
 
 use mainstay_proto::v1::{ArchiveStatus, RepositoryCheck, StatusResponse};
-use mainstay_status::facts::{Archive, NodeFacts, Primary, Replica};
-use mainstay_status::{Kind, Loss, judge_node, spares};
+use mainstay_status::facts::{ArchiveFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
+use mainstay_status::{Kind, PotentialLoss, judge_node, spares};
 
 use super::samples::SampleWriter;
 
@@ -57,7 +57,7 @@ pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
 }
 
 /// Adds what only a primary knows.
-fn add_primary(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary) {
+fn add_primary(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &PrimaryFacts) {
     m.gauge(
         "tolerated_failures",
         "Number of nodes that can fail now without loss and without an operator",
@@ -81,7 +81,7 @@ fn add_primary(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary) {
         if s.degraded { 1.0 } else { 0.0 },
     );
     m.gauge("spares_ready", "Spares that have caught up, and can take a vote", spares::ready(p).len() as f64);
-    let mut replicas = |name: &str, help: &str, value: fn(&Replica) -> Option<f64>| {
+    let mut replicas = |name: &str, help: &str, value: fn(&ReplicaFacts) -> Option<f64>| {
         m.gauges(name, help, p.replicas.iter().filter_map(|r| Some((vec![("node", r.id.to_string())], value(r)?))));
     };
     replicas("replica_connected", "1 if the replica is connected to this primary", |r| Some(r.is_connected.into()));
@@ -106,14 +106,14 @@ fn add_primary(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary) {
 }
 
 /// Adds what a failure would lose now.
-fn add_losses(m: &mut SampleWriter<'_>, p: &Primary) {
+fn add_losses(m: &mut SampleWriter<'_>, p: &PrimaryFacts) {
     let losses = [
         ("primary", Some(p.primary_loss())),
         ("all_nodes", Some(p.site_loss())),
         ("all_nodes_and_repository", p.copy_loss()),
     ];
-    let losses = |value: fn(Loss) -> Option<f64>| {
-        let value = move |loss| if let Loss::Everything(_) = loss { Some(f64::INFINITY) } else { value(loss) };
+    let losses = |value: fn(PotentialLoss) -> Option<f64>| {
+        let value = move |loss| if let PotentialLoss::Everything(_) = loss { Some(f64::INFINITY) } else { value(loss) };
         losses.into_iter().filter_map(move |(failure, l)| Some((vec![("failure", failure.to_owned())], value(l?)?)))
     };
     m.gauges(
@@ -142,7 +142,7 @@ fn add_bound(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     );
 }
 
-fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &Primary, archive: &Archive) {
+fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &PrimaryFacts, archive: &ArchiveFacts) {
     let repository = &archive.repository;
     let help = "Age of the oldest committed record that is not archived";
     m.gauge("archive_lag_seconds", help, repository.lag_ms.map(seconds));

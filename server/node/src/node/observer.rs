@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_proto::v1::{PeerStatus, StatusResponse};
-use mainstay_status::facts::{self, Primary};
+use mainstay_status::facts::{self, PrimaryFacts};
 use mainstay_status::max_lag::max_lag_of;
 use mainstay_status::{self as status, judge_node, spares};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
-use crate::events::{Details, Kind};
+use crate::events::{EventDetails, Kind};
 use crate::metrics::DiskUsage;
 
 /// Time between two comparisons.
@@ -113,7 +113,8 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         let disk = node.storage_facts().await.map(|s| s.disk());
         let now = began.elapsed();
         let is_primary = status.role == "primary";
-        let new_role = Details { epoch: Some(status.epoch), primary: Some(status.primary_id), ..Details::default() };
+        let new_role =
+            EventDetails { epoch: Some(status.epoch), primary: Some(status.primary_id), ..EventDetails::default() };
         for (kind, text) in observer.compare(status, disk, now) {
             match (kind, refuses_since) {
                 // Clients do not write to the other nodes.
@@ -266,7 +267,9 @@ impl Observer {
                 None => {}
             }
         }
-        out.extend(spares::used(&Primary::new(&self.before), &Primary::new(s)).map(|text| (Kind::SpareUsed, text)));
+        out.extend(
+            spares::used(&PrimaryFacts::new(&self.before), &PrimaryFacts::new(s)).map(|text| (Kind::SpareUsed, text)),
+        );
         if self.before.role == "primary" {
             out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
         }
@@ -276,7 +279,7 @@ impl Observer {
 /// Describes changes of the members and of the commit mode.
 fn cluster_changes(before: &StatusResponse, now: &StatusResponse) -> Vec<String> {
     let mut out = Vec::new();
-    let [old, new] = [before, now].map(|s| Primary::new(s).mode_text());
+    let [old, new] = [before, now].map(|s| PrimaryFacts::new(s).mode_text());
     if old != new {
         out.push(format!("the commit mode changed from {old} to {new}"));
     }

@@ -8,7 +8,7 @@ use mainstay_status::format::size::millis;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{Details, EventLog, HandOverCause, Kind};
+use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 
 /// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
 pub(super) fn report_crash(events: &EventLog) {
@@ -34,7 +34,7 @@ pub(super) async fn report(
             Ok((epoch, sign)) => {
                 let (kind, text) = describe(sign);
                 let cause = matches!(sign, FailoverCause::Returned(_)).then_some(HandOverCause::PreferredZone);
-                let details = Details { epoch: Some(epoch.0), cause, ..Details::default() };
+                let details = EventDetails { epoch: Some(epoch.0), cause, ..EventDetails::default() };
                 events.emit_with(kind, format!("{text} (epoch {epoch})"), details);
             }
             Err(RecvError::Lagged(_)) => {}

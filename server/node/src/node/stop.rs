@@ -11,7 +11,7 @@ use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::events::{Details, EventLog, HandOverCause, Kind};
+use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 use crate::service::{AckHistory, is_client_write};
 
 /// Maximum time that a stopping primary waits for another node to take over.
@@ -47,7 +47,7 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &EventLog) -> Result
             match timeout_at(Instant::now() + patience + HAND_OVER_TIMEOUT, driver.hand_over(None, patience)).await {
                 Ok(Ok(node)) => {
                     let text = format!("handed over to node {node}, because this node stops");
-                    events.emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
+                    events.emit_with(Kind::HandedOver, text, EventDetails::of_hand_over(HandOverCause::Stop));
                     // The successor may need this node for its first commit, without which it cannot archive.
                     until_applied(driver, role.epoch.next(), Lsn::ZERO).await;
                     return Ok(());

@@ -11,7 +11,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::format::size::millis_up;
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{Details, EventLog, Kind};
+use crate::events::{EventDetails, EventLog, Kind};
 
 /// Time between two checks whether the primary works.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -58,7 +58,8 @@ async fn measure_all(driver: &Driver, events: &EventLog) {
             if let Some(before) = before {
                 let ms = ms(driver.now().saturating_sub(before));
                 let text = format!("this node took over; writes had to wait for at most {}", millis_up(ms));
-                let details = Details { interrupted_ms: Some(ms), epoch: Some(epoch.0), ..Details::default() };
+                let details =
+                    EventDetails { interrupted_ms: Some(ms), epoch: Some(epoch.0), ..EventDetails::default() };
                 events.emit_with(Kind::TookOver, text, details);
             }
         }

@@ -14,10 +14,10 @@ use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Target, VerifyRes
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::{ClusterId, TimelineId};
 use mainstay_proto::v1;
-use mainstay_status::facts::Facts;
+use mainstay_status::facts::ClusterFacts;
 use mainstay_status::format::time::utc_seconds;
-use mainstay_status::period::{Period, Request};
-use mainstay_status::{Kind, Overview};
+use mainstay_status::period::{PeriodReport, PeriodRequest};
+use mainstay_status::{ClusterOverview, Kind};
 use mainstay_tasks::sim;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -51,12 +51,12 @@ pub(super) struct RestoreOutcome {
     summary: mainstay_backup::RestoreResult,
 }
 
-pub(super) fn has(status: &Overview, kind: Kind) -> bool {
+pub(super) fn has(status: &ClusterOverview, kind: Kind) -> bool {
     status.findings.iter().any(|finding| finding.kind == kind)
 }
 
 /// A node that was replaced reports that as its trouble.
-pub(super) fn sees_other_cluster(status: &Overview) -> bool {
+pub(super) fn sees_other_cluster(status: &ClusterOverview) -> bool {
     has(status, Kind::TwoClusters) || status.nodes.iter().any(|node| node.trouble.contains("another cluster"))
 }
 
@@ -75,16 +75,16 @@ impl World {
         Some(self.live(n)?.driver.store()?.identity().timeline)
     }
 
-    async fn facts(&self, nodes: &[u64]) -> Facts {
+    async fn facts(&self, nodes: &[u64]) -> ClusterFacts {
         let ask = async |n: &u64| {
             let answer = timeout(secs(2), self.ask(*n, async |live| live.node.report().await)).await;
             (format!("{}:7400", peer_addr(*n).ip()), answer.ok().flatten().ok_or_else(|| "no answer".to_owned()))
         };
-        Facts::new(&join_all(nodes.iter().map(ask)).await, now_us())
+        ClusterFacts::new(&join_all(nodes.iter().map(ask)).await, now_us())
     }
 
-    pub(super) async fn status(&self, nodes: &[u64]) -> Overview {
-        Overview::of(&self.facts(nodes).await)
+    pub(super) async fn status(&self, nodes: &[u64]) -> ClusterOverview {
+        ClusterOverview::of(&self.facts(nodes).await)
     }
 
     /// Checks with a restore from each repository that `status` does not understate what the loss of all nodes would cost.
@@ -273,13 +273,14 @@ impl World {
     }
 
     /// Makes the report from a time until now.
-    pub(super) async fn report(self: &Arc<Self>, url: &str, nodes: &[u64], from_us: u64) -> Period {
+    pub(super) async fn report(self: &Arc<Self>, url: &str, nodes: &[u64], from_us: u64) -> PeriodReport {
         let (repository, to_us) = (self.open(url), now_us());
         let collecting = async {
             let created_us = repository.verify_owner(None).await?.created_us;
             let asked = join_all(nodes.iter().map(|n| self.ask(*n, async |live| live.node.diagnosis(0).await)));
             let answers: Vec<_> = asked.await.into_iter().flatten().collect();
-            Period::collect(Request { from_us, to_us, ends_now: true, created_us }, &repository, &answers).await
+            PeriodReport::collect(PeriodRequest { from_us, to_us, ends_now: true, created_us }, &repository, &answers)
+                .await
         };
         let (period, problems) =
             ends("report", collecting).await.unwrap_or_else(|why| panic!("false alarm: report: {why}"));

@@ -11,7 +11,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position, TimelineId};
 use mainstay_status::format::time::utc;
-use mainstay_status::period::Period;
+use mainstay_status::period::PeriodReport;
 
 use super::world::now_us;
 
@@ -222,7 +222,7 @@ impl Ledger {
     }
 
     /// Checks both verdicts of a report.
-    pub(super) fn check_report(&self, period: &Period, objects: &[(u64, ObjectName)]) {
+    pub(super) fn check_report(&self, period: &PeriodReport, objects: &[(u64, ObjectName)]) {
         let [rpo_us, rto_us] = [&period.rpo, &period.rto].map(|outcome| outcome.objective_ms.unwrap_or(0) * 1000);
         let too_long = |end: fn(&Outage) -> u64| {
             let all = self.outages.iter().map(|outage| outage.time_us.start..end(outage));

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use mainstay_backup::names::ObjectName;
 use mainstay_engine::fs::sim::SimFs;
-use mainstay_status::period::Period;
-use mainstay_status::{Kind, Level, Overview};
+use mainstay_status::period::PeriodReport;
+use mainstay_status::{ClusterOverview, Kind, Level};
 use mainstay_tasks::sim;
 use tokio::time::sleep;
 
@@ -110,8 +110,8 @@ impl World {
         &self,
         nodes: &[u64],
         complaint: &str,
-        is_expected: impl Fn(&Overview) -> bool,
-    ) -> Overview {
+        is_expected: impl Fn(&ClusterOverview) -> bool,
+    ) -> ClusterOverview {
         let end = sim::now() + TIMEOUT;
         loop {
             let status = self.status(nodes).await;
@@ -124,9 +124,9 @@ impl World {
     }
 
     /// Waits until the warnings of `status` contain all these texts.
-    pub(super) async fn until_warned(&self, nodes: &[u64], texts: &[&str]) -> Overview {
+    pub(super) async fn until_warned(&self, nodes: &[u64], texts: &[&str]) -> ClusterOverview {
         let is_said =
-            |status: &Overview| texts.iter().all(|text| status.attention.iter().any(|line| line.contains(text)));
+            |status: &ClusterOverview| texts.iter().all(|text| status.attention.iter().any(|line| line.contains(text)));
         self.until_status(nodes, &format!("false comfort: status lacks {texts:?}"), is_said).await
     }
 
@@ -135,7 +135,7 @@ impl World {
         let is_expected = |kind: Kind| {
             kind.level() == Level::Note || kind == Kind::WritesLeftBehind && self.ledger.lock().has_losses()
         };
-        let is_healthy = |status: &Overview| {
+        let is_healthy = |status: &ClusterOverview| {
             status.findings.iter().all(|f| is_expected(f.kind))
                 && status.survives_node_failures == Some((nodes.len() as u32 - 1) / 2)
         };
@@ -154,7 +154,7 @@ impl World {
     }
 
     /// Checks all that must hold once one cluster is left, and nothing hinders it. Returns the report since a time.
-    pub(super) async fn check(self: &Arc<Self>, nodes: &[u64], since_us: u64) -> Period {
+    pub(super) async fn check(self: &Arc<Self>, nodes: &[u64], since_us: u64) -> PeriodReport {
         let config = self.config(nodes[0]);
         let url = config.repository.as_ref().unwrap();
         self.archived(nodes).await;

@@ -12,7 +12,7 @@ use mainstay_status::format::size;
 use serde::Serialize;
 
 use super::RestoreArgs;
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 
 #[derive(Serialize)]
 struct Report<'a> {
@@ -57,7 +57,7 @@ async fn predict(
 
 /// Returns the plan, which changes if an object is unusable.
 pub(super) async fn run(
-    format: Format,
+    format: OutputFormat,
     args: &RestoreArgs,
     repository: &Repository,
     plan: RestorePlan,

@@ -5,23 +5,23 @@ use std::collections::HashSet;
 
 use mainstay_client::{Condition, Error, ReadOptions, Write, Written};
 
-use super::quota::Queue;
-use super::record::{Kind, Operation};
-use crate::data::bulk::Bulk;
+use super::quota::RetryQueue;
+use super::record::{Operation, OperationKind};
+use crate::data::bulk::BulkWriter;
 
 /// Writes the puts whose keys do not exist, and leaves out all deletes. Returns the write, the number of puts in it, and how
 /// many of those were skipped because their lease has ended.
 pub(super) async fn write(
-    bulk: &Bulk,
-    queue: &Queue,
+    bulk: &BulkWriter,
+    queue: &RetryQueue,
     mut puts: Vec<Operation>,
 ) -> Result<(Written, usize, usize), Error> {
-    puts.retain(|operation| matches!(operation.kind, Kind::Put { .. }));
+    puts.retain(|operation| matches!(operation.kind, OperationKind::Put { .. }));
     let mut is_read = false;
     while !puts.is_empty() {
         let mut write = Write::new();
         for Operation { key, kind } in &puts {
-            if let Kind::Put { value, ttl, metadata } = kind {
+            if let OperationKind::Put { value, ttl, metadata } = kind {
                 write = write.rewrite(&key[..], &value[..], *ttl, metadata).condition(Condition::absent(&key[..]));
             }
         }

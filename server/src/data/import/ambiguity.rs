@@ -67,14 +67,14 @@ fn is_escaped(text: &str) -> bool {
 
 /// Explains the first line of each kind at once. Dropping it names the others.
 #[derive(Debug, Default)]
-pub(super) struct Warnings {
+pub(super) struct AmbiguityWarnings {
     explained: Vec<Ambiguity>,
     last_line: u64,
     others: usize,
     named: Vec<String>,
 }
 
-impl Warnings {
+impl AmbiguityWarnings {
     pub(super) fn add(&mut self, line: u64, kind: Ambiguity) {
         let is_new_line = std::mem::replace(&mut self.last_line, line) != line;
         if !self.explained.contains(&kind) {
@@ -90,7 +90,7 @@ impl Warnings {
     }
 }
 
-impl Drop for Warnings {
+impl Drop for AmbiguityWarnings {
     fn drop(&mut self) {
         if self.others > 0 {
             let more =

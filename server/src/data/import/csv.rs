@@ -6,8 +6,8 @@ use std::borrow::Cow;
 
 use clap::Args;
 
-use super::ambiguity::{Ambiguity, EXPORT_CSV, Warnings, is_of_shells};
-use super::lines::{LINE_BYTES_MAX, Lines};
+use super::ambiguity::{Ambiguity, AmbiguityWarnings, EXPORT_CSV, is_of_shells};
+use super::lines::{LINE_BYTES_MAX, LineReader};
 use super::record::{FIELDS, Record, resembled, unit_of};
 use crate::output;
 
@@ -25,7 +25,7 @@ fn may_be_expiry(name: &str) -> bool {
 
 /// The columns to import from a CSV file.
 #[derive(Clone, Debug, Default, Args)]
-pub(super) struct Columns {
+pub(super) struct ColumnArgs {
     /// CSV: the column with the keys; all columns except this and --value-column are ignored
     #[arg(long, value_name = "NAME", requires = "value_column")]
     key_column: Option<String>,
@@ -34,7 +34,7 @@ pub(super) struct Columns {
     value_column: Option<String>,
 }
 
-impl Columns {
+impl ColumnArgs {
     /// Returns the field of a record that the column with this name fills.
     fn field(&self, name: &str) -> Option<&'static str> {
         let is_named = |wanted: &str| wanted.eq_ignore_ascii_case(name);
@@ -56,12 +56,12 @@ pub(super) struct Header {
     /// For each column, the field of a record that it fills.
     fields: Vec<Option<&'static str>>,
     /// `None` if the header has quotes, which shows that the file is CSV.
-    warnings: Option<Warnings>,
+    warnings: Option<AmbiguityWarnings>,
 }
 
 impl Header {
     /// Finds the header in the current line or shortly after it.
-    pub(super) fn find(lines: &mut Lines, columns: &Columns) -> Result<Self, String> {
+    pub(super) fn find(lines: &mut LineReader, columns: &ColumnArgs) -> Result<Self, String> {
         let first: String = lines.text.trim().chars().take(80).collect();
         for skipped in 0..HEADER_LINES_MAX {
             if let Some(header) = [',', ';', '\t', '|'].into_iter().find_map(|s| Self::parse(&lines.text, s, columns)) {
@@ -82,10 +82,10 @@ impl Header {
         ))
     }
 
-    fn parse(line: &str, separator: char, columns: &Columns) -> Option<Self> {
+    fn parse(line: &str, separator: char, columns: &ColumnArgs) -> Option<Self> {
         let mut row = Row::default();
         row.add_line(line, separator, true).ok().filter(|is_complete| *is_complete)?;
-        let warnings = (!row.quoted.contains(&true)).then(Warnings::default);
+        let warnings = (!row.quoted.contains(&true)).then(AmbiguityWarnings::default);
         let names = row.fields;
         let fields: Vec<_> = names.iter().map(|name| columns.field(name.trim())).collect();
         let has = |wanted| fields.iter().flatten().any(|field| field.starts_with(wanted));
@@ -102,7 +102,7 @@ impl Header {
         })
     }
 
-    fn check(self, columns: &Columns) -> Result<Self, String> {
+    fn check(self, columns: &ColumnArgs) -> Result<Self, String> {
         let mut ignored = Vec::new();
         for (name, field) in self.names.iter().zip(&self.fields) {
             let meant = resembled(name).filter(|_| field.is_none());
@@ -138,7 +138,7 @@ impl Header {
     }
 
     /// Reads the row that starts in the current line. Returns `None` if it is empty or repeats the header.
-    pub(super) fn read(&mut self, lines: &mut Lines) -> Result<Option<Record<'static>>, String> {
+    pub(super) fn read(&mut self, lines: &mut LineReader) -> Result<Option<Record<'static>>, String> {
         let (mut row, line) = (Row::default(), lines.number);
         let mut bytes = 0;
         while !row.add_line(&lines.text, self.separator, self.is_padded).map_err(|what| self.malformed(&what))? {

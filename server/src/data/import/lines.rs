@@ -49,7 +49,7 @@ const REDIS: &str = "it is a dump of Redis or Valkey; start a server with it, an
 type Input = Box<dyn Read + Send>;
 
 /// The lines of an input.
-pub(super) struct Lines {
+pub(super) struct LineReader {
     input: BufReader<Input>,
     /// The current line, with its line break.
     pub(super) text: String,
@@ -57,7 +57,7 @@ pub(super) struct Lines {
     pub(super) number: u64,
 }
 
-impl Lines {
+impl LineReader {
     /// Opens a file, or stdin for `-`. Also returns its size, or 0 if unknown. `consumed` counts the bytes read.
     #[expect(clippy::disallowed_methods, reason = "a file of the user, not of a store")]
     pub(super) fn open(file: &Path, consumed: Arc<AtomicU64>) -> anyhow::Result<(Self, u64)> {
@@ -69,7 +69,7 @@ impl Lines {
             let total = file.metadata().map_or(0, |m| if m.is_file() { m.len() } else { 0 });
             (Box::new(file), total)
         };
-        let lines = Self::new(Box::new(Counted { inner: raw, count: consumed }), path.ends_with(".zst"));
+        let lines = Self::new(Box::new(CountingReader { inner: raw, count: consumed }), path.ends_with(".zst"));
         Ok((lines.with_context(|| format!("cannot read {path}"))?, total))
     }
 
@@ -131,12 +131,12 @@ fn peek(mut input: Input) -> io::Result<(Vec<u8>, Input)> {
 }
 
 /// Counts the bytes read before decompression.
-struct Counted<R> {
+struct CountingReader<R> {
     inner: R,
     count: Arc<AtomicU64>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buf)?;
         self.count.fetch_add(n as u64, Ordering::Relaxed);

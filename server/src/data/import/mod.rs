@@ -29,18 +29,18 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::bulk::Bulk;
+use super::bulk::BulkWriter;
 use super::put::AckLevel;
 use crate::backup::parse_rate;
 use crate::progress::Progress;
-use crate::{Global, connect, output};
-use csv::Columns;
+use crate::{GlobalArgs, connect, output};
+use csv::ColumnArgs;
 use etcd::EtcdArgs;
-use lines::Lines;
-use quota::Queue;
-use read::{Batch, BatchSize, InputError, Reader};
+use lines::LineReader;
+use quota::RetryQueue;
+use read::{Batch, BatchReader, BatchSize, InputError};
 pub(crate) use record::INCOMPLETE;
-use record::Kind;
+use record::OperationKind;
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
 const IN_FLIGHT_BYTES: u64 = 4 << 20;
@@ -67,7 +67,7 @@ pub struct ImportArgs {
     #[arg(value_name = "FILE", required_unless_present = "from")]
     file: Option<std::path::PathBuf>,
     #[command(flatten)]
-    columns: Columns,
+    columns: ColumnArgs,
     /// Maximum number of records in a batch; default: 50, or fewer if they have more than 64 KiB
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch_records: Option<u32>,
@@ -120,7 +120,7 @@ enum Failure {
 }
 
 /// The result of a batch.
-struct Sent {
+struct BatchResult {
     first_line: u64,
     last_line: u64,
     tally: Tally,
@@ -128,7 +128,7 @@ struct Sent {
     result: Result<Written, Error>,
 }
 
-async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent {
+async fn send(bulk: &BulkWriter, queue: &RetryQueue, batch: Batch, if_absent: bool) -> BatchResult {
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys().collect();
     if if_absent {
@@ -138,16 +138,16 @@ async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent
             tally.records = puts.saturating_sub(lease_ended) as u64;
             written
         });
-        return Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
+        return BatchResult { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
     }
     let mut write = Write::new();
     let empty = batch.operations.is_empty();
     for operation in batch.operations {
         let key = operation.key;
         write = match operation.kind {
-            Kind::Put { value, ttl, metadata } => write.rewrite(key, value, ttl, &metadata),
-            Kind::Delete => write.delete(key),
-            Kind::DeleteRange(end) => write.delete_range(key, end),
+            OperationKind::Put { value, ttl, metadata } => write.rewrite(key, value, ttl, &metadata),
+            OperationKind::Delete => write.delete(key),
+            OperationKind::DeleteRange(end) => write.delete_range(key, end),
         };
     }
     let result = match empty {
@@ -159,17 +159,17 @@ async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent
             written
         }),
     };
-    Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result }
+    BatchResult { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result }
 }
 
-pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
     let rate_limiter = RateLimiter::new(args.max_rate.unwrap_or(0));
     let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, rate_limiter)).await };
-    let bulk = Bulk::new(connect::client(global)?, args.ack);
+    let bulk = BulkWriter::new(connect::client(global)?, args.ack);
     let consumed = Arc::new(AtomicU64::new(0));
-    let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
+    let (lines, total) = LineReader::open(&file, Arc::clone(&consumed))?;
     let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
-    let reader = Reader { lines, columns: args.columns, size };
+    let reader = BatchReader { lines, columns: args.columns, size };
     let (tx, rx) = mpsc::channel(1);
     spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
@@ -250,7 +250,7 @@ fn text(s: &Summary) -> String {
 }
 
 struct Import {
-    bulk: Bulk,
+    bulk: BulkWriter,
     if_absent: bool,
     parallel: usize,
     input: BoxStream<'static, Result<Batch, InputError>>,
@@ -261,7 +261,7 @@ impl Import {
     async fn run(mut self, mut progress: impl FnMut(&Tally)) -> (Tally, Option<Failure>) {
         let mut tally = Tally::default();
         let mut failure: Option<Failure> = None;
-        let queue = Queue::default();
+        let queue = RetryQueue::default();
         let mut in_flight = FuturesUnordered::new();
         // Hashes of the keys in flight. A batch that shares a key with one of them waits, so that
         // writes to the same key stay in order. A hash collision only causes an unnecessary wait.
@@ -320,7 +320,7 @@ impl Import {
 }
 
 /// Adds an acknowledged batch to the totals, or keeps the failure with the lowest line number.
-fn record_result(sent: Sent, tally: &mut Tally, failure: &mut Option<Failure>) {
+fn record_result(sent: BatchResult, tally: &mut Tally, failure: &mut Option<Failure>) {
     if matches!(failure, Some(Failure::Interrupted)) && quota::is_refused(&sent.result) {
         return;
     }

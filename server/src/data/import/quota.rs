@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::data::bulk::Bulk;
+use crate::data::bulk::BulkWriter;
 
 /// Maximum time for which the first batch in the queue is sent again.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -21,15 +21,15 @@ pub(super) fn is_refused<T>(result: &Result<T, Error>) -> bool {
 
 /// The batches that the quota has refused. They are sent again one at a time, before any new one.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct RetryQueue {
     turn: Mutex<()>,
     /// Makes refused batches give up.
     pub(super) stop: CancellationToken,
 }
 
-impl Queue {
-    /// Like [`Bulk::write`], but waits for the quota.
-    pub(super) async fn write(&self, bulk: &Bulk, write: Write) -> Result<(Written, Vec<usize>), Error> {
+impl RetryQueue {
+    /// Like [`BulkWriter::write`], but waits for the quota.
+    pub(super) async fn write(&self, bulk: &BulkWriter, write: Write) -> Result<(Written, Vec<usize>), Error> {
         drop(self.turn.lock().await);
         let mut result = bulk.write(write.clone()).await;
         if !is_refused(&result) {

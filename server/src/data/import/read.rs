@@ -8,8 +8,8 @@ use foldhash::quality::RandomState;
 use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
-use super::csv::{Columns, Header};
-use super::lines::Lines;
+use super::csv::{ColumnArgs, Header};
+use super::lines::LineReader;
 use super::record::{self, Operation};
 
 /// Maximum size of a batch. A larger record gets its own batch.
@@ -97,13 +97,13 @@ impl Batch {
 }
 
 /// Reads an input in batches.
-pub(super) struct Reader {
-    pub(super) lines: Lines,
-    pub(super) columns: Columns,
+pub(super) struct BatchReader {
+    pub(super) lines: LineReader,
+    pub(super) columns: ColumnArgs,
     pub(super) size: BatchSize,
 }
 
-impl Reader {
+impl BatchReader {
     /// Sends batches until the input ends, a line is invalid, or the receiver is closed. Blocks.
     pub(super) fn run(mut self, out: &mpsc::Sender<Result<Batch, InputError>>) {
         if let Err(error) = self.read(|batch| out.blocking_send(Ok(batch)).is_ok()) {
@@ -157,15 +157,15 @@ fn is_json(first_line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::lines::LINE_BYTES_MAX;
-    use super::record::Kind;
+    use super::record::OperationKind;
     use super::*;
 
     fn batches(input: Vec<u8>, is_zstd: bool, records_max: usize) -> Vec<Result<Batch, InputError>> {
-        let lines = match Lines::new(Box::new(std::io::Cursor::new(input)), is_zstd) {
+        let lines = match LineReader::new(Box::new(std::io::Cursor::new(input)), is_zstd) {
             Ok(lines) => lines,
             Err(e) => return vec![Err(InputError { line: 1, what: e.to_string() })],
         };
-        let reader = Reader { lines, columns: Columns::default(), size: BatchSize::of_records(records_max) };
+        let reader = BatchReader { lines, columns: ColumnArgs::default(), size: BatchSize::of_records(records_max) };
         let (tx, mut rx) = mpsc::channel(1);
         std::thread::scope(|s| {
             s.spawn(move || reader.run(&tx));
@@ -180,7 +180,7 @@ mod tests {
     fn put(key: &str, value: &str) -> Operation {
         Operation {
             key: key.into(),
-            kind: Kind::Put { value: value.into(), ttl: None, metadata: mainstay_client::Metadata::default() },
+            kind: OperationKind::Put { value: value.into(), ttl: None, metadata: mainstay_client::Metadata::default() },
         }
     }
 
@@ -196,8 +196,8 @@ mod tests {
         let all = batches(lines.join("\n").into(), false, 100);
         let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
         let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
-        let range = |key, end: &str| of(key, Kind::DeleteRange(end.into()));
-        assert_eq!(operations, [of("a", Kind::Delete), range("b", "c"), range("", ""), vec![put("", "2")]]);
+        let range = |key, end: &str| of(key, OperationKind::DeleteRange(end.into()));
+        assert_eq!(operations, [of("a", OperationKind::Delete), range("b", "c"), range("", ""), vec![put("", "2")]]);
     }
 
     #[test]

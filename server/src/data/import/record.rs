@@ -41,11 +41,11 @@ pub(super) fn unit_of(field: &str) -> &'static str {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Operation {
     pub(super) key: Vec<u8>,
-    pub(super) kind: Kind,
+    pub(super) kind: OperationKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OperationKind {
     /// Writes the key.
     Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
     /// Deletes the key.
@@ -57,15 +57,15 @@ pub(super) enum Kind {
 impl Operation {
     pub(super) fn bytes(&self) -> u64 {
         let more = match &self.kind {
-            Kind::Put { value, metadata, .. } => value.len() + metadata.fields.len(),
-            Kind::Delete => 0,
-            Kind::DeleteRange(end) => end.len(),
+            OperationKind::Put { value, metadata, .. } => value.len() + metadata.fields.len(),
+            OperationKind::Delete => 0,
+            OperationKind::DeleteRange(end) => end.len(),
         };
         (self.key.len() + more) as u64
     }
 
     pub(super) const fn is_range(&self) -> bool {
-        matches!(self.kind, Kind::DeleteRange(_))
+        matches!(self.kind, OperationKind::DeleteRange(_))
     }
 }
 
@@ -168,13 +168,13 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
         }
         if !has_end {
             check_key(&key)?;
-            return Ok(Some(Operation { key, kind: Kind::Delete }));
+            return Ok(Some(Operation { key, kind: OperationKind::Delete }));
         }
         let end = bytes("end", parsed.end, parsed.end_base64)?;
         if !end.is_empty() && end <= key {
             return Err("\"end\" must be after \"key\"".to_owned());
         }
-        return Ok(Some(Operation { key, kind: Kind::DeleteRange(end) }));
+        return Ok(Some(Operation { key, kind: OperationKind::DeleteRange(end) }));
     }
     if has_end {
         return Err("\"end\" needs \"delete\":true".to_owned());
@@ -199,7 +199,7 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
     }
     let fields = bytes("metadata", None, Some(parsed.metadata_base64.unwrap_or_default()))?;
     let ttl = ttl_ms.map(Duration::from_millis);
-    Ok(Some(Operation { key, kind: Kind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
+    Ok(Some(Operation { key, kind: OperationKind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
 }
 
 fn warn_of_unit(expiry_us: u64) {
@@ -231,7 +231,7 @@ mod tests {
     fn expiry_becomes_a_ttl() {
         let line = |rest: &str| format!("{{\"key\":\"a\",\"value\":\"1\",{rest}}}");
         let ttl_of = |o: Operation| match o.kind {
-            Kind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
+            OperationKind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
             other => panic!("{other:?}"),
         };
         let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|o| o.map(ttl_of));

@@ -8,7 +8,7 @@ use mainstay_client::{Change, Client, Operation};
 
 use super::differences::Difference;
 use super::series::deletes;
-use super::written::{Written, common_prefix};
+use super::written::{WriteDetails, common_prefix};
 
 /// Maximum memory for later deletes, and what each costs besides its keys.
 const BYTES_MAX: usize = 256 << 20;
@@ -26,12 +26,12 @@ struct Delete {
 
 /// The keys that later deletes have covered.
 #[derive(Debug)]
-pub(super) struct Covered {
+pub(super) struct CoveredKeys {
     /// The reverted writes, their keys, and a prefix of those.
     reverted: HashSet<u64>,
     wanted: KeyMap<()>,
     prefix: Vec<u8>,
-    /// See [`Written::next_part_key`]. Nobody means to delete it again.
+    /// See [`WriteDetails::next_part_key`]. Nobody means to delete it again.
     next_part_key: Option<Vec<u8>>,
     /// The LSN of the last such part.
     pub(super) last_part: Option<u64>,
@@ -41,9 +41,9 @@ pub(super) struct Covered {
     bytes: usize,
 }
 
-impl Covered {
+impl CoveredKeys {
     /// `selected` is the prefix that the user has named, and may be the only one that the user is allowed to read.
-    pub(super) fn after(Written { steps: writes, next_part_key, .. }: &Written, selected: &[u8]) -> Self {
+    pub(super) fn after(WriteDetails { steps: writes, next_part_key, .. }: &WriteDetails, selected: &[u8]) -> Self {
         let ranges = || writes.iter().flat_map(|write| &write.ranges);
         // A further part can only be recognized with its keys beyond those.
         let common = common_prefix(ranges().flat_map(|(start, end)| [&start[..], &end[..]]));

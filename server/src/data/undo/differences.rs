@@ -17,22 +17,22 @@ const CHANGES_MAX: u32 = 10_000;
 const EXPIRY_TOLERANCE_US: u64 = 2_000_000;
 
 /// The first key, and the key after the last one. An empty end is the end of the keyspace.
-pub(super) type Range = (Vec<u8>, Vec<u8>);
-type Stored = (Entry, Metadata);
+pub(super) type KeyRange = (Vec<u8>, Vec<u8>);
+type StoredEntry = (Entry, Metadata);
 
 /// The two moments to compare.
 #[derive(Debug)]
-pub(super) struct Moments {
+pub(super) struct MomentPair {
     /// In order, and without overlap.
-    pub(super) ranges: Vec<Range>,
+    pub(super) ranges: Vec<KeyRange>,
     pub(super) old: u64,
     pub(super) new: u64,
-    pub(super) kind: Kind,
+    pub(super) kind: IntervalKind,
 }
 
 /// What lies between two moments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum IntervalKind {
     /// All writes up to now.
     Everything,
     /// One write with this commit timestamp. Later ones must stay.
@@ -41,26 +41,32 @@ pub(super) enum Kind {
     WriteWithoutLog,
 }
 
-impl Moments {
-    pub(super) const fn around(ranges: Vec<Range>, lsn: u64, commit_ts_us: u64) -> Self {
-        Self { ranges, old: lsn.saturating_sub(1), new: lsn, kind: Kind::Write(commit_ts_us) }
+impl MomentPair {
+    pub(super) const fn around(ranges: Vec<KeyRange>, lsn: u64, commit_ts_us: u64) -> Self {
+        Self { ranges, old: lsn.saturating_sub(1), new: lsn, kind: IntervalKind::Write(commit_ts_us) }
     }
 
-    pub(super) fn without_log(range: Range, lsn: u64) -> Self {
-        Self { kind: Kind::WriteWithoutLog, ..Self::around(vec![range], lsn, 0) }
+    pub(super) fn without_log(range: KeyRange, lsn: u64) -> Self {
+        Self { kind: IntervalKind::WriteWithoutLog, ..Self::around(vec![range], lsn, 0) }
     }
 
     /// Compares what a key was at both moments.
-    fn compare(&self, key: Vec<u8>, old: Option<Stored>, new: Option<Stored>, now_us: u64) -> Option<Difference> {
-        let tolerance = if self.kind == Kind::Everything { EXPIRY_TOLERANCE_US } else { 0 };
+    fn compare(
+        &self,
+        key: Vec<u8>,
+        old: Option<StoredEntry>,
+        new: Option<StoredEntry>,
+        now_us: u64,
+    ) -> Option<Difference> {
+        let tolerance = if self.kind == IntervalKind::Everything { EXPIRY_TOLERANCE_US } else { 0 };
         let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
             a.value == b.value && of_a == of_b && a.expiry_us.abs_diff(b.expiry_us) <= tolerance
         });
         let has_expired = |at_us| old.as_ref().is_some_and(|(e, _)| (1..=at_us).contains(&e.expiry_us));
         let is_reported = match self.kind {
-            Kind::Everything => false,
-            Kind::Write(commit_ts_us) => old.is_some() && !has_expired(commit_ts_us),
-            Kind::WriteWithoutLog => old.is_some(),
+            IntervalKind::Everything => false,
+            IntervalKind::Write(commit_ts_us) => old.is_some() && !has_expired(commit_ts_us),
+            IntervalKind::WriteWithoutLog => old.is_some(),
         };
         let old = if has_expired(now_us) { None } else { old };
         let (version, expiry_us) = new.map_or((None, 0), |(e, _)| (Some(e.version), e.expiry_us));
@@ -75,7 +81,7 @@ impl Moments {
 pub(super) struct Difference {
     pub(super) key: Vec<u8>,
     /// The old value, unless there was none, or it would have expired by now.
-    pub(super) old: Option<Stored>,
+    pub(super) old: Option<StoredEntry>,
     /// LSN of the new moment.
     pub(super) lsn: u64,
     /// The new version, if the key exists, and its expiry or 0.
@@ -120,15 +126,15 @@ impl Difference {
 }
 
 /// The differences of all steps, each in key order.
-pub(super) struct Differences<'a> {
+pub(super) struct DifferenceScan<'a> {
     client: &'a Client,
-    ranges: Box<dyn Iterator<Item = (&'a Moments, &'a Range)> + Send + 'a>,
-    scans: Option<(&'a Moments, Scans)>,
+    ranges: Box<dyn Iterator<Item = (&'a MomentPair, &'a KeyRange)> + Send + 'a>,
+    scans: Option<(&'a MomentPair, Scans)>,
     found: VecDeque<Difference>,
 }
 
-impl<'a> Differences<'a> {
-    pub(super) fn new(client: &'a Client, steps: &'a [Moments]) -> Self {
+impl<'a> DifferenceScan<'a> {
+    pub(super) fn new(client: &'a Client, steps: &'a [MomentPair]) -> Self {
         let ranges =
             Box::new(steps.iter().flat_map(|moments| moments.ranges.iter().map(move |range| (moments, range))));
         Self { client, ranges, scans: None, found: VecDeque::new() }
@@ -150,7 +156,7 @@ impl<'a> Differences<'a> {
                 bytes += difference.bytes();
                 found.push(difference);
             }
-            if moments.kind != Kind::Everything {
+            if moments.kind != IntervalKind::Everything {
                 mark_later_changes(self.client, &mut found, moments).await?;
             }
             self.found = found.into();
@@ -161,7 +167,11 @@ impl<'a> Differences<'a> {
 
 /// Marks the keys that were put after the new moment. A condition cannot notice that a key was created and deleted again. The log
 /// knows more about deletes than the history, so those only count here without it.
-async fn mark_later_changes(client: &Client, all: &mut [Difference], moments: &Moments) -> mainstay_client::Result<()> {
+async fn mark_later_changes(
+    client: &Client,
+    all: &mut [Difference],
+    moments: &MomentPair,
+) -> mainstay_client::Result<()> {
     let lsn = moments.new;
     let mut parts = vec![all];
     while let Some(part) = parts.pop() {
@@ -170,7 +180,7 @@ async fn mark_later_changes(client: &Client, all: &mut [Difference], moments: &M
         for change in history.changes.iter().filter(|change| change.lsn > lsn) {
             let found = part.binary_search_by(|d| d.key[..].cmp(&change.key)).ok();
             let Some(d) = found.and_then(|at| part.get_mut(at)) else { continue };
-            let is_delete = moments.kind == Kind::WriteWithoutLog && !d.has_expired_at(change.commit_ts_us);
+            let is_delete = moments.kind == IntervalKind::WriteWithoutLog && !d.has_expired_at(change.commit_ts_us);
             d.has_changed_later |= change.value.is_some() || is_delete;
         }
         // The newest changes come first, so those of busy keys can hide the others.
@@ -186,11 +196,11 @@ async fn mark_later_changes(client: &Client, all: &mut [Difference], moments: &M
 struct Scans {
     old: LongScan,
     new: LongScan,
-    next: (Option<Stored>, Option<Stored>),
+    next: (Option<StoredEntry>, Option<StoredEntry>),
 }
 
 impl Scans {
-    async fn open(client: &Client, (start, end): &Range, moments: &Moments) -> mainstay_client::Result<Self> {
+    async fn open(client: &Client, (start, end): &KeyRange, moments: &MomentPair) -> mainstay_client::Result<Self> {
         let scan =
             |at_lsn| LongScan::open(client, start, end, ReadOptions { consistency: Consistency::Primary, at_lsn });
         let mut old = scan(moments.old).await?;
@@ -199,7 +209,7 @@ impl Scans {
         Ok(Self { old, new, next })
     }
 
-    async fn next(&mut self, moments: &Moments) -> mainstay_client::Result<Option<Difference>> {
+    async fn next(&mut self, moments: &MomentPair) -> mainstay_client::Result<Option<Difference>> {
         loop {
             let key = match &self.next {
                 (None, None) => return Ok(None),

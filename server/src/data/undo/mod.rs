@@ -21,15 +21,15 @@ use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
-use super::keys::{Keys, KeysArgs};
-use crate::failure::Hint;
-use crate::notation::{Json, Notation};
-use crate::output::{self, Format};
-use crate::{Global, connect};
-use covered::Covered;
-use differences::{Difference, Differences, Kind, Moments};
-use revert::{Revert, UndoReport};
-use written::{Writes, Written};
+use super::keys::{KeySelection, KeysArgs};
+use crate::failure::HintedError;
+use crate::notation::{JsonValue, Notation};
+use crate::output::{self, OutputFormat};
+use crate::{GlobalArgs, connect};
+use covered::CoveredKeys;
+use differences::{Difference, DifferenceScan, IntervalKind, MomentPair};
+use revert::{RevertPlan, UndoReport};
+use written::{WriteDetails, WriteRange};
 
 /// Number of changes to show before asking for a confirmation.
 const SHOWN: u64 = 20;
@@ -55,7 +55,7 @@ pub struct UndoArgs {
     /// Revert only the write at this LSN, except for the keys that have changed since; KEY or --prefix narrows it.
     /// FIRST..LAST reverts a delete that was sent in several writes
     #[arg(long, value_name = "LSN")]
-    write: Option<Writes>,
+    write: Option<WriteRange>,
     /// Revert all writes of these keys after this moment: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
     to: Option<Moment>,
@@ -71,8 +71,8 @@ pub struct UndoArgs {
 }
 
 impl UndoArgs {
-    fn keys(&self) -> anyhow::Result<Keys<'_>> {
-        if self.write.is_some() && !self.keys.is_given() { Ok(Keys::Prefix("")) } else { self.keys.keys() }
+    fn keys(&self) -> anyhow::Result<KeySelection<'_>> {
+        if self.write.is_some() && !self.keys.is_given() { Ok(KeySelection::Prefix("")) } else { self.keys.keys() }
     }
 
     /// Adds advice to the error of a moment that can no longer be read.
@@ -87,7 +87,9 @@ impl UndoArgs {
             (None, writes) => format!("--to-lsn {}", writes.map_or(0, |writes| writes.first - 1)),
         };
         let prefix = match self.keys() {
-            Ok(Keys::One(text) | Keys::Prefix(text)) if self.notation.is_text() && !text.is_empty() => shell_word(text),
+            Ok(KeySelection::One(text) | KeySelection::Prefix(text)) if self.notation.is_text() && !text.is_empty() => {
+                shell_word(text)
+            }
             _ => "PREFIX".to_owned(),
         };
         let next = format!(
@@ -95,45 +97,45 @@ impl UndoArgs {
              later values of all keys with that prefix, and deletes none; if keys were only deleted, \
              `mainstay restore --before {prefix} --prefix {prefix} | mainstay import - --if-absent` keeps those"
         );
-        Hint { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
+        HintedError { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
     }
 }
 
 #[derive(Serialize)]
 struct Line<'a> {
     change: &'a str,
-    key: Json<'a>,
+    key: JsonValue<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Json<'a>>,
+    value: Option<JsonValue<'a>>,
 }
 
-fn show(out: &mut impl std::io::Write, format: Format, notation: Notation, d: &Difference) -> anyhow::Result<()> {
+fn show(out: &mut impl std::io::Write, format: OutputFormat, notation: Notation, d: &Difference) -> anyhow::Result<()> {
     let (change, value) = match &d.old {
         _ if d.has_changed_later => ("keep", None),
         Some((e, _)) => ("put", Some(&e.value[..])),
         None => ("delete", None),
     };
     match (format, value) {
-        (Format::Json, _) => {
+        (OutputFormat::Json, _) => {
             json_line(out, &Line { change, key: notation.json(&d.key), value: value.map(|v| notation.json(v)) })?;
         }
-        (Format::Table, Some(value)) => {
+        (OutputFormat::Table, Some(value)) => {
             writeln!(out, "{change}\t{}\t{}", notation.column(&d.key), notation.column(value))?;
         }
-        (Format::Table, None) => writeln!(out, "{change}\t{}", notation.column(&d.key))?,
+        (OutputFormat::Table, None) => writeln!(out, "{change}\t{}", notation.column(&d.key))?,
     }
     Ok(())
 }
 
-pub(crate) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     Box::pin(undo(global, &args, &client)).await.map_err(|e| args.explain(e))
 }
 
-async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Result<Exit> {
+async fn undo(global: &GlobalArgs, args: &UndoArgs, client: &Client) -> anyhow::Result<Exit> {
     let keys = args.keys()?;
     let range = keys.range(args.notation)?;
-    if matches!(keys, Keys::One("")) {
+    if matches!(keys, KeySelection::One("")) {
         output::eprint(
             "warning: KEY is empty, so this reverts no other key; if KEY comes from a variable, check that it is set",
         );
@@ -146,19 +148,23 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
             if is_future {
                 return nothing_done(global, args, &UndoReport::at(old)).map(|()| Exit::Warnings);
             }
-            let all =
-                Moments { ranges: vec![range.clone()], old, new: client.lsn_at(0).await?, kind: Kind::Everything };
-            Written { steps: vec![all], ..Written::default() }
+            let all = MomentPair {
+                ranges: vec![range.clone()],
+                old,
+                new: client.lsn_at(0).await?,
+                kind: IntervalKind::Everything,
+            };
+            WriteDetails { steps: vec![all], ..WriteDetails::default() }
         }
     };
     let kind = written.steps.first().map(|step| step.kind);
-    let covered = matches!(kind, Some(Kind::Write(_))).then(|| Covered::after(&written, &prefix));
-    let mut revert = Revert { client, steps: &written.steps, covered, notation: args.notation };
+    let covered = matches!(kind, Some(IntervalKind::Write(_))).then(|| CoveredKeys::after(&written, &prefix));
+    let mut revert = RevertPlan { client, steps: &written.steps, covered, notation: args.notation };
     let planned = preview(global, args, &mut revert).await?;
     let mut warnings = Vec::new();
     let series = match revert.covered.as_ref().and_then(|covered| covered.last_part) {
         // Only its end shows where a series begins.
-        Some(last) => Writes { first: last, last }.read(client, range, &prefix).await?.series_began.zip(Some(last)),
+        Some(last) => WriteRange { first: last, last }.read(client, range, &prefix).await?.series_began.zip(Some(last)),
         None => written.series_began.zip(args.write.map(|writes| writes.last)),
     };
     if let Some((first, last)) = series {
@@ -167,7 +173,7 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
             series_command(first, last, Some(keys), args.notation)
         ));
     }
-    if kind == Some(Kind::WriteWithoutLog) && planned.put > 0 {
+    if kind == Some(IntervalKind::WriteWithoutLog) && planned.put > 0 {
         let unknown = "whether it ends a series of deletes, and whether clients have deleted its keys again";
         warnings.push(format!("the log no longer has this write, so it is unknown {unknown}"));
     }
@@ -177,9 +183,9 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
 }
 
 /// Returns the command that reverts a series of deletes, in backticks.
-pub(super) fn series_command(first: u64, last: u64, keys: Option<Keys<'_>>, notation: Notation) -> String {
+pub(super) fn series_command(first: u64, last: u64, keys: Option<KeySelection<'_>>, notation: Notation) -> String {
     match keys.filter(|_| notation.is_text()) {
-        Some(Keys::Prefix(prefix)) if !prefix.is_empty() => {
+        Some(KeySelection::Prefix(prefix)) if !prefix.is_empty() => {
             format!("`mainstay undo --write {first}..{last} --prefix={}`", shell_word(prefix))
         }
         _ => format!("`mainstay undo --write {first}..{last}`"),
@@ -187,10 +193,10 @@ pub(super) fn series_command(first: u64, last: u64, keys: Option<Keys<'_>>, nota
 }
 
 /// Counts what would change, and shows all of it or its start.
-async fn preview(global: &Global, args: &UndoArgs, revert: &mut Revert<'_>) -> anyhow::Result<UndoReport> {
+async fn preview(global: &GlobalArgs, args: &UndoArgs, revert: &mut RevertPlan<'_>) -> anyhow::Result<UndoReport> {
     let mut planned = revert.new_report();
     let mut out = output::stdout();
-    let mut differences = Differences::new(revert.client, revert.steps);
+    let mut differences = DifferenceScan::new(revert.client, revert.steps);
     revert.catch_up().await?;
     while let Some(mut difference) = differences.next().await? {
         revert.mark(&mut difference);
@@ -200,7 +206,7 @@ async fn preview(global: &Global, args: &UndoArgs, revert: &mut Revert<'_>) -> a
         } else if args.dry_run {
             show(&mut out, global.output, args.notation, &difference)?;
         } else if !args.yes && planned.put + planned.deleted + planned.changed_meanwhile <= SHOWN {
-            show(&mut std::io::stderr(), Format::Table, args.notation, &difference)?;
+            show(&mut std::io::stderr(), OutputFormat::Table, args.notation, &difference)?;
         }
     }
     out.flush()?;
@@ -208,15 +214,15 @@ async fn preview(global: &Global, args: &UndoArgs, revert: &mut Revert<'_>) -> a
 }
 
 async fn carry_out(
-    global: &Global,
+    global: &GlobalArgs,
     args: &UndoArgs,
-    revert: &mut Revert<'_>,
+    revert: &mut RevertPlan<'_>,
     planned: &UndoReport,
 ) -> anyhow::Result<Exit> {
     let UndoReport { to_lsn: then, put, deleted, changed_meanwhile: kept, expired, .. } = *planned;
     if put + deleted + kept + expired == 0 {
         match args.write {
-            Some(Writes { last, .. }) => {
+            Some(WriteRange { last, .. }) => {
                 output::eprint(format!("nothing to undo: LSN {last} has no effect on the data"))
             }
             None => explain_no_change(args.keys()?, then),
@@ -261,17 +267,17 @@ async fn carry_out(
     Ok(if done.changed_meanwhile > 0 || done.keeps_wrong_value { Exit::Warnings } else { Exit::Ok })
 }
 
-fn nothing_done(global: &Global, args: &UndoArgs, report: &UndoReport) -> anyhow::Result<()> {
-    if global.output == Format::Json && !args.dry_run {
+fn nothing_done(global: &GlobalArgs, args: &UndoArgs, report: &UndoReport) -> anyhow::Result<()> {
+    if global.output == OutputFormat::Json && !args.dry_run {
         output::print(global.output, report, String::new)?;
     }
     Ok(())
 }
 
-fn explain_no_change(keys: Keys<'_>, lsn: u64) {
+fn explain_no_change(keys: KeySelection<'_>, lsn: u64) {
     let selection = match keys {
-        Keys::One(key) => format!("{key:?}"),
-        Keys::Prefix(prefix) => format!("--prefix {prefix:?}"),
+        KeySelection::One(key) => format!("{key:?}"),
+        KeySelection::Prefix(prefix) => format!("--prefix {prefix:?}"),
     };
     output::eprint(format!(
         "nothing to undo: the values at LSN {lsn} are the same as now, or have expired\n\

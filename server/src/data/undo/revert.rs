@@ -5,9 +5,9 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use serde::Serialize;
 
-use super::covered::Covered;
-use super::differences::{Difference, Differences, Moments, WRITE_BYTES, WRITE_KEYS};
-use crate::data::bulk::Bulk;
+use super::covered::CoveredKeys;
+use super::differences::{Difference, DifferenceScan, MomentPair, WRITE_BYTES, WRITE_KEYS};
+use crate::data::bulk::BulkWriter;
 use crate::data::put::AckLevel;
 use crate::notation::Notation;
 use crate::output;
@@ -47,15 +47,15 @@ impl UndoReport {
 }
 
 /// What is to be reverted.
-pub(super) struct Revert<'a> {
+pub(super) struct RevertPlan<'a> {
     pub(super) client: &'a Client,
     /// Newest first.
-    pub(super) steps: &'a [Moments],
-    pub(super) covered: Option<Covered>,
+    pub(super) steps: &'a [MomentPair],
+    pub(super) covered: Option<CoveredKeys>,
     pub(super) notation: Notation,
 }
 
-impl Revert<'_> {
+impl RevertPlan<'_> {
     pub(super) fn new_report(&self) -> UndoReport {
         UndoReport::at(self.steps.last().map_or(0, |step| step.old))
     }
@@ -83,8 +83,8 @@ impl Revert<'_> {
 
     pub(super) async fn write_back(&mut self) -> anyhow::Result<UndoReport> {
         let mut done = self.new_report();
-        let mut differences = Differences::new(self.client, self.steps);
-        let bulk = Bulk::new(self.client.clone(), AckLevel::Committed);
+        let mut differences = DifferenceScan::new(self.client, self.steps);
+        let bulk = BulkWriter::new(self.client.clone(), AckLevel::Committed);
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(difference) = differences.next().await? {
             bytes += difference.bytes();
@@ -102,7 +102,7 @@ impl Revert<'_> {
     /// Writes a batch atomically, without the keys that were changed meanwhile.
     async fn write_batch(
         &mut self,
-        bulk: &Bulk,
+        bulk: &BulkWriter,
         mut batch: Vec<Difference>,
         done: &mut UndoReport,
     ) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use mainstay_client::{Change, Client, Consistency, Operation, ReadOptions, Resul
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_node::service::prefix_end;
 
-use super::differences::Range;
+use super::differences::KeyRange;
 use super::written::common_prefix;
 
 /// How many records are searched for the previous write of a series, unless the user has said where it begins.
@@ -15,7 +15,7 @@ const WINDOW_FIRST: u64 = 16;
 const WINDOW_MAX: u64 = 16_384;
 
 /// The earlier writes of a series, newest first.
-pub(super) struct Earlier<'a> {
+pub(super) struct EarlierWrites<'a> {
     client: &'a Client,
     /// The prefix that the user has named.
     selected: &'a [u8],
@@ -26,7 +26,7 @@ pub(super) struct Earlier<'a> {
     scope: Vec<u8>,
 }
 
-impl<'a> Earlier<'a> {
+impl<'a> EarlierWrites<'a> {
     pub(super) fn than(client: &'a Client, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
         Self { client, selected, first, series: DeleteSeries::ending_with(deletes(last)), scope: scope(last, selected) }
     }
@@ -79,7 +79,7 @@ impl<'a> Earlier<'a> {
     }
 
     /// Returns the writes to the scope, each with the ranges that it deletes.
-    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(DeleteSummary, Vec<Range>)>> {
+    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(DeleteSummary, Vec<KeyRange>)>> {
         let mut changes = self.client.watch(from, &self.scope[..], upto).await?;
         let mut writes = Vec::new();
         while let Some(change) = changes.next().await? {
@@ -94,7 +94,7 @@ impl<'a> Earlier<'a> {
     }
 
     /// Counts the keys in ranges, until they are many. Those that can no longer be read may have been many.
-    async fn count(&self, ranges: &[Range], at_lsn: u64) -> Result<u64> {
+    async fn count(&self, ranges: &[KeyRange], at_lsn: u64) -> Result<u64> {
         let (mut keys, options) = (0, ReadOptions { consistency: Consistency::Primary, at_lsn });
         for (start, end) in ranges {
             let scan = Scan::range(&start[..], &end[..]).keys_only().limit(MANY).read(options);

@@ -3,18 +3,18 @@
 use mainstay_client::{Change, Client, Operation};
 use mainstay_node::codes::Exit;
 
-use super::differences::{Moments, Range};
-use super::series::{Earlier, deletes};
-use crate::failure::Hint;
+use super::differences::{KeyRange, MomentPair};
+use super::series::{EarlierWrites, deletes};
+use crate::failure::HintedError;
 
 /// One write, or the series of deletes between two.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Writes {
+pub(super) struct WriteRange {
     pub(super) first: u64,
     pub(super) last: u64,
 }
 
-impl std::str::FromStr for Writes {
+impl std::str::FromStr for WriteRange {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -26,18 +26,18 @@ impl std::str::FromStr for Writes {
 
 /// What the log says about the writes.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct WriteDetails {
     /// The moments around each write, newest first.
-    pub(super) steps: Vec<Moments>,
+    pub(super) steps: Vec<MomentPair>,
     /// The LSN of the first delete of a series that only ends with the write.
     pub(super) series_began: Option<u64>,
     /// The key that a further part of the same delete would repeat.
     pub(super) next_part_key: Option<Vec<u8>>,
 }
 
-impl Writes {
+impl WriteRange {
     /// Reads the writes. `prefix` is common to the `selected` keys.
-    pub(super) async fn read(self, client: &Client, selected: Range, prefix: &[u8]) -> anyhow::Result<Written> {
+    pub(super) async fn read(self, client: &Client, selected: KeyRange, prefix: &[u8]) -> anyhow::Result<WriteDetails> {
         // The selected keys alone may not show what belongs to a series. But not every user may read the others.
         if self.first < self.last
             && !prefix.is_empty()
@@ -48,7 +48,7 @@ impl Writes {
         self.read_under(client, selected, prefix).await
     }
 
-    async fn read_under(self, client: &Client, selected: Range, prefix: &[u8]) -> anyhow::Result<Written> {
+    async fn read_under(self, client: &Client, selected: KeyRange, prefix: &[u8]) -> anyhow::Result<WriteDetails> {
         let Self { first, last } = self;
         let read = async {
             // A watch would wait for a future LSN.
@@ -61,7 +61,10 @@ impl Writes {
             Ok(Some(write)) => write,
             // The old values can outlive the log, and the two moments differ only in what this write has changed.
             Err(e) if e.code() == "LOG_GONE" && first == last && last > 1 => {
-                return Ok(Written { steps: vec![Moments::without_log(selected, last)], ..Written::default() });
+                return Ok(WriteDetails {
+                    steps: vec![MomentPair::without_log(selected, last)],
+                    ..WriteDetails::default()
+                });
             }
             Err(e) => return Err(e.into()),
             Ok(None) => {
@@ -70,10 +73,10 @@ impl Writes {
             }
         };
         let is_series = first < last;
-        let mut earlier = Earlier::than(client, &write, prefix, is_series.then_some(first));
+        let mut earlier = EarlierWrites::than(client, &write, prefix, is_series.then_some(first));
         let next_part_key = deletes(&write).next_part_key().map(<[u8]>::to_vec);
         let mut written =
-            Written { steps: vec![around(write, &selected, is_series)], series_began: None, next_part_key };
+            WriteDetails { steps: vec![around(write, &selected, is_series)], series_began: None, next_part_key };
         while let Some(write) = earlier.next().await? {
             match is_series {
                 true => written.steps.push(around(write, &selected, true)),
@@ -104,16 +107,16 @@ impl Writes {
 
 fn not_found(what: String) -> anyhow::Error {
     let next = "`mainstay history --prefix PREFIX` lists the writes with their LSNs".to_owned();
-    Hint { what, next, exit: Exit::NotFound }.into()
+    HintedError { what, next, exit: Exit::NotFound }.into()
 }
 
 /// Returns the moments before and after a write. The keys of a part of a series are adjacent, so one range has all of them.
-fn around(write: Change, selected: &Range, is_part: bool) -> Moments {
+fn around(write: Change, selected: &KeyRange, is_part: bool) -> MomentPair {
     let mut ranges = within(write.operations.into_iter().map(range).collect(), selected);
     if is_part && let Some(((start, _), (_, end))) = ranges.first().zip(ranges.last()) {
         ranges = vec![(start.clone(), end.clone())];
     }
-    Moments::around(ranges, write.lsn, write.commit_ts_us)
+    MomentPair::around(ranges, write.lsn, write.commit_ts_us)
 }
 
 /// Returns the start that all keys have in common.
@@ -122,7 +125,7 @@ pub(super) fn common_prefix<'a>(keys: impl Iterator<Item = &'a [u8]>) -> &'a [u8
     keys.reduce(common).unwrap_or_default()
 }
 
-fn range(operation: Operation) -> Range {
+fn range(operation: Operation) -> KeyRange {
     match operation {
         Operation::Put { key, .. } | Operation::Delete { key } => (key.clone(), [key, vec![0]].concat()),
         Operation::DeleteRange { start, end } => (start, end),
@@ -130,10 +133,10 @@ fn range(operation: Operation) -> Range {
 }
 
 /// Returns the parts of the ranges that are selected, in order and without overlap.
-fn within(mut ranges: Vec<Range>, (first, last): &Range) -> Vec<Range> {
+fn within(mut ranges: Vec<KeyRange>, (first, last): &KeyRange) -> Vec<KeyRange> {
     let is_before = |key: &[u8], end: &[u8]| end.is_empty() || key < end;
     ranges.sort_unstable();
-    let mut parts: Vec<Range> = Vec::new();
+    let mut parts: Vec<KeyRange> = Vec::new();
     for (start, end) in ranges {
         let covered = parts.last().map(|(_, end)| end);
         if covered.is_some_and(Vec::is_empty) {
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn each_selected_key_is_in_one_range() {
-        let all = |text: &str| -> Vec<Range> {
+        let all = |text: &str| -> Vec<KeyRange> {
             text.split(' ').filter_map(|r| r.split_once('-')).map(|(a, b)| (a.into(), b.into())).collect()
         };
         for (written, selected, expected) in [

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_drill::scenario::demo::{Accident, AccidentReport, DemoCluster};
-use mainstay_drill::{Options, can_cut};
+use mainstay_drill::{DrillOptions, can_cut};
 use mainstay_node::codes::Exit;
 use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 
 use super::signals::signaled;
-use crate::output::{self, Format};
+use crate::output::{self, OutputFormat};
 use crate::terminal;
-use screen::{Key, Screen};
+use screen::{KeyCommand, Screen};
 use view::{View, table};
 
 /// Writes per second. Low, so that the demo leaves the machine usable and fills its disk slowly.
@@ -43,8 +43,8 @@ struct Report<'a> {
     accidents: &'a [AccidentReport],
 }
 
-fn settings() -> Options {
-    Options {
+fn settings() -> DrillOptions {
+    DrillOptions {
         mode: vec!["quorum".to_owned()],
         max_lag: None,
         delay: mainstay_drill::scenario::modes::DELAY,
@@ -71,7 +71,7 @@ fn settings() -> Options {
 ///
 /// # Errors
 /// Fails if the cluster does not start or does not recover.
-pub(crate) async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(format: OutputFormat, _: DemoArgs) -> anyhow::Result<Exit> {
     let reports = tokio::select! {
         // Handle signals before the first node starts.
         biased;
@@ -88,11 +88,11 @@ pub(crate) async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
     Ok(if is_good { Exit::Ok } else { Exit::NegativeVerdict })
 }
 
-async fn show(format: Format) -> anyhow::Result<Vec<AccidentReport>> {
+async fn show(format: OutputFormat) -> anyhow::Result<Vec<AccidentReport>> {
     let settings = settings();
     output::eprint("starting three nodes, a bucket and some load…");
     let mut cluster = DemoCluster::start(&settings, &drop).await?;
-    if format == Format::Table && terminal::is_interactive() {
+    if format == OutputFormat::Table && terminal::is_interactive() {
         interact(&mut cluster).await
     } else {
         tour(&mut cluster).await
@@ -120,16 +120,16 @@ async fn interact(cluster: &mut DemoCluster<'_>) -> anyhow::Result<Vec<AccidentR
     loop {
         let key = tokio::select! {
             key = screen.next_key() => key?,
-            () = &mut end => Key::Quit,
+            () = &mut end => KeyCommand::Quit,
         };
-        let Key::Cause(accident) = key else { break };
+        let KeyCommand::Cause(accident) = key else { break };
         screen.view.begin(accident);
         let mut happening = pin!(cluster.cause(accident));
         let report = loop {
             tokio::select! {
                 report = &mut happening => break report?,
                 // Other accidents have to wait until this one is over.
-                key = screen.next_key() => if key? == Key::Quit {
+                key = screen.next_key() => if key? == KeyCommand::Quit {
                     return Ok(screen.view.reports);
                 },
             }

@@ -8,17 +8,17 @@ use crate::terminal::Terminal;
 
 /// A key that the demo understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Key {
+pub(super) enum KeyCommand {
     Cause(Accident),
     Quit,
 }
 
-const fn key(code: KeyCode) -> Option<Key> {
+const fn key(code: KeyCode) -> Option<KeyCommand> {
     Some(match code {
-        KeyCode::Char('k') => Key::Cause(Accident::Kill),
-        KeyCode::Char('c') => Key::Cause(Accident::Cut),
-        KeyCode::Char('d') => Key::Cause(Accident::Delete),
-        KeyCode::Char('q') | KeyCode::Esc => Key::Quit,
+        KeyCode::Char('k') => KeyCommand::Cause(Accident::Kill),
+        KeyCode::Char('c') => KeyCommand::Cause(Accident::Cut),
+        KeyCode::Char('d') => KeyCommand::Cause(Accident::Delete),
+        KeyCode::Char('q') | KeyCode::Esc => KeyCommand::Quit,
         _ => return None,
     })
 }
@@ -42,7 +42,7 @@ impl Screen {
     ///
     /// # Errors
     /// Fails if the terminal cannot be written.
-    pub(super) async fn next_key(&mut self) -> anyhow::Result<Key> {
+    pub(super) async fn next_key(&mut self) -> anyhow::Result<KeyCommand> {
         loop {
             let code = self.terminal.next_key(|columns, rows| self.view.lines(columns, rows)).await?;
             if let Some(key) = key(code) {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 use mainstay_client::{Client, StatusResponse};
-use mainstay_drill::measure::{Clock, Sample, SampleKind, latency, rate};
+use mainstay_drill::measure::{CallSample, Clock, SampleKind, latency, rate};
 use mainstay_drill::report::table::seconds;
-use mainstay_status::{self as status, Answer, Overview};
+use mainstay_status::{self as status, ClusterOverview, EndpointResponse};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -29,8 +29,8 @@ pub(super) struct View {
     console: Option<String>,
     clock: Clock,
     begun_us: u64,
-    samples: Box<dyn Fn(u64) -> Vec<Sample> + Send>,
-    answers: watch::Receiver<Vec<Answer>>,
+    samples: Box<dyn Fn(u64) -> Vec<CallSample> + Send>,
+    answers: watch::Receiver<Vec<EndpointResponse>>,
     /// The accident that happens now, and when it began.
     now: Option<(Accident, u64)>,
     pub(super) reports: Vec<AccidentReport>,
@@ -46,7 +46,7 @@ pub(super) const fn doing(accident: Accident) -> &'static str {
     }
 }
 
-async fn ask(client: Client, answers: watch::Sender<Vec<Answer>>) {
+async fn ask(client: Client, answers: watch::Sender<Vec<EndpointResponse>>) {
     loop {
         answers.send_replace(status::ask(&client).await);
         tokio::time::sleep(ASK_EVERY).await;
@@ -159,8 +159,8 @@ impl View {
 }
 
 /// Returns the first sentence of `mainstay status`, without its details.
-fn verdict(answers: &[Answer]) -> (Tone, String) {
-    let Overview { survives_node_failures, sentences: [survives, _], .. } = Overview::new(answers);
+fn verdict(answers: &[EndpointResponse]) -> (Tone, String) {
+    let ClusterOverview { survives_node_failures, sentences: [survives, _], .. } = ClusterOverview::new(answers);
     let tone = if survives_node_failures.is_some_and(|n| n > 0) { Tone::Good } else { Tone::Bad };
     let short = survives.split(" (").next().unwrap_or_default().trim_end_matches('.');
     (tone, format!("{short}."))
@@ -179,7 +179,7 @@ fn node(id: u64, endpoint: &str, status: Option<&StatusResponse>, lead: Option<&
 }
 
 /// Returns a chart of the acknowledged writes, and their current rate and latency.
-fn load(samples: &[Sample], from_us: u64, now_us: u64) -> [Line; 2] {
+fn load(samples: &[CallSample], from_us: u64, now_us: u64) -> [Line; 2] {
     // Show only complete steps.
     let first = from_us.div_ceil(STEP_US);
     let end = now_us / STEP_US;
@@ -242,7 +242,7 @@ mod tests {
         let write = |ms: u64| {
             let done_us = ms * 1000;
             let ok = !(2000..3000).contains(&ms);
-            Sample {
+            CallSample {
                 kind: SampleKind::Write,
                 intended_us: done_us,
                 sent_us: done_us,

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 /// What is absent is not known.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Backups {
+pub(super) struct BackupSummary {
     /// Size of the newest base backup.
     pub(super) data_bytes: Option<u64>,
     /// The first and the last moment that can be restored.
@@ -29,7 +29,7 @@ pub(super) struct Backups {
     pub(super) has_open_split: Option<bool>,
 }
 
-impl Backups {
+impl BackupSummary {
     pub(super) async fn read(repository: &Repository, is_encrypted: bool, since_us: u64) -> Self {
         let (covered, catalog) =
             tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load_latest(repository));

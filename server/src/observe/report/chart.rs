@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use mainstay_backup::evidence::objectives::spans::{ObjectiveTotals, SpanTotals};
-use mainstay_drill::page::chart::{Area, BLUE, FONT, GRAY, GRID, PINK, RED, in_two_widths};
-use mainstay_status::period::Period;
+use mainstay_drill::page::chart::{BLUE, ChartArea, FONT, GRAY, GRID, PINK, RED, in_two_widths};
+use mainstay_status::period::PeriodReport;
 use maud::Markup;
 use plotters::prelude::*;
 
@@ -21,13 +21,13 @@ fn unit(length_us: u64) -> (u64, &'static str, &'static str) {
 }
 
 /// A single measurement: its time in microseconds, its value in milliseconds, and whether that is only an upper bound.
-pub(super) type Point = (u64, u64, bool);
+pub(super) type ChartPoint = (u64, u64, bool);
 
 /// Draws the highest value of each step, and the objective. Behind them, the height of a color is its share of the step.
 pub(super) fn draw(
-    period: &Period,
+    period: &PeriodReport,
     track: fn(&SpanTotals) -> &ObjectiveTotals,
-    points: &[Point],
+    points: &[ChartPoint],
 ) -> anyhow::Result<Markup> {
     let (x_unit_us, _, format) = unit(period.to_us - period.from_us);
     // Round numbers on the axis are then round times.
@@ -49,7 +49,7 @@ pub(super) fn draw(
             move |step: &SpanTotals| [step.from_us, step.to_us].map(|us| (x(us), y(value(track(step)).unwrap_or(0))));
         stretches.filter(|steps| !steps.is_empty()).map(move |steps| steps.iter().flat_map(ends).collect::<Vec<_>>())
     };
-    in_two_widths(210, |area: &Area<'_>, labels| {
+    in_two_widths(210, |area: &ChartArea<'_>, labels| {
         let mut chart = ChartBuilder::on(area);
         chart.margin(10).margin_right(30).x_label_area_size(40).y_label_area_size(56);
         let mut chart = chart.build_cartesian_2d(x(period.from_us)..x(period.to_us), 0.0..top)?;

@@ -15,14 +15,14 @@ use mainstay_node::codes::Exit;
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time;
-use mainstay_status::period::{Period, Request};
+use mainstay_status::period::{PeriodReport, PeriodRequest};
 use serde::Serialize;
 
 use super::events::collect;
 use crate::backup::{ClusterRepositoryArgs, relation};
 use crate::failure::usage;
-use crate::{Global, output};
-use backups::Backups;
+use crate::{GlobalArgs, output};
+use backups::BackupSummary;
 
 /// Write a page that shows whether the RPO and the RTO were met
 #[derive(Debug, Args)]
@@ -64,8 +64,8 @@ struct Report {
     /// The nodes that have added what is not in the repository yet.
     nodes: Vec<Reporter>,
     #[serde(flatten)]
-    period: Period,
-    backups: Backups,
+    period: PeriodReport,
+    backups: BackupSummary,
     /// When this report was made, in microseconds since the Unix epoch.
     made_us: u64,
     /// The command that makes it again.
@@ -81,7 +81,7 @@ struct Reporter {
 }
 
 /// Returns the answers of the running nodes of a cluster. There may be none.
-async fn ask_nodes(global: &Global, cluster: &str, repository: &Repository) -> Vec<DiagnoseResponse> {
+async fn ask_nodes(global: &GlobalArgs, cluster: &str, repository: &Repository) -> Vec<DiagnoseResponse> {
     let nodes = collect(global, 0).await.map(|collected| collected.nodes).unwrap_or_default();
     // A restored clone has the same cluster ID, but its recoveries and events belong to its own repository.
     let timelines = repository.timelines_by_age().await.unwrap_or_default();
@@ -102,7 +102,7 @@ fn shares_disk(nodes: &[DiagnoseResponse], repository: &Repository) -> Option<bo
     if repository.url().starts_with("file:") { own.map(|archive| archive.on_own_disk).max() } else { Some(false) }
 }
 
-pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(global: &GlobalArgs, args: ReportArgs) -> anyhow::Result<Exit> {
     let made_us = time::now_us();
     let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
     if from_us >= to_us {
@@ -114,9 +114,9 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     create_dir(&args.dir)?;
     let nodes = ask_nodes(global, &cluster, &repository).await;
     let ends_now = args.until.is_none_or(|until| until > made_us);
-    let request = Request { from_us, to_us, ends_now, created_us: repo.created_us };
-    let reading = async { Ok(Backups::read(&repository, repo.cipher.is_some(), from_us).await) };
-    let ((period, problems), backups) = tokio::try_join!(Period::collect(request, &repository, &nodes), reading)?;
+    let request = PeriodRequest { from_us, to_us, ends_now, created_us: repo.created_us };
+    let reading = async { Ok(BackupSummary::read(&repository, repo.cipher.is_some(), from_us).await) };
+    let ((period, problems), backups) = tokio::try_join!(PeriodReport::collect(request, &repository, &nodes), reading)?;
     let command = format!(
         "mainstay report audit --since {} --until {} --repository {}{}",
         time::utc(from_us),

@@ -8,12 +8,12 @@ use mainstay_status::events::Kind;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::{bytes, millis, millis_up};
 use mainstay_status::format::time::utc_seconds;
-use mainstay_status::period::{Outcome, Period, Request, is};
-use mainstay_status::recovery::Described;
+use mainstay_status::period::{ObjectiveOutcome, PeriodReport, PeriodRequest, is};
+use mainstay_status::recovery::RecoverySummary;
 use maud::{Markup, html};
 
 use super::Report;
-use super::chart::{self, Point};
+use super::chart::{self, ChartPoint};
 
 /// Where each figure comes from.
 const METHODS: [(&str, &str); 9] = [
@@ -76,7 +76,7 @@ fn percent(share: f64) -> String {
     }
 }
 
-fn worst(o: &Outcome) -> String {
+fn worst(o: &ObjectiveOutcome) -> String {
     match o.worst_ms {
         _ if o.unrestorable_ms > 0 => format!("nothing restorable for {}", millis_up(o.unrestorable_ms)),
         Some(ms) if o.worst_is_upper_bound => format!("at most {}", millis_up(ms)),
@@ -87,18 +87,18 @@ fn worst(o: &Outcome) -> String {
 }
 
 /// A prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
-fn worst_rto(o: &Outcome) -> String {
+fn worst_rto(o: &ObjectiveOutcome) -> String {
     let is_prediction = o.worst_source == Some("monitoring") && o.unrestorable_ms == 0;
     if is_prediction && matches!(o.worst_ms, Some(..1_000)) { "about 1 s or less".to_owned() } else { worst(o) }
 }
 
-fn objective(o: &Outcome) -> String {
+fn objective(o: &ObjectiveOutcome) -> String {
     let earlier: Vec<_> = o.earlier_objectives_ms.iter().copied().map(millis).collect();
     let earlier = if earlier.is_empty() { String::new() } else { format!(" (earlier {})", earlier.join(", ")) };
     o.objective_ms.map_or_else(|| "none".to_owned(), millis) + &earlier
 }
 
-fn outcome_card(title: &str, o: &Outcome, worst: &str, monitored: &str) -> Markup {
+fn outcome_card(title: &str, o: &ObjectiveOutcome, worst: &str, monitored: &str) -> Markup {
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
         "monitoring" => format!("The worst value is {monitored}. "),
         "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
@@ -126,7 +126,7 @@ fn events(
 }
 
 /// Returns a section for each kind of event that is recorded, and one sentence for all other kinds.
-fn history(p: &Period) -> Markup {
+fn history(p: &PeriodReport) -> Markup {
     let pause = |e: &ReportEvent| e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)));
     let result = |e: &ReportEvent| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
         _ if e.is_only_listed => "does not count".to_owned(),
@@ -163,10 +163,10 @@ fn list<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
 }
 
 fn points(
-    period: &Period,
+    period: &PeriodReport,
     tested: fn(&ReportEvent) -> Option<u64>,
-    achieved: fn(&Described) -> AchievedObjective,
-) -> Vec<Point> {
+    achieved: fn(&RecoverySummary) -> AchievedObjective,
+) -> Vec<ChartPoint> {
     let tests = period
         .tests
         .iter()
@@ -186,14 +186,14 @@ fn sources(report: &Report) -> String {
     }
 }
 
-fn period(p: &Period) -> String {
+fn period(p: &PeriodReport) -> String {
     let why = if p.begins_with_backups { " (when the backups began)" } else { "" };
     format!("{}{why} to {}", utc_seconds(p.from_us), utc_seconds(p.to_us))
 }
 
 /// Returns the verdict in one sentence, which an auditor can quote without the rest of the page.
-pub(super) fn headline(p: &Period, shares_disk: Option<bool>, has_open_split: bool) -> String {
-    let names = |is_so: fn(&Outcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
+pub(super) fn headline(p: &PeriodReport, shares_disk: Option<bool>, has_open_split: bool) -> String {
+    let names = |is_so: fn(&ObjectiveOutcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
         (true, true) => "the RPO and the RTO were",
         (true, false) => "the RPO was",
         (false, _) => "the RTO was",
@@ -227,7 +227,7 @@ pub(super) fn headline(p: &Period, shares_disk: Option<bool>, has_open_split: bo
 }
 
 /// Warns if the period is more than a tenth shorter than the requested one, because the backups began later.
-pub(super) fn short_period(p: &Period, request: Request) -> Option<String> {
+pub(super) fn short_period(p: &PeriodReport, request: PeriodRequest) -> Option<String> {
     const DAY_MS: u64 = 86_400_000;
     let length = |ms: u64| if ms < 2 * DAY_MS { millis(ms) } else { counted(ms / DAY_MS, "day") };
     let (covered_ms, requested_ms) = ((p.to_us - p.from_us) / 1000, (request.to_us - request.from_us) / 1000);
@@ -311,7 +311,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
 
 pub(super) fn text(report: &Report) -> String {
     let p = &report.period;
-    let row = |(name, o, worst): (&str, &Outcome, String)| {
+    let row = |(name, o, worst): (&str, &ObjectiveOutcome, String)| {
         let shares = [o.met_share, o.missed_share, o.unknown_share].map(percent);
         [&[name.to_owned(), objective(o), worst][..], &shares, &[met(o.is_met).to_owned()]].concat()
     };
@@ -341,9 +341,9 @@ mod tests {
     const DAY_US: u64 = 86_400_000_000;
 
     /// Returns a period without evidence, for which 30 days were requested.
-    fn month(created_us: u64) -> (Period, Request) {
-        let request = Request { from_us: 0, to_us: 30 * DAY_US, ends_now: false, created_us };
-        (Period::new(request, ObjectiveHistory::default(), Vec::new()), request)
+    fn month(created_us: u64) -> (PeriodReport, PeriodRequest) {
+        let request = PeriodRequest { from_us: 0, to_us: 30 * DAY_US, ends_now: false, created_us };
+        (PeriodReport::new(request, ObjectiveHistory::default(), Vec::new()), request)
     }
 
     #[test]
@@ -358,7 +358,13 @@ mod tests {
 
     #[test]
     fn only_a_measured_restore_is_shown_in_milliseconds() {
-        let of = |source| worst_rto(&Outcome { worst_ms: Some(2), worst_source: Some(source), ..Outcome::default() });
+        let of = |source| {
+            worst_rto(&ObjectiveOutcome {
+                worst_ms: Some(2),
+                worst_source: Some(source),
+                ..ObjectiveOutcome::default()
+            })
+        };
         assert_eq!(["monitoring", "drill"].map(of), ["about 1 s or less", "2 ms"]);
     }
 

@@ -22,7 +22,7 @@ pub enum HandOverCause {
 /// The fields that only some kinds of events have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Details {
+pub struct EventDetails {
     /// If the event ends a time in which clients could not write: the maximum length of that time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interrupted_ms: Option<u64>,
@@ -49,7 +49,7 @@ pub struct Details {
     pub is_only_listed: bool,
 }
 
-impl Details {
+impl EventDetails {
     /// Returns the details of a handover.
     #[must_use]
     pub fn of_hand_over(cause: HandOverCause) -> Self {

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{Details, Event, Level};
+use super::{Event, EventDetails, Level};
 
 /// Nodes that report the same text within this time report the same change.
 const SAME_WITHIN_US: u64 = 10_000_000;
 
 /// An event of the cluster. Several nodes may have reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Merged {
+pub struct MergedEvent {
     /// When the first node reported it, by the clock of that node, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// The nodes that reported it.
@@ -27,17 +27,17 @@ pub struct Merged {
     pub text: String,
     /// The fields for programs.
     #[serde(flatten)]
-    pub details: Details,
+    pub details: EventDetails,
 }
 
 /// Orders events by time. If several nodes report the same change, it is listed once.
 #[must_use]
-pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
+pub fn merge(mut events: Vec<Event>) -> Vec<MergedEvent> {
     events.sort_by_key(|e| (e.time_us, e.node));
-    let mut merged: Vec<Merged> = Vec::new();
+    let mut merged: Vec<MergedEvent> = Vec::new();
     for e in events {
         let recent = merged.partition_point(|m| m.time_us + SAME_WITHIN_US < e.time_us);
-        let is_same = |m: &Merged| {
+        let is_same = |m: &MergedEvent| {
             let is_equal = m.event == e.event && m.text == e.text && m.details == e.details;
             is_equal && !m.nodes.contains(&e.node)
         };
@@ -47,7 +47,7 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
                 same.nodes.insert(e.node);
                 same.times_us.insert(e.node, e.time_us);
             }
-            None => merged.push(Merged {
+            None => merged.push(MergedEvent {
                 time_us: e.time_us,
                 nodes: BTreeSet::from([e.node]),
                 times_us: BTreeMap::from([(e.node, e.time_us)]),
@@ -65,7 +65,7 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
 }
 
 /// Replaces "this node" by the node that reported the event, because a reader of the list does not know it.
-fn name_reporters(m: &mut Merged) {
+fn name_reporters(m: &mut MergedEvent) {
     let reporters: Vec<_> = m.nodes.iter().collect();
     let subject = match reporters[..] {
         [one] => format!("node {one}"),
@@ -85,7 +85,7 @@ mod tests {
             event: event.to_owned(),
             level: Level::Info,
             text: text.to_owned(),
-            details: Details::default(),
+            details: EventDetails::default(),
         }
     }
 

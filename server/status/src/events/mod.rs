@@ -5,8 +5,8 @@ mod merge;
 
 use serde::{Deserialize, Serialize};
 
-pub use details::{Details, HandOverCause};
-pub use merge::{Merged, merge};
+pub use details::{EventDetails, HandOverCause};
+pub use merge::{MergedEvent, merge};
 
 /// How urgent an event is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -229,7 +229,7 @@ pub struct Event {
     pub text: String,
     /// The fields for programs.
     #[serde(flatten)]
-    pub details: Details,
+    pub details: EventDetails,
 }
 
 impl Event {

@@ -10,16 +10,16 @@ use super::escape::is_control;
 const SCHEMA: u32 = 1;
 
 #[derive(Serialize)]
-struct Versioned<'a, T> {
+struct VersionedDocument<'a, T> {
     schema: u32,
     #[serde(flatten)]
     body: &'a T,
 }
 
 /// Also escapes the control characters that JSON allows in strings, because people read it in terminals, too.
-struct Escaping;
+struct EscapingFormatter;
 
-impl serde_json::ser::Formatter for Escaping {
+impl serde_json::ser::Formatter for EscapingFormatter {
     fn write_string_fragment<W: ?Sized + Write>(&mut self, out: &mut W, text: &str) -> std::io::Result<()> {
         if text.is_ascii() {
             return out.write_all(text.as_bytes());
@@ -36,8 +36,8 @@ impl serde_json::ser::Formatter for Escaping {
 
 /// Writes one versioned JSON object and a newline. `body` must serialize as an object.
 pub fn json_line(out: &mut impl Write, body: &impl Serialize) -> anyhow::Result<()> {
-    let mut json = serde_json::Serializer::with_formatter(&mut *out, Escaping);
-    Versioned { schema: SCHEMA, body }.serialize(&mut json).map_err(std::io::Error::from)?;
+    let mut json = serde_json::Serializer::with_formatter(&mut *out, EscapingFormatter);
+    VersionedDocument { schema: SCHEMA, body }.serialize(&mut json).map_err(std::io::Error::from)?;
     out.write_all(b"\n")?;
     Ok(())
 }

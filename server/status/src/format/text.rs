@@ -27,9 +27,9 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
 
 /// Bytes in JSON: a string if they are UTF-8, else `{"base64": "…"}`.
 #[derive(Clone, Copy, Debug)]
-pub struct Text<'a>(pub &'a [u8]);
+pub struct JsonBytes<'a>(pub &'a [u8]);
 
-impl Serialize for Text<'_> {
+impl Serialize for JsonBytes<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self.0) {
             Ok(text) => s.serialize_str(text),
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn json_uses_base64_for_invalid_utf8() {
-        assert_eq!(serde_json::to_string(&Text("hé".as_bytes())).unwrap(), "\"hé\"");
-        assert_eq!(serde_json::to_string(&Text(b"\xff")).unwrap(), "{\"base64\":\"/w==\"}");
+        assert_eq!(serde_json::to_string(&JsonBytes("hé".as_bytes())).unwrap(), "\"hé\"");
+        assert_eq!(serde_json::to_string(&JsonBytes(b"\xff")).unwrap(), "{\"base64\":\"/w==\"}");
     }
 }

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::events::{HandOverCause, Kind, Merged};
+use crate::events::{HandOverCause, Kind, MergedEvent};
 use crate::format::escape::markdown;
 use crate::format::time::utc_seconds;
 
@@ -50,37 +50,37 @@ pub struct Failover {
     cause: Cause,
     /// The cause as a sentence.
     explanation: String,
-    evidence: Vec<Merged>,
+    evidence: Vec<MergedEvent>,
 }
 
 /// The time in which a node was the primary.
 #[derive(Clone, Copy, Debug)]
-struct Term {
+struct PrimaryTenure {
     epoch: u64,
     node: u64,
     from_us: u64,
 }
 
-fn is(event: &Merged, kind: Kind) -> bool {
+fn is(event: &MergedEvent, kind: Kind) -> bool {
     event.event == kind.as_str()
 }
 
-const fn epoch(event: &Merged) -> Option<u64> {
+const fn epoch(event: &MergedEvent) -> Option<u64> {
     event.details.epoch
 }
 
 /// Whether a node reports that it has become the primary.
-pub(super) fn is_new_primary(event: &Merged) -> bool {
+pub(super) fn is_new_primary(event: &MergedEvent) -> bool {
     is(event, Kind::RoleChanged) && event.details.primary.is_some_and(|primary| event.nodes.contains(&primary))
 }
 
 /// Returns the terms in their order.
-fn terms(events: &[Merged]) -> Vec<Term> {
+fn tenures(events: &[MergedEvent]) -> Vec<PrimaryTenure> {
     let mut terms = BTreeMap::new();
     let mut confirmed = BTreeSet::new();
     for event in events.iter().filter(|e| is(e, Kind::RoleChanged)) {
         if let (Some(node), Some(epoch)) = (event.details.primary, epoch(event)) {
-            let term = terms.entry(epoch).or_insert(Term { epoch, node, from_us: event.time_us });
+            let term = terms.entry(epoch).or_insert(PrimaryTenure { epoch, node, from_us: event.time_us });
             if is_new_primary(event) {
                 term.node = node;
                 confirmed.insert(epoch);
@@ -88,7 +88,7 @@ fn terms(events: &[Merged]) -> Vec<Term> {
         }
     }
     // A voter can name a candidate that has lost. The events of that node then have no such term.
-    let is_refuted = |term: &Term| {
+    let is_refuted = |term: &PrimaryTenure| {
         let own = || events.iter().filter(|e| e.nodes.contains(&term.node));
         let is_covered = own().any(|e| e.time_us < term.from_us) && own().any(|e| e.time_us > term.from_us);
         is_covered && !confirmed.contains(&term.epoch)
@@ -98,21 +98,21 @@ fn terms(events: &[Merged]) -> Vec<Term> {
 
 /// Returns all failovers. `events` must be in order, and should begin long before the time of interest.
 #[must_use]
-pub fn failovers(events: &[Merged]) -> Vec<Failover> {
-    let terms = terms(events);
+pub fn failovers(events: &[MergedEvent]) -> Vec<Failover> {
+    let terms = tenures(events);
     terms.iter().zip(terms.iter().skip(1)).map(|(old, new)| failover(events, *old, *new)).collect()
 }
 
 /// Returns the first event with which the old primary explains the end of its term, and the cause that it shows.
-fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
+fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<(Cause, &MergedEvent)> {
     // Other nodes may have reported the same change earlier.
-    let time = |e: &Merged| e.times_us.get(&old.node).copied().unwrap_or(e.time_us);
+    let time = |e: &MergedEvent| e.times_us.get(&old.node).copied().unwrap_or(e.time_us);
     let mut own: Vec<_> = events.iter().filter(|e| e.nodes.contains(&old.node)).collect();
     own.sort_by_key(|e| time(e));
-    let is_role = |e: &Merged| is(e, Kind::RoleChanged);
+    let is_role = |e: &MergedEvent| is(e, Kind::RoleChanged);
     let began = own.iter().find(|e| is_role(e) && epoch(e) == Some(old.epoch)).map_or(old.from_us, |e| time(e));
     let ended = own.iter().find(|e| is_role(e) && epoch(e) > Some(old.epoch)).map_or(u64::MAX, |e| time(e));
-    let cause = |e: &Merged| {
+    let cause = |e: &MergedEvent| {
         let is_during = (began..ended).contains(&time(e));
         let is_near = (began..ended.saturating_add(SLACK_US)).contains(&time(e));
         let is_of_term = epoch(e) == Some(old.epoch);
@@ -130,22 +130,22 @@ fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
     };
     own.iter().find_map(|e| Some((cause(e)?, *e))).or_else(|| {
         // A node that is started with room on its disk does not report `writes_accepted`.
-        let is_restart = |e: &Merged| is(e, Kind::Started) && time(e) <= began;
-        let is_room = |e: &Merged| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted) || is_restart(e);
+        let is_restart = |e: &MergedEvent| is(e, Kind::Started) && time(e) <= began;
+        let is_room = |e: &MergedEvent| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted) || is_restart(e);
         let last = own.iter().rfind(|e| is_room(e) && time(e) < ended.saturating_add(SLACK_US))?;
         is(last, Kind::WritesRefused).then_some((Cause::DiskFull, *last))
     })
 }
 
-fn failover(events: &[Merged], old: Term, new: Term) -> Failover {
+fn failover(events: &[MergedEvent], old: PrimaryTenure, new: PrimaryTenure) -> Failover {
     let find = |kind| events.iter().find(|e| is(e, kind) && epoch(e) == Some(old.epoch));
     let (gone, asked) = (find(Kind::PrimaryGone), find(Kind::AskedToTakeOver));
-    let is_at_start = |e: &Merged| e.nodes.contains(&new.node) && e.time_us.abs_diff(new.from_us) < SLACK_US;
+    let is_at_start = |e: &MergedEvent| e.nodes.contains(&new.node) && e.time_us.abs_diff(new.from_us) < SLACK_US;
     let promoted = events.iter().find(|e| is(e, Kind::PromotedWithLoss) && is_at_start(e));
     let own = own_account(events, old);
     // A primary also reaches too few nodes if these are not running.
     let restarted = own.filter(|(cause, _)| *cause == Cause::NetworkCut).and_then(|(_, cut)| {
-        let is_between = |e: &Merged| (cut.time_us..new.from_us).contains(&e.time_us);
+        let is_between = |e: &MergedEvent| (cut.time_us..new.from_us).contains(&e.time_us);
         events.iter().find(|e| is(e, Kind::Started) && !e.nodes.contains(&old.node) && is_between(e))
     });
     // A primary that has handed over was killed only afterward.
@@ -174,7 +174,7 @@ fn failover(events: &[Merged], old: Term, new: Term) -> Failover {
     let evidence = [own.map(|(_, event)| event), restarted, gone, asked, promoted];
     let mut evidence: Vec<_> = evidence.into_iter().flatten().cloned().collect();
     evidence.sort_by_key(|e| e.time_us);
-    let Term { epoch, node: new_primary, from_us: time_us } = new;
+    let PrimaryTenure { epoch, node: new_primary, from_us: time_us } = new;
     Failover { time_us, old_primary: node, new_primary, epoch, cause, explanation, evidence }
 }
 

@@ -11,13 +11,13 @@ use mainstay_backup::evidence::recovery::RecoveryMethod;
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
-use crate::Overview;
-use crate::events::{Level, Merged};
+use crate::ClusterOverview;
+use crate::events::{Level, MergedEvent};
 use crate::format::escape::markdown;
 use crate::format::plural::{counted, counted_as};
 use crate::format::size::millis_up;
 use crate::format::time::utc_seconds;
-use crate::recovery::Described;
+use crate::recovery::RecoverySummary;
 use cause::is_new_primary;
 pub use cause::{Failover, failovers};
 
@@ -30,19 +30,19 @@ const COLUMNS: u64 = 72;
 
 /// What the nodes know about the time of the incident.
 #[derive(Debug)]
-pub struct Facts {
+pub struct IncidentFacts {
     /// Start, in microseconds since the Unix epoch.
     pub from_us: u64,
     /// End.
     pub to_us: u64,
     /// The state of the cluster now.
-    pub overview: Overview,
+    pub overview: ClusterOverview,
     /// The events in this time.
-    pub events: Vec<Merged>,
+    pub events: Vec<MergedEvent>,
     /// The changes of the primary in this time.
     pub failovers: Vec<Failover>,
     /// The recoveries in this time.
-    pub recoveries: Vec<Described>,
+    pub recoveries: Vec<RecoverySummary>,
     /// The lost writes of this time, each with the address of its node.
     pub lost: Vec<(String, LostWrites)>,
     /// Addresses of the nodes that did not answer.
@@ -68,7 +68,7 @@ impl Interruption {
 
 /// Writes that only one node had when another one became the primary.
 #[derive(Clone, Debug, Serialize)]
-struct Lost {
+struct LostWritesEntry {
     node: String,
     file: String,
     /// `None` if only the whole data of the node was kept.
@@ -78,7 +78,7 @@ struct Lost {
 
 /// The report of an incident.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct IncidentReport {
     cluster: String,
     from_us: u64,
     to_us: u64,
@@ -99,18 +99,18 @@ pub struct Report {
     #[serde(skip)]
     forgotten_until_us: Option<u64>,
     failovers: Vec<Failover>,
-    recoveries: Vec<Described>,
-    lost: Vec<Lost>,
-    events: Vec<Merged>,
+    recoveries: Vec<RecoverySummary>,
+    lost: Vec<LostWritesEntry>,
+    events: Vec<MergedEvent>,
     missing: Vec<String>,
     /// Whether all lost writes are in `lost`. After a promotion with loss, some may have existed only on a disk that failed.
     is_loss_known: bool,
 }
 
-impl Report {
+impl IncidentReport {
     /// Creates the report from what the nodes know.
     #[must_use]
-    pub fn new(facts: Facts) -> Self {
+    pub fn new(facts: IncidentFacts) -> Self {
         let interruptions = interruptions(&facts);
         let lost: Vec<_> = facts.lost.iter().map(|(node, l)| lost(node, l)).collect();
         let is_complete = facts.missing.is_empty();
@@ -152,12 +152,12 @@ impl Report {
     }
 }
 
-fn lost(node: &str, l: &LostWrites) -> Lost {
+fn lost(node: &str, l: &LostWrites) -> LostWritesEntry {
     let writes = (!l.whole_data).then_some(l.writes);
-    Lost { node: node.to_owned(), file: l.path.clone(), writes, may_be_acknowledged: l.committed }
+    LostWritesEntry { node: node.to_owned(), file: l.path.clone(), writes, may_be_acknowledged: l.committed }
 }
 
-fn interruptions(facts: &Facts) -> Vec<Interruption> {
+fn interruptions(facts: &IncidentFacts) -> Vec<Interruption> {
     let events = &facts.events;
     let is_handed_over = |at: u64| {
         let mut all = events.iter().filter(|e| e.event == "handed_over");
@@ -211,11 +211,11 @@ fn total_us(ranges: impl Iterator<Item = (u64, u64)>) -> u64 {
 }
 
 /// Finds new primaries that did not report how long writes had waited. One measurement explains only one of them.
-fn unmeasured(facts: &Facts) -> Vec<&Merged> {
+fn unmeasured(facts: &IncidentFacts) -> Vec<&MergedEvent> {
     let became: Vec<_> = facts.events.iter().filter(|e| is_new_primary(e)).collect();
     // Releases up to 0.4.0 do not name the epoch.
-    let epoch_of = |measured: &Merged| {
-        let distance = |e: &Merged| e.time_us.abs_diff(measured.time_us);
+    let epoch_of = |measured: &MergedEvent| {
+        let distance = |e: &MergedEvent| e.time_us.abs_diff(measured.time_us);
         let near = became.iter().filter(|e| e.nodes == measured.nodes && distance(e) < SAME_CHANGE_US);
         measured.details.epoch.or_else(|| near.min_by_key(|e| distance(e))?.details.epoch)
     };
@@ -226,7 +226,7 @@ fn unmeasured(facts: &Facts) -> Vec<&Merged> {
 }
 
 /// Returns the last time before a new primary at which the one before is known to have worked.
-fn last_known_primary_us(facts: &Facts, new: &Merged) -> u64 {
+fn last_known_primary_us(facts: &IncidentFacts, new: &MergedEvent) -> u64 {
     let earlier = facts.events.iter().rev().filter(|e| e.time_us < new.time_us);
     earlier.clone().find(|e| is_new_primary(e)).map_or(facts.from_us, |old| {
         // A primary that had lost its quorum would have said so.
@@ -239,7 +239,7 @@ fn last_known_primary_us(facts: &Facts, new: &Merged) -> u64 {
     })
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for IncidentReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -279,7 +279,7 @@ impl fmt::Display for Report {
     }
 }
 
-impl Report {
+impl IncidentReport {
     fn loss(&self) -> String {
         // Two recoveries can have lost the same writes.
         if let Some(writes) = self.recoveries.iter().filter_map(|r| r.lost_writes_at_least).max() {
@@ -404,30 +404,30 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use crate::events::Details;
+    use crate::events::EventDetails;
 
     use super::*;
 
     const START: u64 = 1_800_000_000_000_000;
 
-    fn event(second: u64, node: u64, event: &str, text: &str, interrupted_ms: Option<u64>) -> Merged {
-        Merged {
+    fn event(second: u64, node: u64, event: &str, text: &str, interrupted_ms: Option<u64>) -> MergedEvent {
+        MergedEvent {
             time_us: START + second * 1_000_000,
             nodes: BTreeSet::from([node]),
             times_us: [(node, START + second * 1_000_000)].into(),
             event: event.to_owned(),
             level: Level::Info,
             text: text.to_owned(),
-            details: Details { interrupted_ms, ..Details::default() },
+            details: EventDetails { interrupted_ms, ..EventDetails::default() },
         }
     }
 
-    fn facts(events: Vec<Merged>) -> Facts {
+    fn facts(events: Vec<MergedEvent>) -> IncidentFacts {
         let lead = mainstay_proto::v1::StatusResponse { role: "primary".into(), ..Default::default() };
-        Facts {
+        IncidentFacts {
             from_us: START,
             to_us: START + 3_600_000_000,
-            overview: Overview::new(&[("a:1".to_owned(), Ok(lead))]),
+            overview: ClusterOverview::new(&[("a:1".to_owned(), Ok(lead))]),
             events,
             failovers: Vec::new(),
             recoveries: Vec::new(),
@@ -438,7 +438,7 @@ mod tests {
 
     #[test]
     fn overlapping_interruptions_count_once() {
-        let report = Report::new(facts(vec![
+        let report = IncidentReport::new(facts(vec![
             event(100, 1, "handed_over", "handed over to node 2, as an operator requested", None),
             event(100, 2, "took_over", "node 2 took over", Some(2000)),
             event(200, 3, "took_over", "node 3 took over", Some(900)),
@@ -453,14 +453,14 @@ mod tests {
     #[test]
     fn a_switchover_does_not_explain_the_outage_after_it() {
         let became = |second, epoch| {
-            let details = Details { epoch: Some(epoch), primary: Some(2), ..Details::default() };
-            Merged { details, ..event(second, 2, "role_changed", "", None) }
+            let details = EventDetails { epoch: Some(epoch), primary: Some(2), ..EventDetails::default() };
+            MergedEvent { details, ..event(second, 2, "role_changed", "", None) }
         };
         for epoch in [Some(2), None] {
             let mut measured = event(100, 2, "took_over", "", Some(242));
             measured.details.epoch = epoch;
-            assert!(Report::new(facts(vec![became(100, 2), measured.clone()])).is_interruption_known);
-            let report = Report::new(facts(vec![became(100, 2), measured, became(109, 3)]));
+            assert!(IncidentReport::new(facts(vec![became(100, 2), measured.clone()])).is_interruption_known);
+            let report = IncidentReport::new(facts(vec![became(100, 2), measured, became(109, 3)]));
             assert!(!report.is_interruption_known && report.plot().contains("????"), "{report}");
             assert_eq!((report.interrupted_ms, report.measured_ms), (9242, 242));
         }
@@ -468,21 +468,21 @@ mod tests {
 
     #[test]
     fn the_report_never_claims_more_than_the_nodes_know() {
-        let details = Details { epoch: Some(2), primary: Some(1), ..Details::default() };
-        let became = Merged { details, ..event(10, 1, "role_changed", "", None) };
+        let details = EventDetails { epoch: Some(2), primary: Some(1), ..EventDetails::default() };
+        let became = MergedEvent { details, ..event(10, 1, "role_changed", "", None) };
         let measured = event(100, 2, "took_over", "node 2 took over", Some(25));
         for events in [vec![became.clone()], vec![became, measured]] {
-            let text = Report::new(facts(events)).to_string();
+            let text = IncidentReport::new(facts(events)).to_string();
             assert!(text.contains("**It is not known how long clients could not write."), "{text}");
         }
-        let incomplete = Facts { missing: vec!["b:1".to_owned()], ..facts(Vec::new()) };
-        let text = Report::new(incomplete).to_string();
+        let incomplete = IncidentFacts { missing: vec!["b:1".to_owned()], ..facts(Vec::new()) };
+        let text = IncidentReport::new(incomplete).to_string();
         assert!(text.contains("It is not known whether acknowledged writes were lost."), "{text}");
         let forced = event(10, 2, "promoted_with_loss", "promoted by force", None);
-        let text = Report::new(facts(vec![forced])).to_string();
+        let text = IncidentReport::new(facts(vec![forced])).to_string();
         assert!(text.contains("It is not known whether acknowledged writes were lost."), "{text}");
-        let without_primary = Facts { overview: Overview::new(&[]), ..facts(Vec::new()) };
-        let text = Report::new(without_primary).to_string();
+        let without_primary = IncidentFacts { overview: ClusterOverview::new(&[]), ..facts(Vec::new()) };
+        let text = IncidentReport::new(without_primary).to_string();
         assert!(text.contains("not over"), "{text}");
     }
 }

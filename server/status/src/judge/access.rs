@@ -1,11 +1,11 @@
 //! The rules for access: applications can log in, and a cluster is only as closed as its most open node.
 
-use crate::facts::{Facts, NodeFacts, Primary, Reported};
+use crate::facts::{ClusterFacts, NodeFacts, PrimaryFacts, ReportedValue};
 use crate::format::plural::counted_as;
 use crate::{Finding, Kind};
 
 /// Names the nodes that do not check users if another one does, and those that give callers without a user other roles.
-pub(super) fn differences(facts: &Facts) -> Vec<Finding> {
+pub(super) fn differences(facts: &ClusterFacts) -> Vec<Finding> {
     let with = |checks| facts.nodes().filter(move |node| node.checks_users == Some(checks));
     let Some(first) = with(true).next() else { return Vec::new() };
     let open = |node: &NodeFacts| {
@@ -27,12 +27,12 @@ pub(super) fn differences(facts: &Facts) -> Vec<Finding> {
     out
 }
 
-pub(super) fn suspended_users(node: &NodeFacts, primary: &Primary) -> Option<Finding> {
+pub(super) fn suspended_users(node: &NodeFacts, primary: &PrimaryFacts) -> Option<Finding> {
     let users = match primary.suspended_users {
-        Reported::Known(0) => return None,
-        Reported::Known(n) => counted_as(n, "user is", "users are"),
-        Reported::OlderRelease => return Some(super::older_release(node, "whether users are suspended")),
-        Reported::Unknown => {
+        ReportedValue::Known(0) => return None,
+        ReportedValue::Known(n) => counted_as(n, "user is", "users are"),
+        ReportedValue::OlderRelease => return Some(super::older_release(node, "whether users are suspended")),
+        ReportedValue::Unknown => {
             let text = format!("node {} could not read from its disk whether users are suspended", node.id);
             return Some(Finding::new(Kind::Unknown, text).on(node.id));
         }

@@ -2,7 +2,7 @@
 
 use mainstay_proto::v1::ListLinksResponse;
 
-use crate::facts::Links;
+use crate::facts::LinkFacts;
 use crate::format::size;
 use crate::links::{at_most, name};
 use crate::{Finding, Kind};
@@ -53,7 +53,7 @@ pub fn judge_links(all: &ListLinksResponse) -> Vec<Finding> {
     out
 }
 
-pub(super) fn findings(links: &Links) -> Vec<Finding> {
+pub(super) fn findings(links: &LinkFacts) -> Vec<Finding> {
     let Some(all) = &links.state else {
         return vec![Finding::new(Kind::Unknown, "the state of the links is unknown; see `mainstay link list`")];
     };

@@ -3,7 +3,7 @@
 use mainstay_replication::rule::Part;
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
-use crate::facts::{Member, NodeFacts, Primary, Replica};
+use crate::facts::{MemberFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
 use crate::failovers::amount;
 use crate::format::plural::counted;
 use crate::format::size;
@@ -12,11 +12,11 @@ use crate::{Finding, Kind};
 /// A replica that is further behind needs attention even if the cluster does not depend on it, in milliseconds.
 const LAG_MAX_MS: u64 = 30_000;
 
-pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
+pub(super) fn findings(node: &NodeFacts, p: &PrimaryFacts) -> Vec<Finding> {
     let mut out = Vec::from_iter(p.outage.map(|why| Finding::new(Kind::WritesBlocked, outage(p, why))));
     if let Some(bound) = p.bound {
         let left = p.members_that_are(Part::Voter).find(|m| !m.in_sync);
-        if let Some(Member { id, .. }) = left.filter(|_| bound.automatic && p.is_degraded) {
+        if let Some(MemberFacts { id, .. }) = left.filter(|_| bound.automatic && p.is_degraded) {
             let text = format!("there is no automatic failover until node {id} has returned and caught up");
             out.push(Finding::new(Kind::Degraded, text).on(*id));
         }
@@ -42,7 +42,7 @@ pub(super) fn findings(node: &NodeFacts, p: &Primary) -> Vec<Finding> {
     out
 }
 
-fn broken_connection(p: &Primary, pair: [u64; 2]) -> Finding {
+fn broken_connection(p: &PrimaryFacts, pair: [u64; 2]) -> Finding {
     let [a, b] = pair.map(|id| match p.members.iter().find(|m| m.id == id) {
         Some(member) => format!("node {id} at {}", member.peer_addr),
         None => format!("node {id}"),
@@ -52,7 +52,7 @@ fn broken_connection(p: &Primary, pair: [u64; 2]) -> Finding {
 }
 
 /// Says why writes wait, and names the command that ends that.
-fn outage(p: &Primary, why: CommitBlocker) -> String {
+fn outage(p: &PrimaryFacts, why: CommitBlocker) -> String {
     match why {
         CommitBlocker::TooFewCopies(copies) => format!(
             "outage: only {copies} of the {} voters with data can store writes, which is too few for mode {}. Bring the others \
@@ -69,7 +69,7 @@ fn outage(p: &Primary, why: CommitBlocker) -> String {
     }
 }
 
-fn replica(p: &Primary, r: &Replica) -> Option<Finding> {
+fn replica(p: &PrimaryFacts, r: &ReplicaFacts) -> Option<Finding> {
     let id = r.id;
     if r.needs_another_transfer {
         let text = format!(
@@ -96,7 +96,7 @@ fn replica(p: &Primary, r: &Replica) -> Option<Finding> {
 }
 
 /// Compares the failures that the cluster survives now with those that it survives when all voters have caught up.
-fn redundancy(node: &NodeFacts, p: &Primary) -> Option<Finding> {
+fn redundancy(node: &NodeFacts, p: &PrimaryFacts) -> Option<Finding> {
     let voters = || p.members.iter().filter(|m| m.votes());
     if voters().count() == 1 {
         return None;

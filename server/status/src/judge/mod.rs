@@ -18,7 +18,7 @@ mod zones;
 
 use serde::Serialize;
 
-use super::facts::{Facts, NodeFacts, Primary};
+use super::facts::{ClusterFacts, NodeFacts, PrimaryFacts};
 use super::format::size;
 use super::{Finding, Kind, Level};
 pub use links::judge_links;
@@ -50,7 +50,7 @@ impl Verdict {
 
 /// Returns all findings about a cluster.
 #[must_use]
-pub fn judge(facts: &Facts) -> Vec<Finding> {
+pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     let primary = facts.primary();
     let mut out = Vec::new();
     for (addr, node) in &facts.endpoints {
@@ -85,7 +85,7 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Adds the progress of its transfer to a node that is not connected. The primary does not know which node it sends one to.
-fn with_transfer(mut finding: Finding, facts: &Facts) -> Finding {
+fn with_transfer(mut finding: Finding, facts: &ClusterFacts) -> Finding {
     let lost = facts.nodes().find(|node| finding.kind == Kind::NodeLost && finding.node == Some(node.id));
     if let Some((done, total)) = lost.and_then(|node| node.transfer) {
         finding.text +=
@@ -104,7 +104,7 @@ pub fn judge_node(node: &NodeFacts) -> Vec<Finding> {
     out
 }
 
-fn as_primary(node: &NodeFacts, primary: &Primary) -> Vec<Finding> {
+fn as_primary(node: &NodeFacts, primary: &PrimaryFacts) -> Vec<Finding> {
     let mut out = members::findings(node, primary);
     out.extend(zones::findings(primary));
     out.extend(access::suspended_users(node, primary));
@@ -121,7 +121,7 @@ fn older_release(node: &NodeFacts, what: &str) -> Finding {
 }
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.
-fn two_clusters(facts: &Facts) -> Option<Finding> {
+fn two_clusters(facts: &ClusterFacts) -> Option<Finding> {
     let (first, node) = facts.primary_node().or_else(|| facts.answering().find(|(_, node)| node.history.is_some()))?;
     let a = node.history.as_ref()?;
     let (second, b) = facts.answering().find_map(|(addr, other)| {

@@ -2,7 +2,7 @@
 
 use mainstay_replication::core::SYNC_TIME_MAX;
 
-use crate::facts::{NodeFacts, Primary, Remote, Role, Standby};
+use crate::facts::{NodeFacts, PrimaryFacts, RemoteTableFacts, Role, StandbyFacts};
 use crate::format::plural::counted_as;
 use crate::format::size;
 use crate::{Finding, HOOK_WAITS, Kind};
@@ -62,7 +62,7 @@ pub(super) fn other_cluster(node: &NodeFacts) -> Option<Finding> {
 }
 
 /// Says why backups would change or stop if this node became the primary.
-pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&Primary>) -> Option<Finding> {
+pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&PrimaryFacts>) -> Option<Finding> {
     let is_only_here = primary.is_some_and(|p| p.archive.is_none()) && matches!(node.role, Role::Replica);
     let own = node.repository.as_ref().filter(|_| is_only_here);
     let only_here = own.map(|url| format!("it has the repository {url}, but the primary has none"));
@@ -72,7 +72,7 @@ pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&Primary>) -> Opt
 }
 
 /// Says that a node depends on a repository after an instant restore, and for how long.
-fn remote_text(r: &Remote, transfer: Option<(u64, u64)>) -> String {
+fn remote_text(r: &RemoteTableFacts, transfer: Option<(u64, u64)>) -> String {
     let left = match (&r.error, r.left_ms) {
         (Some(error), _) => format!("the last attempt to fetch them failed: {error}"),
         (None, None) => "it is fetching them".to_owned(),
@@ -94,7 +94,7 @@ fn remote_text(r: &Remote, transfer: Option<(u64, u64)>) -> String {
 }
 
 /// Checks that a standby has what is archived, and that a cluster still archives there.
-fn following(node: &NodeFacts, standby: &Standby) -> Option<Finding> {
+fn following(node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
     let (id, url) = (node.id, &standby.repository);
     let behind = |what: &str| Some(Finding::new(Kind::StandbyBehind, format!("standby {id}: {what}")));
     match (&standby.error, standby.lag_ms) {

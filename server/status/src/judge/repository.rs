@@ -1,18 +1,18 @@
 //! The rules for the archive, its copy, and the recovery objectives.
 
-use crate::facts::{Archive, Base, Facts, NodeFacts, Primary, Repository};
+use crate::facts::{ArchiveFacts, ClusterFacts, NewestBaseBackup, NodeFacts, PrimaryFacts, RepositoryFacts};
 use crate::format::size;
-use crate::{Finding, Kind, Loss};
+use crate::{Finding, Kind, PotentialLoss};
 
 /// Without an objective, an archive that is further behind needs attention, in milliseconds.
 const LAG_MAX_MS: u64 = 60_000;
 /// The same for the copy.
 const COPY_LAG_MAX_MS: u64 = 15 * 60_000;
 
-pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -> Vec<Finding> {
+pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &ArchiveFacts) -> Vec<Finding> {
     let first = &archive.repository;
     let mut out = Vec::new();
-    if archive.base == Base::None {
+    if archive.base == NewestBaseBackup::None {
         let next =
             if node.damaged_files > 0 { "damaged data cannot be backed up" } else { "the first one is on its way" };
         let text = format!("archive: there is no base backup yet, so nothing can be restored; {next}");
@@ -48,7 +48,7 @@ pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -
 }
 
 /// Names the restore points that no member needs. That is known only while all of them keep up, and have all their tables.
-pub(super) fn unused_points(facts: &Facts, primary: &Primary) -> Vec<Finding> {
+pub(super) fn unused_points(facts: &ClusterFacts, primary: &PrimaryFacts) -> Vec<Finding> {
     let is_known = primary.members.iter().all(|m| m.caught_up == Some(true) && !m.has_remote_tables)
         && facts.nodes().all(|node| node.remote.is_none());
     let names = primary.archive.iter().flat_map(|archive| &archive.unused_points).filter(|_| is_known);
@@ -62,7 +62,7 @@ pub(super) fn unused_points(facts: &Facts, primary: &Primary) -> Vec<Finding> {
 }
 
 /// Reports what audits and test restores have found. While uploads fail, it is no news that audits do, too.
-fn contents(name: &str, repository: &Repository, is_failing: bool) -> impl Iterator<Item = Finding> {
+fn contents(name: &str, repository: &RepositoryFacts, is_failing: bool) -> impl Iterator<Item = Finding> {
     let damage = repository.damage.as_ref().map(|damage| (Kind::RepositoryDamaged, damage.what.clone()));
     let unchecked = repository.audit_error.as_ref().filter(|_| !is_failing);
     let unchecked =
@@ -76,23 +76,25 @@ fn contents(name: &str, repository: &Repository, is_failing: bool) -> impl Itera
 }
 
 /// Reports that a restore could lose more than the primary can say, although the archive has no error \[I16\].
-fn unexplained(node: &NodeFacts, primary: &Primary) -> Option<Finding> {
+fn unexplained(node: &NodeFacts, primary: &PrimaryFacts) -> Option<Finding> {
     let (kind, why) = match primary.site_loss() {
         // The oldest releases do not report all that is needed to know it.
-        Loss::Unknown(_) if node.newest_format == 1 => {
+        PotentialLoss::Unknown(_) if node.newest_format == 1 => {
             return Some(super::older_release(node, "what a restore would lose"));
         }
-        Loss::Unknown(why) => (Kind::Unknown, why),
-        Loss::Last { ms: None, .. } => {
+        PotentialLoss::Unknown(why) => (Kind::Unknown, why),
+        PotentialLoss::Last { ms: None, .. } => {
             (Kind::Unknown, "its lag is unknown, because the primary cannot read its log in time")
         }
-        Loss::Everything(why) if primary.archive.as_ref()?.base != Base::None => (Kind::NothingToRestore, why),
-        Loss::Nothing | Loss::Last { .. } | Loss::Everything(_) => return None,
+        PotentialLoss::Everything(why) if primary.archive.as_ref()?.base != NewestBaseBackup::None => {
+            (Kind::NothingToRestore, why)
+        }
+        PotentialLoss::Nothing | PotentialLoss::Last { .. } | PotentialLoss::Everything(_) => return None,
     };
     Some(Finding::new(kind, format!("archive: {why}")))
 }
 
-fn copy(copy: &Repository) -> Option<Finding> {
+fn copy(copy: &RepositoryFacts) -> Option<Finding> {
     let problem = match (&copy.error, copy.lag_ms) {
         (Some(error), _) => error.clone(),
         (None, _) if copy.is_gone => "it has disappeared".to_owned(),
@@ -103,7 +105,7 @@ fn copy(copy: &Repository) -> Option<Finding> {
 }
 
 /// Warns before the log must delete records that are not archived, which leaves a gap in the archive.
-fn backlog(archive: &Archive) -> Option<Finding> {
+fn backlog(archive: &ArchiveFacts) -> Option<Finding> {
     let (needed, max) = (archive.needed_log_bytes, archive.needed_log_bytes_max);
     (needed > max / 2).then(|| {
         let text = format!(
@@ -117,7 +119,7 @@ fn backlog(archive: &Archive) -> Option<Finding> {
 }
 
 /// Warns before `recovery.rpo` is violated.
-fn lag(archive: &Archive) -> Option<Finding> {
+fn lag(archive: &ArchiveFacts) -> Option<Finding> {
     let behind = |ms| format!("archive: {} behind", size::millis(ms));
     let (lag_ms, exposure_ms) = (archive.repository.lag_ms, archive.exposure_ms());
     let at_risk = exposure_ms.or(lag_ms).zip(archive.rpo_ms).filter(|(ms, rpo)| *ms > rpo / 2).map(|(ms, rpo)| {
@@ -133,7 +135,7 @@ fn lag(archive: &Archive) -> Option<Finding> {
 }
 
 /// Warns before `recovery.rto` is violated.
-fn restore_time(archive: &Archive) -> Option<Finding> {
+fn restore_time(archive: &ArchiveFacts) -> Option<Finding> {
     let (ms, rto) = archive.predicted_restore_ms.zip(archive.rto_ms).filter(|(ms, rto)| *ms > rto / 4 * 3)?;
     let (takes, allowed) = (size::millis(ms), size::millis(rto));
     let text = format!("a restore of one node would take about {takes}; the objective recovery.rto allows {allowed}");

@@ -7,11 +7,14 @@ use mainstay_replication::rule::{Mode, NodeId, Part};
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
 use super::*;
-use crate::facts::{Archive, Base, Damage, Links, Lost, Remote, Reported, Role, Standby, TestRestore};
-use crate::{Answer, Level};
+use crate::facts::{
+    ArchiveFacts, FailureDomain, LinkFacts, NewestBaseBackup, RemoteTableFacts, ReportedValue, RepositoryDamage, Role,
+    StandbyFacts, TestRestore,
+};
+use crate::{EndpointResponse, Level};
 
 /// The answers of a cluster in mode `quorum` in which all is well. Node 1 is the primary.
-fn answers(nodes: u64) -> Vec<Answer> {
+fn answers(nodes: u64) -> Vec<EndpointResponse> {
     let member = |node_id| v1::Member {
         node_id,
         part: "voter".into(),
@@ -60,20 +63,20 @@ fn answers(nodes: u64) -> Vec<Answer> {
     (1..=nodes).map(|id| (format!("n{id}"), Ok(node(id)))).collect()
 }
 
-pub(crate) fn cluster(nodes: u64) -> Facts {
-    Facts::new(&answers(nodes), 1_000_000)
+pub(crate) fn cluster(nodes: u64) -> ClusterFacts {
+    ClusterFacts::new(&answers(nodes), 1_000_000)
 }
 
-pub(crate) fn node(facts: &mut Facts, id: u64) -> &mut NodeFacts {
+pub(crate) fn node(facts: &mut ClusterFacts, id: u64) -> &mut NodeFacts {
     facts.endpoints.iter_mut().filter_map(|(_, node)| node.as_mut().ok()).find(|node| node.id == id).unwrap()
 }
 
-pub(crate) fn primary(facts: &mut Facts) -> &mut Primary {
+pub(crate) fn primary(facts: &mut ClusterFacts) -> &mut PrimaryFacts {
     let Role::Primary(primary) = &mut node(facts, 1).role else { panic!("node 1 is not the primary") };
     primary
 }
 
-pub(crate) fn archive(facts: &mut Facts) -> &mut Archive {
+pub(crate) fn archive(facts: &mut ClusterFacts) -> &mut ArchiveFacts {
     primary(facts).archive.as_mut().unwrap()
 }
 
@@ -82,7 +85,7 @@ pub(crate) fn failed_test() -> Option<TestRestore> {
 }
 
 /// Makes the last node fall behind, so that the cluster survives this many failures.
-fn behind(facts: &mut Facts, lag_ms: Option<u64>, survived: u32) {
+fn behind(facts: &mut ClusterFacts, lag_ms: Option<u64>, survived: u32) {
     let p = primary(facts);
     p.members.last_mut().unwrap().caught_up = Some(false);
     p.replicas.last_mut().unwrap().lag_ms = lag_ms;
@@ -90,7 +93,7 @@ fn behind(facts: &mut Facts, lag_ms: Option<u64>, survived: u32) {
 }
 
 /// Makes node 3 the witness of a cluster in mode `sync`.
-fn witness(facts: &mut Facts, is_reached: bool) {
+fn witness(facts: &mut ClusterFacts, is_reached: bool) {
     let p = primary(facts);
     p.replicas.pop();
     (p.mode, p.tolerated_failures) = (Some(Mode::Sync), is_reached.into());
@@ -98,7 +101,12 @@ fn witness(facts: &mut Facts, is_reached: bool) {
 }
 
 /// Each letter is the zone of a node, and a capital is a witness. The nodes after `+` are spares.
-pub(crate) fn in_zones<'a>(facts: &'a mut Facts, layout: &str, mode: Mode, min_in_sync: u8) -> &'a mut Primary {
+pub(crate) fn in_zones<'a>(
+    facts: &'a mut ClusterFacts,
+    layout: &str,
+    mode: Mode,
+    min_in_sync: u8,
+) -> &'a mut PrimaryFacts {
     let p = primary(facts);
     let (voters, spares) = layout.split_once('+').unwrap_or((layout, ""));
     let voters = voters.chars().map(|zone| (zone, if zone.is_uppercase() { Part::Witness } else { Part::Voter }));
@@ -107,37 +115,37 @@ pub(crate) fn in_zones<'a>(facts: &'a mut Facts, layout: &str, mode: Mode, min_i
     }
     (p.mode, p.min_in_sync) = (Some(mode), Some(min_in_sync));
     let survival = SurvivalFacts::at_best(p.rule().unwrap());
-    p.if_lost = survival.zones().map(|(zone, cost)| (Lost::Zone(zone.into()), cost)).collect();
+    p.if_lost = survival.zones().map(|(zone, cost)| (FailureDomain::Zone(zone.into()), cost)).collect();
     p
 }
 
-fn bound(facts: &mut Facts, automatic: bool, survived: u32) -> &mut v1::BoundedLoss {
+fn bound(facts: &mut ClusterFacts, automatic: bool, survived: u32) -> &mut v1::BoundedLoss {
     let p = primary(facts);
     (p.mode, p.tolerated_failures) = (Some(Mode::Async), 0);
     let max_lag = Some(v1::MaxLag { ms: 1000, bytes: 0 });
     p.bound.insert(v1::BoundedLoss { max_lag, automatic, tolerated_failures: survived, holds_writes: false })
 }
 
-fn remote() -> Remote {
-    Remote { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: None }
+fn remote() -> RemoteTableFacts {
+    RemoteTableFacts { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: None }
 }
 
 /// Makes the only node a standby that keeps up.
-fn standby(facts: &mut Facts) -> &mut Standby {
+fn standby(facts: &mut ClusterFacts) -> &mut StandbyFacts {
     let (lag_ms, silent_ms, silent_max_ms) = (Some(500), Some(61_000), Some(61_000));
     let role = &mut node(facts, 1).role;
-    *role = Role::Standby(Standby { repository: "s3://r".into(), lag_ms, error: None, silent_ms, silent_max_ms });
+    *role = Role::Standby(StandbyFacts { repository: "s3://r".into(), lag_ms, error: None, silent_ms, silent_max_ms });
     let Role::Standby(standby) = role else { unreachable!() };
     standby
 }
 
-fn copy(facts: &mut Facts) -> &mut crate::facts::Repository {
+fn copy(facts: &mut ClusterFacts) -> &mut crate::facts::RepositoryFacts {
     let archive = archive(facts);
     archive.copy.insert(archive.repository.clone())
 }
 
 /// Adds a link that works.
-fn link(facts: &mut Facts) -> &mut v1::LinkStatus {
+fn link(facts: &mut ClusterFacts) -> &mut v1::LinkStatus {
     let link = v1::LinkStatus {
         cluster: Some(v1::LinkedCluster { name: "us".into(), ..Default::default() }),
         state: "following".into(),
@@ -148,10 +156,10 @@ fn link(facts: &mut Facts) -> &mut v1::LinkStatus {
         ..Default::default()
     };
     let state = Some(v1::ListLinksResponse { links: vec![link], ..Default::default() });
-    &mut primary(facts).links.insert(Links { state, rpo_ms: 60_000 }).state.as_mut().unwrap().links[0]
+    &mut primary(facts).links.insert(LinkFacts { state, rpo_ms: 60_000 }).state.as_mut().unwrap().links[0]
 }
 
-pub(crate) type Change = fn(&mut Facts);
+pub(crate) type Change = fn(&mut ClusterFacts);
 
 /// The number of nodes, a change, and for each finding its kind and a part of its text.
 type Row = (u64, Change, &'static [(Kind, &'static str)]);
@@ -215,7 +223,7 @@ const TABLE: &[Row] = &[
 
     // Applications can work.
     (1, |f| node(f, 1).hook_waits = true, &[(Kind::HookWaits, "cluster promote --accept-loss")]),
-    (1, |f| primary(f).suspended_users = Reported::Known(2), &[(Kind::UsersSuspended, "2 users are suspended")]),
+    (1, |f| primary(f).suspended_users = ReportedValue::Known(2), &[(Kind::UsersSuspended, "2 users are suspended")]),
     (2, |f| node(f, 2).checks_users = Some(false), &[(Kind::AccessDiffers, "open to everybody")]),
     (2, |f| node(f, 2).default_roles = Some("a".into()), &[(Kind::AccessDiffers, "node 1 has none, node 2 has a;")]),
     (2, |f| primary(f).clocks = Some(v1::ClockDifference { difference_ms: 1000, ahead: 2, behind: 1 }), &[]),
@@ -238,11 +246,11 @@ const TABLE: &[Row] = &[
     (1, |f| standby(f).error = Some("denied".into()), &[(Kind::StandbyBehind, "denied")]),
     (1, |f| archive(f).repository.is_on_own_disk = true, &[(Kind::SameDisk, "archive is on the same disk")]),
     (1, |f| copy(f).is_on_own_disk = true, &[(Kind::SameDisk, "copy is on the same disk")]),
-    (1, |f| archive(f).base = Base::None, &[(Kind::NothingToRestore, "no base backup")]),
+    (1, |f| archive(f).base = NewestBaseBackup::None, &[(Kind::NothingToRestore, "no base backup")]),
     (1, |f| archive(f).repository.is_gone = true, &[(Kind::NothingToRestore, "disappeared")]),
     (1, |f| archive(f).repository.error = Some("denied".into()), &[(Kind::ArchiveBehind, "denied")]),
     (1, |f| (archive(f).is_diverged, archive(f).repository.error) = (true, Some("set back".into())), &[(Kind::ArchiveDiverged, "set back")]),
-    (1, |f| archive(f).repository.damage = Some(Damage { what: "gone".into(), restorable: None }), &[(Kind::RepositoryDamaged, "archive: gone")]),
+    (1, |f| archive(f).repository.damage = Some(RepositoryDamage { what: "gone".into(), restorable: None }), &[(Kind::RepositoryDamaged, "archive: gone")]),
     (1, |f| archive(f).repository.audit_error = Some("slow".into()), &[(Kind::RepositoryDamaged, "cannot check")]),
     (1, |f| archive(f).repository.test = failed_test(), &[(Kind::TestRestoreFailed, "archive: the last test")]),
     (1, |f| archive(f).repository.lag_ms = Some(60_001), &[(Kind::ArchiveBehind, "behind")]),
@@ -268,19 +276,19 @@ const TABLE: &[Row] = &[
     (1, |f| link(f).behind_ms = None, &[(Kind::LinkBehind, "has not caught up")]),
     (1, |f| link(f).is_partly_applied = true, &[(Kind::LinkBehind, "can be refused")]),
     (1, |f| link(f).clock_difference_ms = Some(9000), &[(Kind::LinkClocksDiffer, "9.0 s ahead")]),
-    (1, |f| primary(f).links = Some(Links { state: Some(v1::ListLinksResponse { missing: vec![Default::default()], ..Default::default() }), rpo_ms: 1 }), &[(Kind::LinkDown, "missing")]),
+    (1, |f| primary(f).links = Some(LinkFacts { state: Some(v1::ListLinksResponse { missing: vec![Default::default()], ..Default::default() }), rpo_ms: 1 }), &[(Kind::LinkDown, "missing")]),
 
     // Unknown is not zero.
     (1, |f| archive(f).repository.lag_ms = None, &[(Kind::Unknown, "its lag is unknown")]),
     (1, |f| archive(f).repository.end_lsn = None, &[(Kind::Unknown, "no archived data is known")]),
-    (1, |f| archive(f).base = Base::Unknown, &[(Kind::Unknown, "no archived data is known")]),
-    (1, |f| primary(f).suspended_users = Reported::Unknown, &[(Kind::Unknown, "whether users are suspended")]),
+    (1, |f| archive(f).base = NewestBaseBackup::Unknown, &[(Kind::Unknown, "no archived data is known")]),
+    (1, |f| primary(f).suspended_users = ReportedValue::Unknown, &[(Kind::Unknown, "whether users are suspended")]),
     (2, |f| behind(f, None, 0), &[(Kind::Unknown, "how far node 2 is behind")]),
-    (1, |f| primary(f).links = Some(Links { state: None, rpo_ms: 1 }), &[(Kind::Unknown, "links")]),
+    (1, |f| primary(f).links = Some(LinkFacts { state: None, rpo_ms: 1 }), &[(Kind::Unknown, "links")]),
 
     // What an older release cannot report is a note.
-    (1, |f| primary(f).suspended_users = Reported::OlderRelease, &[(Kind::OlderRelease, "whether users are suspended")]),
-    (1, |f| (archive(f).base, node(f, 1).newest_format) = (Base::Unknown, 1), &[(Kind::OlderRelease, "what a restore would lose")]),
+    (1, |f| primary(f).suspended_users = ReportedValue::OlderRelease, &[(Kind::OlderRelease, "whether users are suspended")]),
+    (1, |f| (archive(f).base, node(f, 1).newest_format) = (NewestBaseBackup::Unknown, 1), &[(Kind::OlderRelease, "what a restore would lose")]),
     (3, |f| (primary(f).members[1].caught_up, primary(f).tolerated_failures) = (None, 0), &[(Kind::OlderRelease, "how many failures")]),
     (3, |f| (primary(f).mode, primary(f).min_in_sync) = (Some(Mode::Sync), None), &[(Kind::OlderRelease, "how many failures")]),
     (1, |f| standby(f).silent_ms = None, &[(Kind::OlderRelease, "still grows")]),
@@ -324,7 +332,7 @@ fn what_the_protocol_marks_as_unknown_is_a_warning_and_what_it_lacks_is_a_note()
     let levels = |change: fn(&mut StatusResponse)| {
         let mut all = answers(1);
         change(all[0].1.as_mut().unwrap());
-        judge(&Facts::new(&all, 0)).iter().map(|f| f.kind.level()).collect::<Vec<_>>()
+        judge(&ClusterFacts::new(&all, 0)).iter().map(|f| f.kind.level()).collect::<Vec<_>>()
     };
     assert_eq!(levels(|s| s.archive.as_mut().unwrap().lag_unknown = true), [Level::Warning]);
     assert_eq!(levels(|s| s.users = Some(v1::UsersStatus { suspended: None })), [Level::Warning]);

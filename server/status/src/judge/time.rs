@@ -1,6 +1,6 @@
 //! The rules for the clocks of the nodes and the time of the cluster.
 
-use crate::facts::Primary;
+use crate::facts::PrimaryFacts;
 use crate::format::size;
 use crate::{Finding, Kind};
 
@@ -9,7 +9,7 @@ const CLOCKS_DIFFER_MS: u64 = 1000;
 /// Difference between the cluster and its machines that needs attention. It corrects a smaller one by itself within 90 minutes.
 const TIME_DIFFERS_MS: u64 = 5000;
 
-pub(super) fn findings(p: &Primary) -> Vec<Finding> {
+pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     let mut out = Vec::new();
     if let Some(c) = p.clocks.filter(|c| c.difference_ms > CLOCKS_DIFFER_MS) {
         let (ahead, behind, difference) = (c.ahead, c.behind, size::millis(c.difference_ms));

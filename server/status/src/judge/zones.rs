@@ -8,11 +8,11 @@ use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{CommitRule, Member, Mode, Part};
 use mainstay_replication::survival::{AvailabilityImpact, DurabilityImpact, SurvivalFacts};
 
-use crate::facts::{Primary, mode_text};
+use crate::facts::{PrimaryFacts, mode_text};
 use crate::format::time;
 use crate::{Finding, Kind, spares};
 
-pub(super) fn findings(p: &Primary) -> Option<Finding> {
+pub(super) fn findings(p: &PrimaryFacts) -> Option<Finding> {
     // An older primary can behave differently, and a warning would block its upgrade.
     let rule = p.rule().filter(|rule| !rule.zones().is_empty() && !p.if_lost.is_empty())?;
     if p.members.iter().any(|m| m.votes() && m.caught_up != Some(true)) {
@@ -57,7 +57,7 @@ fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
 }
 
 /// A spare keeps a vote even when the zone of the former voter has returned (R30).
-fn misplaced_votes(p: &Primary, present: &CommitRule) -> Option<Finding> {
+fn misplaced_votes(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let ready = spares::ready(p);
     let (mut rule, mut best) = (present.clone(), present.clone());
     let (mut commands, mut needed) = (Vec::new(), 0);
@@ -88,7 +88,7 @@ fn next_move(rule: &CommitRule, ready: &[u64]) -> Option<(u64, u64)> {
 }
 
 /// A lower minimum in mode `sync` is not offered: the operator has chosen to stop writes instead of risking them in a stall.
-fn better_mode(p: &Primary, present: &CommitRule) -> Option<Finding> {
+fn better_mode(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let modes =
         [(Mode::Quorum, 1), (Mode::Sync, 2), (Mode::Sync, 1)].into_iter().filter(|(mode, _)| *mode != present.mode);
     let rules =

@@ -6,11 +6,11 @@ use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Error, Repository};
 use mainstay_proto::v1::DiagnoseResponse;
 
-use super::{Period, Request, entry};
+use super::{PeriodReport, PeriodRequest, entry};
 use crate::events::Event;
-use crate::recovery::{self, Described};
+use crate::recovery::{self, RecoverySummary};
 
-impl Period {
+impl PeriodReport {
     /// Collects the evidence, and judges it. Also returns why some objects cannot be read.
     ///
     /// Ask the `nodes` before this call, so that nothing is missed that one of them uploads meanwhile.
@@ -18,14 +18,14 @@ impl Period {
     /// # Errors
     /// An error of the store.
     pub async fn collect(
-        request: Request,
+        request: PeriodRequest,
         repository: &Repository,
         nodes: &[DiagnoseResponse],
     ) -> Result<(Self, Vec<Error>), Error> {
-        let Request { from_us, to_us, created_us, .. } = request;
+        let PeriodRequest { from_us, to_us, created_us, .. } = request;
         let (mut recoveries, mut problems) = repository.recoveries().await?;
         // The old cluster may have gone on after the last count, or after its successor has stopped.
-        for recovery in recoveries.iter_mut().filter(|r| Described::new((*r).clone()).overlaps(from_us, to_us)) {
+        for recovery in recoveries.iter_mut().filter(|r| RecoverySummary::new((*r).clone()).overlaps(from_us, to_us)) {
             match recovery.count_again(repository, is_client_write).await {
                 Err(e) if e.is_transient() => return Err(e),
                 counted => problems.extend(counted.err()),

@@ -17,7 +17,7 @@ use mainstay_backup::evidence::recorder::FIRST_BASE_US;
 use mainstay_backup::evidence::recovery::AchievedObjective;
 use serde::Serialize;
 
-use super::recovery::Described;
+use super::recovery::RecoverySummary;
 use crate::events::{Event, Kind};
 use crate::format::size::millis_up;
 use crate::format::time::utc_seconds;
@@ -55,7 +55,7 @@ pub fn is(entry: &ReportEvent, kinds: &[Kind]) -> bool {
 
 /// How one objective has fared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Outcome {
+pub struct ObjectiveOutcome {
     /// The objective at the end of the period, in milliseconds. Each measurement is compared with that of its own time.
     pub objective_ms: Option<u64>,
     /// The other objectives that have applied during the period.
@@ -84,7 +84,7 @@ pub struct Outcome {
 
 /// The period that a user has asked for. Times are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-pub struct Request {
+pub struct PeriodRequest {
     /// Its start.
     pub from_us: u64,
     /// Its end, which must be later.
@@ -97,7 +97,7 @@ pub struct Request {
 
 /// What has happened during a period.
 #[derive(Debug, Serialize)]
-pub struct Period {
+pub struct PeriodReport {
     /// Its start, in microseconds since the Unix epoch.
     pub from_us: u64,
     /// Its end.
@@ -105,13 +105,13 @@ pub struct Period {
     /// Whether it begins later than was asked for, because the backups of the cluster began only then.
     pub begins_with_backups: bool,
     /// The verdict on `recovery.rpo`.
-    pub rpo: Outcome,
+    pub rpo: ObjectiveOutcome,
     /// The verdict on `recovery.rto`.
-    pub rto: Outcome,
+    pub rto: ObjectiveOutcome,
     /// The last audit that is known to have found no damage. Later damage may be undiscovered.
     pub audited_us: Option<u64>,
     /// The recoveries that have replaced a cluster.
-    pub recoveries: Vec<Described>,
+    pub recoveries: Vec<RecoverySummary>,
     /// The other changes of the primary.
     pub failovers: Vec<ReportEvent>,
     /// The test restores, and the drills of the backups.
@@ -127,9 +127,9 @@ pub struct Period {
 /// Where the figures of one objective are.
 struct Figures {
     drilled: fn(&ReportEvent) -> Option<u64>,
-    achieved: fn(&Described) -> AchievedObjective,
+    achieved: fn(&RecoverySummary) -> AchievedObjective,
     /// Since when a recovery that has met the objective proves it.
-    proved_from_us: fn(&Described) -> u64,
+    proved_from_us: fn(&RecoverySummary) -> u64,
     /// What it means if the evidence misses the objective.
     miss: &'static str,
 }
@@ -147,10 +147,10 @@ const RTO: Figures = Figures {
     miss: "a restore would have taken too long",
 };
 
-impl Period {
+impl PeriodReport {
     /// Judges a period. `recoveries` are in order.
     #[must_use]
-    pub fn new(request: Request, history: ObjectiveHistory, mut recoveries: Vec<Described>) -> Self {
+    pub fn new(request: PeriodRequest, history: ObjectiveHistory, mut recoveries: Vec<RecoverySummary>) -> Self {
         let explained: Vec<_> = recoveries.iter().map(|r| r.record.epoch.0).collect();
         recoveries.retain(|r| r.record.successor_us.is_some());
         let ends = outage_ends(&recoveries, request.to_us);
@@ -181,7 +181,7 @@ impl Period {
             let [proved, whole] = [proved, whole].map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
             let outcome = figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries);
             // An objective without any evidence is still set.
-            Outcome { objective_ms: outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty())), ..outcome }
+            ObjectiveOutcome { objective_ms: outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty())), ..outcome }
         };
         Self {
             from_us,
@@ -208,7 +208,7 @@ impl Period {
 }
 
 /// Returns when each outage ended. One that never did lasts until the next one.
-fn outage_ends(recoveries: &[Described], to_us: u64) -> Vec<u64> {
+fn outage_ends(recoveries: &[RecoverySummary], to_us: u64) -> Vec<u64> {
     let next = recoveries.iter().skip(1).map(|next| next.record.began_us).chain([to_us]);
     recoveries.iter().zip(next).map(|(r, next_us)| r.record.outage_to_us().unwrap_or(next_us)).collect()
 }
@@ -220,7 +220,7 @@ fn first_prediction(predictions: &[Interval], end_us: u64) -> Option<Interval> {
 }
 
 /// Returns the start of a period, which is no earlier than the first backups.
-fn start_us(request: Request, proved: [&[Interval]; 2]) -> u64 {
+fn start_us(request: PeriodRequest, proved: [&[Interval]; 2]) -> u64 {
     let first_us = proved.iter().filter_map(|all| Some(all.first()?.from_us)).min();
     // Records that begin much later have been pruned or lost.
     let began_us = first_us.filter(|us| *us <= request.created_us.saturating_add(FIRST_BASE_US));
@@ -228,8 +228,8 @@ fn start_us(request: Request, proved: [&[Interval]; 2]) -> u64 {
 }
 
 /// Returns the end of a period. Evidence takes a moment to arrive, so the present is left out, unless something bad is known about it.
-fn end_us(request: Request, from_us: u64, whole: &[Vec<Interval>; 2]) -> u64 {
-    let Request { to_us, ends_now, .. } = request;
+fn end_us(request: PeriodRequest, from_us: u64, whole: &[Vec<Interval>; 2]) -> u64 {
+    let PeriodRequest { to_us, ends_now, .. } = request;
     let lasts = whole.iter().filter_map(|all| within(all, from_us, to_us).last());
     let end_us = lasts.filter(|last| last.objective_ms.is_some()).map(|last| last.to_us).min().unwrap_or(to_us);
     let is_quiet = whole.iter().flat_map(|all| within(all, end_us, to_us)).all(|later| later.state == State::Measured);
@@ -272,7 +272,7 @@ fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[Achieved
 
 impl Figures {
     /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
-    fn outage(&self, recovery: &Described, to_us: u64) -> Interval {
+    fn outage(&self, recovery: &RecoverySummary, to_us: u64) -> Interval {
         let AchievedObjective { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);
         let state = match is_met {
             Some(false) => State::Missed,
@@ -298,8 +298,8 @@ impl Figures {
         proved: &[Interval],
         whole: &[Interval],
         tests: &[ReportEvent],
-        recoveries: &[Described],
-    ) -> Outcome {
+        recoveries: &[RecoverySummary],
+    ) -> ObjectiveOutcome {
         let total = ObjectiveTotals::of(whole.iter().copied());
         let achieved: Vec<_> = recoveries.iter().map(self.achieved).collect();
         let objective_ms = total.objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
@@ -336,7 +336,7 @@ impl Figures {
         );
         let share = |us: u64| us as f64 / (to_us - from_us) as f64;
         let earlier: BTreeSet<_> = whole.iter().filter_map(|i| i.objective_ms).collect();
-        Outcome {
+        ObjectiveOutcome {
             objective_ms,
             earlier_objectives_ms: earlier.into_iter().filter(|ms| Some(*ms) != objective_ms).collect(),
             worst_ms: worst.map(|(ms, ..)| ms),
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     const S: u64 = 1_000_000;
-    const ALL: Request = Request { from_us: 0, to_us: 1000 * S, ends_now: false, created_us: 0 };
+    const ALL: PeriodRequest = PeriodRequest { from_us: 0, to_us: 1000 * S, ends_now: false, created_us: 0 };
 
     /// The RPO is 10 s, and the RTO is not set.
     fn span(from: u64, to: u64, state: State, ms: u64) -> Interval {
@@ -400,8 +400,8 @@ mod tests {
         }
     }
 
-    fn recovery(failed: Option<u64>, is_successor: bool) -> Vec<Described> {
-        vec![Described::new(Recovery {
+    fn recovery(failed: Option<u64>, is_successor: bool) -> Vec<RecoverySummary> {
+        vec![RecoverySummary::new(Recovery {
             kept_until_us: 500 * S,
             last_sign_us: 500 * S,
             failed_us: failed.map(|s| s * S),
@@ -437,8 +437,11 @@ mod tests {
             ("a bad one", around(), vec![], recovery(Some(560), true), Some(false), Some(60_000)),
             ("a trial", all(), vec![], recovery(Some(560), false), Some(true), Some(900)),
         ] {
-            let period =
-                Period::new(ALL, ObjectiveHistory { exposure, entries, ..ObjectiveHistory::default() }, recoveries);
+            let period = PeriodReport::new(
+                ALL,
+                ObjectiveHistory { exposure, entries, ..ObjectiveHistory::default() },
+                recoveries,
+            );
             assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");
             assert_eq!(period.rpo.reasons.is_empty(), is_met == Some(true), "{what}");
         }
@@ -451,7 +454,7 @@ mod tests {
             record.rto_objective_ms = Some(100_000);
             let history =
                 ObjectiveHistory { restore: vec![good(0, 500), good(predicted, 1000)], ..ObjectiveHistory::default() };
-            assert_eq!(Period::new(ALL, history, vec![Described::new(record)]).rto.is_met, is_met);
+            assert_eq!(PeriodReport::new(ALL, history, vec![RecoverySummary::new(record)]).rto.is_met, is_met);
         }
     }
 
@@ -464,7 +467,7 @@ mod tests {
             (vec![good(200, 1000)], true, (100, 1000, None)),
         ] {
             let history = ObjectiveHistory { exposure, ..ObjectiveHistory::default() };
-            let period = Period::new(Request { ends_now, created_us: 100 * S, ..ALL }, history, vec![]);
+            let period = PeriodReport::new(PeriodRequest { ends_now, created_us: 100 * S, ..ALL }, history, vec![]);
             assert_eq!((period.from_us / S, period.to_us / S, period.is_met()), expected);
         }
     }
@@ -474,7 +477,7 @@ mod tests {
         let entries = vec![entry(Kind::RoleChanged, None), entry(Kind::TookOver, None)];
         let history =
             ObjectiveHistory { exposure: vec![good(0, 1), good(3, 6)], entries, ..ObjectiveHistory::default() };
-        let period = Period::new(Request { to_us: 720 * S, ..ALL }, history, vec![]);
+        let period = PeriodReport::new(PeriodRequest { to_us: 720 * S, ..ALL }, history, vec![]);
         let measured: Vec<_> = period.steps.iter().map(|step| step.rpo.measured_us / S).collect();
         assert_eq!((&measured[..4], measured.iter().sum()), (&[1, 1, 2, 0][..], 4));
         assert_eq!(period.failovers, [entry(Kind::TookOver, None)]);

@@ -11,7 +11,7 @@ use mainstay_backup::evidence::speed::{RestoreSize, RestoreSpeed};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{CommitTs, Env, TimelineId};
 
-use super::{Period, Request};
+use super::{PeriodReport, PeriodRequest};
 use crate::recovery::collect;
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
@@ -420,19 +420,19 @@ impl World {
         proved
     }
 
-    fn report(&mut self, from_us: u64, until_us: Option<u64>, asks_node: bool) -> Period {
+    fn report(&mut self, from_us: u64, until_us: Option<u64>, asks_node: bool) -> PeriodReport {
         if asks_node {
             self.observe();
         }
         let (mut history, to_us) = (self.known(asks_node), until_us.unwrap_or(self.now));
         history.extend(self.log_proof(&history, from_us, to_us));
-        let request = Request { from_us, to_us, ends_now: until_us.is_none(), created_us: START };
-        Period::new(request, history, collect(self.recoveries.clone(), []))
+        let request = PeriodRequest { from_us, to_us, ends_now: until_us.is_none(), created_us: START };
+        PeriodReport::new(request, history, collect(self.recoveries.clone(), []))
     }
 
     /// Returns what is wrong with a report.
-    fn check(&self, period: &Period) -> Result<(), String> {
-        let Period { from_us, to_us, .. } = *period;
+    fn check(&self, period: &PeriodReport) -> Result<(), String> {
+        let PeriodReport { from_us, to_us, .. } = *period;
         let overlaps = |from: u64, to: u64| from.max(from_us) < to.min(to_us);
         let exposed = self.ledger.exposed.iter().copied().chain(self.oldest_exposed().map(|us| (us, self.now)));
         let worst_us =

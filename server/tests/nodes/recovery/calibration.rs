@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_client::Client;
 use mainstay_drill::ledger::Ledger;
 use mainstay_drill::measure::{Clock, outage_s, sustained};
-use mainstay_drill::workload::{Load, Workload};
+use mainstay_drill::workload::{RunningLoad, Workload};
 
 use crate::support::{BINARY, PATIENCE, Scratch, Signal, TestNode, json, until};
 
@@ -58,7 +58,7 @@ async fn a_pause_of_three_seconds_is_an_outage_of_at_least_that() {
     let (mut node, work) = (TestNode::new(&scratch, 1, &[]), workload(&scratch, clock));
     let client = start(&mut node);
     work.preload(&client).await.unwrap();
-    let load = Load::with_clients(&work, std::slice::from_ref(&client), client.clone(), 20);
+    let load = RunningLoad::with_clients(&work, std::slice::from_ref(&client), client.clone(), 20);
     let service_since = async |us| {
         until("sustained service", async || sustained(&work.samples(), us, 0, 10.0), Option::is_some).await.unwrap()
     };

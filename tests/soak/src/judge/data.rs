@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{broken, history};
 use crate::catalog::NAMES;
-use crate::ledger::{Attempt, Change, Entries, Outcome};
+use crate::ledger::{Attempt, Change, LedgerEntries, Outcome};
 use crate::load::{COUNTER, Data, SHARED, pair};
 
 /// A key with a short TTL is gone after this time.
@@ -39,7 +39,7 @@ fn leads_to(attempt: &Attempt, value: Option<&String>) -> bool {
         }
 }
 
-fn by_key(entries: &Entries) -> BTreeMap<&str, Vec<&Attempt>> {
+fn by_key(entries: &LedgerEntries) -> BTreeMap<&str, Vec<&Attempt>> {
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for attempt in &entries.attempts {
         attempt.keys.iter().filter(|key| is_tracked(key)).for_each(|key| all.entry(&**key).or_default().push(attempt));
@@ -49,7 +49,7 @@ fn by_key(entries: &Entries) -> BTreeMap<&str, Vec<&Attempt>> {
 
 /// Returns the keys that are older than a write that `data` must have, each with that write.
 pub(super) fn lost<'a>(
-    entries: &'a Entries,
+    entries: &'a LedgerEntries,
     data: &Data,
     must_have: impl Fn(&Attempt) -> bool,
 ) -> Vec<(&'a str, &'a Attempt)> {
@@ -77,7 +77,7 @@ pub(super) fn describe(lost: &[(&str, &Attempt)]) -> Option<String> {
 
 /// Checks the keys of a cluster or its repository, which were read after `now`. `group` has the clusters whose increments it must have.
 pub(super) fn check_keys(
-    entries: &Entries,
+    entries: &LedgerEntries,
     cluster: usize,
     group: &[usize],
     data: &Data,
@@ -116,7 +116,7 @@ pub(super) fn check_keys(
 
 /// Checks the keys of a running cluster, and what its clients have seen. `group` has the clusters that are linked to it, and itself.
 pub(super) fn check(
-    entries: &Entries,
+    entries: &LedgerEntries,
     cluster: usize,
     group: &[usize],
     data: &Data,
@@ -145,7 +145,7 @@ pub(super) fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::judge::Broken;
+    use crate::judge::Violation;
     use crate::ledger::Ledger;
 
     fn write(ledger: &Ledger, keys: &[&str], change: Change, outcome: Outcome) {
@@ -155,7 +155,7 @@ mod tests {
     fn verdict(ledger: &Ledger, data: &[(&str, &str)]) -> &'static str {
         let data = data.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         check(&ledger.entries(), 0, &[0], &data, Instant::now())
-            .map_or_else(|e| e.downcast::<Broken>().unwrap().kind, |()| "")
+            .map_or_else(|e| e.downcast::<Violation>().unwrap().kind, |()| "")
     }
 
     fn put() -> Change {

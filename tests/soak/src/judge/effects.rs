@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::broken;
 use crate::cluster::Cluster;
-use crate::node::Side;
-use crate::shell::{Ran, Status};
+use crate::node::NodeRole;
+use crate::shell::{CommandOutput, Status};
 use crate::until;
 
 /// Maximum time until the effect of a command can be seen.
@@ -16,7 +16,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 const OVERWRITTEN: &str = "probe-history";
 
 /// What was the case before a command.
-pub(crate) struct Before {
+pub(crate) struct PriorState {
     pub(crate) status: Status,
     has_bases: bool,
     is_overwritten: bool,
@@ -24,11 +24,11 @@ pub(crate) struct Before {
     named: Value,
 }
 
-impl Before {
+impl PriorState {
     /// Also creates what the command has to remove.
     pub(crate) async fn command(cluster: &mut Cluster, words: &[&str]) -> anyhow::Result<Self> {
         let is_overwritten = words.starts_with(&["cluster", "drop-history"]) && cluster.has_only_dead_nodes() && {
-            let client = cluster.client(Side::Member)?;
+            let client = cluster.client(NodeRole::Member)?;
             client.put(OVERWRITTEN, "earlier").await.is_ok() && client.put(OVERWRITTEN, "later").await.is_ok()
         };
         let has_bases =
@@ -43,15 +43,25 @@ impl Before {
 }
 
 /// Checks a command that has exited with 0, while nothing else has changed the cluster.
-pub(crate) async fn check(cluster: &mut Cluster, words: &[&str], before: &Before, ran: &Ran) -> anyhow::Result<()> {
+pub(crate) async fn check(
+    cluster: &mut Cluster,
+    words: &[&str],
+    before: &PriorState,
+    output: &CommandOutput,
+) -> anyhow::Result<()> {
     let is_shown =
-        until(EFFECT_TIMEOUT, async || Ok(is_shown(cluster, words, before, &ran.json()).await? != Some(false)));
-    let what = format!("`{}` has exited with 0, but has no effect: {}", words.join(" "), ran.out);
+        until(EFFECT_TIMEOUT, async || Ok(is_shown(cluster, words, before, &output.json()).await? != Some(false)));
+    let what = format!("`{}` has exited with 0, but has no effect: {}", words.join(" "), output.out);
     if is_shown.await? { Ok(()) } else { Err(broken("command", what)) }
 }
 
 /// Returns `None` if the cluster does not say, or the command has no effect that another one shows.
-async fn is_shown(cluster: &mut Cluster, words: &[&str], before: &Before, out: &Value) -> anyhow::Result<Option<bool>> {
+async fn is_shown(
+    cluster: &mut Cluster,
+    words: &[&str],
+    before: &PriorState,
+    out: &Value,
+) -> anyhow::Result<Option<bool>> {
     Ok(match *words {
         ["cluster", "switchover", ..] => {
             let to = option(words, "--to");
@@ -92,7 +102,7 @@ async fn is_shown(cluster: &mut Cluster, words: &[&str], before: &Before, out: &
         }),
         ["link", "conflicts", "take", ..] => match before.named["key"].as_str().zip(before.named["lost"].as_str()) {
             // The list has only the start of a long value.
-            Some((key, lost)) => (cluster.client(Side::Member)?.get(key).await.ok())
+            Some((key, lost)) => (cluster.client(NodeRole::Member)?.get(key).await.ok())
                 .map(|entry| entry.is_some_and(|entry| entry.value.starts_with(lost.as_bytes()))),
             None => None,
         },
@@ -106,7 +116,7 @@ async fn is_shown(cluster: &mut Cluster, words: &[&str], before: &Before, out: &
 async fn is_in_repository(
     cluster: &Cluster,
     words: &[&str],
-    before: &Before,
+    before: &PriorState,
     out: &Value,
 ) -> anyhow::Result<Option<bool>> {
     let listed = backups(cluster, None).await?;

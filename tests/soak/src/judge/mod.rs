@@ -14,10 +14,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::load::{self, Data};
-use crate::node::Side;
+use crate::node::NodeRole;
 use crate::play::World;
 use crate::until;
-pub(crate) use past::{Mark, try_marks, try_new_cluster};
+pub(crate) use past::{RestorableMoment, try_marks, try_new_cluster};
 pub(crate) use survival::try_survival;
 pub(crate) use trials::{try_archive, try_failover, try_restore};
 
@@ -27,13 +27,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// A broken promise.
 #[derive(Debug, thiserror::Error)]
 #[error("{kind}: {what}")]
-pub(crate) struct Broken {
+pub(crate) struct Violation {
     pub(crate) kind: &'static str,
     pub(crate) what: String,
 }
 
 pub(crate) fn broken(kind: &'static str, what: String) -> anyhow::Error {
-    Broken { kind, what }.into()
+    Violation { kind, what }.into()
 }
 
 /// Ends all failures, and checks every promise.
@@ -68,9 +68,9 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
     for at in 0..world.clusters.len() {
         let group: Vec<_> = world.partners(at).into_iter().chain([at]).collect();
         let cluster = &mut world.clusters[at];
-        if cluster.on(Side::Member).count() > 2 && try_survival(cluster, "").await? {
+        if cluster.on(NodeRole::Member).count() > 2 && try_survival(cluster, "").await? {
             let asked = Instant::now();
-            if let Ok((data, _)) = load::scan(&cluster.client(Side::Member)?).await {
+            if let Ok((data, _)) = load::scan(&cluster.client(NodeRole::Member)?).await {
                 data::check(&world.ledger.entries(), at, &group, &data, asked)?;
             }
         }
@@ -97,7 +97,7 @@ async fn read_all(world: &World) -> anyhow::Result<Vec<Data>> {
     until(CATCH_UP_TIMEOUT, async || {
         all.clear();
         for cluster in &world.clusters {
-            match load::scan(&cluster.client(Side::Member)?).await {
+            match load::scan(&cluster.client(NodeRole::Member)?).await {
                 Ok((data, _)) => all.push(data),
                 Err(e) => problem = Some(broken("status", format!("`status` is fine, but a scan fails: {e}"))),
             }
@@ -121,7 +121,7 @@ async fn check_watcher(cluster: &crate::cluster::Cluster, data: &Data) -> anyhow
         difference = view.and_then(|(view, _)| data::difference(&view, &data));
         // A write with an unknown outcome may have arrived since.
         if difference.is_some()
-            && let Ok((now, _)) = load::scan(&cluster.client(Side::Member)?).await
+            && let Ok((now, _)) = load::scan(&cluster.client(NodeRole::Member)?).await
         {
             data = now;
         }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{broken, trials};
 use crate::cluster::{Cluster, last_error};
-use crate::node::{CLIENT_PORT, Side};
+use crate::node::{CLIENT_PORT, NodeRole};
 use crate::play::{Takeover, World};
 use crate::printed;
 
@@ -90,7 +90,7 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
         follow_advice(world).await?;
     }
     for cluster in &mut world.clusters {
-        let works = cluster.works(Side::Member, ADVICE_STANDS).await?;
+        let works = cluster.works(NodeRole::Member, ADVICE_STANDS).await?;
         ensure!(works, broken("status", format!("`status` is fine, but {} takes no write", cluster.name())));
         trials::try_scrub(cluster).await?;
     }
@@ -160,18 +160,19 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
     said += if said.is_empty() { "" } else { errors };
     let (mut steps, mut for_nodes, mut for_all) = (Vec::new(), Vec::new(), said.clone());
     // An emptied node may have joined again between its removal and its end.
-    let rejoined = cluster.on(Side::Gone).filter(|node| node.is_spoiled && said.contains(&node.address(CLIENT_PORT)));
+    let rejoined =
+        cluster.on(NodeRole::Gone).filter(|node| node.is_spoiled && said.contains(&node.address(CLIENT_PORT)));
     steps.extend(rejoined.map(|node| Step::Remove(node.id)));
     for id in cluster.in_use() {
         let node = cluster.node(id)?;
         let side = node.side;
         let own = match (node.is_running(), side) {
             (false, _) => last_error(node),
-            (true, Side::Standby) => cluster.shell_of(Side::Standby).status().await?.complaints(),
+            (true, NodeRole::Standby) => cluster.shell_of(NodeRole::Standby).status().await?.complaints(),
             (true, _) => String::new(),
         };
         // A node that cannot start may be the only one that can say what to do.
-        for_all += if side == Side::Member && status.primary().is_none() { &own } else { "" };
+        for_all += if side == NodeRole::Member && status.primary().is_none() { &own } else { "" };
         let trouble = said.lines().filter(|line| line.starts_with(&format!("node {id}:"))).collect::<String>() + &own;
         let after_flag = trouble.split_once("--replace-data ").map_or("", |(_, rest)| rest);
         let advice = [
@@ -196,7 +197,8 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
 
 /// Shuts down the nodes that a command with an unclear outcome has removed.
 async fn forget_removed(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let doubtful: Vec<_> = cluster.on(Side::Member).filter(|node| node.may_be_removed).map(|node| node.id).collect();
+    let doubtful: Vec<_> =
+        cluster.on(NodeRole::Member).filter(|node| node.may_be_removed).map(|node| node.id).collect();
     if !doubtful.is_empty() && cluster.status().await?.primary().is_some() {
         let listed = cluster.shell().run("cluster members -o json --timeout 2s").await?.json();
         for id in doubtful {
@@ -232,8 +234,8 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
         Step::AsPrinted => {}
         Step::Run(words) => {
             world.ledger.entries().time_may_jump |= words.contains("correct-time");
-            let ran = cluster.shell().run_printed(&words).await?;
-            return Ok(if ran.code == 0 { String::new() } else { ran.err });
+            let output = cluster.shell().run_printed(&words).await?;
+            return Ok(if output.code == 0 { String::new() } else { output.err });
         }
         Step::Remove(id) => drop(cluster.shell().run(&format!("cluster remove {id}")).await?),
         Step::Restart => restart(cluster).await?,
@@ -257,7 +259,7 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
         Step::Wait(limit) => drop(cluster.settle(limit).await?),
         Step::AddVoter => {
             let id = cluster
-                .on(Side::Member)
+                .on(NodeRole::Member)
                 .find(|node| matches!(&*node.part, "learner" | "spare"))
                 .map_or(0, |node| node.id);
             cluster.shell().run(&format!("cluster add-voter {id}")).await?;

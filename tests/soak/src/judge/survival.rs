@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::broken;
 use super::trials::FAILOVER_TIMEOUT;
 use crate::cluster::Cluster;
-use crate::node::{CLIENT_PORT, Side};
+use crate::node::{CLIENT_PORT, NodeRole};
 use crate::until;
 
 /// Maximum time to wait for exit code 0.
@@ -44,14 +44,14 @@ impl Shape<'_> {
 impl Cluster {
     /// Whether the story has done something that may stop writes after a failover, and that `status` need not know of.
     fn has_unseen_trouble(&mut self) -> bool {
-        let has_rival = self.on(Side::Rival).any(|node| node.is_running());
-        let hides_damage = self.on(Side::Member).any(|node| node.hidden.is_some());
+        let has_rival = self.on(NodeRole::Rival).any(|node| node.is_running());
+        let hides_damage = self.on(NodeRole::Member).any(|node| node.hidden.is_some());
         has_rival || hides_damage || self.hampers.iter().any(|verb| verb != "narrow") || self.may_miss_rpo()
     }
 
     async fn should_survive(&mut self, primary: u32) -> anyhow::Result<bool> {
         let address = self.node(primary)?.address(CLIENT_PORT);
-        let Ok(status) = self.client(Side::Member)?.status(&address).await else { return Ok(false) };
+        let Ok(status) = self.client(NodeRole::Member)?.status(&address).await else { return Ok(false) };
         let count = |part| status.members.iter().filter(|member| member.part == part).count();
         let shape = Shape {
             mode: &status.mode,
@@ -89,14 +89,14 @@ pub(crate) async fn try_survival(cluster: &mut Cluster, part: &str) -> anyhow::R
     // The load alone could fill a narrow line.
     let has_load = cluster.load.set_steady(false).await;
     let said = format!("`status` has exited with 0 and said: {}", status.sentences());
-    if !cluster.works(Side::Member, FAILOVER_TIMEOUT).await? {
+    if !cluster.works(NodeRole::Member, FAILOVER_TIMEOUT).await? {
         let now = cluster.status().await?.complaints();
         return Err(broken("status", format!("writes stop without node {victim}, but {said}Now: {now}")));
     }
     // A lagging replica may have caught up in the time that a failover is allowed.
     let has_promised =
         status.survives() > 0 || status.json["bounded_loss"]["survives_node_failures"].as_u64() > Some(0);
-    let is_old = cluster.node(primary)?.binary.clone() != cluster.machine.binary;
+    let is_old = cluster.node(primary)?.binary.clone() != cluster.binaries.binary;
     ensure!(has_promised || is_old, broken("status", format!("members and mode allow a failure, but {said}")));
     cluster.load.set_steady(has_load).await;
     Ok(true)

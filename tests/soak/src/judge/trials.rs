@@ -11,7 +11,7 @@ use super::{broken, data};
 use crate::cluster::Cluster;
 use crate::ledger::Attempt;
 use crate::load::{Data, PREFIX};
-use crate::node::{Side, SoakNode};
+use crate::node::{NodeRole, SoakNode};
 use crate::until;
 
 /// Time in which `status` must notice a failed node.
@@ -35,7 +35,7 @@ impl Cluster {
     pub(crate) fn must_miss(&self) -> Option<u32> {
         let is_missed = |node: &&SoakNode| {
             let is_member =
-                node.side == Side::Member && !node.may_be_removed && node.flags.iter().any(|f| f == "--peers");
+                node.side == NodeRole::Member && !node.may_be_removed && node.flags.iter().any(|f| f == "--peers");
             is_member && node.killed_at.is_some_and(|at| at.elapsed() > NODE_DETECTION)
         };
         let may_be_replaced = self.is_harmed || self.nodes.iter().any(|node| node.part == "spare");
@@ -56,9 +56,12 @@ pub(super) async fn try_ports(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// While `status` is fine, no node has damage that it has met before.
 pub(super) async fn try_scrub(cluster: &mut Cluster) -> anyhow::Result<()> {
-    if cluster.was_damaged && cluster.on(Side::Member).all(|node| node.hidden.is_none()) {
-        let ran = cluster.shell().run("scrub").await?;
-        ensure!(ran.code != 4, broken("status", format!("`status` is fine, but known damage remains: {}", ran.out)));
+    if cluster.was_damaged && cluster.on(NodeRole::Member).all(|node| node.hidden.is_none()) {
+        let output = cluster.shell().run("scrub").await?;
+        ensure!(
+            output.code != 4,
+            broken("status", format!("`status` is fine, but known damage remains: {}", output.out))
+        );
     }
     Ok(())
 }
@@ -71,13 +74,13 @@ pub(crate) async fn try_failover(cluster: &mut Cluster) -> anyhow::Result<bool> 
         return Ok(false);
     };
     let mut victims: Vec<_> =
-        cluster.on(Side::Member).filter_map(|n| (n.is_running() && !n.is_paused).then_some(n)).collect();
+        cluster.on(NodeRole::Member).filter_map(|n| (n.is_running() && !n.is_paused).then_some(n)).collect();
     victims.sort_by_key(|node| node.id != primary);
     for node in victims.into_iter().take(status.survives()) {
         node.kill().await;
     }
     cluster.failed_at = Instant::now();
-    if !cluster.works(Side::Member, FAILOVER_TIMEOUT).await? {
+    if !cluster.works(NodeRole::Member, FAILOVER_TIMEOUT).await? {
         let now = cluster.status().await?.complaints();
         return Err(broken("status", format!("the cluster does not survive after: {}Now: {now}", status.sentences())));
     }
@@ -107,7 +110,7 @@ pub(crate) async fn try_archive(cluster: &mut Cluster) -> anyhow::Result<()> {
     // Nodes that have just started are not fine yet.
     cluster.wait_for_detection().await;
     until(REPOSITORY_DETECTION, async || {
-        error = cluster.client(Side::Member)?.write(Write::new().put("probe", "1").ack(Ack::Archived)).await.err();
+        error = cluster.client(NodeRole::Member)?.write(Write::new().put("probe", "1").ack(Ack::Archived)).await.err();
         if error.is_some() && !cluster.status().await?.is_fine {
             error = None;
         }
@@ -140,11 +143,11 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
             continue;
         }
         let Some(store) = cluster.store(is_copy) else { continue };
-        let ran = cluster.restore(store, &export_flags(cluster)).await?;
+        let output = cluster.restore(store, &export_flags(cluster)).await?;
         let said =
             format!("`status` says that the {} has everything, but", if is_copy { "copy" } else { "repository" });
-        ensure!(ran.has_succeeded(), broken("restore", format!("{said} a restore fails: {}", ran.err)));
-        data::check_keys(&cluster.ledger.entries(), cluster.index, &[cluster.index], &exported(&ran.out), asked)
+        ensure!(output.has_succeeded(), broken("restore", format!("{said} a restore fails: {}", output.err)));
+        data::check_keys(&cluster.ledger.entries(), cluster.index, &[cluster.index], &exported(&output.out), asked)
             .map_err(|e| broken("restore", format!("{said} a restore is wrong: {e}")))?;
         is_tried = true;
     }
@@ -173,14 +176,14 @@ pub(super) async fn try_timelines(cluster: &Cluster, data: &Data) -> anyhow::Res
 
 /// If two clusters take writes for the same data, one of them says so. Then the other one is shut down.
 pub(super) async fn try_rivals(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let is_any = cluster.on(Side::Rival).any(|node| node.is_running());
+    let is_any = cluster.on(NodeRole::Rival).any(|node| node.is_running());
     if is_any
-        && cluster.works(Side::Rival, NODE_DETECTION).await?
-        && cluster.works(Side::Member, NODE_DETECTION).await?
+        && cluster.works(NodeRole::Rival, NODE_DETECTION).await?
+        && cluster.works(NodeRole::Member, NODE_DETECTION).await?
     {
         let is_reported = until(RIVAL_DETECTION, async || {
             let both =
-                cluster.shell_of(Side::Rival).status().await?.complaints() + &cluster.status().await?.complaints();
+                cluster.shell_of(NodeRole::Rival).status().await?.complaints() + &cluster.status().await?.complaints();
             Ok(["another cluster", "two clusters", "archives nothing"].iter().any(|words| both.contains(words)))
         });
         let is_reported = is_reported.await?;
@@ -188,9 +191,9 @@ pub(super) async fn try_rivals(cluster: &mut Cluster) -> anyhow::Result<()> {
         let can_know = cluster.repository.as_ref().is_some_and(|store| store.harmed_at.is_none());
         ensure!(is_reported || !can_know, broken("two-clusters", "both take writes, and neither says so".to_owned()));
     }
-    for node in cluster.on(Side::Rival) {
+    for node in cluster.on(NodeRole::Rival) {
         node.kill().await;
-        node.side = Side::Gone;
+        node.side = NodeRole::Gone;
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ pub(crate) struct User {
 
 /// Connections to the members of a cluster.
 #[derive(Debug)]
-pub(crate) struct Doors {
+pub(crate) struct ProtocolClients {
     pub(crate) native: Client,
     cache: OnceCell<Cache>,
     ips: Vec<String>,
@@ -33,7 +33,7 @@ pub(crate) struct Doors {
     uses_tls: bool,
 }
 
-impl Doors {
+impl ProtocolClients {
     /// `ca` is the certificate of the CA if the cluster uses TLS.
     pub(crate) fn new(ips: Vec<String>, ca: Option<Vec<u8>>, user: Option<User>) -> anyhow::Result<Self> {
         let mut native =

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::NAMES;
-use crate::ledger::{Access, Attempt, Change, Hold, Ledger, Outcome, Visit};
-pub(crate) use doors::{Doors, User};
+use crate::ledger::{Attempt, Change, Ledger, LockInterval, Outcome, RegisterCall, RegisterOp};
+pub(crate) use doors::{ProtocolClients, User};
 pub(crate) use watcher::Watcher;
 
 pub(crate) const PREFIX: &str = "k/";
@@ -49,7 +49,7 @@ struct Clients {
     name: String,
     cluster: usize,
     ledger: Arc<Ledger>,
-    doors: watch::Sender<Option<Arc<Doors>>>,
+    clients: watch::Sender<Option<Arc<ProtocolClients>>>,
     operations: AtomicU64,
 }
 
@@ -62,14 +62,14 @@ impl Load {
             name: name.to_owned(),
             cluster,
             ledger: Arc::clone(ledger),
-            doors,
+            clients: doors,
             operations: AtomicU64::new(1),
         };
         Self { clients: Arc::new(clients), steady: JoinSet::new(), watcher }
     }
 
-    pub(crate) fn use_doors(&self, doors: Doors) {
-        self.clients.doors.send_replace(Some(Arc::new(doors)));
+    pub(crate) fn use_doors(&self, clients: ProtocolClients) {
+        self.clients.clients.send_replace(Some(Arc::new(clients)));
     }
 
     /// Returns a key that nobody has used.
@@ -79,12 +79,12 @@ impl Load {
 
     /// Returns a port that takes no write now.
     pub(crate) async fn closed_door(&self) -> Option<&'static str> {
-        let doors = self.clients.doors.borrow().clone()?;
+        let clients = self.clients.clients.borrow().clone()?;
         let key = format!("probe-{}", self.clients.operations.fetch_add(1, Relaxed));
         let outcomes = [
-            ("the client library", doors.write(Write::new().put("probe", "1")).await),
-            ("HTTP", doors.http_put("probe", "1").await),
-            ("etcd's API", doors.etcd_create(&[key], "1").await),
+            ("the client library", clients.write(Write::new().put("probe", "1")).await),
+            ("HTTP", clients.http_put("probe", "1").await),
+            ("etcd's API", clients.etcd_create(&[key], "1").await),
         ];
         outcomes.into_iter().find(|(_, outcome)| !matches!(outcome, Outcome::Acked { .. })).map(|(door, _)| door)
     }
@@ -118,7 +118,7 @@ impl Load {
 
 impl Clients {
     async fn operate(&self) {
-        let Some(doors) = self.doors.borrow().clone() else { return };
+        let Some(clients) = self.clients.borrow().clone() else { return };
         let n = self.operations.fetch_add(1, Relaxed);
         let key = |kind: &str| format!("{}{kind}/{n}", self.own);
         let batch = |kind: &str| ["a", "b", "c"].map(|part| format!("{}/{part}", key(kind))).to_vec();
@@ -130,49 +130,49 @@ impl Clients {
         let (number, outcome) = match fastrand::u8(..23) {
             0..3 => {
                 let (key, number) = one("put");
-                (number, doors.write(put(&key)).await)
+                (number, clients.write(put(&key)).await)
             }
             3 => {
                 let (key, number) = one("archived");
-                (number, doors.write(put(&key).ack(Ack::Archived)).await)
+                (number, clients.write(put(&key).ack(Ack::Archived)).await)
             }
             4 => {
                 let (key, number) = one("replicated");
-                (number, doors.write(put(&key).replicated()).await)
+                (number, clients.write(put(&key).replicated()).await)
             }
             5 => {
                 let (key, number) = one("http");
-                (number, doors.http_put(&key, &value).await)
+                (number, clients.http_put(&key, &value).await)
             }
-            6 => (record(batch("etcd")), doors.etcd_create(&batch("etcd"), &value).await),
+            6 => (record(batch("etcd")), clients.etcd_create(&batch("etcd"), &value).await),
             7 => {
                 let write = batch("batch").into_iter().fold(Write::new(), |write, key| write.put(key, &*value));
-                (record(batch("batch")), doors.write(write).await)
+                (record(batch("batch")), clients.write(write).await)
             }
             8 | 9 => {
                 let (kind, seconds) = if n.is_multiple_of(2) { ("ttl/long", 1800) } else { ("ttl/short", 1) };
                 let (key, number) = one(kind);
-                (number, doors.write(Write::new().put_ttl(key, &*value, Duration::from_secs(seconds))).await)
+                (number, clients.write(Write::new().put_ttl(key, &*value, Duration::from_secs(seconds))).await)
             }
             10 | 11 => {
                 let number = self.ledger.send(self.cluster, vec![COUNTER.to_owned()], Change::Increment);
-                (number, doors.write(Write::new().increment(COUNTER, 1)).await)
+                (number, clients.write(Write::new().increment(COUNTER, 1)).await)
             }
-            12 | 13 => return self.delete(&doors).await,
-            14 => return self.use_pair(&doors, n).await,
-            15 => return self.hold_lock(&doors.native).await,
+            12 | 13 => return self.delete(&clients).await,
+            14 => return self.use_pair(&clients, n).await,
+            15 => return self.hold_lock(&clients.native).await,
             16 | 17 => {
                 let key = format!("{SHARED}{}", jiff::Timestamp::now().as_second());
-                (record(vec![key.clone()]), doors.write(put(&key).condition(Condition::absent(&*key))).await)
+                (record(vec![key.clone()]), clients.write(put(&key).condition(Condition::absent(&*key))).await)
             }
-            18 => return self.use_cache(&doors).await,
-            _ => return self.use_register(&doors, n).await,
+            18 => return self.use_cache(&clients).await,
+            _ => return self.use_register(&clients, n).await,
         };
         self.ledger.answer(number, outcome);
     }
 
     /// Deletes a key that was put.
-    async fn delete(&self, doors: &Doors) {
+    async fn delete(&self, clients: &ProtocolClients) {
         let (key, kind) = (|a: &Attempt| a.keys[0].clone(), format!("{}put/", self.own));
         let chosen = {
             let entries = self.ledger.entries();
@@ -183,18 +183,18 @@ impl Clients {
         };
         if let Some(key) = chosen {
             let number = self.ledger.send(self.cluster, vec![key.clone()], Change::Delete);
-            self.ledger.answer(number, doors.write(Write::new().delete(key)).await);
+            self.ledger.answer(number, clients.write(Write::new().delete(key)).await);
         }
     }
 
     /// Overwrites two keys together, and reads those of all clusters. They are far apart in key order. The first one counts as
     /// a register.
-    async fn use_pair(&self, doors: &Doors, n: u64) {
+    async fn use_pair(&self, clients: &ProtocolClients, n: u64) {
         let [first, last] = pair(&self.name);
         let write = Write::new().put(&*first, n.to_string()).put(last, n.to_string());
-        self.write_register(doors, &first, Access::Write(n), write).await;
+        self.write_register(clients, &first, RegisterOp::Write(n), write).await;
         let pairs = NAMES.map(pair);
-        let Ok(read) = doors.native.get_many(pairs.concat(), Default::default()).await else { return };
+        let Ok(read) = clients.native.get_many(pairs.concat(), Default::default()).await else { return };
         let value =
             |key: &String| read.iter().find(|entry| entry.key == key.as_bytes()).map(|entry| text(&entry.value));
         if let Some([first, last]) = pairs.iter().find(|[first, last]| value(first) != value(last)) {
@@ -204,8 +204,8 @@ impl Clients {
     }
 
     /// Looks for the writes that are older than the cache says it is. Nobody changes these keys again.
-    async fn use_cache(&self, doors: &Doors) {
-        let Some(cache) = doors.cache().await else { return };
+    async fn use_cache(&self, clients: &ProtocolClients) {
+        let Some(cache) = clients.cache().await else { return };
         let mut entries = self.ledger.entries();
         let kinds = ["http", "batch", "replicated"].map(|kind| format!("{}{kind}/", self.own));
         let is_missing = |attempt: &Attempt| {
@@ -226,38 +226,44 @@ impl Clients {
             let from = Instant::now();
             sleep(Duration::from_millis(200)).await;
             let to = Instant::now();
-            self.ledger.entries().holds.extend(lease.is_alive().then_some(Hold { cluster: self.cluster, from, to }));
+            self.ledger.entries().holds.extend(lease.is_alive().then_some(LockInterval {
+                cluster: self.cluster,
+                from,
+                to,
+            }));
         }
         let _ = client.revoke(lease).await;
     }
 
     /// Reads a register, and then may write it or swap its value.
-    async fn use_register(&self, doors: &Doors, n: u64) {
+    async fn use_register(&self, clients: &ProtocolClients, n: u64) {
         let key = format!("{}register/{}", self.own, n / REGISTER_LIFE);
         let sent = Instant::now();
-        let Ok(entry) = doors.native.get(&*key).await else { return };
+        let Ok(entry) = clients.native.get(&*key).await else { return };
         let from = register_value(entry.as_ref().map(|entry| &entry.value[..]));
-        self.visit(&key, Access::Read(from), sent, Some(Instant::now()));
+        self.visit(&key, RegisterOp::Read(from), sent, Some(Instant::now()));
         let put = Write::new().put(&*key, n.to_string());
         let (access, write) = match fastrand::u8(..3) {
             0 => return,
-            1 if from > 0 => (Access::Swap { from, to: n }, put.condition(Condition::value(&*key, from.to_string()))),
-            _ => (Access::Write(n), put),
+            1 if from > 0 => {
+                (RegisterOp::Swap { from, to: n }, put.condition(Condition::value(&*key, from.to_string())))
+            }
+            _ => (RegisterOp::Write(n), put),
         };
-        self.write_register(doors, &key, access, write).await;
+        self.write_register(clients, &key, access, write).await;
     }
 
-    async fn write_register(&self, doors: &Doors, key: &str, access: Access, write: Write) {
+    async fn write_register(&self, clients: &ProtocolClients, key: &str, access: RegisterOp, write: Write) {
         let number = self.visit(key, access, Instant::now(), None);
-        if doors.write(write).await.is_committed() {
+        if clients.write(write).await.is_committed() {
             self.ledger.entries().visits[number].answered = Some(Instant::now());
         }
     }
 
     /// Records an access, and returns its number.
-    fn visit(&self, key: &str, access: Access, sent: Instant, answered: Option<Instant>) -> usize {
+    fn visit(&self, key: &str, access: RegisterOp, sent: Instant, answered: Option<Instant>) -> usize {
         let visits = &mut self.ledger.entries().visits;
-        visits.push(Visit { cluster: self.cluster, key: key.to_owned(), access, sent, answered });
+        visits.push(RegisterCall { cluster: self.cluster, key: key.to_owned(), access, sent, answered });
         visits.len() - 1
     }
 }

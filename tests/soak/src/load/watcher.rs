@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Data, Doors, PREFIX, scan, text};
+use super::{Data, PREFIX, ProtocolClients, scan, text};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
@@ -23,16 +23,16 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(super) fn start(mut doors: watch::Receiver<Option<Arc<Doors>>>) -> Self {
+    pub(super) fn start(mut clients: watch::Receiver<Option<Arc<ProtocolClients>>>) -> Self {
         let view = View::default();
         let shared = Arc::clone(&view);
         let task = tokio::spawn(async move {
             loop {
-                let current = doors.borrow_and_update().clone();
+                let current = clients.borrow_and_update().clone();
                 if let Some(current) = current {
                     tokio::select! {
                         _ = follow(&current.native, &shared) => {}
-                        _ = doors.changed() => {}
+                        _ = clients.changed() => {}
                     }
                 }
                 *shared.lock() = None;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, Store};
 use crate::damage;
 use crate::judge::broken;
-use crate::node::Side;
+use crate::node::NodeRole;
 use crate::story::Line;
 
 /// Lifecycle rules leave younger objects alone.
@@ -24,7 +24,7 @@ impl Store {
 
 impl Cluster {
     pub(super) async fn misbehave(&mut self, line: &Line) -> anyhow::Result<bool> {
-        let has_data = self.on(Side::Member).any(|node| node.part == "voter" && !node.is_spoiled);
+        let has_data = self.on(NodeRole::Member).any(|node| node.part == "voter" && !node.is_spoiled);
         let destroys = ["forgets", "damages"].iter().any(|how| line.word(2).starts_with(how));
         if !has_data && destroys && line.part() != "copy" {
             // No data would be left.
@@ -71,9 +71,9 @@ impl Cluster {
         if is_needed && !store.fails {
             let bytes = || store.bucket.edit(|objects| objects.get(&name).map(|object| object.bytes.clone()));
             let damaged = bytes();
-            let ran = shell.run(&format!("backup verify --repository {}", store.url())).await?;
-            let what = format!("{name} is damaged, but `backup verify` exits with 0: {}", ran.out);
-            ensure!(ran.code != 0 || damaged.is_none() || bytes() != damaged, broken("command", what));
+            let output = shell.run(&format!("backup verify --repository {}", store.url())).await?;
+            let what = format!("{name} is damaged, but `backup verify` exits with 0: {}", output.out);
+            ensure!(output.code != 0 || damaged.is_none() || bytes() != damaged, broken("command", what));
         }
         Ok(true)
     }

@@ -2,26 +2,26 @@
 
 use std::time::Duration;
 
-use mainstay_drill::network::{Cut, Direction};
+use mainstay_drill::network::{CutDirection, SiteCut};
 use tokio::time::Instant;
 
 use super::{SETTLE_TIMEOUT, World};
 use crate::cluster::Cluster;
-use crate::damage::{self, Hidden};
+use crate::damage::{self, DetectionDeadline};
 use crate::judge;
-use crate::node::{CLIENT_PORT, PEER_PORT, Side, faketime};
+use crate::node::{CLIENT_PORT, NodeRole, PEER_PORT, faketime};
 use crate::story::Line;
 
 /// More than a log segment holds.
 const BULK_MIB: usize = 22;
 
-fn cut(site: u32, line: &Line) -> Cut {
+fn cut(site: u32, line: &Line) -> SiteCut {
     let direction = match line.word(2) {
-        "from" => Direction::From,
-        "to" => Direction::To,
-        _ => Direction::Both,
+        "from" => CutDirection::From,
+        "to" => CutDirection::To,
+        _ => CutDirection::Both,
     };
-    Cut { site, direction }
+    SiteCut { site, direction }
 }
 
 impl Cluster {
@@ -67,7 +67,7 @@ impl Cluster {
 
     /// Copies the disks of all these nodes as of one moment.
     async fn save_disk(&mut self, ids: &[u32]) -> anyhow::Result<()> {
-        let is_whole = self.on(Side::Member).all(|node| ids.contains(&node.id));
+        let is_whole = self.on(NodeRole::Member).all(|node| ids.contains(&node.id));
         self.saved_at = is_whole.then(Instant::now);
         let running: Vec<_> = self.nodes.iter().filter(|n| ids.contains(&n.id) && !n.is_paused).map(|n| n.id).collect();
         for id in &running {
@@ -100,7 +100,7 @@ impl Cluster {
         if clock.is_some() && faketime().is_none() {
             return Ok(false);
         }
-        let binary = self.machine.binary.clone();
+        let binary = self.binaries.binary.clone();
         for id in ids {
             let node = self.node(*id)?;
             match line.verb() {
@@ -123,8 +123,8 @@ impl Cluster {
             node.is_odd |= started? && !line.rest().is_empty();
         }
         if clock.is_some() {
-            let voters = self.on(Side::Member).filter(|node| node.part == "voter").count();
-            let odd = self.on(Side::Member).filter(|node| node.is_odd).count();
+            let voters = self.on(NodeRole::Member).filter(|node| node.part == "voter").count();
+            let odd = self.on(NodeRole::Member).filter(|node| node.is_odd).count();
             let mut entries = self.ledger.entries();
             entries.had_wrong_clock = true;
             entries.time_may_jump |= odd * 2 > voters;
@@ -136,13 +136,13 @@ impl Cluster {
     /// Starts a node. Returns false if it runs already.
     pub(crate) fn start_node(&mut self, id: u32, once: &str, clock: Option<&str>) -> anyhow::Result<bool> {
         let own = self.node(id)?.address(PEER_PORT);
-        let others: Vec<_> = self.addresses(Side::Member, PEER_PORT).into_iter().filter(|a| *a != own).collect();
+        let others: Vec<_> = self.addresses(NodeRole::Member, PEER_PORT).into_iter().filter(|a| *a != own).collect();
         let node = self.node(id)?;
         if node.is_running() {
             return Ok(false);
         }
         let is_founder = node.flags.iter().any(|flag| flag == "--peers");
-        if node.side == Side::Member && !is_founder && !node.data().exists() && !others.is_empty() {
+        if node.side == NodeRole::Member && !is_founder && !node.data().exists() && !others.is_empty() {
             node.set_flag("--join", Some(&others.join(",")));
         }
         node.start(once, clock)?;
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// Whether nothing has happened but that nodes are down.
     pub(crate) fn has_only_dead_nodes(&self) -> bool {
-        let is_plain = |node: &crate::node::SoakNode| node.side != Side::Member || !node.is_odd && !node.is_spoiled;
+        let is_plain = |node: &crate::node::SoakNode| node.side != NodeRole::Member || !node.is_odd && !node.is_spoiled;
         let bucket_fails = self.repository.as_ref().is_some_and(|store| store.fails);
         self.cuts.is_empty() && self.hampers.is_empty() && !bucket_fails && self.nodes.iter().all(is_plain)
     }
@@ -169,11 +169,11 @@ impl Cluster {
     /// Scrubs the members that hide damage. Returns whether any has been scrubbed.
     pub(crate) async fn scrub(&mut self) -> anyhow::Result<bool> {
         let (shell, mut is_any) = (self.shell(), false);
-        for node in self.on(Side::Member).filter(|node| node.hidden.is_some()) {
-            let ran = shell.run(&format!("scrub --node {} --timeout 3s", node.address(CLIENT_PORT))).await?;
+        for node in self.on(NodeRole::Member).filter(|node| node.hidden.is_some()) {
+            let output = shell.run(&format!("scrub --node {} --timeout 3s", node.address(CLIENT_PORT))).await?;
             // 4 means that it has found damage.
-            if matches!(ran.code, 0 | 4) {
-                node.hidden.take_if(|hidden| *hidden == Hidden::UntilScrub);
+            if matches!(output.code, 0 | 4) {
+                node.hidden.take_if(|hidden| *hidden == DetectionDeadline::UntilScrub);
                 is_any = true;
             }
         }
@@ -183,7 +183,7 @@ impl Cluster {
 
     /// Makes the members read all damage that they may hide. Returns whether there is any.
     pub(crate) async fn reveal_damage(&mut self) -> anyhow::Result<bool> {
-        let ids: Vec<_> = self.on(Side::Member).filter(|node| node.hidden.is_some()).map(|node| node.id).collect();
+        let ids: Vec<_> = self.on(NodeRole::Member).filter(|node| node.hidden.is_some()).map(|node| node.id).collect();
         if ids.is_empty() {
             return Ok(false);
         }
@@ -191,7 +191,7 @@ impl Cluster {
         self.scrub().await?;
         for id in ids {
             let node = self.node(id)?;
-            if node.hidden.take_if(|hidden| *hidden == Hidden::UntilStart).is_some() {
+            if node.hidden.take_if(|hidden| *hidden == DetectionDeadline::UntilStart).is_some() {
                 node.stop().await?;
                 self.start_node(id, "", None)?;
             }
@@ -202,7 +202,7 @@ impl Cluster {
 
     /// Writes enough to end a log segment. The values compress well, so they take little room anywhere else.
     pub(super) async fn write_bulk(&self) -> anyhow::Result<bool> {
-        let client = self.client(Side::Member)?;
+        let client = self.client(NodeRole::Member)?;
         for _ in 0..BULK_MIB {
             if client.put("bulk", vec![b'x'; 1 << 20]).await.is_err() {
                 return Ok(false);
@@ -245,7 +245,7 @@ impl World {
             let node = cluster.node(id)?;
             node.fill(false);
             node.pause(false);
-            if matches!(node.side, Side::Member | Side::Standby) {
+            if matches!(node.side, NodeRole::Member | NodeRole::Standby) {
                 if node.is_odd {
                     node.stop().await?;
                 }
@@ -262,15 +262,15 @@ impl World {
         let mut ids = cluster.select(line.part()).await?;
         let is_set_back = line.verb() == "set-back";
         ids.retain(|id| !is_set_back || cluster.node(*id).is_ok_and(|node| node.has_saved_disk()));
-        let is_left = cluster.on(Side::Member).any(|n| n.part == "voter" && !n.is_spoiled && !ids.contains(&n.id));
+        let is_left = cluster.on(NodeRole::Member).any(|n| n.part == "voter" && !n.is_spoiled && !ids.contains(&n.id));
         let can_restore = line.verb() == "damage" && cluster.repository.as_ref().is_some_and(|s| s.harmed_at.is_none());
         if ids.is_empty() || !(is_left || is_set_back || can_restore) {
             return Ok(false);
         }
         let is_whole = |node: &mut crate::node::SoakNode| ids.contains(&node.id) && !node.is_spoiled;
-        let saved_at = cluster.saved_at.filter(|_| is_set_back && cluster.on(Side::Member).all(is_whole));
+        let saved_at = cluster.saved_at.filter(|_| is_set_back && cluster.on(NodeRole::Member).all(is_whole));
         cluster.wait_for_detection().await;
-        let members = cluster.on(Side::Member).filter(|node| ids.contains(&node.id) || node.is_spoiled).count();
+        let members = cluster.on(NodeRole::Member).filter(|node| ids.contains(&node.id) || node.is_spoiled).count();
         let mut is_promised = cluster.status().await?.survives() >= members && cluster.has_only_dead_nodes();
         self.observe_others(at).await?;
         let cluster = &mut self.clusters[at];

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay_drill::network::{Cut, Network};
+use mainstay_drill::network::{Network, SiteCut};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 use crate::ledger::{Change, Ledger};
-use crate::node::Side;
+use crate::node::NodeRole;
 use crate::story::{Line, Story};
-use crate::{Machine, judge, load};
+use crate::{Binaries, judge, load};
 pub(crate) use successors::Takeover;
 
 /// Maximum time of the step `settle`.
@@ -42,8 +42,8 @@ pub(crate) struct World {
     expects_success: bool,
     /// The lines between clusters. The site of a cluster is its index.
     between: Network,
-    cuts: Vec<Cut>,
-    machine: Arc<Machine>,
+    cuts: Vec<SiteCut>,
+    binaries: Arc<Binaries>,
     dir: PathBuf,
     began: Instant,
     /// What has happened, for people.
@@ -51,7 +51,7 @@ pub(crate) struct World {
 }
 
 /// A played story.
-pub(crate) struct Played {
+pub(crate) struct StoryResult {
     /// For each line, whether it has had an effect. A step has none if its target does not exist, or if no data would be left.
     pub(crate) happened: Vec<bool>,
     /// A [`judge::Broken`] promise, or why the story could not be played.
@@ -60,7 +60,7 @@ pub(crate) struct Played {
     pub(crate) trace: String,
 }
 
-pub(crate) async fn play(story: &Story, machine: &Arc<Machine>) -> anyhow::Result<Played> {
+pub(crate) async fn play(story: &Story, binaries: &Arc<Binaries>) -> anyhow::Result<StoryResult> {
     let dir = tempfile::Builder::new().prefix("mainstay-soak-").tempdir()?;
     let mut world = World {
         clusters: Vec::new(),
@@ -72,7 +72,7 @@ pub(crate) async fn play(story: &Story, machine: &Arc<Machine>) -> anyhow::Resul
         expects_success: false,
         between: Network::new(Duration::ZERO),
         cuts: Vec::new(),
-        machine: Arc::clone(machine),
+        binaries: Arc::clone(binaries),
         dir: dir.path().to_owned(),
         began: Instant::now(),
         trace: String::new(),
@@ -100,7 +100,7 @@ pub(crate) async fn play(story: &Story, machine: &Arc<Machine>) -> anyhow::Resul
             write!(trace, "\n== {name}.{}\n{}", node.id, node.log())?;
         }
     }
-    Ok(Played { happened, result, trace })
+    Ok(StoryResult { happened, result, trace })
 }
 
 impl World {
@@ -121,7 +121,7 @@ impl World {
         match (line.verb(), line.word(1)) {
             ("cluster", name) => {
                 let (index, dir) = (self.clusters.len(), self.dir.join(name));
-                self.clusters.push(Cluster::new(line, index, dir, &self.machine, &self.ledger));
+                self.clusters.push(Cluster::new(line, index, dir, &self.binaries, &self.ledger));
                 self.clusters[index].start().await?;
             }
             ("wait", _) => sleep(line.duration(1)?).await,
@@ -182,7 +182,7 @@ impl World {
     async fn observe_others(&self, at: usize) -> anyhow::Result<()> {
         for other in self.clusters.iter().filter(|other| other.index != at) {
             let began = Instant::now();
-            let Ok((data, _)) = load::scan(&other.client(Side::Member)?).await else { continue };
+            let Ok((data, _)) = load::scan(&other.client(NodeRole::Member)?).await else { continue };
             for attempt in &mut self.ledger.entries().attempts {
                 if matches!(&attempt.change, Change::Put(value) if data.get(&attempt.keys[0]) == Some(value)) {
                     attempt.seen.push((other.index, began));
@@ -215,19 +215,19 @@ impl Cluster {
             found.sort_unstable();
             found.into_iter().map(|(_, id)| id).collect::<Vec<_>>()
         };
-        let replicas = ids(Side::Member, &|node| node.part == "voter" && Some(node.id) != primary);
+        let replicas = ids(NodeRole::Member, &|node| node.part == "voter" && Some(node.id) != primary);
         let half = replicas.len().div_ceil(2);
         Ok(match part {
             "primary" => primary.into_iter().collect(),
             "replica" => replicas.into_iter().take(1).collect(),
             "replicas" => replicas,
             "majority" => primary.into_iter().chain(replicas.into_iter().take(half)).collect(),
-            "extra" => ids(Side::Member, &|node| node.part != "voter").into_iter().take(1).collect(),
-            "all" => ids(Side::Member, &|_| true),
-            "standby" => ids(Side::Standby, &|_| true),
+            "extra" => ids(NodeRole::Member, &|node| node.part != "voter").into_iter().take(1).collect(),
+            "all" => ids(NodeRole::Member, &|_| true),
+            "standby" => ids(NodeRole::Standby, &|_| true),
             number => {
                 let id: u32 = number.parse().with_context(|| format!("unknown target {number:?}"))?;
-                ids(Side::Member, &|node| node.id == id)
+                ids(NodeRole::Member, &|node| node.id == id)
             }
         })
     }

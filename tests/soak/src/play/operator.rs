@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, NODES_MAX};
 use crate::judge::{broken, effects};
 use crate::ledger::{Change, Outcome};
 use crate::load::SHARED;
-use crate::node::{CLIENT_PORT, Side};
+use crate::node::{CLIENT_PORT, NodeRole};
 use crate::story::Line;
 
 /// Maximum time until a cluster works again after a command.
@@ -56,49 +56,55 @@ impl World {
         if is_unasked {
             cluster.wait_for_detection().await;
         }
-        let has_worked = is_unasked && cluster.works(Side::Member, Duration::ZERO).await?;
-        let before = effects::Before::command(cluster, &words).await?;
+        let has_worked = is_unasked && cluster.works(NodeRole::Member, Duration::ZERO).await?;
+        let before = effects::PriorState::command(cluster, &words).await?;
         let primary = before.status.primary();
         let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
-        let ran = shell.run(&command).await?;
-        if ran.is_unknown() {
+        let output = shell.run(&command).await?;
+        if output.is_unknown() {
             return Ok(false);
         }
-        cluster.check_advice(&ran.err).await?;
-        if self.expects_success && ran.code != 0 {
-            return Err(broken("command", format!("`{command}` exits with {}: {}{}", ran.code, ran.err, ran.out)));
+        cluster.check_advice(&output.err).await?;
+        if self.expects_success && output.code != 0 {
+            return Err(broken(
+                "command",
+                format!("`{command}` exits with {}: {}{}", output.code, output.err, output.out),
+            ));
         }
         // `backup off` succeeds only with nodes that were started without their backup settings.
-        if ran.code == 0 && self.background.is_empty() && (cluster.is_undisturbed() || line.has("off")) {
-            effects::check(cluster, &words, &before, &ran).await?;
+        if output.code == 0 && self.background.is_empty() && (cluster.is_undisturbed() || line.has("off")) {
+            effects::check(cluster, &words, &before, &output).await?;
         }
-        if let Some(before) = voters.filter(|_| ran.code == 0)
+        if let Some(before) = voters.filter(|_| output.code == 0)
             && let Some(after) = cluster.voters().await?.filter(|after| *after < before)
         {
             return Err(broken("command", format!("`{command}` has left {after} of {before} voters")));
         }
         match words[..] {
             ["backup", "off", ..] => cluster.may_be_off = true,
-            ["cluster", "remove" | "replace", id, ..] => cluster.note_removal(id.parse()?, ran.code == 0).await?,
-            ["cluster", "switchover", ..] if ran.code == 0 && cluster.has_only_dead_nodes() => {
+            ["cluster", "remove" | "replace", id, ..] => cluster.note_removal(id.parse()?, output.code == 0).await?,
+            ["cluster", "switchover", ..] if output.code == 0 && cluster.has_only_dead_nodes() => {
                 self.ledger.entries().handed_over.extend(primary.map(|(_, epoch)| (at, epoch)));
             }
             ["cluster", "correct-time", ..] => self.ledger.entries().time_may_jump = true,
-            ["backup", "create" | "restore-point", ..] if ran.code == 0 => {
-                cluster.check_backup(&command, ran.json()).await?
+            ["backup", "create" | "restore-point", ..] if output.code == 0 => {
+                cluster.check_backup(&command, output.json()).await?
             }
-            ["backup", "create", ..] if ran.code == 1 && before.status.is_fine && cluster.can_back_up() => {
+            ["backup", "create", ..] if output.code == 1 && before.status.is_fine && cluster.can_back_up() => {
                 return Err(broken(
                     "command",
-                    format!("`status` is fine, but `{command}` fails: {}{}", ran.err, ran.out),
+                    format!("`status` is fine, but `{command}` fails: {}{}", output.err, output.out),
                 ));
             }
             _ => {}
         }
-        if has_worked && !cluster.works(Side::Member, RESUME_TIMEOUT).await? {
-            return Err(broken("command", format!("`{command}` has stopped the cluster without asking: {}", ran.err)));
+        if has_worked && !cluster.works(NodeRole::Member, RESUME_TIMEOUT).await? {
+            return Err(broken(
+                "command",
+                format!("`{command}` has stopped the cluster without asking: {}", output.err),
+            ));
         }
-        self.note(format!("  exit {} {}", ran.code, ran.err.lines().next().unwrap_or_default()));
+        self.note(format!("  exit {} {}", output.code, output.err.lines().next().unwrap_or_default()));
         Ok(true)
     }
 
@@ -114,11 +120,11 @@ impl World {
         self.observe_others(at).await?;
         let cluster = &mut self.clusters[at];
         let words = "cluster promote --accept-loss --yes";
-        let mut ran = cluster.shell().run(words).await?;
-        if ran.code != 0 && ran.err.contains("--destroyed") {
+        let mut output = cluster.shell().run(words).await?;
+        if output.code != 0 && output.err.contains("--destroyed") {
             // A node that cannot open its files runs for a while. Without other failures, only such a node does not answer.
             let is_clear = cluster.cuts.is_empty() && cluster.hampers.is_empty();
-            let lost = cluster.on(Side::Member).filter_map(|n| {
+            let lost = cluster.on(NodeRole::Member).filter_map(|n| {
                 let may_lack_data = is_clear && !n.is_paused || !n.data().join("IDENTITY").exists();
                 (!n.is_running() || n.is_spoiled && may_lack_data).then_some(n)
             });
@@ -126,24 +132,24 @@ impl World {
             // A witness has no data, so it looks empty.
             loop {
                 let list: Vec<_> = ids.iter().map(u32::to_string).collect();
-                ran = cluster.shell().run(&format!("{words} --destroyed {}", list.join(","))).await?;
-                let alive = ids.iter().position(|id| ran.err.contains(&format!("node {id} answers, so it is not")));
+                output = cluster.shell().run(&format!("{words} --destroyed {}", list.join(","))).await?;
+                let alive = ids.iter().position(|id| output.err.contains(&format!("node {id} answers, so it is not")));
                 let Some(alive) = alive else { break };
                 ids.remove(alive);
             }
             // Their data no longer counts.
-            cluster.on(Side::Member).filter(|node| ids.contains(&node.id)).for_each(|node| node.is_spoiled = true);
+            cluster.on(NodeRole::Member).filter(|node| ids.contains(&node.id)).for_each(|node| node.is_spoiled = true);
         }
         // 7 means that the outcome is unknown.
-        if matches!(ran.code, 0 | 7) {
+        if matches!(output.code, 0 | 7) {
             self.ledger.open_excuse(at);
             cluster.is_harmed = true;
             cluster.primary().await?;
             cluster.confirm_users().await?;
             cluster.reconnect()?;
         }
-        self.note(format!("  exit {} {}", ran.code, ran.err));
-        Ok(ran.code == 0)
+        self.note(format!("  exit {} {}", output.code, output.err));
+        Ok(output.code == 0)
     }
 
     /// Starts an import. If it succeeds, all its records count as acknowledged.
@@ -201,7 +207,7 @@ impl World {
         if !self.partners(inviting).contains(&joining) {
             self.links.push((inviting, joining));
         }
-        self.clusters[joining].works(Side::Member, LINK_TIMEOUT).await
+        self.clusters[joining].works(NodeRole::Member, LINK_TIMEOUT).await
     }
 
     /// Removes all links of a cluster, on both sides.
@@ -242,9 +248,9 @@ impl Cluster {
     pub(crate) async fn note_removal(&mut self, id: u32, is_certain: bool) -> anyhow::Result<()> {
         let Ok(node) = self.node(id) else { return Ok(()) };
         node.may_be_removed = true;
-        if is_certain && node.side == Side::Member {
+        if is_certain && node.side == NodeRole::Member {
             node.kill().await;
-            node.side = Side::Gone;
+            node.side = NodeRole::Gone;
             self.reconnect()?;
         }
         Ok(())
@@ -287,14 +293,14 @@ impl Cluster {
         if !matches!(self.shell().run(&words).await?.code, 0 | 3) {
             return Ok(false);
         }
-        let users = self.nodes.iter().filter(|node| node.side != Side::Rival).map(crate::node::SoakNode::key_file);
+        let users = self.nodes.iter().filter(|node| node.side != NodeRole::Rival).map(crate::node::SoakNode::key_file);
         users.chain([self.key_file()]).try_for_each(|file| fs::copy(&new, file).map(drop))?;
         Ok(true)
     }
 
     /// Overwrites a key, and takes that back.
     pub(super) async fn undo(&mut self) -> anyhow::Result<bool> {
-        let (client, key, mut lsns) = (self.client(Side::Member)?, self.load.new_key("undo"), Vec::new());
+        let (client, key, mut lsns) = (self.client(NodeRole::Member)?, self.load.new_key("undo"), Vec::new());
         let send = |value: &str| self.ledger.send(self.index, vec![key.clone()], Change::Put(value.to_owned()));
         for value in ["right", "wrong"] {
             let number = send(value);
@@ -311,7 +317,7 @@ impl Cluster {
 
     /// Whether every node that answers knows the present state.
     fn is_undisturbed(&self) -> bool {
-        let is_apart = |node: &crate::node::SoakNode| node.is_paused || node.side == Side::Rival;
+        let is_apart = |node: &crate::node::SoakNode| node.is_paused || node.side == NodeRole::Rival;
         self.has_only_dead_nodes() && !self.nodes.iter().any(is_apart)
     }
 
@@ -330,10 +336,10 @@ impl Cluster {
         let timeline = self.timelines.last().map(|timeline| format!("--timeline {timeline}")).unwrap_or_default();
         let words =
             format!("restore --repository {url} --data {} --to-lsn {lsn} {timeline} --prefix none", data.display());
-        let ran = self.shell().run(&words).await?;
+        let output = self.shell().run(&words).await?;
         anyhow::ensure!(
-            ran.has_succeeded(),
-            broken("command", format!("after `{command}`, a restore fails: {}", ran.err))
+            output.has_succeeded(),
+            broken("command", format!("after `{command}`, a restore fails: {}", output.err))
         );
         Ok(())
     }

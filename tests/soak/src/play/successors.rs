@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::{SETTLE_TIMEOUT, World};
 use crate::cluster::{Cluster, Store, last_error};
-use crate::judge::{Mark, broken};
-use crate::node::{CLIENT_PORT, Side};
-use crate::printed::{self, Start};
-use crate::shell::Ran;
+use crate::judge::{RestorableMoment, broken};
+use crate::node::{CLIENT_PORT, NodeRole};
+use crate::printed::{self, StartCommand};
+use crate::shell::CommandOutput;
 use crate::until;
 
 /// Maximum time until a restored or promoted node leads.
@@ -29,7 +29,7 @@ pub(crate) struct Takeover {
 }
 
 /// A node with restored data.
-pub(crate) struct Restored {
+pub(crate) struct RestoredNode {
     pub(crate) id: u32,
     /// The flags of the printed command.
     flags: Vec<String>,
@@ -39,12 +39,12 @@ pub(crate) struct Restored {
 
 impl Cluster {
     /// Restores the newest state of the present timeline.
-    pub(crate) async fn restore(&self, store: &Store, arguments: &str) -> anyhow::Result<Ran> {
+    pub(crate) async fn restore(&self, store: &Store, arguments: &str) -> anyhow::Result<CommandOutput> {
         let words = format!("restore --to-latest --repository {} {arguments}", store.url());
-        let ran = self.shell().run(&words).await?;
-        match self.timelines.last().filter(|_| !ran.has_succeeded() && ran.err.contains("--timeline")) {
+        let output = self.shell().run(&words).await?;
+        match self.timelines.last().filter(|_| !output.has_succeeded() && output.err.contains("--timeline")) {
             Some(timeline) => self.shell().run(&format!("{words} --timeline {timeline}")).await,
-            None => Ok(ran),
+            None => Ok(output),
         }
     }
 
@@ -52,72 +52,72 @@ impl Cluster {
     pub(crate) async fn add_restored(
         &mut self,
         is_from_copy: bool,
-        mark: Option<&Mark>,
+        mark: Option<&RestorableMoment>,
         flags: &str,
-    ) -> anyhow::Result<Result<Restored, String>> {
+    ) -> anyhow::Result<Result<RestoredNode, String>> {
         let node = self.add_node("voter")?;
-        node.side = Side::Gone;
+        node.side = NodeRole::Gone;
         let (id, data) = (node.id, node.data());
         let flags = format!("--data {} {flags}", data.display());
         let store = self.store(is_from_copy).context("there is no repository")?;
-        let ran = match mark {
+        let output = match mark {
             Some(mark) => self.restore_mark(store, mark, &flags).await?.ok_or_else(String::new),
             None => self.restore(store, &flags).await.map(|r| if r.has_succeeded() { Ok(r) } else { Err(r.err) })?,
         };
-        let said = match ran {
-            Ok(ran) => ran.out,
+        let said = match output {
+            Ok(output) => output.out,
             Err(why) => return Ok(Err(why)),
         };
         self.check_advice(&said).await?;
-        let start = Start::find(&said)?;
+        let start = StartCommand::find(&said)?;
         ensure!(Path::new(&start.data) == data, broken("advice", format!("`restore` names another directory: {said}")));
         self.node(id)?.backup_flags = self.with_own_flags(&start.flags, id)?;
-        Ok(Ok(Restored { id, flags: start.flags, said }))
+        Ok(Ok(RestoredNode { id, flags: start.flags, said }))
     }
 
     /// Starts a restored node beside its original.
     pub(super) async fn start_clone(&mut self) -> anyhow::Result<bool> {
-        if self.repository.as_ref().is_none_or(|store| store.fails) || self.on(Side::Rival).next().is_some() {
+        if self.repository.as_ref().is_none_or(|store| store.fails) || self.on(NodeRole::Rival).next().is_some() {
             return Ok(false);
         }
         let Ok(restored) = self.add_restored(false, None, "").await? else { return Ok(false) };
-        self.node(restored.id)?.side = Side::Rival;
+        self.node(restored.id)?.side = NodeRole::Rival;
         self.start_rivals()
     }
 
     pub(super) fn start_rivals(&mut self) -> anyhow::Result<bool> {
-        self.on(Side::Rival).try_for_each(|node| node.start("", None))?;
-        let is_any = self.on(Side::Rival).next().is_some();
+        self.on(NodeRole::Rival).try_for_each(|node| node.start("", None))?;
+        let is_any = self.on(NodeRole::Rival).next().is_some();
         self.is_harmed |= is_any;
         Ok(is_any)
     }
 
     /// Returns the ID of the standby, if it could be promoted. Otherwise it is shut down.
     async fn promote_standby(&mut self) -> anyhow::Result<Option<u32>> {
-        let shell = self.shell_of(Side::Standby);
-        let Some(standby) = self.on(Side::Standby).next() else { return Ok(None) };
+        let shell = self.shell_of(NodeRole::Standby);
+        let Some(standby) = self.on(NodeRole::Standby).next() else { return Ok(None) };
         let words = format!("cluster promote --accept-loss --yes --node {}", standby.address(CLIENT_PORT));
         if shell.run(&words).await?.code == 0 {
             standby.flags.retain(|flag| flag != "--standby");
             return Ok(Some(standby.id));
         }
         standby.kill().await;
-        standby.side = Side::Gone;
+        standby.side = NodeRole::Gone;
         Ok(None)
     }
 
     /// Makes the copy the only repository. No node that knows the first one returns.
     async fn lose_first_repository(&mut self) {
-        for node in self.nodes.iter_mut().filter(|node| matches!(node.side, Side::Rival | Side::Standby)) {
+        for node in self.nodes.iter_mut().filter(|node| matches!(node.side, NodeRole::Rival | NodeRole::Standby)) {
             node.kill().await;
-            node.side = Side::Gone;
+            node.side = NodeRole::Gone;
         }
         self.repository = self.copy.take();
         self.repository.iter_mut().for_each(|store| store.has_all_since = Some(Instant::now()));
     }
 
     /// The printed command has given the successor the copy, the schedule and the objectives of the old cluster.
-    async fn check_settings(&mut self, restored: &Restored) -> anyhow::Result<()> {
+    async fn check_settings(&mut self, restored: &RestoredNode) -> anyhow::Result<()> {
         // A primary of the last release stores only some of them.
         if self.may_be_off || self.setup.has("old-node") {
             return Ok(());
@@ -179,7 +179,7 @@ impl World {
         self.observe_others(at).await?;
         let cluster = &mut self.clusters[at];
         for node in &mut cluster.nodes {
-            if node.side == Side::Rival || node.side == Side::Member && !how.is_beside {
+            if node.side == NodeRole::Rival || node.side == NodeRole::Member && !how.is_beside {
                 node.kill().await;
             }
         }
@@ -198,9 +198,9 @@ impl World {
                 Err(_) => return Ok(false),
             },
         };
-        cluster.on(Side::Rival).for_each(|node| node.side = Side::Gone);
-        cluster.on(Side::Member).for_each(|node| node.side = Side::Rival);
-        cluster.node(id)?.side = Side::Member;
+        cluster.on(NodeRole::Rival).for_each(|node| node.side = NodeRole::Gone);
+        cluster.on(NodeRole::Member).for_each(|node| node.side = NodeRole::Rival);
+        cluster.node(id)?.side = NodeRole::Member;
         cluster.is_harmed = true;
         match &mark {
             Some(mark) => self.ledger.excuse_since(at, Some(mark.after), Instant::now()),
@@ -211,14 +211,14 @@ impl World {
         }
         if let Some(restored) = &restored {
             cluster.printed_flags = Some(restored.flags.clone());
-            let flag = if cluster.machine.knows("--take-over") { "--take-over" } else { "" };
+            let flag = if cluster.binaries.knows("--take-over") { "--take-over" } else { "" };
             cluster.node(id)?.start(flag, None)?;
         }
         let leads = cluster.wait_for_successor(id).await?;
         cluster.confirm_users().await?;
         // Newer values return from linked clusters.
         if let Some(mark) = mark.filter(|_| leads && is_alone) {
-            cluster.check_restored(Side::Member, &mark).await?;
+            cluster.check_restored(NodeRole::Member, &mark).await?;
         }
         if let Some(restored) = restored.as_ref().filter(|_| leads && is_intact) {
             cluster.check_settings(restored).await?;

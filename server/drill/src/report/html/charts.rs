@@ -6,8 +6,8 @@ use maud::Markup;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::measure::{SERIES_STEP_US, Step};
-use crate::page::chart::{Area, BLUE as WRITES, CREAM, FONT, GRID, ORANGE, PINK, RED as FAULT, in_two_widths};
+use crate::measure::{SERIES_STEP_US, SeriesPoint};
+use crate::page::chart::{BLUE as WRITES, CREAM, ChartArea, FONT, GRID, ORANGE, PINK, RED as FAULT, in_two_widths};
 use crate::report::RunReport;
 
 /// Maximum number of steps in a timeline. A longer run is shown in longer steps.
@@ -48,7 +48,10 @@ fn by_mode(runs: &[RunReport]) -> Vec<Mode<'_>> {
 }
 
 /// Writes each name above its point. A name that would cover another one moves up, and gets a line to its point.
-fn label<'a>(area: &Area<'_>, points: impl Iterator<Item = (&'a str, (i32, i32), RGBColor)>) -> anyhow::Result<()> {
+fn label<'a>(
+    area: &ChartArea<'_>,
+    points: impl Iterator<Item = (&'a str, (i32, i32), RGBColor)>,
+) -> anyhow::Result<()> {
     let mut placed: Vec<(i32, i32, i32)> = Vec::new();
     for (name, (x, y), color) in points {
         let half_width = 4 * i32::try_from(name.len())? + 2;
@@ -100,7 +103,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> anyhow::Result<Markup> {
 /// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
 /// A fault has its time, and the length of each of the [`PHASES`] since then.
 pub(crate) fn timeline(
-    series: &[Step],
+    series: &[SeriesPoint],
     end: f64,
     writes_per_second: u32,
     faults: &[(f64, [Option<f64>; 3])],

@@ -7,13 +7,13 @@ use mainstay_status::format::size;
 use maud::{Markup, html};
 
 use super::table::{self, seconds, to_the_second};
-use crate::linked::report::{LinkedReport, Tail};
+use crate::linked::report::{LastWrites, LinkedReport};
 use crate::live::chaos::ChaosReport;
 use crate::page::chart::{BLUE, RED, legend};
 use crate::page::{Table, card, met, page, with_code};
 use crate::report::{Dataset, DrillReport, RecoveryStep, RunReport};
-use crate::restore::{Basis, Check, RestoreReport};
-use crate::{Allowed, Scenario, Verdict, linked};
+use crate::restore::{ObjectiveCheck, RestoreReport, RpoBasis};
+use crate::{AllowedLoss, Scenario, Verdict, linked};
 
 const TITLE: &str = "Mainstay recovery drill";
 const RPO: &str = "RPO: how much was lost?";
@@ -88,7 +88,7 @@ pub fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> String {
 }
 
 fn restored(report: &RestoreReport) -> Markup {
-    let card = |title, check: Check, note| {
+    let card = |title, check: ObjectiveCheck, note| {
         // The stored objectives are in the backups, so a failed restore does not know them.
         let has_failed = report.lsn.is_none();
         let objective = check
@@ -98,13 +98,13 @@ fn restored(report: &RestoreReport) -> Markup {
         card(title, &measured, &objective, if has_failed { Some(false) } else { check.is_met }, note)
     };
     let (title, note) = match report.rpo_basis {
-        Basis::Cluster => {
+        RpoBasis::Cluster => {
             ("RPO: how much would be lost?", "The age of the oldest write that the cluster has and the restore lacks.")
         }
-        Basis::FailedAt => {
+        RpoBasis::FailedAt => {
             ("RPO: how much would be lost?", "The age of the newest restorable write when the cluster failed.")
         }
-        Basis::Age => (
+        RpoBasis::Age => (
             "How old is the newest write?",
             "No running cluster has said what is missing, so this is compared with the RPO.",
         ),
@@ -172,9 +172,9 @@ fn method() -> Markup {
 /// Returns the objectives beside the measurements: first the worst of all runs, then each run.
 fn objectives(runs: &[RunReport]) -> Markup {
     let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
-        Allowed::Nothing if r.later_writes.is_some() => "no loss before the mistake".to_owned(),
-        Allowed::Nothing => "no loss".to_owned(),
-        Allowed::Tail => {
+        AllowedLoss::Nothing if r.later_writes.is_some() => "no loss before the mistake".to_owned(),
+        AllowedLoss::Nothing => "no loss".to_owned(),
+        AllowedLoss::Tail => {
             let bound = r.max_lag.as_ref().map(|bound| format!(", bound {bound}")).unwrap_or_default();
             format!("{} s{bound}", r.objectives.rpo_seconds)
         }
@@ -266,7 +266,7 @@ fn run_section(scenario: &str, mode: &str, seed: u64, verdict: Verdict, body: &M
 
 /// Returns the objectives of linked clusters. Their RPO is what `status` has promised.
 fn linked_objectives(runs: &[LinkedReport]) -> Markup {
-    let tail = |t: Option<Tail>| {
+    let tail = |t: Option<LastWrites>| {
         t.map_or_else(|| "-".to_owned(), |t| format!("{:.2} s ({})", t.seconds, counted(t.writes, "write")))
     };
     let worst = |figure: fn(&LinkedReport) -> f64| {
@@ -307,7 +307,7 @@ fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
     let origin = run.faults_at_s.first().copied().unwrap_or(0.0);
     let end = run.timeline.last().map_or(1.0, |event| event.at_s);
     let body = html! {
-        @if let Some(about) = Scenario::named(run.scenario).map(Scenario::about) { (explained(about.fault, about.must_hold)) }
+        @if let Some(description) = Scenario::named(run.scenario).map(Scenario::description) { (explained(description.fault, description.must_hold)) }
         p.note {
             (counted(run.nodes, "node")) ", " (counted(run.dataset.records, "record")) ", "
             (counted(run.load.clients, "client")) ", " (counted(run.load.writes_per_second, "write")) " per second."

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use crate::events::{Details, Kind};
+use crate::events::{EventDetails, Kind};
 use crate::service::{RoleChecks, Service};
 
 /// Some programs delete ranges all the time. In one window, only this many callers get events, and each only this many.
@@ -55,7 +55,7 @@ impl Service {
         let Some(left) = self.range_deletes.lock().admit(caller, lsn, self.driver.now()) else { return };
         let rest = if left == 0 { "; further ones of this caller get no event for up to a minute" } else { "" };
         let text = format!("{caller} deleted a range of keys; `mainstay undo --write {lsn}` reverts that{rest}");
-        self.events.emit_with(Kind::RangeDeleted, text, Details { lsn: Some(lsn.0), ..Details::default() });
+        self.events.emit_with(Kind::RangeDeleted, text, EventDetails { lsn: Some(lsn.0), ..EventDetails::default() });
     }
 }
 

@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_client::Client;
 use mainstay_status::format::time;
 
-use super::source::Source;
+use super::source::EtcdSource;
 
 /// Maximum number of requests for leases at the same time.
 const PARALLEL: usize = 32;
@@ -31,14 +31,14 @@ impl Lease {
 }
 
 /// The copied leases. The cluster limits their number.
-pub(super) struct Leases {
+pub(super) struct CopiedLeases {
     client: Client,
     copied: RefCell<BTreeMap<i64, Lease>>,
     /// Whether a renewal came too late, so that the cluster may have deleted keys that etcd still has.
     pub(super) has_lapsed: Cell<bool>,
 }
 
-impl Leases {
+impl CopiedLeases {
     pub(super) fn new(client: Client) -> Self {
         Self { client, copied: RefCell::default(), has_lapsed: Cell::new(false) }
     }
@@ -48,7 +48,7 @@ impl Leases {
     }
 
     /// Copies a lease unless it is known. Returns false if it has ended in etcd.
-    pub(super) async fn ensure(&self, source: &Source, id: i64) -> anyhow::Result<bool> {
+    pub(super) async fn ensure(&self, source: &EtcdSource, id: i64) -> anyhow::Result<bool> {
         if self.copied.borrow().contains_key(&id) {
             return Ok(true);
         }
@@ -56,14 +56,14 @@ impl Leases {
     }
 
     /// Copies new leases, also those without keys, and revokes those that have ended in etcd.
-    pub(super) async fn compare(&self, source: &Source) -> anyhow::Result<()> {
+    pub(super) async fn compare(&self, source: &EtcdSource) -> anyhow::Result<()> {
         let listed: BTreeSet<i64> = source.leases().await?.collect();
         let copied: BTreeSet<i64> = self.copied.borrow().keys().copied().collect();
         let copies = stream::iter(&listed ^ &copied).map(|id| self.copy(source, id));
         copies.buffer_unordered(PARALLEL).map_ok(drop).try_collect().await
     }
 
-    async fn copy(&self, source: &Source, id: i64) -> anyhow::Result<bool> {
+    async fn copy(&self, source: &EtcdSource, id: i64) -> anyhow::Result<bool> {
         let Some(ttl) = source.granted_ttl(id).await? else {
             if self.copied.borrow_mut().remove(&id).is_some() {
                 self.client.revoke_id(id.cast_unsigned()).await?;

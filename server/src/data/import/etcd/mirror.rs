@@ -16,10 +16,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::source::{ALL, Source};
-use super::target::Target;
+use super::source::{ALL, EtcdSource};
+use super::target::ImportTarget;
 use crate::data::long_scan::LongScan;
-use crate::failure::Hint;
+use crate::failure::HintedError;
 use crate::output;
 use crate::progress::Progress;
 
@@ -34,8 +34,8 @@ const LOCK_BYTES_MAX: usize = 256 << 20;
 
 /// A running import.
 pub(super) struct Mirror<'a> {
-    source: Source,
-    pub(super) target: Target<'a>,
+    source: EtcdSource,
+    pub(super) target: ImportTarget<'a>,
     finish: &'a CancellationToken,
     /// The revision of etcd that the cluster has, or 0 if all keys must be compared.
     pub(super) revision: i64,
@@ -43,7 +43,7 @@ pub(super) struct Mirror<'a> {
 }
 
 impl<'a> Mirror<'a> {
-    pub(super) const fn new(source: Source, target: Target<'a>, finish: &'a CancellationToken) -> Self {
+    pub(super) const fn new(source: EtcdSource, target: ImportTarget<'a>, finish: &'a CancellationToken) -> Self {
         Self { source, target, finish, revision: 0, failing_since: None }
     }
 
@@ -226,7 +226,8 @@ impl<'a> Mirror<'a> {
     /// Returns an error after which the next attempt compares all keys.
     fn start_over(&mut self, why: &str) -> anyhow::Error {
         self.revision = 0;
-        Hint { what: why.to_owned(), next: "import again with --replace".to_owned(), exit: Exit::Unavailable }.into()
+        HintedError { what: why.to_owned(), next: "import again with --replace".to_owned(), exit: Exit::Unavailable }
+            .into()
     }
 }
 
@@ -241,6 +242,6 @@ fn is_transient(error: &anyhow::Error) -> bool {
     match error.downcast_ref::<mainstay_client::Error>() {
         // A long comparison can outlast the history of the cluster.
         Some(e) => e.class() != ErrorClass::NeverRetry || e.code() == "HISTORY_GONE",
-        None => error.downcast_ref::<Hint>().is_some_and(|hint| hint.exit == Exit::Unavailable),
+        None => error.downcast_ref::<HintedError>().is_some_and(|hint| hint.exit == Exit::Unavailable),
     }
 }

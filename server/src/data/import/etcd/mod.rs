@@ -22,12 +22,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::data::put::AckLevel;
-use crate::failure::Hint;
-use crate::{Global, connect, output};
-use leases::Leases;
+use crate::failure::HintedError;
+use crate::{GlobalArgs, connect, output};
+use leases::CopiedLeases;
 use mirror::Mirror;
-use source::{Source, SourceArgs};
-use target::Target;
+use source::{EtcdSource, SourceArgs};
+use target::ImportTarget;
 
 const RESTART: &str = "the revisions of this cluster are not above those of etcd. Restart every program that remembers a \
                        revision when you switch, or move to a new cluster from `mainstay import --from … --prepare DIR`";
@@ -65,12 +65,12 @@ struct Summary {
 }
 
 pub(super) async fn run(
-    global: &Global,
+    global: &GlobalArgs,
     args: EtcdArgs,
     ack: AckLevel,
     rate_limiter: RateLimiter,
 ) -> anyhow::Result<Exit> {
-    let mut source = Source::new(&args.source, global.timeout)?;
+    let mut source = EtcdSource::new(&args.source, global.timeout)?;
     let revision = source.connect().await?.unsigned_abs();
     if let Some(dir) = &args.prepare {
         return prepare::run(global, dir, revision);
@@ -88,8 +88,8 @@ pub(super) async fn run(
     if args.once {
         finish.cancel();
     }
-    let leases = Leases::new(client.clone());
-    let mut mirror = Mirror::new(source, Target::new(client, ack, rate_limiter, &leases), &finish);
+    let leases = CopiedLeases::new(client.clone());
+    let mut mirror = Mirror::new(source, ImportTarget::new(client, ack, rate_limiter, &leases), &finish);
     let newest = tokio::select! {
         newest = mirror.run(global.timeout) => newest?,
         never = leases.keep_alive() => match never {},
@@ -114,14 +114,14 @@ pub(super) async fn run(
 }
 
 /// Rejects the etcd port of the target as the source. The import would copy its own writes without end.
-async fn check_distinct(client: &Client, source: &Source) -> anyhow::Result<()> {
+async fn check_distinct(client: &Client, source: &EtcdSource) -> anyhow::Result<()> {
     let nodes = client.status_all().await;
     if !nodes.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| source.is_port_of(&status.cluster_id))) {
         return Ok(());
     }
     let what = "--from and --endpoints name the same cluster".to_owned();
     let next = "pass the address of the old etcd with --from".to_owned();
-    Err(Hint { what, next, exit: Exit::Failed }.into())
+    Err(HintedError { what, next, exit: Exit::Failed }.into())
 }
 
 /// Rejects a cluster with keys. After the switch, another import would undo the writes of the programs.
@@ -131,7 +131,8 @@ async fn check_empty(client: &Client) -> anyhow::Result<()> {
     }
     let next =
         "if no program uses them, add --replace; it overwrites them, and deletes all keys that etcd does not have";
-    Err(Hint { what: "the cluster has keys already".to_owned(), next: next.to_owned(), exit: Exit::Failed }.into())
+    Err(HintedError { what: "the cluster has keys already".to_owned(), next: next.to_owned(), exit: Exit::Failed }
+        .into())
 }
 
 /// Asks the import to finish at the first signal. Returns at a signal that arrives while it is finishing.

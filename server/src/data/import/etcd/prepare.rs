@@ -13,16 +13,16 @@ use mainstay_node::codes::Exit;
 use mainstay_node::directory;
 use serde::Serialize;
 
-use crate::{Global, output};
+use crate::{GlobalArgs, output};
 
 #[derive(Serialize)]
-struct Prepared {
+struct PrepareOutput {
     data: String,
     revision: u64,
     first_lsn: u64,
 }
 
-pub(super) fn run(global: &Global, dir: &Path, revision: u64) -> anyhow::Result<Exit> {
+pub(super) fn run(global: &GlobalArgs, dir: &Path, revision: u64) -> anyhow::Result<Exit> {
     let env = Env::real();
     let data = dir.display().to_string();
     if !matches!(directory::has_node(&env, dir), Ok(false)) {
@@ -39,6 +39,6 @@ pub(super) fn run(global: &Global, dir: &Path, revision: u64) -> anyhow::Result<
          run it with `mainstay server --data {data}`, add the other nodes with --join, and import without --prepare",
         first.lsn
     );
-    output::print(global.output, &Prepared { data, revision, first_lsn: first.lsn.0 }, || text)?;
+    output::print(global.output, &PrepareOutput { data, revision, first_lsn: first.lsn.0 }, || text)?;
     Ok(Exit::Ok)
 }

@@ -22,7 +22,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::failure::{Hint, usage};
+use crate::failure::{HintedError, usage};
 
 /// As a key, this is the first one. As the end of a range, it means all later keys.
 pub(super) const ALL: &[u8] = b"\0";
@@ -86,7 +86,7 @@ impl SourceArgs {
 }
 
 /// An etcd cluster, and the connection to one of its members.
-pub(super) struct Source {
+pub(super) struct EtcdSource {
     /// The last one is the connected member.
     members: Vec<Endpoint>,
     channel: Channel,
@@ -98,7 +98,7 @@ pub(super) struct Source {
     page_keys: usize,
 }
 
-impl Source {
+impl EtcdSource {
     pub(super) fn new(args: &SourceArgs, timeout: Duration) -> anyhow::Result<Self> {
         // etcd closes connections that send more than one ping in five seconds.
         let with_pings = |member: Endpoint| member.http2_keep_alive_interval(Duration::from_secs(10));
@@ -112,7 +112,7 @@ impl Source {
     pub(super) async fn connect(&mut self) -> anyhow::Result<i64> {
         for _ in 1..self.members.len() {
             match self.connect_next().await {
-                Err(e) if e.downcast_ref::<Hint>().is_some_and(|hint| hint.exit == Exit::Unavailable) => {}
+                Err(e) if e.downcast_ref::<HintedError>().is_some_and(|hint| hint.exit == Exit::Unavailable) => {}
                 result => return result,
             }
         }
@@ -245,6 +245,6 @@ impl Source {
                 (next.to_owned(), Exit::Unavailable)
             }
         };
-        Hint { what: format!("cannot read from etcd at {member}: {why:?}"), next, exit }.into()
+        HintedError { what: format!("cannot read from etcd at {member}: {why:?}"), next, exit }.into()
     }
 }

@@ -6,9 +6,9 @@ use mainstay_backup::RateLimiter;
 use mainstay_client::{Client, Metadata, Write, Written};
 use mainstay_proto::etcd::KeyValue;
 
-use super::leases::Leases;
-use super::source::Source;
-use crate::data::bulk::Bulk;
+use super::leases::CopiedLeases;
+use super::source::EtcdSource;
+use crate::data::bulk::BulkWriter;
 use crate::data::put::AckLevel;
 
 /// Size from which a batch should be written.
@@ -19,10 +19,10 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 const CHANGE_BYTES: usize = 256;
 
 /// The cluster that receives the keys.
-pub(super) struct Target<'a> {
+pub(super) struct ImportTarget<'a> {
     pub(super) client: Client,
-    pub(super) leases: &'a Leases,
-    bulk: Bulk,
+    pub(super) leases: &'a CopiedLeases,
+    bulk: BulkWriter,
     rate_limiter: RateLimiter,
     /// The newest unwritten change of each key. `None` deletes it.
     batch: BTreeMap<Vec<u8>, Option<KeyValue>>,
@@ -32,10 +32,10 @@ pub(super) struct Target<'a> {
     pub(super) last: Written,
 }
 
-impl<'a> Target<'a> {
-    pub(super) fn new(client: Client, ack: AckLevel, rate_limiter: RateLimiter, leases: &'a Leases) -> Self {
+impl<'a> ImportTarget<'a> {
+    pub(super) fn new(client: Client, ack: AckLevel, rate_limiter: RateLimiter, leases: &'a CopiedLeases) -> Self {
         Self {
-            bulk: Bulk::new(client.clone(), ack),
+            bulk: BulkWriter::new(client.clone(), ack),
             client,
             leases,
             rate_limiter,
@@ -47,7 +47,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    pub(super) async fn put(&mut self, source: &Source, new: &KeyValue) -> anyhow::Result<()> {
+    pub(super) async fn put(&mut self, source: &EtcdSource, new: &KeyValue) -> anyhow::Result<()> {
         let is_alive = new.lease == 0 || self.leases.ensure(source, new.lease).await?;
         self.add(&new.key, is_alive.then(|| new.clone())).await
     }

@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 use super::watch::{Watches, watch};
 use super::{RealEtcd, channel, cluster, prefix};
 use crate::support::{PATIENCE, Scratch, TestNode, until};
-use random::{LEASE, NAME_KEY, Random};
+use random::{LEASE, NAME_KEY, TxnGenerator};
 use store::{Model, remove_headers};
 
 const CLIENTS: u64 = 6;
@@ -67,7 +67,7 @@ impl Load {
         while !self.stop.load(SeqCst) {
             let name = Bytes::from(format!("{seed}/{}", calls.len()));
             let seen = self.seen.load(SeqCst);
-            let request = Random { rng: &rng, revision: seen }.transaction(&name);
+            let request = TxnGenerator { rng: &rng, revision: seen }.transaction(&name);
             let result = KvClient::new(self.any_node(&rng)).txn(request.clone()).await.map(tonic::Response::into_inner);
             match &result {
                 Ok(response) => drop(self.seen.fetch_max(response.header.unwrap().revision, SeqCst)),

@@ -15,13 +15,13 @@ pub(super) const LEASE: i64 = 7;
 const KEYS: u64 = 8;
 
 /// Creates one transaction.
-pub(super) struct Random<'a> {
+pub(super) struct TxnGenerator<'a> {
     pub rng: &'a SeededRng,
     /// A recent revision, so that comparisons with revisions go both ways.
     pub revision: i64,
 }
 
-impl Random<'_> {
+impl TxnGenerator<'_> {
     pub(super) fn transaction(&self, name: &Bytes) -> TxnRequest {
         let [success, failure] = [(); 2].map(|()| {
             if self.one_in(3) {
