@@ -37,7 +37,7 @@ impl Catalog {
         epoch > Epoch(0) && later.all(|(_, doc)| (doc.node, doc.incarnation) == WriterId::FENCED)
     }
 
-    /// Whether the last writer of an older timeline obeys fences. Then nothing that it has uploaded late was confirmed.
+    /// Whether the last writer of an older timeline obeys fences. If so, none of its late uploads was confirmed.
     fn is_fenced(&self, timeline: TimelineId) -> bool {
         let obeys = |earlier: &EarlierTimeline| earlier.timeline != timeline || self.ends_with(timeline, earlier.epoch);
         self.owner.as_ref().is_some_and(|owner| owner.earlier.iter().all(obeys))

@@ -58,7 +58,7 @@ const PARALLEL_EPOCHS: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogSlice {
-    /// The object.
+    /// The name of the log object.
     #[serde(with = "wal_name")]
     pub name: WalName,
     /// Stored size of the object in bytes.
@@ -138,7 +138,8 @@ impl TimelineArchive {
         Ok(())
     }
 
-    /// As [`TimelineArchive::list`], but ends after about `max` objects. Returns the last record up to which it has added all.
+    /// Adds the log objects with `records`, but stops after about `max` objects. Returns the last LSN up to which all
+    /// were added.
     pub(crate) async fn list_ahead(
         &mut self,
         access: &ObjectAccess,
@@ -193,7 +194,7 @@ impl TimelineArchive {
         self.slices_of(self.objects.iter().copied())
     }
 
-    /// The same for other objects of this timeline.
+    /// Returns the ranges of `objects` that are part of the history of this timeline, by their names alone.
     pub(crate) fn slices_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = LogSlice> {
         let (mut ranges, mut end) = (BTreeMap::new(), Lsn::MAX);
         for (&epoch, doc) in self.epochs.iter().rev() {
@@ -207,13 +208,13 @@ impl TimelineArchive {
         })
     }
 
-    /// Whether nothing is known against an object.
+    /// Whether the object of `slice` has a possible size and has not been found unusable.
     pub(crate) fn is_usable(&self, slice: &LogSlice) -> bool {
         is_possible_size(slice.bytes) && !self.unusable.contains(&slice.name)
     }
 
-    /// Returns pieces that cover `from..=to` without overlap, and the ranges in between that no usable object contains. If
-    /// `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
+    /// Returns slices that cover `from..=to` without overlap, and the ranges in between that no usable object contains.
+    /// If `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
     #[must_use]
     pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<LogSlice>, Vec<Missing>) {
         let to = if to == Lsn::MAX { self.named().map(|p| p.to).max().unwrap_or_default() } else { to };
@@ -244,14 +245,14 @@ impl TimelineArchive {
         (chosen, missing)
     }
 
-    /// Returns the last usable piece, where the archive of this timeline ends.
+    /// Returns the last usable slice, where the archive of this timeline ends.
     #[must_use]
     pub fn last(&self) -> Option<LogSlice> {
         self.named().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
     }
 }
 
-/// Sets the error of a single object apart from those of the store.
+/// Splits the error of a read: the inner one is for an unusable object, the outer one for a failure of the store.
 pub(crate) fn split_object_error<T>(read: Result<T>) -> Result<Result<T>> {
     match read {
         Err(e) if !e.is_unusable() => Err(e),
@@ -297,12 +298,10 @@ pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the name and size of a log object, or `None` for other objects.
 pub(crate) fn wal_object(l: &ListedObject) -> Option<(WalName, u64)> {
     if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
 }
 
-/// Returns the timelines whose documents have these names.
 pub(crate) fn timeline_ids(names: impl Iterator<Item = ObjectName>) -> Vec<TimelineId> {
     names.filter_map(|name| if let ObjectName::Timeline(timeline) = name { Some(timeline) } else { None }).collect()
 }
@@ -312,7 +311,6 @@ fn owner_of_all(owners: OwnershipState, timelines: &[TimelineId]) -> Option<Owne
     owners.owner.filter(|owner| owner.covers(timelines) && !omits(OmittedRule::OrderByFences))
 }
 
-/// The documents from which a catalog is read.
 #[derive(Default)]
 struct Listings {
     timelines: Vec<ListedObject>,
@@ -367,13 +365,13 @@ impl Catalog {
         Box::pin(async move { Self::load_with(repository, &DocumentCache::default()).await })
     }
 
-    /// As [`Catalog::load`], but downloads only new documents.
+    /// Reads the documents of a repository, and downloads only those that are not in the cache.
     pub(crate) async fn load_with(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
         let (catalog, unusable) = Self::read(repository, documents).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }
 
-    /// Reads the documents. Also returns why those of some timelines and epochs are left out.
+    /// Reads the catalog. Also returns the errors of the timeline and epoch documents that it had to skip.
     async fn read(repository: &Repository, documents: &DocumentCache) -> Result<(Self, Vec<Error>)> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
@@ -403,7 +401,7 @@ impl Catalog {
         self.owner = owner_of_all(owners, &timeline_ids(self.written.keys().copied()));
     }
 
-    /// As [`Catalog::read`], for these documents and without the owner.
+    /// Reads a catalog without an owner from `listings`. Also returns the errors of skipped timelines and epochs.
     async fn from_listings(
         access: &ObjectAccess,
         repo: RepoDoc,
@@ -463,7 +461,6 @@ impl Catalog {
         self.archives.get(&timeline).unwrap_or(&EMPTY)
     }
 
-    /// Returns the base backups that were taken on a timeline.
     pub(crate) fn bases_on(&self, timeline: TimelineId) -> impl Iterator<Item = &BaseSummary> {
         self.bases.iter().filter(move |base| base.timeline == timeline)
     }

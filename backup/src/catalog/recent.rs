@@ -21,7 +21,7 @@ use crate::repository::documents::{BaseSummary, PositionDoc, RepoDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
 
-/// Says whether a base backup is so early that its caller needs none before it.
+/// A predicate: whether a base backup is early enough that the caller needs no older one.
 pub(crate) type BaseCutoff<'a> = &'a (dyn Fn(&BaseSummary) -> bool + Sync);
 
 /// Number of old base backups that the store may have received late, as it does with restore points in a copy.
@@ -30,20 +30,19 @@ const LATE_BASES_MAX: usize = 3;
 /// What a catalog of the recent past has left out.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UnreadDocuments {
-    /// The base backups before those in the catalog.
+    /// The base backups that are older than those in the catalog.
     pub(crate) bases: Vec<ListedObject>,
-    /// Timelines that had been fenced and had ended before them.
+    /// Timelines that were fenced and had ended before the base backups in the catalog.
     pub(crate) timelines: Vec<TimelineId>,
 }
 
-/// The base backups that were read so far.
 struct NewestBases<'a> {
     access: &'a ObjectAccess,
     repo: &'a RepoDoc,
     documents: &'a DocumentCache,
     unread: Vec<ListedObject>,
     listed: Vec<ListedObject>,
-    /// In order of their names.
+    /// The base backups that were read, in order of their names.
     found: Vec<BaseSummary>,
     problems: Vec<String>,
 }
@@ -57,7 +56,8 @@ impl NewestBases<'_> {
         Ok(())
     }
 
-    /// Reads back to one that is early enough. A clock that was ahead gives an old base backup a late name, so those do not count.
+    /// Reads older base backups until one `is_early`. Names in the future do not count: a clock that was ahead gives an
+    /// old base backup a late name.
     async fn read_back_to(&mut self, is_early: BaseCutoff<'_>, now: CommitTs) -> Result<()> {
         let is_last = |base: &BaseSummary| is_early(base) && base.id.timestamp_ms() <= now.0 / 1000;
         while !self.unread.is_empty() && !self.found.first().is_some_and(is_last) {
@@ -66,7 +66,7 @@ impl NewestBases<'_> {
         Ok(())
     }
 
-    /// Reads all from this name on.
+    /// Reads all unread base backups from `name` on.
     async fn read_from(&mut self, name: ObjectName) -> Result<()> {
         self.read(self.unread.iter().rev().position(|listed| listed.name == name).map_or(0, |later| later + 1)).await
     }
@@ -91,7 +91,7 @@ impl NewestBases<'_> {
         Ok(())
     }
 
-    /// Returns the lowest epoch in which one was taken on a timeline.
+    /// Returns the lowest epoch of the base backups that were read for `timeline`.
     fn first_epoch(&self, timeline: TimelineId) -> Option<Epoch> {
         self.found.iter().filter(|base| base.timeline == timeline).map(|base| base.at.epoch).min()
     }
@@ -168,7 +168,7 @@ impl Catalog {
         })
     }
 
-    /// Returns the base backups that were left out, oldest first.
+    /// Returns the base backups that a catalog of the recent past has left out, oldest first.
     pub(crate) fn unread_bases(&self) -> &[ListedObject] {
         self.unread.as_ref().map_or(&[], |unread| &unread.bases)
     }
@@ -188,7 +188,6 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns the timelines that were left out.
     pub(crate) fn unread_timelines(&self) -> impl Iterator<Item = TimelineId> {
         self.unread.iter().flat_map(|unread| unread.timelines.iter().copied())
     }

@@ -1,7 +1,8 @@
 //! Opens a database together with its repository, and restores it first if its directory is empty or behind.
 //!
-//! [`first_step`] decides, and an [`Attempt`] carries that out. An attempt that another writer disturbs ends, and the next one looks
-//! again. No attempt removes a write of the program that the repository does not provably have.
+//! [`first_step`] decides, and an [`Attempt`] carries that out. An attempt that another writer disturbs ends, and the
+//! next one reads the repository again. No attempt removes a write of the program that the repository does not provably
+//! have.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,19 +27,18 @@ use crate::restore::destination::{is_unfinished, offer_tables};
 use crate::restore::plan::{RestorePlan, is_in_latest};
 use crate::supervisor::known_repository::{RepositoryRole, recall, remembers_any};
 
-/// Number of attempts, if other writers disturb them.
+/// Maximum number of attempts to open while other writers interfere.
 const ATTEMPTS: usize = 5;
 /// A repository that has not answered after this time is out of reach, for a directory with data.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait until the database is the owner. That is longer than the timeout of another writer's fence.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is known about a directory with a database.
 #[derive(Clone, Copy, Debug)]
 struct LocalState {
-    /// The program has never written to it, and it has never had a repository.
+    /// Whether the program has never written to the database, and the database has never had a repository.
     is_blank: bool,
-    /// Its timeline began with a restore to an earlier moment.
+    /// Whether the timeline of the database began with a restore to an earlier moment.
     is_rollback: bool,
 }
 
@@ -55,20 +55,20 @@ fn fork_of(writer: &WriterState) -> Option<ForkPoint> {
 /// What to do with a directory that has a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// It is up to date, and becomes the owner like after any restart.
+    /// The database is up to date, and becomes the owner as after any restart.
     Continue,
-    /// The repository is out of reach. The backups go on trying.
+    /// The repository is unreachable. The database opens, and its backups keep retrying.
     OpenAlone,
-    /// Its timeline is new. It takes over if it has all of the archive, and is otherwise behind.
+    /// The timeline is new. It takes over if it has all of the archive, and is otherwise behind.
     TakeOverIfLatest,
-    /// Its timeline is new, and is meant to replace newer data.
+    /// The timeline is new, and is meant to replace newer data.
     RollBack,
-    /// It gets the latest state, unless it has writes of its own.
+    /// The database is replaced with the latest state, unless it has writes of its own.
     Replace,
     Refuse,
 }
 
-/// `verdict` is `None` if the repository has not answered.
+/// Decides what to do with an existing database. `verdict` is `None` if the repository has not answered.
 fn first_step(local: LocalState, decision: OperatorDecision, verdict: Option<&Verdict>) -> Step {
     match verdict {
         Some(Verdict::Current | Verdict::Disputed(_) | Verdict::Contested) => Step::Continue,
@@ -101,11 +101,11 @@ async fn take_over(
     Ok(step)
 }
 
-/// Decides the same for restored data that has opened without its repository, now that this has given a verdict. The next claim then
-/// takes over, or is refused. An open database cannot be replaced.
+/// Decides the takeover for restored data that opened while its repository was unreachable, now that there is a
+/// verdict. The next claim then takes over, or is refused. An open database cannot be replaced.
 ///
 /// # Errors
-/// Nothing is decided yet.
+/// The store has failed, the repository is missing, or another writer has interfered. Nothing is decided then.
 pub(super) async fn decide_late(
     repository: &Repository,
     claimant: &mut Claimant,
@@ -133,7 +133,7 @@ pub(super) async fn decide_late(
     Ok(())
 }
 
-/// See [`Builder::open`]. It blocks, and must not run in async code.
+/// Implements [`Builder::open`]. It blocks, and must not run in async code.
 pub(super) fn open(builder: &Builder, dir: &Path) -> Result<(Db, Backups)> {
     let mut disturbed = None;
     for _ in 0..ATTEMPTS {
@@ -156,10 +156,9 @@ struct Attempt<'a> {
     options: &'a Options,
 }
 
-/// A database that may start its backups.
 struct ReadyDb {
     db: Db,
-    /// The base backup that it was restored from.
+    /// The base backup that the database was restored from.
     base: Option<BaseInfo>,
     warnings: Vec<String>,
     step: Step,
@@ -276,7 +275,7 @@ impl Attempt<'_> {
         Error::NotOpened { path: self.dir.display().to_string(), why }
     }
 
-    /// The old data stays until the new data is complete.
+    /// Replaces the database with the latest state. The old data stays until the new data is complete.
     fn replace(&mut self, old: Db) -> Result<ReadyDb> {
         let (env, new) = (Env::real(), self.dir.join(SCRATCH_DIR).join("latest"));
         let restored = offer_tables(&*env.fs, self.dir, &new).and_then(|()| self.restore(&new, Some(old)));

@@ -17,15 +17,14 @@ use crate::restore::plan::{RestorePlan, plan_latest};
 use crate::restore::unfinished::UnfinishedRestore;
 use crate::timers::scaled;
 
-/// Pauses between two looks whether the owner has closed. They double.
+/// First pause between two polls for whether the owner has closed. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Nobody can write between the fence and the end of the restore. So it reads on before the fence until that takes less than this,
-/// but at most this often.
+/// A restore catches up with the archive before it fences, until a round takes less than this or `ROUNDS_MAX` rounds
+/// have run. No database can write between the fence and the end of the restore.
 const SHORT_ROUND: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 5;
 
-/// Returns the options with which a restore builds the directory of a database.
 pub(super) fn restore_options(options: &Options) -> RestoreOptions {
     let engine = Options { segment_bytes: options.first_segment_bytes(), ..options.clone() };
     RestoreOptions { engine, ..RestoreOptions::default() }
@@ -73,7 +72,6 @@ impl SuccessionAttempt<'_> {
         }
     }
 
-    /// Waits for the owner, and fences it.
     pub(super) async fn fence(mut self, own: Identity) -> Result<()> {
         if let Some(number) = self.wait(own.cluster, Duration::MAX).await?
             && self.claimant.fence_early(own, number).await?
@@ -122,7 +120,8 @@ impl SuccessionAttempt<'_> {
     }
 }
 
-/// The owner may have taken a base backup beyond its archived log. The next attempt starts from that one.
+/// Turns `Gap` into `Fenced`: the owner may have taken a base backup beyond its archived log. The next attempt starts
+/// from that one.
 fn overtaken(repository: &Repository, error: Error) -> Error {
     if matches!(error, Error::Gap { .. }) { Error::Fenced(repository.url().to_owned()) } else { error }
 }

@@ -49,7 +49,7 @@ const TAKEN_OVER: &str =
 const TAKING_OVER: &str = "it was restored, and waits until the previous database has closed or is silent";
 const NOT_TAKEN_OVER: &str = "it was restored, and has not taken over the repository; open it again";
 
-/// What the thread of the backups does.
+/// The work of a database's backup thread: claims the repository, and runs a supervisor as its owner.
 #[derive(Debug)]
 pub(super) struct BackupWorker {
     source: ArchiveSource,
@@ -70,7 +70,7 @@ impl SupervisorHost for SharedState {
 }
 
 impl BackupWorker {
-    /// The store must have begun an epoch for it.
+    /// Creates a worker. `store` must have begun a new epoch for it.
     pub(super) fn new(
         store: &Arc<Store>,
         options: CheckedOptions,
@@ -182,7 +182,7 @@ impl BackupWorker {
         claimant.claim(writer).await
     }
 
-    /// Begins an ownership.
+    /// Creates the supervisor for a newly won `fence`, and resets the archived LSN.
     fn supervise(&self, fence: Arc<Fence>, inherited: Option<BaseInfo>) -> Arc<Supervisor> {
         let archived = &self.shared.archived;
         // The repository may have come back as an older copy.

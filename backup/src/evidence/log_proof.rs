@@ -31,21 +31,21 @@ const SUMMARY_DELAY_US: u64 = 5 * SECOND_US;
 const SINGLE_MAX: usize = 200;
 /// Maximum number of groups to read in one call \[I12\].
 const GROUPS_MAX: usize = 10_000;
-/// A store may date a larger object by the start of its upload.
+/// Maximum size of an object whose time is trusted. A store may date a larger one by the start of its upload.
 const SMALL_BYTES: u64 = 4 << 20;
 
-/// Log objects that follow each other.
+/// A run of consecutive log objects.
 #[derive(Clone, Copy, Debug)]
 pub struct UploadRun {
-    /// The commit timestamp of the record before them. `None` if the archive lacks that record.
+    /// The commit timestamp of the record before the run. `None` if the archive lacks that record.
     pub prev_us: Option<u64>,
-    /// Those of their first and their last record.
+    /// The commit timestamp of the first record of the run.
     pub first_us: u64,
-    /// See `first_us`.
+    /// The commit timestamp of the last record of the run.
     pub last_us: u64,
-    /// When the store had received all of them, by its clock.
+    /// When the store had received all objects of the run, by its clock.
     pub written_us: u64,
-    /// What a restore had to fetch after that.
+    /// What a restore to the end of the run had to fetch.
     pub size: RestoreSize,
 }
 
@@ -55,7 +55,7 @@ pub fn prove(known: &ObjectiveHistory, from_us: u64, to_us: u64, uploads: &[Uplo
     prove_in(known, &known.gaps(from_us, to_us), (from_us, to_us), uploads)
 }
 
-/// The same with the gaps of a period that contains this one.
+/// Returns what `uploads` prove about the parts of `gaps` (for the RPO and the RTO) between two times.
 fn prove_in(
     known: &ObjectiveHistory,
     gaps: &[Vec<(u64, u64)>; 2],
@@ -75,7 +75,6 @@ fn prove_in(
     ObjectiveHistory { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..ObjectiveHistory::default() }
 }
 
-/// Returns the parts of `gaps` between two times.
 fn between(gaps: &[(u64, u64)], from_us: u64, to_us: u64) -> Vec<(u64, u64)> {
     gaps.iter().map(|(from, to)| (from_us.max(*from), to_us.min(*to))).filter(|(from, to)| from < to).collect()
 }
@@ -176,9 +175,9 @@ fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
 struct Group {
     first: LogSlice,
     last: LogSlice,
-    /// When the store received the first one.
+    /// When the store received the first object.
     first_us: u64,
-    /// When it had received all of them.
+    /// When the store had received all objects of the group.
     written_us: u64,
     bytes: u64,
     objects: u64,
@@ -187,15 +186,14 @@ struct Group {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupKind {
-    /// Its objects were written during a gap, or soon after it.
+    /// The objects were written during a gap, or soon after it.
     InGap,
-    /// The one object after those. It may still have records from the gap.
+    /// The first object after an `InGap` group. It may still have records from the gap.
     AfterGap,
-    /// Its objects only add to the size of a restore.
+    /// The objects only add to the size of a restore.
     Elsewhere,
 }
 
-/// Reads as little of the log as the gaps need.
 struct Search<'a> {
     access: &'a ObjectAccess,
     catalog: &'a Catalog,

@@ -14,7 +14,7 @@ use crate::timers::scaled;
 
 /// Time between two uploads while nothing happens.
 const PERIOD: Duration = Duration::from_secs(3600);
-/// Number of uploads in that time that need not wait. After them, each pause is twice as long as the one before.
+/// Number of uploads per `PERIOD` that need not wait. After them, each pause is twice as long as the one before.
 const PROMPT_UPLOADS: u32 = 8;
 /// A repository has this long for its first base backup, before that time counts as missed.
 pub const FIRST_BASE_US: u64 = 60_000_000;
@@ -28,26 +28,26 @@ const ENTRIES_MAX: usize = 100;
 /// Whether a repository can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Restorability {
-    /// Yes, from a base backup of this time.
+    /// The repository can be restored from a base backup of this time.
     Since(u64),
-    /// It has never had a base backup.
+    /// The repository has never had a base backup.
     AwaitsFirst,
-    /// A new timeline has none yet, and it is not known whether it can use that of its parent.
+    /// A new timeline has no base backup yet, and it is not known whether it can use one of its parent.
     AwaitsOwn,
-    /// No: it has disappeared, or is damaged.
+    /// The repository has disappeared, or is damaged.
     Unrestorable,
 }
 
 /// The times of a confirmed upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmedUpload {
-    /// The commit timestamp of the record before it. `None` if it begins the archive of its timeline.
+    /// The commit timestamp of the record before the upload. `None` if the upload begins the archive of its timeline.
     pub prev: Option<CommitTs>,
-    /// That of its first record.
+    /// The commit timestamp of the first uploaded record.
     pub first: CommitTs,
-    /// That of its last record.
+    /// The commit timestamp of the last uploaded record.
     pub last: CommitTs,
-    /// The earliest time at which a client can have had an acknowledgement for one of its writes.
+    /// The earliest time at which a client can have had an acknowledgement for one of the uploaded writes.
     pub first_write: Option<CommitTs>,
 }
 
@@ -60,7 +60,7 @@ pub struct Observation {
     pub is_failing: bool,
     /// The earliest time of the acknowledgement of a write that is known to be unarchived.
     pub exposed_us: Option<u64>,
-    /// Its last proof of leadership. Another primary may have archived that write since, or taken a base backup.
+    /// When the primary last proved that it leads. Another one may have archived or taken a base backup since.
     pub led_us: u64,
     /// The predicted time of a restore in milliseconds.
     pub predicted_ms: Option<u64>,
@@ -70,7 +70,8 @@ pub struct Observation {
 #[derive(Clone, Copy, Debug)]
 struct ExposureProof {
     until_us: u64,
-    /// The last record before its first upload, and when that upload was confirmed. Until then, earlier ones may have been on their way.
+    /// The time of the last record before this node's first upload, and when that upload was confirmed. Until then,
+    /// earlier uploads may have been in flight.
     doubt: Option<(u64, u64)>,
 }
 
@@ -82,16 +83,16 @@ pub struct Recorder {
     /// Since when the RPO of the summary is known to apply.
     rpo_set_us: u64,
     waiting: ObjectiveHistory,
-    /// What is being uploaded, or has failed to be.
+    /// The records that are being uploaded, or whose upload has failed.
     sending: ObjectiveHistory,
     proof: Option<ExposureProof>,
     /// While this node archives: the time for which the next prediction stands.
     predicted_us: Option<u64>,
     /// A write counts as exposed only from this time on.
     exposed_from_us: u64,
-    /// No earlier time was good. `u64::MAX` until the first base backup.
+    /// No time before this one counts as good. `u64::MAX` until the first base backup.
     good_from_us: u64,
-    /// Since when a base backup is awaited, the repository fails, and nothing can be restored.
+    /// Since when a base backup has been awaited.
     awaited_us: Option<u64>,
     failing_us: Option<u64>,
     unrestorable_us: Option<u64>,
@@ -197,7 +198,7 @@ impl Recorder {
         missed.judged(self.summary.rpo_ms).is_some()
     }
 
-    /// Adds the oldest write to an interval. That of an earlier objective is left for the report to judge.
+    /// Adds the oldest unarchived write to an interval. A write from before the current RPO is judged by the report.
     fn exposure(&self, interval: Interval, oldest_us: Option<u64>) -> Option<Interval> {
         let written_us = oldest_us.map(|us| us.max(self.exposed_from_us));
         let open = Interval { worst_ms: Some(0), written_us, ..interval };

@@ -28,14 +28,15 @@ pub use failure_time::FailureTime;
 pub(crate) const FILE: &str = "RECOVERY";
 /// The key in the system keyspace under which a cluster keeps its last records.
 pub const KEY: &[u8] = b"x";
-/// The key under which it replicates the file, together with the first epoch of the new timeline.
+/// The system key under which a cluster replicates the recovery file, with the first epoch of the new timeline.
 pub const DECISION_KEY: &[u8] = b"d";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;
-/// An idle cluster archives a record at least this often. So it may have lived for this long after its last sign of life.
+/// An idle cluster archives a record at least this often. So it may have lived for this long after its last known
+/// activity.
 const IDLE_US_MAX: u64 = 40_000_000;
-/// A recovery that was in service for longer than this was no mere try, even if no client wrote.
+/// Maximum time in service after which a recovery no longer counts as a mere attempt, even if no client wrote.
 const TRY_US_MAX: u64 = 24 * 3_600_000_000;
 
 /// How a cluster was recovered.
@@ -54,11 +55,11 @@ pub enum RecoveryMethod {
 /// Writes of clients that are known to be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LostWrites {
-    /// Their number.
+    /// Number of lost writes.
     pub writes: u64,
-    /// Commit timestamp of the first one.
+    /// Commit timestamp of the first lost write.
     pub first_us: u64,
-    /// That of the last one.
+    /// Commit timestamp of the last lost write.
     pub last_us: u64,
 }
 
@@ -73,28 +74,28 @@ impl LostWrites {
 /// Earlier recoveries that were replaced before any client wrote. They belong to the same outage, and the times are those of its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EarlierAttempts {
-    /// Their timelines, as text.
+    /// The timelines of the attempts, as text.
     pub timelines: Vec<String>,
-    /// When the first one began.
+    /// When the first attempt began.
     pub began_us: u64,
     /// The earliest time of the failure that an operator has given.
     pub failed_us: Option<u64>,
-    /// See [`Recovery::failed_precision_us`].
+    /// The precision of `failed_us`, unless its value implies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_precision_us: Option<u64>,
-    /// The last sign of life of the cluster that failed.
+    /// The last time at which the failed cluster is known to have worked.
     pub last_sign_us: u64,
-    /// If the data comes from one of them: what that one had kept.
+    /// The `kept_until_us` of the attempt that the data comes from, if it comes from one.
     pub kept_until_us: Option<u64>,
 }
 
 /// Where the archive of the old cluster ended when its lost writes were counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OldArchiveEnd {
-    /// Its last record.
+    /// The last archived record of the old cluster.
     #[serde(with = "number")]
     pub lsn: Lsn,
-    /// Its timeline.
+    /// The timeline of the old cluster.
     #[serde(with = "text")]
     pub timeline: TimelineId,
 }
@@ -102,16 +103,16 @@ pub struct OldArchiveEnd {
 /// What is known about one recovery. Times are microseconds since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The cluster.
+    /// The ID of the recovered cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// The timeline that began with it, which identifies the record.
+    /// The timeline that began with the recovery. It identifies the record.
     #[serde(with = "text")]
     pub timeline: TimelineId,
     /// The timeline of the last record that was kept.
     #[serde(with = "text")]
     pub parent: TimelineId,
-    /// How it was done.
+    /// How the cluster was recovered.
     pub method: RecoveryMethod,
     /// Where the data came from: the URL of a repository without credentials, or a node.
     pub source: String,
@@ -120,7 +121,7 @@ pub struct Recovery {
     /// The last record that was kept.
     #[serde(with = "number")]
     pub kept_lsn: Lsn,
-    /// Its epoch.
+    /// The epoch of the last record that was kept.
     #[serde(with = "number")]
     pub kept_epoch: Epoch,
     /// No write is missing that was acknowledged before this time of the old cluster.
@@ -131,20 +132,20 @@ pub struct Recovery {
     pub ahead_us: u64,
     /// When the old cluster failed, if the operator has said so.
     pub failed_us: Option<u64>,
-    /// The precision of that time, unless its value [implies it](FailureTime::new).
+    /// The precision of `failed_us`, unless its value [implies it](FailureTime::new).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_precision_us: Option<u64>,
     /// When the restore or the promotion began.
     pub began_us: u64,
-    /// When it ended.
+    /// When the restore or the promotion ended.
     pub ended_us: u64,
     /// The first epoch in which the new timeline had a primary.
     #[serde(with = "number")]
     pub epoch: Epoch,
-    /// The first record of that epoch.
+    /// The first record of `epoch`.
     #[serde(with = "number")]
     pub first_lsn: Lsn,
-    /// Since when that primary accepted writes.
+    /// Since when the first primary of the new timeline accepted writes.
     pub serving_us: u64,
     /// When it was decided that the data replaces the old cluster. `None` for a trial, and while that is undecided.
     pub successor_us: Option<u64>,
@@ -173,7 +174,7 @@ pub struct Recovery {
     /// A time at which users were still suspended, although the RTO had passed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overdue_us: Option<u64>,
-    /// The earlier tries, if there were any.
+    /// The earlier attempts at recovery from the same outage, if there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tries: Option<EarlierAttempts>,
     /// How much of the old archive `lost` covers.
@@ -182,7 +183,7 @@ pub struct Recovery {
     /// Which archived writes the operator meant to keep. The repository does not get this, because release 0.6.0 would reject it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps: Option<ExpectedWrites>,
-    /// The base backup of an instant restore. The repository does not get this either.
+    /// The base backup of an instant restore. It is not stored in the repository.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "text_option")]
     pub instant_base: Option<Ulid>,
 }
@@ -190,7 +191,7 @@ pub struct Recovery {
 /// An achieved RPO or RTO in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct AchievedObjective {
-    /// `None` if not even an upper bound is known.
+    /// The achieved value, or `None` if not even an upper bound is known.
     pub ms: Option<u64>,
     /// Whether the true value may be lower: the time of the failure is not known exactly, or the clients may have been idle for long enough
     /// to decide the verdict.
@@ -199,7 +200,7 @@ pub struct AchievedObjective {
     pub at_least_ms: u64,
     /// The objective, if there was one.
     pub objective_ms: Option<u64>,
-    /// `None` without an objective, and if the objective lies between the two bounds.
+    /// Whether the objective was met. `None` without an objective, or if it lies between the two bounds.
     pub is_met: Option<bool>,
 }
 
@@ -233,7 +234,7 @@ impl Recovery {
         Some(FailureTime::new(self.failed_us?, self.failed_precision_us))
     }
 
-    /// Sets that.
+    /// Returns the record with `time` as the time at which the old cluster failed.
     #[must_use]
     pub fn with_failure(self, time: Option<FailureTime>) -> Self {
         Self {
@@ -254,7 +255,7 @@ impl Recovery {
         Self { keeps: None, instant_base: None, ..self }
     }
 
-    /// Returns the record with the times of the whole outage, which began before its first try.
+    /// Returns the record with the times of the whole outage, which began before its first attempt.
     #[must_use]
     pub fn whole(self) -> Self {
         let Some(tries) = &self.tries else { return self };
@@ -268,8 +269,8 @@ impl Recovery {
         }
     }
 
-    /// Whether `earlier` may have been a try of this recovery, as far as its record shows. It was none if its outage has ended, and
-    /// this one `continues` its timeline.
+    /// Whether `earlier` may have been an attempt at this recovery, as far as its record shows. It was not if its
+    /// outage has ended, and this recovery `continues` its timeline.
     #[must_use]
     pub fn may_repeat(&self, earlier: &Self, continues: bool) -> bool {
         !(continues && earlier.outage_to_us().is_some())
@@ -277,7 +278,7 @@ impl Recovery {
             && self.began_us.saturating_sub(earlier.serving_us) <= TRY_US_MAX
     }
 
-    /// Adds a recovery that came before all tries that are known, and in which no client wrote.
+    /// Adds a recovery that came before all known attempts, and in which no client wrote.
     pub fn add_try(&mut self, earlier: &Self) {
         let (earlier, later) = (earlier.clone().whole(), self.tries.take().unwrap_or_default());
         let is_source = earlier.timeline == self.parent;
@@ -295,7 +296,7 @@ impl Recovery {
         });
     }
 
-    /// Whether `other` is one of its tries.
+    /// Whether `other` is one of the earlier attempts at this recovery.
     #[must_use]
     pub fn has_try(&self, other: &Self) -> bool {
         self.tries.as_ref().is_some_and(|tries| tries.timelines.contains(&other.timeline.to_string()))
@@ -412,13 +413,13 @@ impl Recovery {
         Ok(write_atomic(fs, dir, FILE, &bytes)?)
     }
 
-    /// Returns what was left in `dir`, if it can be read.
+    /// Returns the record that a restore or a promotion has left in `dir`, if it can be read.
     #[must_use]
     pub fn left_in(fs: &dyn Fs, dir: &Path) -> Option<Self> {
         serde_json::from_slice(&read_file(fs, &dir.join(FILE), FILE_BYTES_MAX).ok()?).ok()
     }
 
-    /// Removes that.
+    /// Removes the record's file from `dir`, and ignores errors.
     pub fn remove_from(fs: &dyn Fs, dir: &Path) {
         // A file that stays names a timeline that has a record already, or that this node has left.
         let _ = fs.remove_file(&dir.join(FILE));

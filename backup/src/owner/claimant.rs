@@ -32,11 +32,11 @@ use crate::repository::{Repository, create_document};
 use crate::timers::scaled;
 pub(crate) use successor::FenceTiming;
 
-/// Maximum number of earlier timelines that a record names, and the same for those with writes that were left behind.
+/// Maximum number of earlier timelines in an owner's record, and also of timelines with abandoned writes.
 const EARLIER_MAX: usize = 16;
 /// Maximum number of actions in one attempt. It takes five, unless other writers interfere.
 const ACTIONS_MAX: usize = 20;
-/// Time between two looks, for each kind of verdict.
+/// Time between two polls of the repository while the verdict is `Current`.
 const INTERVAL: Duration = Duration::from_secs(300);
 const DISPUTED_INTERVAL: Duration = Duration::from_secs(30);
 const UNDECIDED_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,45 +48,45 @@ const COMPARISON_AGE_MAX: Duration = Duration::from_secs(1);
 /// What a writer wants from the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriterRole {
-    /// It leads its epoch, whose first record is committed, and wants to become the owner.
+    /// The writer leads its epoch, whose first record is committed, and wants to become the owner.
     Primary,
-    /// It wants to know whether it may lead.
+    /// The writer wants to know whether it may lead.
     Starting,
-    /// It has seen a primary, so it is no news if the archive is ahead of its log.
+    /// The writer has seen a primary, so the archive may well be ahead of its log.
     Replica,
 }
 
 /// How the timeline of a writer began.
 #[derive(Clone, Debug, Default)]
 pub struct WriterLineage {
-    /// The timeline that it continues.
+    /// The timeline that the writer's timeline continues.
     pub parent: TimelineId,
-    /// When it began, in microseconds since the Unix epoch by the clock of this machine.
+    /// When the timeline began, in microseconds since the Unix epoch by the clock of this machine.
     pub began_us: u64,
-    /// Whether an operator has begun it with a promotion, on whichever node.
+    /// Whether an operator has begun the timeline with a promotion, on whichever node.
     pub is_promoted: bool,
-    /// The fence of the database that had closed when the restore looked.
+    /// The fence of the database that had already closed when the restore read the repository.
     pub closed_fence: Option<u64>,
-    /// Its fork, and then those of its ancestors. The first one whose parent is in the repository counts.
+    /// The fork of the timeline, then those of its ancestors. The first one whose parent is in the repository counts.
     pub forks: Vec<ForkPoint>,
 }
 
 /// A node or a database at one moment.
 #[derive(Clone)]
 pub struct WriterState {
-    /// Its identity. The epoch matters only for a primary.
+    /// The identity of the writer. The epoch matters only for a primary.
     pub id: WriterId,
-    /// What it wants.
+    /// What the writer wants from the repository.
     pub role: WriterRole,
-    /// Its log.
+    /// The log of the writer.
     pub log: Arc<dyn RecordSource>,
-    /// `None` until the first record of its timeline is applied.
+    /// How the writer's timeline began. `None` until the first record of that timeline is applied.
     pub lineage: Option<WriterLineage>,
-    /// What the operator has said about the writer before it.
+    /// What the operator has said about the previous writer.
     pub decision: OperatorDecision,
     /// The last write of another timeline to the second repository.
     pub copy: Option<LastWrite>,
-    /// Whether it is a database. Its incarnation is then the timestamp at which its epoch began.
+    /// Whether the writer is an embedded database. Its incarnation is then the timestamp at which its epoch began.
     pub is_embedded: bool,
     /// Whether a client has written a record.
     pub is_client_write: fn(&Record<'_>) -> bool,
@@ -98,10 +98,10 @@ impl std::fmt::Debug for WriterState {
     }
 }
 
-/// What the last look has read.
+/// What a claimant found when it last read the repository.
 #[derive(Debug, Default)]
 struct RepositoryObservation {
-    /// When it began, in monotonic time.
+    /// When the observation began, in monotonic time.
     began: Duration,
     /// The timelines that have a document.
     timelines: Vec<TimelineId>,
@@ -109,7 +109,7 @@ struct RepositoryObservation {
     order: Vec<TimelineId>,
     owners: OwnershipState,
     archived: ArchivedExtent,
-    /// The log could not be compared with the archive.
+    /// Whether damage kept the log from being compared with the archive.
     is_damaged: bool,
 }
 
@@ -117,11 +117,11 @@ struct RepositoryObservation {
 #[derive(Clone, Copy, Debug)]
 struct Comparison {
     timeline: TimelineId,
-    /// The number of the newest fence then.
+    /// The number of the newest fence at the time of the comparison.
     fence: u64,
     /// The last archived record.
     end: Lsn,
-    /// When it ended, in monotonic time.
+    /// When the comparison ended, in monotonic time.
     at: Duration,
 }
 
@@ -164,13 +164,13 @@ impl Claimant {
         self.fence.clone().filter(|fence| self.machine.owned().is_some() && !fence.is_lost())
     }
 
-    /// Returns the time until the next look, given the last verdict and the time since the first one. An owner learns of a fence
-    /// from its uploads, so it looks only for other timelines.
+    /// Returns the time until the next poll, given the last verdict and the time since the first one. An owner learns
+    /// of a fence from its uploads, so it polls only for other timelines.
     #[must_use]
     pub fn pause_after(&self, verdict: &Verdict, running: Duration) -> Duration {
         let has_predecessor = self.fence().is_some_and(|fence| fence.has_predecessor());
         match verdict {
-            // A cluster that was given up by mistake shows its life soon after the takeover.
+            // A cluster that was given up by mistake writes again soon after the takeover.
             Verdict::Current if has_predecessor => scaled((running / 4).clamp(DISPUTED_INTERVAL, INTERVAL)),
             Verdict::Current => scaled(INTERVAL),
             Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Replaced(_) => scaled(DISPUTED_INTERVAL),
@@ -191,7 +191,7 @@ impl Claimant {
         self.is_latest
     }
 
-    /// Whether the owner had been silent for the whole quiet time at the last look.
+    /// Whether the owner had been silent for the whole quiet time at the last poll.
     #[must_use]
     pub const fn is_owner_silent(&self) -> bool {
         self.silence.is_complete
@@ -335,7 +335,6 @@ impl Claimant {
         Ok(facts)
     }
 
-    /// Reads the owner and the order of the timelines.
     async fn read_owners(
         &self,
         access: &ObjectAccess,
@@ -412,8 +411,8 @@ impl Claimant {
         if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
             return Ok(Some((twin.epoch, twin.start_lsn)));
         }
-        // Listing the log is the slow part of a start. The look before the fence only spares a healthy owner, so it need not repeat
-        // that. The look after the fence always lists, from where the last one has ended [I17].
+        // Listing the log is the slow part of a start. The read before the fence only spares a healthy owner, so it
+        // need not repeat that. The read after the fence always lists, from where the last one has ended [I17].
         let (last, clock) =
             (self.compared.take().filter(|last| last.timeline == timeline), &self.repository.env().clock);
         let is_before_fence = writer.role == WriterRole::Primary && observation.owners.newest != self.created.number;
@@ -504,7 +503,7 @@ impl Claimant {
         })
     }
 
-    /// Returns false if another writer has this number.
+    /// Creates a fence. Returns false if another writer has taken its number.
     async fn create_fence(&mut self, doc: FenceDoc) -> Result<bool> {
         self.repository.prepare_for(doc.cluster).await?;
         let name = ObjectName::Fence(doc.number);
@@ -515,14 +514,14 @@ impl Claimant {
         Ok(is_own)
     }
 
-    /// If this fails, the fenced owner waits for the timeout.
+    /// Withdraws the fence `number`. If this fails, the fenced owner waits for the timeout.
     async fn withdraw(&self, number: u64) {
         if let Ok(access) = self.repository.access().await {
             let _ = access.create(&ObjectName::Withdrawal(number), "withdrawn".into()).await;
         }
     }
 
-    /// Writes the first version of the record.
+    /// Writes the first version of the owner's record for the fence that this process has created.
     async fn record(&self, writer: &WriterState, observation: &RepositoryObservation) -> Result<Fence> {
         let (access, own) = (self.repository.access().await?, writer.id.timeline);
         let old = observation.owners.owner.clone().unwrap_or_default();
@@ -616,7 +615,7 @@ impl Claimant {
     }
 }
 
-/// Returns the place of a timeline that the repository does not have.
+/// Returns where a timeline that is not in the repository stands in the order of its timelines.
 fn order_of_new(writer: &WriterState, observation: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
     if observation.order.is_empty() && write.is_none() && writer.copy.is_none() {
         return TimelineOrder::Latest;

@@ -1,7 +1,8 @@
 //! Compares a log with the archive of its timeline, by chain hashes \[I14\].
 //!
-//! A log normally has everything that is archived. If it has less, or other records, its disk was set back to an earlier state.
-//! Whatever it added to the repository would then cut off archived writes, or count records as archived that are not.
+//! A log normally has everything that is archived. If it has less, or other records, its disk was rolled back to an
+//! earlier state. Whatever it added to the repository would then cut off archived writes, or count records as archived
+//! that are not.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub(super) struct KnownRecord {
     epoch: Epoch,
     lsn: Lsn,
     chain: Option<Chain>,
-    /// Its timestamp, if it begins the epoch of an owner.
+    /// The commit timestamp of the record, if it begins the epoch of an owner.
     start_ts: Option<CommitTs>,
 }
 
@@ -52,16 +53,15 @@ pub fn compare_log(
     })
 }
 
-/// What a repository has of a log.
+/// How much of a log the repository has archived.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ArchivedExtent {
     /// The record after which the archive continues.
     pub(crate) end: Option<Position>,
-    /// The newest base backup.
     pub(crate) base: Option<BaseInfo>,
 }
 
-/// As [`compare_log`]. `known` is an LSN that is archived, or zero.
+/// Does the check of [`compare_log`], and returns what is archived. `known` is an LSN that is archived, or zero.
 pub(crate) async fn compare(
     tail: &mut EpochTailReader<'_>,
     known: Lsn,

@@ -1,7 +1,7 @@
 //! Decides whether a writer may own a repository, and which request comes next. It does no I/O.
 //!
-//! A writer looks, fences, looks again, records, and checks. The first look keeps a stale copy from disturbing the owner. Only the
-//! second one is complete, because the old owner can confirm nothing after the fence.
+//! A writer reads the repository, fences, reads again, records, and checks. The first read keeps a stale copy from
+//! disturbing the owner. Only the second is complete, because the old owner can confirm nothing after the fence.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::timers::scaled;
 /// How long other writers wait for the record of a fence. The fenced owner must be back well before its silence lets a trial in.
 pub(super) const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a writer is to a repository.
+/// How a writer stands in relation to a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Its timeline is the latest one. If it leads, it is the owner.
+    /// The writer's timeline is the latest one. If the writer leads, it is the owner.
     Current,
-    /// The same, but another timeline is written, too, as the text says.
+    /// The writer's timeline is the latest one, but another timeline is written, too, as the text says.
     Disputed(String),
-    /// Its timeline is the latest one, but another writer has just created a fence, and may become the owner.
+    /// The writer's timeline is the latest one, but another writer has just created a fence, and may become the owner.
     Contested,
-    /// Its timeline is new, and has not taken over yet.
+    /// The writer's timeline is new, and has not taken over yet.
     Waiting(WaitReason),
-    /// The repository has records of its timeline that its log lacks, up to this one.
+    /// The repository has records of the writer's timeline that its log lacks, up to this one.
     Behind(Epoch, Lsn),
     /// This timeline took over while the writer was running. There is a text if restores have to ask which one to use.
     Fenced(TimelineId, Option<String>),
@@ -42,12 +42,12 @@ pub enum Verdict {
 /// Where the timeline of the writer is in the order of the repository.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum TimelineOrder {
-    /// It is the last one, or there is no other.
+    /// The writer's timeline is the last one, or the repository has no other.
     #[default]
     Latest,
-    /// This one is the last.
+    /// The given timeline is the last one, and comes after the writer's.
     Before(TimelineId),
-    /// It is not there yet.
+    /// The writer's timeline is not in the repository yet.
     New(succession::SuccessionFacts),
 }
 
@@ -56,20 +56,20 @@ pub(super) enum TimelineOrder {
 pub(super) struct PendingFence {
     pub(super) timeline: TimelineId,
     pub(super) epoch: Epoch,
-    /// By the clock of the store.
+    /// The age of the fence, by the clock of the store.
     pub(super) age: Duration,
 }
 
-/// What one look at the repository has found.
+/// What one observation of the repository has found.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnershipFacts {
     /// The number of the newest fence, or 0.
     pub(super) newest: u64,
-    /// Whether this process has recorded that fence.
+    /// Whether this process has recorded the newest fence.
     pub(super) is_own: bool,
     pub(super) pending: Option<PendingFence>,
     pub(super) order: TimelineOrder,
-    /// The last record of the own timeline that the repository has and the log lacks.
+    /// The last record of the writer's timeline that the repository has and the log lacks.
     pub(super) lacks: Option<(Epoch, Lsn)>,
     /// Why a restore has to ask which timeline to use.
     pub(super) dispute: Option<String>,
@@ -86,12 +86,12 @@ pub(super) enum Event {
     Checked(u64, bool),
 }
 
-/// What to do next. The numbers are those of the own fence.
+/// What the claimant must do next. The numbers are those of its own fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Look,
     Fence(u64),
-    /// Records what the last look has found.
+    /// Records what the last observation has found.
     Record(u64),
     Check(u64),
     /// Tells the fenced owner that it need not wait, and then reports.
@@ -103,7 +103,7 @@ pub(super) enum Action {
 enum Phase {
     #[default]
     Outside,
-    /// It has created this fence.
+    /// This process has created the fence with this number, but is not the owner yet.
     Fencing(u64),
     Owner(u64),
 }
@@ -142,7 +142,7 @@ impl OwnershipMachine {
         self.early.is_none()
     }
 
-    /// Notes that a check has found the next fence.
+    /// Notes that a check has found a newer fence, so the writer is no longer the owner.
     pub(super) const fn lose(&mut self) {
         self.phase = Phase::Outside;
     }

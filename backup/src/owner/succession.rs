@@ -22,57 +22,58 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 pub struct LastWrite {
     /// The timeline that was written.
     pub timeline: TimelineId,
-    /// Whether it came after the restore. Then its cluster has outlived the restore, whatever the operator believes.
+    /// Whether the write came after the restore. Then its cluster has outlived the restore, whatever the operator says.
     pub is_after_restore: bool,
-    /// For how long nothing is known to have followed.
+    /// For how long no further write is known to have followed.
     pub quiet: Duration,
 }
 
 /// What is known about the repository that the restored data was given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RepositoryState {
-    /// There is none.
+    /// The restored data has no repository.
     NotGiven,
-    /// It belongs to another cluster ID: the data got a new one, from a restore or from an exercise.
+    /// The repository belongs to another cluster ID: the data got a new one, from a restore or from an exercise.
     Foreign,
-    /// It has not answered, or cannot be read.
+    /// The repository has not answered, or cannot be read.
     #[default]
     Unanswered,
-    /// It has answered. There is no last write if it has no other timeline, or has the restored one already.
+    /// The repository has answered. There is no last write if it has no other timeline, or already has the restored
+    /// one.
     Answered(Option<LastWrite>),
 }
 
 /// What the operator has said about the old cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OperatorDecision {
-    /// Nothing.
+    /// The operator has said nothing.
     #[default]
     None,
-    /// A setting says that it is gone. A setting can be copied to a trial, so it counts only when the repository has answered.
+    /// A setting says that the old cluster is gone. A trial may copy it, so it counts only if the repository answers.
     TakeOver,
     /// The operator has promoted this very node, and accepted a loss.
     Promoted,
 }
 
-/// Everything that the judgment depends on.
+/// Everything that decides whether restored data succeeds the old cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SuccessionFacts {
-    /// The first repository.
+    /// What is known about the first repository.
     pub repository: RepositoryState,
     /// The last write to the second repository. There is none if that does not answer, so that it cannot block a recovery.
     pub copy: Option<LastWrite>,
-    /// What the operator has said.
+    /// What the operator has said about the old cluster.
     pub decision: OperatorDecision,
 }
 
-/// What restored data is.
+/// Whether restored data replaces the old cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SuccessionVerdict {
-    /// It changes nothing outside its directory.
+    /// The node changes nothing outside its directory.
     Trial,
-    /// It may become the successor. Until then, it archives and announces nothing.
+    /// The node may become the successor. Until then, it archives and announces nothing.
     Undecided(WaitReason),
-    /// It replaces the old cluster.
+    /// The node replaces the old cluster.
     Successor,
 }
 
@@ -87,7 +88,7 @@ pub enum WaitReason {
     Stop(TimelineId),
 }
 
-/// Says what restored data is.
+/// Decides whether restored data is the successor, a trial, or still undecided.
 #[must_use]
 pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) -> SuccessionVerdict {
     let first = match repository {

@@ -27,22 +27,22 @@ const OBJECTS_MAX: usize = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExpectedWrites {
-    /// All, unless an operator has knowingly given some up.
+    /// All archived writes, unless an operator has knowingly given some up.
     All,
-    /// Those of its own cluster: an operator has promoted a node that warned of another one.
+    /// The writes of the node's own cluster: an operator has promoted it although it warned of another cluster.
     Parent,
-    /// None after its target: it was a rollback.
+    /// No writes after the target of the restore, which was a rollback.
     Target,
 }
 
 /// Where a timeline has left its parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForkPoint {
-    /// The parent.
+    /// The parent timeline.
     pub parent: TimelineId,
-    /// Its last record that the new timeline has.
+    /// The last record of the parent that the new timeline has.
     pub lsn: Lsn,
-    /// What it was meant to have.
+    /// Which archived writes the new timeline was meant to keep.
     pub keeps: ExpectedWrites,
 }
 
@@ -100,8 +100,8 @@ impl TakeoverCheck<'_> {
         Ok(ranges)
     }
 
-    /// Whether a range has a write of a client that the new timeline lacks. That has the records up to `shared`, unless their hashes
-    /// differ \[I14\].
+    /// Whether `range` has a client write that the new timeline lacks. The new timeline has the records up to `shared`,
+    /// unless their hashes differ \[I14\].
     async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
         let mut tail =
             EpochTailReader::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;

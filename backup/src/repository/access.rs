@@ -37,7 +37,7 @@ const SPEED_MIN: u64 = 64 << 10;
 /// Maximum time to delete a number of objects. A [pin](crate::repository::pin) outlives such a request.
 pub(crate) const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The stores' own messages do not say what to do.
+/// The message for a frozen object. The stores' own messages do not say what to do.
 const FROZEN: &str = "it is in cold storage; thaw it, or use a new URL";
 
 /// How often and how fast to retry a request.
@@ -91,13 +91,12 @@ pub enum CreateResult {
     Exists(Bytes),
 }
 
-/// The result of [`ObjectAccess::look_at`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectState {
     Missing,
-    /// It is in cold storage.
+    /// The object is in cold storage.
     Frozen,
-    /// It has this size.
+    /// The object can be read, and has this size in bytes.
     Readable(u64),
 }
 
@@ -112,11 +111,10 @@ pub struct ObjectAccess {
     pub(super) retrier: Option<Arc<ReadRetrier>>,
     /// The directory of the repository, unless it is in a bucket.
     pub(super) directory: Option<Arc<Path>>,
-    /// The store, if it is one of an earlier time.
+    /// The store, if it shows the bucket as of an earlier time.
     pub(super) past: Option<Arc<PastBucket>>,
     /// Why the newest document with data keys is not used, if `keys` are from an older one.
     pub(super) skipped_keys: Option<Arc<str>>,
-    /// Limits the rate of downloads.
     rate_limiter: Option<RateLimiter>,
     transfers: Arc<SharedTransferState>,
     /// Encrypts all objects, if the repository is encrypted.
@@ -156,7 +154,6 @@ impl ObjectAccess {
         Self { keys: Some(Arc::new(KeyRing(keys))), ..self.clone() }
     }
 
-    /// Returns access to the store as of an earlier time.
     pub(super) fn with_past(self, past: PastBucket) -> Self {
         let past = Arc::new(past);
         Self { store: Arc::clone(&past) as _, past: Some(past), ..self }
@@ -168,7 +165,7 @@ impl ObjectAccess {
         self.keys.as_ref().filter(|_| !matches!(name, ObjectName::Repo | ObjectName::Probe(_)))
     }
 
-    /// Returns what to store for an object.
+    /// Returns the bytes to store for an object, encrypted if the repository requires that.
     async fn seal(&self, name: &ObjectName, plain: Bytes) -> Result<Bytes> {
         let Some(keys) = self.keys_of(name) else { return Ok(plain) };
         let mut encryptor = keys.encryptor(name)?;
@@ -208,7 +205,6 @@ impl ObjectAccess {
         &self.url
     }
 
-    /// Whether the repository is a local directory.
     pub(crate) const fn is_local(&self) -> bool {
         self.directory.is_some()
     }
@@ -258,7 +254,7 @@ impl ObjectAccess {
         self.read(action, object, || in_time(0, attempt())).await
     }
 
-    /// As [`ObjectAccess::read_small`], for a read that applies its own timeout.
+    /// Runs a read that applies its own timeout. Retries it after transient errors.
     pub(super) async fn read<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         action: &'static str,
@@ -485,7 +481,6 @@ pub(crate) async fn in_time<T>(
     with_timeout(time_limit(bytes), request).await
 }
 
-/// Returns the maximum time for a request that transfers `bytes`.
 pub(crate) fn time_limit(bytes: u64) -> Duration {
     ANSWER_TIMEOUT + Duration::from_secs(bytes / SPEED_MIN)
 }

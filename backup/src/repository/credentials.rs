@@ -33,7 +33,7 @@ const KEPT: &str =
 
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 type Cause = Box<dyn std::error::Error + Send + Sync>;
-/// Says what is wrong with a text, without repeating it.
+/// The result of a check. The error says what is wrong with a text, without repeating the text.
 type CheckResult = std::result::Result<(), String>;
 
 fn error(cause: impl Into<Cause>) -> object_store::Error {
@@ -50,7 +50,7 @@ fn check_url(name: &str, text: Option<String>) -> CheckResult {
     text.map_or(Ok(()), |text| check_request_url(&text).map(drop).map_err(|what| format!("{name} {what}")))
 }
 
-/// Checks a text that takes the place of `{}` in a URL.
+/// Checks a text that replaces `{}` in a URL.
 fn check_part(name: &str, text: Option<String>, url: &str) -> CheckResult {
     check_url(name, text.map(|text| url.replace("{}", &text)))
         .map_err(|_| format!("{name} must fit into a URL such as {}", url.replace("{}", "…")))
@@ -69,7 +69,7 @@ pub(super) async fn read_body(body: HttpResponseBody, max: usize) -> std::result
 }
 
 trait Credential: Debug + Send + Sync + 'static {
-    /// Checks that a request can carry it.
+    /// Checks that a request can carry this credential.
     fn check(&self) -> CheckResult;
 }
 
@@ -145,7 +145,8 @@ fn of_chosen<T: 'static>(
     checks.into_iter().filter(|(source, _)| uses(provider, source)).try_for_each(|(_, checked)| checked)
 }
 
-/// Adds the checks and the explanation. The builder must have its `options` already, because the provider takes its timeouts from them.
+/// Wraps the credential provider of S3 in checks. The builder must have its `options` already, because the provider
+/// takes its timeouts from them.
 pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: bool) -> Result<AmazonS3Builder> {
     use AmazonS3ConfigKey as Key;
     let looked_for = "AWS_ACCESS_KEY_ID, AWS_WEB_IDENTITY_TOKEN_FILE, AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, \
@@ -183,7 +184,7 @@ pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: 
     Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
-/// As [`s3`], for Google Cloud Storage.
+/// Wraps the credential provider of Google Cloud Storage in checks.
 pub(super) fn gs(builder: GoogleCloudStorageBuilder) -> Result<GoogleCloudStorageBuilder> {
     let looked_for = "GOOGLE_BEARER_TOKEN, GOOGLE_SERVICE_ACCOUNT, GOOGLE_SERVICE_ACCOUNT_KEY, \
                       GOOGLE_APPLICATION_CREDENTIALS, the default credentials of gcloud";
@@ -201,7 +202,6 @@ pub(super) fn gs(builder: GoogleCloudStorageBuilder) -> Result<GoogleCloudStorag
     Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
-/// Says why a client of Google Cloud Storage cannot be built.
 pub(super) fn explain_gs(e: &object_store::Error) -> String {
     let text = redact(&e.to_string());
     if !text.contains("Unable to decode service account file") {
@@ -213,7 +213,7 @@ pub(super) fn explain_gs(e: &object_store::Error) -> String {
     )
 }
 
-/// As [`s3`], for Azure.
+/// Wraps the credential provider of Azure in checks.
 pub(super) fn az(builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder> {
     use AzureConfigKey as Key;
     let looked_for = "AZURE_STORAGE_TOKEN, AZURE_STORAGE_ACCOUNT_KEY, AZURE_FEDERATED_TOKEN_FILE, \
@@ -242,7 +242,6 @@ pub(super) fn az(builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder
     Ok(builder.with_credentials(Arc::new(CheckedCredentialProvider { provider, variables, looked_for, remedy })))
 }
 
-/// Says why a client of Azure cannot be built.
 pub(super) fn explain_az(e: &object_store::Error) -> String {
     match redact(&e.to_string()) {
         text if text.contains("Invalid Access Key") => "AZURE_STORAGE_ACCOUNT_KEY must be in base64".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! A distant store is only fast with many requests in flight. A limit on their number and on their bytes bounds the
 //! memory. The limit on bytes starts low and grows while transfers are quick, because many transfers that share a slow
-//! line would all time out.
+//! network would all time out.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::repository::parts::CachedSupportTest;
 const REQUESTS_MIN: usize = 4;
 /// Maximum number of transfers. At 30 ms each, this stays below the 5,500 reads a second that S3 allows for a prefix.
 pub(crate) const REQUESTS_MAX: usize = 128;
-/// Maximum size of the transfers, with those that are complete and wait for their turn.
+/// Maximum total size of the transfers, including complete ones whose results wait to be returned in order.
 pub(crate) const BYTES_MAX: u64 = 64 << 20;
 const BYTES_AT_FIRST: u64 = 2 << 20;
 /// Size of the ranges in which a large object is downloaded.
@@ -31,7 +31,6 @@ pub(crate) const RANGE_BYTES: u64 = 4 << 20;
 /// Maximum number of tables in progress. Each counts once for every [`RANGE_BYTES`], but four always fit.
 pub(crate) const TABLES_MAX: usize = 64;
 
-/// Splits an object into the ranges to download.
 pub(crate) fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
     (0..bytes.div_ceil(RANGE_BYTES)).map(move |n| n * RANGE_BYTES..bytes.min((n + 1).saturating_mul(RANGE_BYTES)))
 }
@@ -39,9 +38,7 @@ pub(crate) fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
 /// What all users of a repository in this process share.
 #[derive(Debug)]
 pub(crate) struct SharedTransferState {
-    /// Limits the uploads of tables.
     pub(crate) uploads: TransferLimiter,
-    /// Limits the downloads of tables.
     pub(crate) downloads: TransferLimiter,
     pub(crate) tested: CachedSupportTest,
     /// Number of names in all listings so far.
@@ -55,7 +52,7 @@ impl SharedTransferState {
     }
 }
 
-/// The transfers of one task, such as a restore. Clones share the limits.
+/// Limits the concurrent transfers of one task, such as a restore. Clones share the limits.
 #[derive(Clone, Debug)]
 pub(crate) struct TransferLimiter(Arc<Shared>);
 
@@ -101,7 +98,7 @@ impl TransferLimiter {
         if self.0.bytes_max == 0 { REQUESTS_MIN } else { REQUESTS_MAX }
     }
 
-    /// Whether the limit has grown to at least three quarters of its maximum.
+    /// Whether the limit on bytes in flight has grown to at least three quarters of its maximum.
     pub(crate) fn is_wide(&self) -> bool {
         self.0.state.lock().window >= self.0.bytes_max / 4 * 3
     }
@@ -155,13 +152,12 @@ impl TransferLimiter {
                 Some(AbortOnDropHandle::new(mainstay_tasks::spawn(async move { (permit.run(download).await, permit) })))
             }
         };
-        // A result keeps its room until its turn, because it needs memory while an earlier download is slow.
+        // A result keeps its permit until it is returned, because it needs memory while an earlier download is slow.
         let started = stream::iter(downloads).filter_map(start);
         started.buffered(REQUESTS_MAX).map(|done| done?.0).boxed()
     }
 }
 
-/// Room for one transfer. Dropping it frees the room.
 #[derive(Debug)]
 pub(crate) struct TransferPermit {
     shared: Arc<Shared>,
@@ -178,7 +174,7 @@ impl TransferPermit {
         // In one round of transfers, the window grows only so much that they stay within half of their timeouts.
         let growth = if share < 0.125 { 3 * self.bytes } else { self.bytes };
         state.window = if share < 0.25 {
-            // A few small transfers do not show that the line can carry large ones.
+            // A few small transfers do not show that the network can carry large ones.
             (state.window + growth).min(4 * state.bytes).max(state.window).min(self.shared.bytes_max)
         } else {
             state.window.saturating_sub(self.bytes / 2)

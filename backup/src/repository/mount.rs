@@ -50,7 +50,7 @@ pub(super) fn is_missing(root: &Path, below: &Path) -> io::Result<bool> {
     Err(hidden(&path))
 }
 
-/// The same for the directory of a repository. Its user need not have the right to read those above it.
+/// Whether the directory of a repository is really missing. The user need not have the right to read its ancestors.
 pub(super) fn is_root_missing(root: &Path) -> io::Result<bool> {
     let above = root.ancestors().find(|dir| dir.exists()).unwrap_or(root);
     match is_missing(above, root.strip_prefix(above).unwrap_or(root)) {
@@ -65,9 +65,9 @@ pub(super) fn is_root_missing(root: &Path) -> io::Result<bool> {
 #[derive(Debug, thiserror::Error)]
 #[error("{found}; {fix}")]
 pub struct MountWarning {
-    /// What is wrong.
+    /// What is wrong with the mount.
     pub found: String,
-    /// What to do.
+    /// How to change the mount.
     pub fix: String,
 }
 

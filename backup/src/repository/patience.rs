@@ -20,7 +20,7 @@ const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 /// The pause after a failure doubles from the first value to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Time after which a read starts without its turn. The read that has the turn may belong to a stream that nobody polls.
+/// Time after which a read starts without a permit. The read that holds it may belong to a stream that nobody polls.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of successful reads after which one more may run at once.
 const WIDEN_AFTER: u64 = 8;
@@ -30,7 +30,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 type Report = Box<dyn Fn(&Error, Duration) + Send + Sync>;
 
-/// What the reads of one repository share.
+/// Retries the reads of one repository, and runs fewer at once while they fail.
 pub(super) struct ReadRetrier {
     stop: CancellationToken,
     report: Report,
@@ -42,7 +42,7 @@ pub(super) struct ReadRetrier {
 
 #[derive(Default)]
 struct State {
-    /// Number of turns, with those that are taken.
+    /// Number of permits, including those that are taken.
     width: usize,
     successes: u64,
     /// The first failure after the last success.
@@ -76,8 +76,8 @@ impl ReadRetrier {
         self.has_answered.store(true, Ordering::Relaxed);
     }
 
-    /// Repeats `attempt` while its failure can pass. `control` reads an object that was readable before. If that still works, a
-    /// refusal is about this one request, and is final.
+    /// Repeats `attempt` while its failure may be temporary. `control` reads an object that was readable before. If
+    /// that still works, a refusal is about this one request, and is final.
     pub(super) async fn read<T, A: Future<Output = Result<T>>, C: Future<Output = Result<()>>>(
         &self,
         mut attempt: impl FnMut() -> A,
@@ -110,7 +110,7 @@ impl ReadRetrier {
             if !self.may_wait(&error, since) || self.stop.run_until_cancelled(sleep(pause)).await.is_none() {
                 return Err(error);
             }
-            // The last turn stays taken during the pause, or the other reads would follow each other without one.
+            // The last permit stays taken during the pause, or the other reads would follow each other without one.
             drop(turn);
             pause = PAUSE_MAX.min(2 * pause);
         }
@@ -120,7 +120,7 @@ impl ReadRetrier {
         self.stop.run_until_cancelled(timeout(TURN_TIMEOUT, self.turns.acquire())).await?.ok()?.ok()
     }
 
-    /// Allows one read fewer than are running. Returns the turn if it is the last one.
+    /// Allows one read fewer than are running. Repermits the permit if it is the last one.
     fn narrow<'a>(&self, turn: SemaphorePermit<'a>) -> Option<SemaphorePermit<'a>> {
         let mut state = self.state.lock();
         state.width -= self.turns.forget_permits(REQUESTS_MAX);

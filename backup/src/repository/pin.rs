@@ -28,12 +28,12 @@ use crate::repository::{Repository, create_document, new_ulid, read_document};
 
 /// Time after which others ignore a pin that is not renewed.
 const EXPIRES_AFTER: Duration = Duration::from_secs(180);
-/// Time after which its owner no longer relies on it. The difference allows for slow requests.
+/// Time after which the holder of a pin no longer relies on it. The margin to `EXPIRES_AFTER` is for slow requests.
 const VALID_FOR: Duration = Duration::from_secs(90);
 const RENEW_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of renewals that stay. Older ones have expired, so nobody who has just listed the pins is about to read them.
 const RENEWALS_KEPT: usize = 12;
-/// Number of objects to delete before looking whether a backup or restore waits. A slow store must delete them within
+/// Number of objects to delete before checking whether a backup or restore waits. A slow store must delete them within
 /// [`DELETE_TIMEOUT`].
 pub(crate) const BATCH: usize = 1_000;
 /// Time between two checks whether a running prune has ended.
@@ -63,7 +63,6 @@ struct PinState {
     renewed: Mutex<(Ulid, Duration)>,
 }
 
-/// Returns the name of a pin that is created now.
 fn pin_id(env: &Env, deletes: bool, random: u128) -> Ulid {
     let ms = env.clock.wall().0 / 1000;
     Ulid::from_parts(if deletes { ms.max(PRUNES_FROM) } else { ms / 1000 }, random)
@@ -133,8 +132,8 @@ impl Repository {
         self.inner.waits_for_prune.notified().await;
     }
 
-    /// Like [`Repository::pin`], for a restore. It has chosen its objects already, so waiting for a prune would save none of them.
-    /// And after the loss of all nodes, it must not wait for a prune that has died with them.
+    /// Creates a pin for a restore, without waiting for a prune. The restore has chosen its objects, so waiting would
+    /// save none of them. And after the loss of all nodes, it must not wait for a prune that has died with them.
     pub(crate) async fn pin_at_once(&self, purpose: &str) -> Result<Pin> {
         self.create_pin(purpose, false).await
     }
@@ -253,8 +252,8 @@ impl Pin {
     }
 }
 
-/// As [`Pin::delete`], in a store that has no room for a pin. Backups do not wait for this, so the objects must be ones that no
-/// backup reuses. Pins count unless they had expired at `now_us`.
+/// Deletes objects in a store that has no room for a pin, and returns its first refusal. Backups do not wait for this,
+/// so no backup may reuse the objects. Any pin stops it, unless that had expired at `now_us`.
 pub(crate) async fn delete_without_pin(
     access: &ObjectAccess,
     names: &[ObjectName],
@@ -303,7 +302,7 @@ async fn find(
     Ok(None)
 }
 
-/// As [`not_ended`], without the pins that had expired at `now_us`.
+/// Returns the newest object of each pin that has not ended and had not expired at `now_us`, by its random part.
 fn live(listed: &[ListedObject], now_us: u64) -> BTreeMap<u128, ObjectName> {
     not_ended(listed.iter().filter(|l| now_us.saturating_sub(l.written_us) < EXPIRES_AFTER.as_micros() as u64))
 }

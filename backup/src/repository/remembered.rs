@@ -42,7 +42,7 @@ impl DocumentCache {
         Ok(document)
     }
 
-    /// The same for a base backup.
+    /// Returns the summary of a base backup. Downloads its document unless that was read with the same size and time.
     pub(crate) async fn read_summary(&self, access: &ObjectAccess, listed: ListedObject) -> Result<BaseSummary> {
         let known = self.summaries.lock().get(&listed).copied();
         if let Some(summary) = known {

@@ -22,7 +22,7 @@ use crate::restore::speed::TRIAL_PREFIX;
 const MARKER: &str = RESTORING;
 /// The directory of the engine's manifest.
 const MANIFEST: &str = "manifest";
-/// All that an attempt leaves behind if it is killed at once.
+/// The temporary name of the marker. An attempt that is killed at once leaves only this file.
 const MARKER_TMP: &str = "restoring.tmp";
 /// What a restore writes between the marker and the identity. A database replaces its data through the scratch directory.
 const UNFINISHED: [&str; 8] = [MARKER, "tables", MANIFEST, "log", SCRATCH_DIR, STANDBY, "STANDBY.tmp", "IDENTITY.tmp"];
@@ -31,7 +31,7 @@ const UNFINISHED: [&str; 8] = [MARKER, "tables", MANIFEST, "log", SCRATCH_DIR, S
 pub(crate) struct Destination {
     /// Where the store is built.
     pub(crate) work: PathBuf,
-    /// Tables that an interrupted restore has left there.
+    /// Tables that an interrupted restore has left in the working directory.
     pub(crate) reused: BTreeSet<TableId>,
     /// Whether an interrupted restore has begun to replay from the same origin, and its store is still there.
     pub(crate) has_replay: bool,
@@ -126,7 +126,6 @@ pub(crate) fn remove_replayed(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> 
     reuse(fs, work, wanted, |path| !is_table(path)).map(drop)
 }
 
-/// Whether a file can be read, and has this hash.
 pub(crate) fn has_hash(fs: &dyn Fs, path: &Path, blake3: [u8; 32]) -> bool {
     let Ok(file) = fs.open(path, OpenMode::Read) else { return false };
     let (mut hash, mut part) = (blake3::Hasher::new(), vec![0; 1 << 20]);

@@ -30,7 +30,7 @@ use crate::restore::plan::{RestorePlan, Target, plan};
 
 /// A file with this name marks the data directory of a standby.
 pub const STANDBY: &str = mainstay_engine::directory::STANDBY;
-/// The contents of that file until the standby has had everything that is archived.
+/// The contents of the `STANDBY` file until the standby has had everything that is archived.
 pub const NEW_STANDBY: &[u8] = b"new";
 
 /// Time between two checks whether a new timeline continues the followed one.
@@ -66,7 +66,6 @@ pub struct ArchiveTail {
     repository: Repository,
     cluster: ClusterId,
     timeline: TimelineId,
-    /// Whether an operator has named the timeline.
     is_named: bool,
     documents: DocumentCache,
     /// The newest epoch. `None` makes the next poll read everything, as after an error.
@@ -94,7 +93,7 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// The pieces that follow a record, and whether the archive ends with them.
+/// The slices that follow a record, and whether the archive ends with them.
 type NextSlices = (Vec<LogSlice>, bool);
 
 impl ArchiveTail {
@@ -116,7 +115,7 @@ impl ArchiveTail {
         }
     }
 
-    /// Says that an operator has named the timeline. Then it does not matter whether others continue it.
+    /// Notes that an operator has named the timeline. Then it does not matter whether other timelines continue it.
     #[must_use]
     pub const fn named(mut self) -> Self {
         self.is_named = true;

@@ -141,8 +141,8 @@ pub struct RestoreResult {
     pub finish: Duration,
 }
 
-/// As [`execute`], but does without the objects that turn out to be unusable, if others have the same data. Returns the plan that
-/// succeeded, which warns about them.
+/// Executes a plan like [`execute`], but avoids objects that turn out to be unusable, if others have the same data.
+/// Returns the plan that succeeded, which warns about them.
 ///
 /// # Errors
 /// As [`execute`]; `Lost` if no other object has the data.
@@ -204,7 +204,7 @@ pub fn execute<'a>(
     }))
 }
 
-/// Keeps prunes from deleting objects while `build` runs. That learns whether the restore can be an instant one.
+/// Keeps prunes from deleting objects while `build` runs. Tells `build` whether the restore can be an instant one.
 async fn with_pin<T, F: Future<Output = Result<T>>>(
     repository: &Repository,
     plan: &RestorePlan,
@@ -318,7 +318,6 @@ async fn keep_tables(repository: &Repository, restore_point: &str, plan: &Restor
     }
 }
 
-/// A restore whose working directory exists.
 struct Restore<'a> {
     repository: &'a Repository,
     access: &'a ObjectAccess,
@@ -398,7 +397,6 @@ impl<'a> Restore<'a> {
         advance
     }
 
-    /// Downloads and verifies tables.
     async fn fetch_tables(&self, tables: &[TableRef], advance: &(impl Fn(u64) + Sync)) -> Result<()> {
         let fetch = |t: &TableRef| {
             let t = *t;

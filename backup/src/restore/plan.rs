@@ -88,7 +88,7 @@ pub enum TargetKind {
     Latest,
     /// [`Target::Before`].
     Before,
-    /// Any other.
+    /// A time, an LSN or a restore point.
     #[default]
     Moment,
 }
@@ -97,7 +97,7 @@ pub enum TargetKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TargetMatch {
-    /// It has the requested LSN or commit timestamp.
+    /// The record has the requested LSN or commit timestamp.
     Exact,
     /// No record has the requested commit timestamp, so this is the last one before it.
     Idle {
@@ -105,7 +105,7 @@ pub enum TargetMatch {
         #[serde(with = "number")]
         next_ts: CommitTs,
     },
-    /// It is the end of the archive.
+    /// The record is the end of the archive.
     EndOfArchive,
 }
 
@@ -120,7 +120,7 @@ pub struct RestorePlan {
     pub cluster: ClusterId,
     /// The requested target, written for users.
     pub target: String,
-    /// Its kind.
+    /// The kind of the requested target.
     #[serde(skip)]
     pub target_kind: TargetKind,
     /// The timeline whose history is restored.
@@ -167,10 +167,10 @@ pub struct RestorePlan {
     /// [was wrong](crate::catalog::end::is_wrong_time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_offset_us: Option<i64>,
-    /// The one of `problems` which says that the versions in the bucket show a longer log.
+    /// The entry of `problems` that says that the versions in the bucket show a longer log.
     #[serde(skip)]
     pub lost_end: Option<String>,
-    /// The one of `notes` which says that this could not be checked.
+    /// The entry of `notes` that says that the end of the log could not be checked against the versions in the bucket.
     #[serde(skip)]
     pub unchecked_end: Option<String>,
     /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.
@@ -198,7 +198,6 @@ impl RestorePlan {
         self.pieces.iter().map(|p| p.bytes).fold(base, u64::saturating_add)
     }
 
-    /// Returns the size of the tables that `is_chosen` chooses.
     pub(crate) fn bytes_of(&self, is_chosen: impl Fn(&TableRef) -> bool) -> u64 {
         self.base.tables.iter().filter(|t| is_chosen(t)).map(|t| t.bytes).fold(0, u64::saturating_add)
     }
@@ -267,10 +266,10 @@ pub fn plan<'a>(
     plan_keys(repository, target, timeline, None)
 }
 
-/// As [`plan`], with a [`RestorePlan::prefix`]. If [`Target::Before`] names the same text, its search ends at its answer.
+/// Plans a restore with a [`RestorePlan::prefix`]. If [`Target::Before`] names that prefix, its search stops early.
 ///
 /// # Errors
-/// The same.
+/// Those of [`plan`].
 pub fn plan_keys<'a>(
     repository: &'a Repository,
     target: Target<'a>,
@@ -280,10 +279,10 @@ pub fn plan_keys<'a>(
     Box::pin(async move { Ok(PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
 }
 
-/// As [`plan_keys`], for an operator. The plan also says if the versions in a bucket show that objects were deleted.
+/// Plans a restore for an operator. The plan also says if the versions in a bucket show that objects were deleted.
 ///
 /// # Errors
-/// The same.
+/// Those of [`plan`].
 pub fn plan_with_versions<'a>(
     repository: &'a Repository,
     target: Target<'a>,

@@ -61,10 +61,10 @@ impl RestoredKeys {
     }
 }
 
-/// As [`restore`](super::restore), for the keys with [`RestorePlan::prefix`].
+/// Restores only the keys with [`RestorePlan::prefix`].
 ///
 /// # Errors
-/// The same.
+/// Those of [`restore`](super::restore).
 pub fn restore_keys<'a>(
     repository: &'a Repository,
     plan: &'a RestorePlan,
@@ -107,7 +107,7 @@ async fn build(
 }
 
 impl Restore<'_> {
-    /// Returns the number of downloaded bytes.
+    /// Downloads the selected tables and parts of tables. Returns the number of downloaded bytes.
     async fn fetch_selection(&self, selection: &BaseSelection) -> Result<u64> {
         let bytes = selection.sizes().filter(|table| !self.reused.contains(&table.id)).map(|table| table.bytes).sum();
         self.check_free(bytes, "").await?;

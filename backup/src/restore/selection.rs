@@ -18,16 +18,16 @@ use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::in_flight::TransferLimiter;
 use crate::repository::table_copy::read_range;
 
-/// What is needed of a base backup.
+/// The parts of a base backup that the keys with a prefix need.
 #[derive(Default)]
 pub(crate) struct BaseSelection {
-    /// `None` for the empty state.
+    /// The manifest of the base backup, or `None` for the empty state.
     pub(super) manifest: Option<Vec<u8>>,
-    /// The tables that are mostly needed.
+    /// The tables that are downloaded whole, because most of their bytes are needed.
     pub(super) whole: Vec<TableRef>,
-    /// The others, each with its needed bytes.
+    /// The tables that are needed only in part, each with its needed byte ranges.
     pub(super) parts: Vec<(TableRef, Vec<Range<u64>>)>,
-    /// Number of bytes that were downloaded to find that out.
+    /// Number of bytes that were downloaded to make the selection.
     pub(super) read_bytes: u64,
 }
 

@@ -5,7 +5,7 @@
 
 use mainstay_engine::{CommitTs, Lsn};
 
-/// This many keys are many. It is the size of a batch of `mainstay import`.
+/// Number of deleted keys from which a write counts as large. It is the size of a batch of `mainstay import`.
 pub const MANY: u64 = 50;
 /// A part of `mainstay delete` has at least this many keys, unless it is the last one.
 const PART_KEYS_MIN: u64 = 16;
@@ -15,18 +15,18 @@ const PAUSE_MAX_US: u64 = 60_000_000;
 /// What one write deletes.
 #[derive(Clone, Debug, Default)]
 pub struct DeleteSummary {
-    /// Its LSN.
+    /// The LSN of the write.
     pub lsn: Lsn,
-    /// Its commit timestamp.
+    /// The commit timestamp of the write.
     pub ts: CommitTs,
-    /// Number of keys that it names, and the first and the last of them.
+    /// Number of single keys that the write deletes. `ends` has the first and the last of them.
     keys: u64,
     ends: Option<(Vec<u8>, Vec<u8>)>,
-    /// Whether it may name keys that the reader cannot see.
+    /// Whether the write may name keys that the reader cannot see.
     pub may_have_more: bool,
-    /// Whether it deletes a range.
+    /// Whether the write deletes a range.
     pub has_range: bool,
-    /// Number of keys that its ranges have removed. Counting may stop at [`MANY`].
+    /// Number of keys that the write's range deletes have removed. Counting may stop at [`MANY`].
     pub in_ranges: u64,
 }
 
@@ -44,13 +44,13 @@ impl DeleteSummary {
         self.ends.as_ref().filter(|_| self.keys >= PART_KEYS_MIN).map(|(_, last)| &last[..])
     }
 
-    /// Whether it has removed [`MANY`] keys, or names that many.
+    /// Whether the write has removed [`MANY`] keys, or names that many.
     #[must_use]
     pub const fn is_many(&self) -> bool {
         self.keys + self.in_ranges >= MANY
     }
 
-    /// Whether it can have removed more than one key.
+    /// Whether the write can have removed more than one key.
     #[must_use]
     pub const fn is_bulk(&self) -> bool {
         self.has_range || self.keys > 1
@@ -60,16 +60,16 @@ impl DeleteSummary {
 /// A series of deletes, which grows toward its beginning.
 #[derive(Clone, Debug)]
 pub struct DeleteSeries {
-    /// The oldest write that is known to belong to it.
+    /// The oldest write that is known to belong to the series.
     pub first: DeleteSummary,
-    /// Whether it consists of the parts of `mainstay delete`.
+    /// Whether the series consists of the parts of `mainstay delete`.
     has_parts: bool,
     /// Whether the write before `first` was seen, and does not belong to the series.
     is_separated: bool,
 }
 
 impl DeleteSeries {
-    /// Begins with the last write.
+    /// Creates a series that so far has only its last write.
     #[must_use]
     pub const fn ending_with(last: DeleteSummary) -> Self {
         Self { first: last, has_parts: false, is_separated: false }
@@ -89,7 +89,7 @@ impl DeleteSeries {
         self.first.keys > 1 && ends.is_some_and(|((_, last), (first, _))| last == first)
     }
 
-    /// Looks at the next older write to the same range of keys. Returns whether it belongs to the series.
+    /// Processes the next older write to the same range of keys. Returns whether it belongs to the series.
     pub fn see(&mut self, write: &DeleteSummary) -> bool {
         let is_part = self.repeats_end_of(write) && (write.keys >= PART_KEYS_MIN || write.may_have_more);
         let is_adjacent = !self.is_separated && !self.has_parts && self.first.is_bulk();

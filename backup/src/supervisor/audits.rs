@@ -26,9 +26,9 @@ const NAMED_MAX: usize = 5;
 /// What the audits of a repository have found.
 #[derive(Clone, Debug, Default)]
 pub struct AuditStatus {
-    /// When the last one was completed.
+    /// When the last audit was completed.
     pub at: Option<CommitTs>,
-    /// Why a later one was not.
+    /// Why the latest attempt at an audit failed, if it did.
     pub error: Option<String>,
     /// Why the newest write cannot be restored.
     pub damage: Option<RepositoryDamage>,
@@ -40,18 +40,18 @@ pub struct AuditStatus {
     pub loss_times: Option<LossTimes>,
     /// What a restore had to fetch at the last audit.
     pub size: Option<RestoreSize>,
-    /// Says that the key of this process no longer opens the repository.
+    /// A warning that the key of this process no longer opens the repository.
     pub old_key: Option<String>,
 }
 
 /// When a repository had lost something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LossTimes {
-    /// It was intact at this time.
+    /// When the repository was last known to be intact before the loss.
     pub intact: CommitTs,
-    /// An audit found the loss.
+    /// When an audit found the loss.
     pub found: CommitTs,
-    /// The first audit that found it repaired, or else the last one. This is `found` if that audit has repaired it.
+    /// When an audit first found the loss repaired, or else the last audit. It is `found` if that audit repaired it.
     pub until: CommitTs,
 }
 
@@ -67,20 +67,20 @@ struct Schedule {
 pub enum AuditEvent {
     /// The repository has lost something.
     Damaged(String),
-    /// It can restore the newest write again.
+    /// The repository can restore the newest write again.
     Repaired(String),
 }
 
-/// Gets what audits find.
+/// Receives the events of audits.
 pub trait AuditListener: std::fmt::Debug + Send + Sync {
-    /// Tells the operator. This must not wait.
+    /// Reports an event to the operator. This must not block.
     fn tell(&self, news: AuditEvent);
 }
 
-/// The audits of one repository.
+/// Schedules and runs the audits of one repository, and keeps their status.
 #[derive(Debug)]
 pub struct AuditScheduler {
-    /// The repository.
+    /// The audited repository.
     pub repository: Repository,
     cluster: ClusterId,
     listener: Arc<dyn AuditListener>,
@@ -96,7 +96,7 @@ pub struct AuditScheduler {
 }
 
 impl AuditScheduler {
-    /// Without a `log`, lost records cannot be written again.
+    /// Creates a scheduler. Without a `log`, lost records cannot be written again.
     #[must_use]
     pub fn new(
         repository: &Repository,
@@ -117,7 +117,7 @@ impl AuditScheduler {
         }
     }
 
-    /// What they have found.
+    /// Returns what the audits have found.
     #[must_use]
     pub fn checked(&self) -> AuditStatus {
         self.checked.lock().clone()
@@ -129,7 +129,7 @@ impl AuditScheduler {
         self.checked.lock().damage.as_ref().is_some_and(|damage| damage.needs_base)
     }
 
-    /// Whether it is time for the next one.
+    /// Whether it is time for the next audit.
     #[must_use]
     pub fn is_due(&self) -> bool {
         self.repository.env().clock.monotonic() >= self.schedule.lock().next

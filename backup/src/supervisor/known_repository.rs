@@ -18,7 +18,7 @@ use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::repository::Repository;
 use crate::timers::scaled;
 
-/// Time between two looks whether the repository was created.
+/// Time between two polls for whether the repository was created.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after the repository could not be remembered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ pub struct RepositoryLocation<'a> {
 }
 
 impl<'a> RepositoryLocation<'a> {
-    /// Returns the place that a URL names.
+    /// Returns the location that a URL names.
     #[must_use]
     pub fn of(url: &'a str) -> Self {
         let (path, options) = url.split_once('?').unwrap_or((url, ""));
@@ -44,9 +44,9 @@ impl<'a> RepositoryLocation<'a> {
 /// A repository that the cluster may remember.
 #[derive(Clone, Copy, Debug)]
 pub enum RepositoryRole<'a> {
-    /// The one with the archive.
+    /// The repository that receives the archive.
     First(&'a Repository),
-    /// The second one.
+    /// The second repository, which is filled from the first.
     Copy(&'a Repository),
 }
 
@@ -56,7 +56,7 @@ impl RepositoryRole<'_> {
         repository
     }
 
-    /// The start of its name in a key. The URL with its options follows.
+    /// The start of the repository's name in a system key. The URL with its options follows.
     const fn role(self) -> &'static str {
         match self {
             Self::First(_) => "first ",
@@ -97,7 +97,7 @@ impl RepositoryRole<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PriorUse {
     None,
-    /// The cluster remembers its URL but no endpoint, or the records cannot be read.
+    /// The cluster remembers the repository's URL but no endpoint, or the records cannot be read.
     Possible,
     Certain,
 }

@@ -51,7 +51,7 @@ pub use log::{ArchiveRetention, StoreLog};
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum time for the last version of the owner's record.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how much of its ten seconds a database that closes goes on with a prune. It needs the rest to release the pin.
+/// How much of its ten seconds a closing database may spend on a prune. It needs the rest to release the pin.
 const LAST_PRUNE_TIME: Duration = Duration::from_secs(7);
 
 /// What differs between a node and a database.
@@ -76,17 +76,17 @@ pub trait SupervisorHost: Sync {
 /// One epoch of a store, and the repository that it goes to.
 #[derive(Clone, Debug)]
 pub struct ArchiveSource {
-    /// The store.
+    /// The store whose log is archived.
     pub store: Arc<Store>,
-    /// Its log.
+    /// The log of the store.
     pub log: Arc<StoreLog>,
     /// The last record that may be archived.
     pub committed: Watermark,
-    /// Keeps the rest of the log until then.
+    /// Retains the log until it is archived.
     pub retention: ArchiveRetention,
-    /// The repository.
+    /// The repository that receives the log.
     pub repository: Repository,
-    /// The identity under which it writes.
+    /// The identity under which the archiver writes.
     pub writer: WriterId,
     /// The intervals and sizes of the archiver.
     pub options: ArchiverOptions,
@@ -122,14 +122,14 @@ pub struct UpkeepOptions {
     pub keep: Option<RetentionPolicy>,
     /// The objective `recovery.rto`.
     pub rto: Option<Duration>,
-    /// A database may run for only a moment. So it relies on the audit of an earlier run, completes what is due when it
-    /// closes, and then gives the repository up. A node does none of that.
+    /// Whether the owner is an embedded database, which may run for only a moment. Unlike a node, it relies on the
+    /// audit of an earlier run, completes what is due when it closes, and then gives the repository up.
     pub is_embedded: bool,
-    /// Gets what audits find.
+    /// Receives the events of audits.
     pub listener: Arc<dyn AuditListener>,
 }
 
-/// The work of one owner.
+/// Does an owner's work under one fence: archives, sends heartbeats, takes base backups, audits, merges and prunes.
 #[derive(Debug)]
 pub struct Supervisor {
     source: ArchiveSource,
@@ -193,7 +193,7 @@ impl Supervisor {
         &self.audits
     }
 
-    /// Notes the result of an attempt. While the archiver fails, its error is the news, and another one does not count.
+    /// Notes the result of a duty. While the archiver fails, only its error is reported, and other errors are ignored.
     pub fn note(&self, duty: Duty, error: Option<&Error>) {
         if error.is_none() || self.status().last_error.is_none() {
             self.failures.lock().note(duty, error);
@@ -378,7 +378,7 @@ impl Supervisor {
         true
     }
 
-    /// Adds the stored settings to the owner's record, and uploads that if it has news.
+    /// Adds the stored settings to the owner's record, and uploads that if it has changed.
     async fn save(&self) {
         let (store, timeline) = (Arc::clone(&self.source.store), self.source.writer.timeline);
         let stored = spawn_blocking(move || of_store::system_value(&store, KEY)).await.ok().flatten();
@@ -390,7 +390,7 @@ impl Supervisor {
         self.note(Duty::OwnerRecord, self.fence.save(&self.source.repository).await.as_ref().err());
     }
 
-    /// Does that after each upload.
+    /// Saves the owner's record after each upload.
     async fn save_regularly(&self) {
         let mut at = Lsn::ZERO;
         while let Ok(reached) = self.archived.reached(at.next()).await {

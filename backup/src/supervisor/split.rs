@@ -25,7 +25,7 @@ use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::StepResult;
 
-/// A successor uploads the record of its recovery soon after its fence. Maximum time to wait for that, and the pause between two looks.
+/// Maximum time to wait for the successor's recovery record, which it uploads soon after its fence.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(45);
 const RECORD_PAUSE: Duration = Duration::from_secs(2);
 /// S3 states only whole seconds.
@@ -64,7 +64,7 @@ impl ArchiveSource {
         })
     }
 
-    /// `fenced_us` is the time at which this cluster has learned of the takeover.
+    /// Makes one attempt to save the writes. `fenced_us` is when this cluster learned of the takeover.
     async fn save(
         &self,
         owned: TimelineId,

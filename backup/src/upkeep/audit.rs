@@ -44,7 +44,7 @@ const FREEZES_FROM: u64 = 128 << 10;
 const OBJECT_BYTES: usize = 4 << 20;
 /// Time between two audits. A test restore and a base backup start one, too.
 pub const AUDIT_INTERVAL: Duration = Duration::from_secs(30 * 60);
-/// The same while something is wrong.
+/// Maximum time between two audits while the repository is damaged or audits fail.
 pub const SHORT_AUDIT_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Why the newest write cannot be restored.
@@ -67,7 +67,7 @@ impl RepositoryDamage {
 /// The result of [`Auditor::run`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditResult {
-    /// What was missing and is written again. Written for users.
+    /// What was missing and has been written again. Written for users.
     pub repaired: Vec<String>,
     /// What is still wrong.
     pub damage: Option<RepositoryDamage>,

@@ -40,7 +40,7 @@ use crate::upkeep::verify::AcceptedGap;
 use crate::window::Missing;
 use catalogs::{bases_of, load_copy, load_source};
 
-/// What to copy.
+/// Which part of a repository to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyScope {
     /// Everything that is newer than the copy.
@@ -54,9 +54,9 @@ pub enum CopyScope {
 /// What a [`Copier`] has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct CopyStats {
-    /// Number of base backups.
+    /// Number of copied base backups.
     pub bases: u64,
-    /// Number of log records.
+    /// Number of copied log records.
     pub records: u64,
     /// Uploaded bytes.
     pub bytes: u64,
@@ -73,9 +73,9 @@ const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 /// What the copy has of a timeline.
 #[derive(Clone, Debug, Default)]
 struct TimelineCopyProgress {
-    /// The record after which its log continues. `None` if a base backup must come first.
+    /// The record after which the copied log continues. `None` if a base backup must come first.
     log: Option<Position>,
-    /// The newest base backup.
+    /// The position of the newest base backup in the copy.
     base: Option<Position>,
     /// Epochs that are known to have a document.
     epochs: BTreeSet<Epoch>,
@@ -128,12 +128,11 @@ pub struct Copier {
     to: Repository,
     source: ObjectAccess,
     target: ObjectAccess,
-    /// The chosen timeline.
+    /// The newest timeline to copy.
     timeline: TimelineDoc,
-    /// What the caller has asked for.
     scope: CopyScope,
     progress: CopyProgress,
-    /// Those of the source.
+    /// The cached documents of the source.
     documents: DocumentCache,
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
     known: BTreeSet<TimelineId>,
@@ -243,7 +242,7 @@ impl Copier {
         Ok(between.filter_map(|(_, timeline)| source.timelines.get(timeline)).collect())
     }
 
-    /// Returns the chosen timeline.
+    /// Returns the newest timeline that is copied.
     #[must_use]
     pub const fn timeline(&self) -> TimelineId {
         self.timeline.timeline
@@ -261,7 +260,8 @@ impl Copier {
     /// restore points whose names stand for another base backup in the copy. Then copies what a report needs.
     ///
     /// # Errors
-    /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
+    /// `Uncopied` if a base backup is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of
+    /// a store.
     pub fn copy_bases(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let bases = self.bases_of(&self.timeline).await;
@@ -390,8 +390,8 @@ impl Copier {
         Ok(())
     }
 
-    /// Fails unless the source has the last record of the copy, or has had it \[I14\]. Otherwise, the source was set back to an
-    /// earlier state, and its new records would count as copied.
+    /// Fails unless the source has the last record of the copy, or has had it \[I14\]. Otherwise, the source was rolled
+    /// back to an earlier state, and its new records would count as copied.
     async fn check_source_has(&self, source: &Catalog, timeline: TimelineId, last: Position) -> Result<()> {
         let mut archive = self.source_epochs(timeline, last.lsn).await?;
         archive.list_ahead(&self.source, timeline, last.lsn..=Lsn::MAX, LIST_PAGE).await?;
@@ -479,7 +479,7 @@ fn check_places(from: &Repository, to: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// Fails if both URLs name the same place.
+/// Fails if both URLs name the same location.
 async fn check_distinct(from: &Repository, to: &Repository) -> Result<()> {
     let (source, target) = (from.access().await?, to.access().await?);
     let name = ObjectName::Probe(new_ulid(to.env()));

@@ -1,8 +1,8 @@
 //! Merges small log objects into larger ones \[I10\].
 //!
 //! A quiet cluster archives a small object every few seconds. A [`Merger`] creates one object with the same records for
-//! each row of small ones. Readers always use the object that reaches furthest, so they use the new one from then on. The
-//! small ones are deleted a day later, because a restore may have planned to read them.
+//! each group of small ones. Readers always use the object that reaches furthest, so they use the new one from then on.
+//! The small ones are deleted a day later, because a restore may have planned to read them.
 //!
 //! All decisions depend only on what the repository contains. So a merger can be interrupted at any point, and several nodes
 //! can merge the same objects.
@@ -45,7 +45,7 @@ const COPIES_STAY: Duration = Duration::from_secs(24 * 3600);
 const OVERDUE: Duration = Duration::from_secs(36 * 3600);
 /// Number of names to list at once.
 const LISTED: usize = 10 * LIST_PAGE;
-/// The same where each listing reads all names of an epoch, as in a directory.
+/// Number of names to list at once if each listing reads all names of an epoch, as in a directory.
 const LISTED_AT_ONCE: usize = 10 * LISTED;
 /// Number of small objects to read at the same time.
 const PARALLEL: usize = 8;
@@ -75,21 +75,21 @@ pub struct Merger {
 #[derive(Clone, Debug)]
 struct MergedObject {
     name: WalName,
-    /// When it was written, by the clock of the store, in microseconds since the Unix epoch.
+    /// When the object was written, by the clock of the store, in microseconds since the Unix epoch.
     written_us: u64,
-    /// The objects whose range of records it contains.
+    /// The objects whose records the merged object contains.
     small: Vec<WalName>,
 }
 
 /// What there is to merge and to delete in a part of an epoch.
 #[derive(Debug, Default)]
 struct Work {
-    /// Rows of small neighbors that can be merged.
+    /// Groups of consecutive small objects that can be merged.
     rows: Vec<Vec<WalName>>,
     larges: Vec<MergedObject>,
     /// First record of the objects that the next run must look at.
     unfinished: Option<Lsn>,
-    /// Whether a merger that runs every hour would have done some of it long ago.
+    /// Whether a merger that runs every hour would have done some of this work long ago.
     is_overdue: bool,
     /// Where the next part starts. `None` if this is the last one.
     next: Option<Lsn>,
@@ -156,7 +156,7 @@ impl Work {
         self.larges = larges.into_iter().map(large).collect();
     }
 
-    /// Finds the rows of small neighbors. Returns the last row, which may continue after `pieces`.
+    /// Finds the groups of consecutive small objects. Returns the last group, which may continue after `pieces`.
     fn find_rows(&mut self, pieces: &[LogSlice]) -> Vec<WalName> {
         let mut row: Vec<WalName> = Vec::new();
         for p in pieces {

@@ -47,10 +47,10 @@ const FOUND_MAX: usize = 100_000;
 /// What a prune decided about a base backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BaseDecision {
-    /// The base backup.
+    /// The base backup that was judged.
     #[serde(flatten)]
     pub base: BaseInfo,
-    /// The reasons to keep it. It is deleted if there are none.
+    /// The reasons to keep the base backup. It is deleted if there are none.
     pub kept_for: BTreeSet<String>,
 }
 
@@ -65,7 +65,7 @@ impl BaseDecision {
 pub struct ObjectTotals {
     /// Number of objects.
     pub objects: u64,
-    /// Their size in bytes.
+    /// Total size of the objects in bytes.
     pub bytes: u64,
 }
 
@@ -109,10 +109,11 @@ pub fn prune<'a>(
     })
 }
 
-/// As [`prune`], but releases its pin and returns `None` soon after `stop` is canceled. The next prune does not repeat what is done.
+/// Prunes until soon after `stop` is canceled, and then releases its pin and returns `None`. The next prune does not
+/// repeat what is done.
 ///
 /// # Errors
-/// The same.
+/// Those of [`prune`].
 pub fn prune_until<'a>(
     repository: &'a Repository,
     own: Option<Identity>,
@@ -170,7 +171,7 @@ async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
     Ok(CommitTs(bases.iter().map(|l| l.written_us).max().unwrap_or(0)))
 }
 
-/// Does the work for several timelines. An error cancels nothing that has begun, because that may be a deletion.
+/// Runs `work` in concurrent batches. An error cancels nothing that has begun, because that may be a deletion.
 async fn side_by_side<T>(work: Vec<impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
     let (mut work, mut done) = (work.into_iter(), Vec::new());
     while work.len() > 0 {
@@ -187,7 +188,7 @@ enum Mode<'a> {
     Full {
         now_us: u64,
     },
-    /// Each deletion holds the lock, because none may arrive after the pin is released.
+    /// Anything, under a pin. Each deletion holds the lock, because none may arrive after the pin is released.
     Pinned(&'a Pin, &'a RwLock<()>),
 }
 
@@ -276,7 +277,7 @@ impl<'a> Sweep<'a> {
         decide(policy, now, catalog, &points, &used, &continued)
     }
 
-    /// Returns a timeline if it has a log object that was written since then.
+    /// Returns `timeline` if it has a log object that was written at or after `since`.
     async fn archived_since(&self, timeline: TimelineId, since: CommitTs) -> Result<Option<TimelineId>> {
         let Some(epoch) = self.catalog.archive(timeline).epochs.values().next_back() else { return Ok(None) };
         let from = self.catalog.bases_on(timeline).map(|base| base.at.lsn).fold(epoch.start_lsn, Lsn::max);
@@ -334,7 +335,6 @@ impl<'a> Sweep<'a> {
         Ok(())
     }
 
-    /// Deletes the tables and manifests that are not `needed`.
     async fn sweep_tables(&self, needed: &HashSet<u64>) -> Result<ObjectTotals> {
         let is_garbage = |l: &ListedObject| match l.name {
             ObjectName::Table(hash) | ObjectName::Manifest(hash) => {

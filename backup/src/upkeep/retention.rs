@@ -132,7 +132,7 @@ impl RetentionPolicy {
     }
 }
 
-/// What to keep.
+/// The base backups and the log that a retention policy keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RetainedSet {
     /// The base backups, each with the reasons to keep it.

@@ -81,33 +81,33 @@ pub struct ArchiverOptions {
     pub accept_gap: Option<Position>,
     /// The fence of the owner. Without one, the caller must not confirm what is uploaded.
     pub fence: Option<Arc<Fence>>,
-    /// Learns of each upload before it counts as archived. Only an archiver with a fence tells it.
+    /// Is told of each upload before it counts as archived, but only if the archiver has a fence.
     pub observer: Option<UploadObserver>,
     /// Notified when a caller waits for an upload. That ends the `interval`, but not the pause after an error.
     pub hurry: Arc<Notify>,
 }
 
-/// An upload that counts, with commit timestamps.
+/// The commit timestamps of a confirmed upload, and when it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UploadTimes {
-    /// The record before it. `None` if it begins the archive of its timeline.
+    /// The timestamp of the record before the upload. `None` if the upload begins the archive of its timeline.
     pub prev: Option<CommitTs>,
-    /// Its first record.
+    /// The timestamp of the first uploaded record.
     pub first: CommitTs,
-    /// Its last record.
+    /// The timestamp of the last uploaded record.
     pub last: CommitTs,
-    /// Its first write of a client.
+    /// The first write of a client in the upload.
     pub first_write: Option<Position>,
-    /// The monotonic time at which the repository had it. No other writer had taken over by then.
+    /// The monotonic time at which the repository had the upload. No other writer had taken over by then.
     pub stored_at: Duration,
 }
 
-/// Is told about each upload that counts.
+/// Callbacks through which an archiver reports each confirmed upload.
 #[derive(Clone)]
 pub struct UploadObserver {
     /// Whether a client has written a record.
     pub is_client_write: fn(&Record<'_>) -> bool,
-    /// Must not block.
+    /// Called for each confirmed upload. It must not block.
     pub confirmed: Arc<dyn Fn(UploadTimes) + Send + Sync>,
 }
 
@@ -138,16 +138,16 @@ impl Default for ArchiverOptions {
 /// What an archiver is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ArchiverState {
-    /// It is looking for the end of the archive.
+    /// The archiver is looking for the end of the archive.
     #[default]
     Starting,
-    /// It is archiving.
+    /// The archiver is uploading the log.
     Running,
-    /// It stopped, either on request or because of `last_error`.
+    /// The archiver stopped, either on request or because of `last_error`.
     Stopped,
-    /// It stopped at a gap that was not accepted.
+    /// The archiver stopped at a gap that was not accepted.
     AtGap,
-    /// The repository has disappeared. It waits until the repository is back, or has stopped meanwhile.
+    /// The repository has disappeared. The archiver waits until it is back, or has stopped meanwhile.
     NoRepository,
 }
 
@@ -169,7 +169,7 @@ pub struct ArchiveStatus {
     pub uploaded: (u64, u64),
 }
 
-/// Returns the status of a running archiver. Clones share the status.
+/// A handle to the status of a running archiver. Clones share the status.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiverHandle(Arc<Mutex<ArchiveStatus>>);
 
@@ -260,7 +260,7 @@ impl Archiver {
         self.handle.clone()
     }
 
-    /// Archives until `shutdown` is canceled, its sender is dropped, or an error makes it impossible to continue.
+    /// Archives until `shutdown` is canceled, `committed` is closed, or an error makes it impossible to continue.
     ///
     /// Errors of the store are retried forever, and so are damaged objects and a repository that has disappeared. Meanwhile
     /// the log keeps the records, up to its size limit.
@@ -494,7 +494,6 @@ impl Archiver {
         }
     }
 
-    /// Creates the first object after an accepted gap.
     async fn continue_after_gap(
         &self,
         session: &mut ArchiveSession,

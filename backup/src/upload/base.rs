@@ -33,7 +33,7 @@ pub struct BaseSource {
     pub fs: Option<Arc<dyn Fs>>,
     /// Position of the checkpoint: it contains every record up to here.
     pub position: Position,
-    /// The tables.
+    /// The tables of the checkpoint.
     pub tables: Vec<TableFile>,
     /// The engine's manifest.
     pub manifest: Vec<u8>,
@@ -158,7 +158,7 @@ pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
     Ok(true)
 }
 
-/// As [`ensure_content`], for a manifest.
+/// Uploads a manifest unless the repository has a usable copy. Returns whether it was sent.
 pub(crate) async fn ensure_manifest(repository: &Repository, cluster: ClusterId, manifest: Bytes) -> Result<bool> {
     let name = ObjectName::Manifest(ContentHash::of(&manifest));
     let access = repository.access().await?;

@@ -14,13 +14,13 @@ use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::access::ObjectAccess;
 
-/// A restore can go back by months. The count is a lower bound, so it may end after this much of the log.
+/// Maximum number of log objects to search. A restore can go back by months, and the count is only a lower bound.
 const OBJECTS_MAX: usize = 10_000;
 const BYTES_MAX: u64 = 256 << 20;
 
 impl Recovery {
-    /// Adds the last sign of life of the old cluster in a repository, and the lost records for which `is_write` is true. The old
-    /// cluster is the one with the newest timeline before that of the recovery and those of its tries.
+    /// Adds the last activity of the old cluster in a repository, and the lost records for which `is_write` is true.
+    /// The old cluster is the one with the newest timeline before those of the recovery and its earlier attempts.
     ///
     /// # Errors
     /// An error of the store, or a document is damaged.
@@ -63,7 +63,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Does that again if the old archive has grown.
+    /// Counts the lost writes again if the archive of the old cluster has grown.
     ///
     /// # Errors
     /// Those of [`Recovery::read_old_archive`].
@@ -76,7 +76,6 @@ impl Recovery {
     }
 }
 
-/// Lists the log of some timelines, each from a first to a last record.
 async fn slices(
     catalog: &mut Catalog,
     access: &ObjectAccess,

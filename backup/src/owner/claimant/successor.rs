@@ -20,7 +20,7 @@ use crate::timers::scaled;
 /// Whether a new timeline may fence the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FenceTiming {
-    /// It may create the fence with this number.
+    /// The timeline may create the fence with this number.
     Now(u64),
     /// Another writer has been silent only for `quiet`. The wait ends after `left`, unless that writes again.
     Later { quiet: Duration, left: Duration },

@@ -36,17 +36,17 @@ const REMEMBERED_MAX: usize = 1_000_000;
 /// The usual size of a full page, which sets its timeout.
 const PAGE_BYTES: u64 = 512 << 10;
 
-/// What a name stood for at the time.
+/// The state of an object at the time that a `PastBucket` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PastObjectState {
     Present {
         version: ObjectVersion,
-        /// What has happened to the version before it, if there was one.
+        /// What happened to the previous version, if there was one.
         replaced: Option<ObjectLoss>,
     },
-    /// It was deleted at this earlier time.
+    /// The object had been deleted, at this earlier time.
     Deleted(CommitTs),
-    /// It was deleted later, and only the marker is left. So it may have existed at the time.
+    /// The object was deleted later, and only the delete marker is left. So it may have existed at the time.
     Expired,
     Unwritten,
 }
@@ -54,9 +54,9 @@ pub(crate) enum PastObjectState {
 /// The versions of one name that were seen so far.
 struct History {
     name: String,
-    /// The two newest from before the time.
+    /// The two newest versions from before the time of the `PastBucket`.
     before: Vec<ObjectVersion>,
-    /// When the oldest one was written, and whether it is a delete marker.
+    /// When the oldest version was written, and whether it is a delete marker.
     oldest: (CommitTs, bool),
 }
 
@@ -65,7 +65,7 @@ impl History {
         Self { name: name.to_owned(), before: Vec::new(), oldest: (CommitTs(u64::MAX), false) }
     }
 
-    /// Versions of the same second keep the order of the listing.
+    /// Adds a version. Versions of the same second keep the order of the listing.
     fn add(&mut self, version: ObjectVersion, time: CommitTs) {
         if version.written <= self.oldest.0 {
             self.oldest = (version.written, version.bytes.is_none());
@@ -94,7 +94,7 @@ impl History {
     }
 }
 
-/// What a page has shown. Its last name is left for the next page, which may have more versions of it.
+/// The names on one page of versions. The last name is left for the next page, which may have more versions of it.
 struct ResolvedPage {
     names: Vec<(String, PastObjectState)>,
     directories: Vec<String>,
@@ -131,7 +131,6 @@ impl PastBucket {
         self.time
     }
 
-    /// Returns what a name stood for.
     pub(crate) async fn state(&self, path: &Path) -> Result<PastObjectState> {
         // The name sorts before all others that start with it.
         let first = self.names(VersionQuery { prefix: path.to_string(), ..VersionQuery::default() }).try_next().await?;
@@ -171,7 +170,8 @@ impl PastBucket {
         pages.boxed()
     }
 
-    /// The caller retries a listing from its start. That is too slow after thousands of pages, so later pages are retried here.
+    /// Fetches a page, and retries it unless it is the first. The caller restarts a failed listing, which is too slow
+    /// after thousands of pages.
     async fn page(&self, query: &VersionQuery, is_first: bool) -> Result<VersionPage> {
         let once = || in_time(PAGE_BYTES, self.versions.page(query));
         let page = once.retry(self.policy.pauses()).when(|e| !is_first && kind_of(e) == StoreKind::Transient).await?;

@@ -28,7 +28,6 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 /// Codes with which stores say that an object has no lock, or that its bucket supports none.
 const NO_LOCK: [&str; 3] = ["NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError", "InvalidRequest"];
 
-/// The versions of a repository in a bucket.
 #[derive(Debug)]
 pub(crate) struct S3Versions {
     bucket: AmazonS3,
@@ -37,7 +36,7 @@ pub(crate) struct S3Versions {
     /// What the names of the repository start with: nothing, or a directory with its slash.
     root: String,
     options: ClientOptions,
-    /// Loading the certificates takes time, and most processes never send such a request.
+    /// Created on first use: loading the certificates takes time, and most processes never send such a request.
     client: OnceCell<HttpClient>,
 }
 
@@ -74,7 +73,8 @@ fn parse_time(text: &str) -> Result<CommitTs> {
     Ok(CommitTs(time.as_microsecond().try_into().unwrap_or(0)))
 }
 
-/// A page. Versions and markers must stay in one list, because only their order tells those of the same second apart.
+/// A page of versions. Versions and delete markers share one list, because only their order tells those of the same
+/// second apart.
 #[derive(Deserialize)]
 struct Listing {
     #[serde(rename = "$value")]
@@ -119,7 +119,6 @@ struct Retention {
 }
 
 impl Listing {
-    /// Returns the page, with names that are relative to `root`.
     fn into_page(self, root: &str) -> Result<VersionPage> {
         let relative = |key: &str| {
             let name = key.strip_prefix(root).map(str::to_owned);

@@ -23,11 +23,10 @@ use crate::window::utc;
 const FURTHER_BYTES: u64 = 1 << 20;
 const OBJECT_BYTES_MIN: u64 = 8 << 10;
 
-/// The write before which to restore.
 struct FoundWrite {
     lsn: Lsn,
     ts: CommitTs,
-    /// The words between "the" and the key.
+    /// The kind of write in the description of the target, such as "delete of".
     what: &'static str,
     warnings: Vec<String>,
     notes: Vec<String>,
@@ -42,7 +41,7 @@ impl FoundWrite {
         Self::new(lsn, ts, if matches!(kind, ChangeKind::Put) { "change of" } else { "delete of" })
     }
 
-    /// `is_complete` says whether the search has reached the beginning of the archive.
+    /// Picks the delete under a prefix. `is_complete` says whether the search has reached the start of the archive.
     fn of_prefix(search: &ChangeSearch, is_complete: bool) -> Option<Self> {
         let removals = search.removals()?;
         let chosen = removals.of_client().or_else(|| removals.of_link())?;
@@ -132,7 +131,7 @@ impl Planner {
             let Some(parted) = shared.map(|(a, b)| a.to.min(b.to)).last().filter(|lsn| *lsn < Lsn::MAX) else {
                 continue;
             };
-            // Its ancestors have their own turn.
+            // Its ancestors are searched separately.
             let after = other.ranges.last().map_or(parted, |own| parted.max(own.from));
             if chosen.is_none_or(|lsn| lsn <= parted)
                 && let Ok(Some(_)) = answered(self.last_change(&other, key, after).await)?
@@ -257,7 +256,7 @@ impl Planner {
     }
 }
 
-/// Calls `see` for the writes in a piece, newest first.
+/// Calls `see` for the writes in a slice, newest first.
 fn each_write(
     slice: &LogSlice,
     object: &WalObject,

@@ -110,7 +110,7 @@ impl Planner {
         };
         let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
         let coverage = self.log_coverage(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
-        // Timestamps increase along a history, so a binary search finds the first piece that ends after `ts`.
+        // Timestamps increase along a history, so a binary search finds the first slice that ends after `ts`.
         let (mut low, mut high, mut last) = (0, coverage.pieces.len(), base.at.into());
         while let Some(slice) = coverage.pieces.get(low + (high - low) / 2).filter(|_| low < high) {
             match self.end_of(slice).await? {

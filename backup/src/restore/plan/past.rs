@@ -42,7 +42,7 @@ impl Planner {
         Err(Error::LogCut { what, object, has_expired: state == PastObjectState::Expired })
     }
 
-    /// Adds to a plan what the versions in the bucket say against it. A restore needs no right for them, so an error is only a warning.
+    /// Adds the warnings that the bucket's versions give to a plan. A restore does not need them, so errors only warn.
     pub(super) async fn ask_versions(&self, plan: &mut RestorePlan, is_named: bool) {
         let Some(access) = self.repository.versions().await else { return };
         let deadline = Instant::now() + HINT_TIMEOUT;
@@ -110,7 +110,7 @@ impl Planner {
         let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
         // Objects are written in order, so those of the time come first. Weeks of later ones may follow.
         let states = versions.states(ListingScope::Log(timeline), Some(end)).await?;
-        // What was deleted before the repository was created belongs to an earlier one at the same place.
+        // What was deleted before the repository was created belongs to an earlier one at the same URL.
         let created = match self.catalog.known_timelines().contains(&timeline) || states.is_empty() {
             true => CommitTs(0),
             false => versions.written(ObjectName::Repo).await?.unwrap_or_default(),

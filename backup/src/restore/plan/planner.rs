@@ -26,7 +26,7 @@ const NAMES_KEPT: usize = 10_000;
 pub(super) struct TimelineHistory {
     pub(super) timeline: TimelineId,
     pub(super) ranges: Vec<TimelineRange>,
-    /// Its base backups, oldest first. Their objects may be unusable.
+    /// The base backups of the history, oldest first. Their objects may be unusable.
     pub(super) bases: Vec<BaseSummary>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct LogCoverage {
 /// The last record to restore.
 #[derive(Clone, Debug)]
 pub(super) struct ResolvedTarget {
-    /// The timeline whose history contains it.
+    /// The timeline whose history contains the record.
     pub(super) timeline: TimelineId,
     pub(super) lsn: Lsn,
     pub(super) ts: CommitTs,
@@ -70,11 +70,11 @@ pub(super) struct Planner {
     pub(super) repository: Repository,
     pub(super) access: ObjectAccess,
     pub(super) catalog: Catalog,
-    /// See [`RestorePlan::prefix`].
+    /// The prefix of the keys to restore, if not all are wanted.
     pub(super) prefix: Option<String>,
     /// The objects that were found to be unusable, and why.
     unusable: BTreeMap<ObjectName, String>,
-    /// The base backups that were found to need one of those objects.
+    /// The base backups that need an unusable object, each with that object.
     faults: BTreeMap<Ulid, ObjectName>,
     /// The ranges whose log objects are in the catalog.
     listed: Vec<TimelineRange>,
@@ -194,7 +194,7 @@ impl Planner {
         lost.unwrap_or(Error::Gap { missing })
     }
 
-    /// As [`Planner::path`], but fails if any record is missing.
+    /// Returns the usable log of a history with records in `after.next()..=upto`, and fails if any record is missing.
     pub(super) async fn slices(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<Vec<LogSlice>> {
         let LogCoverage { pieces, missing } = self.log_coverage(history, after, upto).await?;
         if missing.is_empty() { Ok(pieces) } else { Err(self.missing_records_error(missing)) }
@@ -224,7 +224,6 @@ impl Planner {
         }
     }
 
-    /// Returns the position of the last record in a piece.
     pub(super) async fn end_of(&self, slice: &LogSlice) -> Result<Position> {
         fetch_end(&self.access, self.catalog.repo.cluster, slice).await
     }

@@ -19,25 +19,23 @@ use crate::repository::remembered::DocumentCache;
 /// How many further base backups each attempt reads. The last one before the target may come from a fenced owner.
 const SPARE_BASES: [usize; 2] = [0, 3];
 
-/// What to plan.
 #[derive(Clone, Copy)]
 pub(super) struct PlanRequest<'a> {
     pub(super) target: Target<'a>,
     pub(super) timeline: Option<TimelineId>,
-    /// See [`RestorePlan::prefix`].
+    /// The prefix of the keys to restore, if not all are wanted.
     pub(super) prefix: Option<&'a str>,
     /// A plan that was replayed already.
     pub(super) earlier: Option<&'a RestorePlan>,
 }
 
 impl<'a> PlanRequest<'a> {
-    /// Returns the plan, and the planner that has made it.
     pub(super) fn answer(self, repository: &'a Repository) -> BoxFuture<'a, Result<(RestorePlan, Planner)>> {
         Box::pin(async move {
             let documents = DocumentCache::default();
             match self.answer_from_recent(repository, &documents).await {
                 Ok(Some(answer)) => return Ok(answer),
-                // Only the whole catalog can tell a lost `repo.json` from an empty place.
+                // Only the whole catalog can tell a lost `repo.json` from an empty location.
                 Ok(None) | Err(Error::NoRepository(_)) => {}
                 Err(e) => return Err(e),
             }
@@ -46,7 +44,7 @@ impl<'a> PlanRequest<'a> {
         })
     }
 
-    /// Returns `None` if the rest of the catalog may change the answer.
+    /// Plans from the recent part of the catalog. Returns `None` if the rest of the catalog may change the answer.
     async fn answer_from_recent(
         self,
         repository: &Repository,
@@ -115,7 +113,7 @@ impl<'a> PlanRequest<'a> {
     }
 }
 
-/// Returns `None` if there is no usable restore point with this name. The planner says why.
+/// Returns the oldest base backup of the restore point `name`, or `None` if it is unusable. The planner says why.
 async fn oldest_base_of_point(repository: &Repository, name: &str) -> Result<Option<Ulid>> {
     let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
     Ok(split_object_error(bases_named(&access, cluster, name).await)?.unwrap_or_default().pop_first())

@@ -13,8 +13,9 @@ use crate::author::Author;
 use crate::key_map::{KeyBound, KeyMap};
 use crate::restore::series::{DeleteSeries, DeleteSummary, MANY};
 
-/// Maximum memory for deletes, and what each costs besides its key. After half of it, the keys of older writes are not followed.
+/// Maximum memory for deletes, in bytes. Once half of it is used, the keys of older writes are not followed.
 const BYTES_MAX: usize = 256 << 20;
+/// Memory that one delete costs besides its key, in bytes.
 const DELETE_BYTES: usize = 128;
 const REMOVALS_MAX: usize = 1 << 20;
 
@@ -23,9 +24,9 @@ const REMOVALS_MAX: usize = 1 << 20;
 pub(super) struct Removal {
     pub(super) deletes: DeleteSummary,
     is_from_link: bool,
-    /// Number of single keys that it is known to have removed there.
+    /// Number of single keys under the prefix that the write is known to have removed.
     single_keys: u64,
-    /// Whether other writes to the prefix came between it and the next newer removal.
+    /// Whether other writes to the prefix came between this removal and the next newer one.
     is_separated: bool,
 }
 
@@ -50,13 +51,13 @@ struct Remover {
     is_range: bool,
 }
 
-/// The search for one prefix.
+/// Searches the writes, newest first, for those that removed keys under one prefix.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RemovalSearch {
     prefix: Vec<u8>,
-    /// Newest first.
+    /// The removals that were seen, newest first.
     all: Vec<Removal>,
-    /// For how many of those the keys are followed, and how many are known to count or not.
+    /// Number of removals in `all` whose keys are followed. For the first `decided`, it is known whether they count.
     followed: usize,
     decided: usize,
     /// What removes a key that exists before the writes that were seen.
@@ -79,7 +80,7 @@ impl RemovalSearch {
         (start.starts_with(&self.prefix) && (end.is_empty() || start < end)).then_some((start, end))
     }
 
-    /// Looks at the next older write.
+    /// Processes the next older write.
     pub(super) fn see_write(&mut self, lsn: Lsn, ts: CommitTs, author: Author, ops: &[Op<'_>]) -> Result<()> {
         if ts < self.final_before {
             return Ok(());
@@ -113,7 +114,7 @@ impl RemovalSearch {
         Ok(())
     }
 
-    /// Returns the index of the new removal, if its keys are to be followed.
+    /// Adds a removal. Returns its index, if its keys are to be followed.
     fn add(&mut self, deletes: DeleteSummary, author: Author) -> Option<usize> {
         let index = self.all.len();
         if index == REMOVALS_MAX {
@@ -169,7 +170,7 @@ impl RemovalSearch {
         self.decided < self.followed
     }
 
-    /// Looks at the data before the writes that were seen. `None` if there was none.
+    /// Processes the data from before the writes that were seen. `data` is `None` if there was none.
     pub(super) fn see_base(&mut self, data: Option<&View>) -> Result<()> {
         let open = std::mem::take(&mut self.removers);
         if let Some(view) = data {
@@ -182,7 +183,7 @@ impl RemovalSearch {
         Ok(())
     }
 
-    /// Counts the keys of a base backup. Each look costs requests, so it stops as soon as more keys would change no answer.
+    /// Counts the keys of a base backup. Each read costs requests, so it stops once more keys would change no answer.
     fn count_in(&mut self, view: &View, mut open: Vec<(Range<KeyBound>, Remover)>) -> Result<()> {
         open.sort_by_key(|(_, remover)| *remover);
         let (mut chosen, mut has_range, mut is_series, mut seen) = (false, false, false, 0);

@@ -28,7 +28,7 @@ struct Span {
     timeline: TimelineId,
     first: u64,
     last: u64,
-    /// Whether its log reaches that far. Otherwise, a prune may have deleted later records.
+    /// Whether the log of the timeline reaches `last`. Otherwise, a prune may have deleted later records.
     has_log: bool,
 }
 
@@ -196,7 +196,7 @@ impl Planner {
     }
 }
 
-/// Sets the answer that a history does not have a target apart from errors that leave this open.
+/// Splits errors: the inner one says that a history lacks the target, and the outer one leaves that open.
 pub(super) fn answered<T>(found: Result<T>) -> Result<Result<T>> {
     match found {
         Err(e) if e.is_unusable() || matches!(e, Error::Store { .. }) => Err(e),

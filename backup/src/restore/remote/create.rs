@@ -28,7 +28,7 @@ pub(crate) const END_BYTES: u64 = 8 << 10;
 const OPENED: [&str; 3] = ["ranges", "properties", "footer"];
 /// Stands for the directory of tables that are only read in the repository.
 const NOWHERE: &str = "base backup";
-/// Memory of the engine for that, in bytes.
+/// Memory limit of the engine while it reads a base backup in the repository, in bytes.
 const LOOK_MEMORY: u64 = 64 << 20;
 
 /// Lists `tables` as remote tables of the directory `dir`, and returns the file system for it. `restore_point` is the name of
@@ -47,7 +47,7 @@ pub(crate) async fn create(
     write_list(repository, env, dir, entries, restore_point).await
 }
 
-/// As [`create`], for tables whose ends have been read.
+/// Lists `entries` as remote tables of the directory `dir`, and returns the file system for it.
 pub(super) async fn write_list(
     repository: &Repository,
     env: &Env,

@@ -128,7 +128,6 @@ impl RemoteTables {
         Some((path.clone(), Arc::clone(table)))
     }
 
-    /// Downloads a table under a temporary name, verifies its hash, and gives it its name.
     async fn fetch_table(&self, access: &ObjectAccess, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
         let env = &self.inner.env;
         let temporary = path.with_extension(UNFINISHED);
@@ -171,8 +170,9 @@ impl RemoteTables {
         Ok(true)
     }
 
-    /// Removes the list of the tables after all of them have become durable. Returns the restore point that has kept them in the
-    /// repository. That may go only now, because a list that returns after a power failure can name tables that the engine has deleted.
+    /// Removes the list of the tables after all of them have become durable. Returns the restore point that has kept
+    /// them in the repository. It may be removed only now, because a list that returns after a power failure can name
+    /// tables that the engine has deleted.
     async fn finish(&self) -> Result<Option<String>> {
         let this = self.clone();
         blocking(move || {

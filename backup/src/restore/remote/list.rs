@@ -19,7 +19,6 @@ const FORMAT: u32 = 1;
 /// Maximum size in bytes. A table takes about 1 KiB.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoteTableList {
@@ -28,7 +27,6 @@ pub(super) struct RemoteTableList {
     pub(super) repository: String,
     /// The restore point that keeps the tables in the repository.
     pub(super) restore_point: String,
-    /// The tables.
     pub(super) tables: Vec<RemoteTableEntry>,
 }
 
@@ -65,7 +63,6 @@ impl RemoteTableList {
         Self { format: FORMAT, repository, restore_point, tables }
     }
 
-    /// Writes the list into the directory of the tables.
     pub(super) fn write(&self, fs: &dyn Fs, dir: &Path) -> Result<()> {
         let path = dir.join(NAME);
         let bytes = serde_json::to_vec_pretty(self).map_err(|e| Error::damaged(path.display(), e))?;

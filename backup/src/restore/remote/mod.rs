@@ -49,11 +49,11 @@ const ESTIMATE_BYTES: u64 = 16 << 20;
 pub struct RemainingFetch {
     /// URL of the repository, without credentials.
     pub repository: String,
-    /// Number of tables.
+    /// Number of tables that are not local yet.
     pub tables: u64,
-    /// Their size in bytes, without what is fetched already.
+    /// Number of bytes that remain to be fetched.
     pub bytes: u64,
-    /// Estimate of the time that this takes, if the repository answers.
+    /// Estimated time to fetch the rest, if the repository answers.
     pub time: Option<Duration>,
     /// Why the last attempt to fetch a table failed, if it did.
     pub error: Option<String>,
@@ -69,7 +69,6 @@ pub struct RemoteTables {
 #[derive(Debug)]
 struct Inner {
     env: Env,
-    /// The directory of the tables.
     dir: PathBuf,
     requests: Arc<BlockingReader>,
     /// The tables that are not local, and their links in checkpoints.
@@ -166,7 +165,6 @@ impl RemoteTables {
         self.inner.env.clock.monotonic() >= self.inner.progress.lock().advanced + STALLED_AFTER
     }
 
-    /// Returns why fetching fails, if it does.
     fn error(&self) -> Option<String> {
         let error = self.inner.progress.lock().error.clone();
         error.or_else(|| self.inner.requests.silence().filter(|_| self.is_waiting()))
@@ -179,7 +177,7 @@ impl RemoteTables {
         left.fold((0, 0), |(tables, bytes), left| (tables + 1, bytes + left))
     }
 
-    /// Returns false for links.
+    /// Whether `path` is in the directory of the tables, and so is not a link in a checkpoint.
     fn is_table(&self, path: &Path) -> bool {
         path.parent() == Some(&self.inner.dir)
     }

@@ -20,7 +20,7 @@ use crate::names::ObjectName;
 use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::{Repository, read_document};
 
-/// Maximum time of a step.
+/// Maximum time of one step in using an offered base backup.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks whether a prune has ended, and their number. A prune gives up when it notices the pin of this node.
 const PRUNE_PAUSE: Duration = Duration::from_millis(250);
@@ -50,10 +50,10 @@ impl OfferedBase {
         self.point
     }
 
-    /// Returns the hashes of its tables.
+    /// Returns the hashes of the tables of the base backup.
     ///
     /// # Errors
-    /// Why this node cannot use it.
+    /// Why this node cannot use the base backup.
     pub async fn tables(&self) -> StepResult<Vec<[u8; 32]>> {
         let repository = &self.point.repository;
         let read = async {

@@ -10,9 +10,9 @@ use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::{Key, Repository};
 
-/// Start of the name of such a restore point.
+/// Start of the name of a restore point that a node creates for its remote tables.
 pub(crate) const INSTANT_POINT: &str = "instant-";
-/// Number of attempts to remove one. The pause between them doubles up to its maximum, so they take about an hour.
+/// Number of attempts to remove a restore point. With pauses that double up to `PAUSE_MAX`, they take about an hour.
 const REMOVE_ATTEMPTS: u32 = 67;
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ pub(crate) fn point_name(number: u64) -> String {
     format!("{INSTANT_POINT}{number:016x}")
 }
 
-/// The restore point of a node.
+/// The restore point that keeps a node's tables in the repository until the node has fetched them.
 #[derive(Clone, Debug)]
 pub struct NodeRestorePoint {
     pub(super) repository: Repository,
@@ -39,7 +39,7 @@ impl NodeRestorePoint {
         Ok(Some(Self { repository: Repository::open_with(&list.repository, key)?, name: list.restore_point }))
     }
 
-    /// Removes it, if it exists. Tries for an hour, because the node may have given it up during an outage of the repository.
+    /// Removes the restore point, if it exists. Retries for an hour, because the repository may be having an outage.
     pub async fn remove(self) {
         let mut pause = PAUSE_MIN;
         for left in (0..REMOVE_ATTEMPTS).rev() {

@@ -25,7 +25,7 @@ const WAITING_MAX: usize = 128;
 /// Time between two attempts to reach a repository that does not answer. Other reads fail at once.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Reads objects of a repository.
+/// Reads objects of a repository for threads without async code, which block meanwhile.
 pub(super) struct BlockingReader {
     pub(super) repository: Repository,
     /// `None` only while this is dropped.
@@ -67,7 +67,6 @@ impl BlockingReader {
         Ok(Self { repository, runtime: Some(runtime), waiting: AtomicUsize::new(0), silent: Mutex::default() })
     }
 
-    /// Runs a future in the runtime of the requests.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> Option<tokio::task::JoinHandle<()>> {
         self.runtime.as_ref().map(|r| r.spawn(work))
     }

@@ -11,7 +11,7 @@ use super::requests::BlockingReader;
 use crate::names::ObjectName;
 use crate::repository::documents::TableRef;
 
-/// A table. The engine keeps this handle, also when the table has become local.
+/// A table that is read from the repository. The engine keeps this handle even after the table has become local.
 #[derive(Debug)]
 pub(super) struct RemoteTable {
     pub(super) table: TableRef,
@@ -21,7 +21,7 @@ pub(super) struct RemoteTable {
     local: OnceLock<Arc<dyn File>>,
     /// Number of reads from the repository. Tables that are read often are fetched first.
     pub(super) reads: AtomicU64,
-    /// Whether a task is fetching the table, its progress in bytes, and the number of failed attempts.
+    /// Whether a task is fetching the table.
     pub(super) is_taken: AtomicBool,
     pub(super) fetched: AtomicU64,
     pub(super) failures: AtomicU32,
@@ -45,19 +45,17 @@ impl RemoteTable {
         ObjectName::Table(self.table.blake3)
     }
 
-    /// Reads from this file from now on.
+    /// Serves all further reads from the local `file`.
     pub(super) fn set_local(&self, file: Arc<dyn File>) {
         // There is only one attempt at a time, so the cell is empty.
         let _ = self.local.set(file);
     }
 
-    /// Returns the number of bytes that are not fetched yet.
     pub(super) fn bytes_left(&self) -> u64 {
         self.table.bytes.saturating_sub(self.fetched.load(Ordering::Relaxed))
     }
 }
 
-/// Tables never change.
 fn read_only<T>() -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "a table in the repository cannot be changed"))
 }
