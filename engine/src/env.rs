@@ -22,7 +22,7 @@ pub struct Env {
     pub clock: Arc<dyn Clock>,
     /// Random numbers.
     pub rng: Arc<dyn Rng>,
-    /// Called once, before the failed call returns.
+    /// The hook for a fatal error. It is called once, before the failed call returns.
     pub fatal: FatalHook,
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The result of a step.
+/// The result of one step of a background worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// Work was done, and there may be more.
@@ -37,7 +37,6 @@ pub trait Worker: Send {
     fn step(&mut self) -> Progress;
 }
 
-/// Delays the calling thread.
 #[expect(clippy::disallowed_methods, reason = "this is the execution seam")]
 pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);
@@ -62,7 +61,7 @@ struct SignalState {
     /// Number of blocked threads. Without one, a wake-up needs no system call.
     waits: usize,
     stop: bool,
-    /// The task that waits in place of a thread.
+    /// The simulated task that waits instead of a thread.
     #[cfg(feature = "sim")]
     task: Option<std::task::Waker>,
 }

@@ -93,7 +93,7 @@ pub struct Options {
     pub disk_reserve_bytes: u64,
 }
 
-/// Fraction of the memory limit for one memtable. With the default maximum number, memtables take a third.
+/// Fraction of the memory limit for one memtable. With the default number of memtables, they take a third in total.
 const MEMTABLE_PART: u64 = 12;
 /// Fraction of the memory limit for the log tail.
 const TAIL_PART: u64 = 24;
@@ -103,10 +103,10 @@ const MANIFEST_BYTES: u64 = 64 << 10;
 const FIRST_SEGMENT_BYTES: u64 = 512 << 10;
 const MEMORY_LIMIT: u64 = 256 << 20;
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(86_400);
-/// With more threads, merges would take processors from readers and writers.
+/// Upper limit for the default of `merge_threads`. More would take processors from readers and writers.
 const MERGE_THREADS_MOST: usize = 4;
 const LEVEL0_TABLES: usize = 4;
-/// Limits how much a merge of level 0 rewrites, as a multiple of its own size.
+/// Default `level_base_bytes`, as a multiple of a full level 0. It limits how much a merge of level 0 rewrites.
 const BASE_FLUSHES: u64 = 5;
 
 impl Default for Options {
@@ -156,7 +156,7 @@ impl Options {
         (self.segment_bytes / 2).clamp(8 << 10, FIRST_SEGMENT_BYTES).min(self.segment_bytes)
     }
 
-    /// Bytes of entries before compression from which a table is large enough to stay on its own. A full memtable has more.
+    /// Uncompressed size in bytes from which a table is not merged just for being small. A full memtable exceeds it.
     pub(crate) fn large_table_bytes(&self) -> u64 {
         (self.table_bytes / 8).min(self.memtable_bytes as u64 / 4)
     }

@@ -21,21 +21,21 @@ use crate::tree::Tree;
 
 pub use excerpt::Excerpt;
 
-/// Where a store starts.
+/// The initial content of a store that is being built.
 enum Start<'a> {
-    /// With the tables of this manifest.
+    /// The tables of this manifest.
     Manifest(&'a [u8]),
-    /// Empty, after this position.
+    /// No data. The first record follows this position.
     After(Position),
-    /// With some tables of a manifest, or empty.
+    /// The listed tables of a manifest, or no data without a manifest.
     Excerpt(Option<&'a [u8]>, &'a [u128]),
 }
 
-/// The memtables are checked after this fraction of a memtable.
+/// How often the replay checks for full memtables, per memtable of replayed records.
 const CHECKS: usize = 16;
 
-/// A store that is being built. It has no log until its end: after an interruption, the restore starts again from the
-/// same tables, so the log would only cost time.
+/// Builds a store from tables and replayed records. The log is only created at the end: after an interruption, the
+/// restore starts again from the same tables, so a log would only cost time.
 #[derive(Debug)]
 pub struct Builder {
     env: Env,
@@ -48,7 +48,6 @@ pub struct Builder {
     unchecked_bytes: usize,
 }
 
-/// Flushes memtables while the next records are applied.
 struct Flusher(Arc<Tree>);
 
 impl Worker for Flusher {
@@ -141,7 +140,7 @@ impl Builder {
         unless_short(self.tree.compact_small()).map(drop)
     }
 
-    /// Has the memtables flushed, and waits for that if too many are full.
+    /// Wakes the flusher for full memtables, and flushes on this thread if too many are full.
     fn limit_memory(&mut self, added_bytes: usize) -> Result<()> {
         self.unchecked_bytes += added_bytes;
         if self.unchecked_bytes > self.options.memtable_bytes / CHECKS {

@@ -1,6 +1,6 @@
 //! The cluster's configuration: who its members are and when a write is committed.
 //!
-//! It is stored with the votes of every voter, so that collecting votes also finds the newest configuration. Its number
+//! It is stored with the votes of every voter, so that collecting votes also finds the newest configuration. Its ID
 //! orders configurations; a node never goes back to a lower one.
 
 use mainstay_engine::Epoch;
@@ -14,22 +14,22 @@ use crate::rule::{CommitRule, DiskId, MEMBERS_MAX, Member, Mode, NodeId, Part};
 pub const NEWEST_FORMAT: u32 = 2;
 /// Maximum size of an encoded configuration in bytes.
 pub const CONFIGURATION_BYTES_MAX: usize = 256 << 10;
-/// Maximum number of predecessors.
+/// Maximum number of earlier rules that an unconfirmed configuration can list.
 const PREDECESSORS_MAX: usize = 16;
 
 /// Orders the configurations of a cluster: first by the epoch that proposed it, then by version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfigurationId {
-    /// The epoch whose primary proposed it.
+    /// The epoch whose primary proposed the configuration.
     pub epoch: Epoch,
-    /// Counts the proposals of that primary, from 0.
+    /// Counts the proposals of the epoch's primary, from 0.
     pub version: u32,
 }
 
-/// A configuration as the nodes store it.
+/// The members and the commit rule of a cluster, as each node stores them with its vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
-    /// Its place in the order.
+    /// Orders this configuration among those of the cluster.
     pub id: ConfigurationId,
     /// The format that every member reads.
     pub format: u32,
@@ -60,7 +60,7 @@ impl Configuration {
         std::iter::once(&self.rule).chain(predecessors)
     }
 
-    /// Number and confirmation: what a node says about the configuration that it holds.
+    /// The ID and whether it is confirmed: what a node reports about the configuration that it holds.
     #[must_use]
     pub const fn held(&self) -> (ConfigurationId, bool) {
         (self.id, self.confirmed)

@@ -26,10 +26,10 @@
 //!
 //! # One predicate for commits and elections
 //!
-//! [`Rule::commits`] answers one question: is a record committed if it is durable on exactly these nodes? An election asks
-//! the same question about the nodes that did *not* vote. If they could not have committed a record among themselves, then
-//! every committed record is on a node that voted. The code says that the votes *block* the rule
-//! ([`Rule::is_blocked_by`]).
+//! [`CommitRule::commits`] answers one question: is a record committed if it is durable on exactly these nodes? An
+//! election asks the same question about the nodes that did *not* vote. If they could not have committed a record among
+//! themselves, then every committed record is on a node that voted. The code says that the votes *block* the rule
+//! ([`CommitRule::is_blocked_by`]).
 //!
 //! | mode | a record is committed when it is on | so these votes block the rule |
 //! |---|---|---|
@@ -127,9 +127,9 @@
 //! node stores it beside its vote, and heartbeats distribute it. So a witness needs no log, and a primary can change the
 //! in-sync set while no record can be committed.
 //!
-//! The primary proposes a configuration with a higher [`Number`]. It is *pending* at first, and lists the rules that it
-//! replaces as its *predecessors*. Commits and elections must then satisfy the old and the new rules, much as in Raft's
-//! joint consensus (R10). The primary *confirms* it when two things hold (R8):
+//! The primary proposes a configuration with a higher [`ConfigurationId`]. It is *pending* at first, and lists the
+//! rules that it replaces as its *predecessors*. Commits and elections must then satisfy the old and the new rules,
+//! much as in Raft's joint consensus (R10). The primary *confirms* it when two things hold (R8):
 //!
 //! - Majorities of the old and of the new voters have stored it, so every later election finds it.
 //! - The new rule holds for all records acknowledged so far, so an election by the new rule alone finds them.
@@ -150,9 +150,9 @@
 //! the policy, the primary lets it exchange its part with a spare that has caught up (R30). That is an ordinary change of
 //! the configuration, so it needs a majority of the old voters.
 //!
-//! A *zone* names the building or region of a node. Zones never decide whether a record is committed or a node may lead.
-//! They order equal candidates and spares, and a primary outside the preferred zones hands over to a node inside (R33). If
-//! the voters are far apart, the primary proposes longer [`Times`] for heartbeats, leases and timeouts (R34).
+//! A *zone* names the building or region of a node. Zones never decide whether a record is committed or a node may
+//! lead. They order equal candidates and spares, and a primary outside the preferred zones hands over to a node inside
+//! (R33). If the voters are far apart, the primary proposes longer [`Timeouts`] (R34).
 //!
 //! # Differences from Raft
 //!
@@ -169,9 +169,9 @@
 //!
 //! # Core and driver
 //!
-//! [`Core`] makes the decisions about votes, commits and the configuration. It is a state machine without I/O, threads or a
-//! clock: [`Core::step`] takes an [`Event`] and the current [`Facts`], and returns a list of [`Effect`]s. Records do not
-//! pass through it; it sees only their positions.
+//! [`Core`] makes the decisions about votes, commits and the configuration. It is a state machine without I/O, threads
+//! or a clock: [`Core::step`] takes an [`Event`] and the current [`LocalFacts`], and returns a list of [`Effect`]s.
+//! Records do not pass through it; it sees only their positions.
 //!
 //! [`Driver`] connects the core to a store, timers and a [`Transport`], and moves the records. It carries out the effects
 //! of a step in order, under the core's lock. Safety depends on that order: the core puts `Save` before `Send`, so a vote
@@ -198,9 +198,9 @@
 //! | `core/change.rs`, `core/spare.rs` | proposals, joining, the in-sync set and spares |
 //! | `core/successor.rs`, `driver/fitness.rs` | which node leads next, and switchovers |
 //! | `core/connections.rs`, `survival.rs` | which members reach each other, and what a loss would cost |
-//! | `core/committed.rs`, `driver/commit_file.rs` | what shows that a disk was set back |
+//! | `core/committed.rs`, `driver/commit_file.rs` | what shows that a disk was rolled back |
 //! | `core/early_ack.rs`, `driver/early_ack.rs` | mode `async` with a bound |
-//! | `core/zones.rs`, `core/distance.rs`, `core/times.rs` | preferred zones, round trips and the sets of times |
+//! | `core/zones.rs`, `core/distance.rs`, `core/times.rs` | preferred zones, round trips and the sets of timeouts |
 //! | `core/format.rs` | which format all members can read during an upgrade |
 //! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
@@ -216,17 +216,17 @@
 //! [`Driver`]: crate::driver::Driver
 //! [`Effect`]: crate::core::Effect
 //! [`Event`]: crate::core::Event
-//! [`Facts`]: crate::core::Facts
+//! [`LocalFacts`]: crate::core::LocalFacts
 //! [`Hello`]: crate::driver::Hello
 //! [`Part`]: crate::rule::Part
-//! [`Number`]: crate::configuration::Number
+//! [`ConfigurationId`]: crate::configuration::ConfigurationId
 //! [`PeerState::durable`]: crate::core::PeerState::durable
 //! [`Policy`]: crate::policy::Policy
 //! [`Promise`]: crate::core::Promise
 //! [`Role`]: crate::core::Role
-//! [`Rule::commits`]: crate::rule::Rule::commits
-//! [`Rule::is_blocked_by`]: crate::rule::Rule::is_blocked_by
-//! [`Times`]: crate::core::Times
+//! [`CommitRule::commits`]: crate::rule::CommitRule::commits
+//! [`CommitRule::is_blocked_by`]: crate::rule::CommitRule::is_blocked_by
+//! [`Timeouts`]: crate::core::Timeouts
 //! [`Transport`]: crate::driver::Transport
 //! [`UNCOMMITTED_MAX`]: crate::core::UNCOMMITTED_MAX
 

@@ -21,7 +21,7 @@ pub trait LogFacts {
     fn epochs(&self) -> Vec<(Epoch, Lsn)>;
 }
 
-/// How a replica can join a log.
+/// The result of comparing a replica's log with this log: how the replica can catch up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogComparison {
     /// The logs are equal up to the replica's end. The replica needs the records from this LSN on.

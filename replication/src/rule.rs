@@ -61,7 +61,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A mode that cannot be read.
+/// A string that names no commit mode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown mode {0:?}; use sync, quorum, semi-sync:K (K replicas besides the primary) or async")]
 pub struct UnknownMode(pub String);
@@ -82,7 +82,7 @@ impl FromStr for Mode {
     }
 }
 
-/// What a member does.
+/// The kind of a member, which decides whether it votes and whether it stores data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Part {
     /// Votes, and holds the data.
@@ -126,24 +126,24 @@ impl Part {
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// The node.
+    /// The ID of the member's node.
     pub node: NodeId,
-    /// The disk that holds its vote and its data.
+    /// The disk that holds the member's vote and data.
     pub disk: DiskId,
-    /// What it does.
+    /// Whether the member is a voter, a witness, a learner or a spare.
     pub part: Part,
-    /// Whether mode `sync` waits for it.
+    /// Whether mode `sync` waits for this member.
     pub in_sync: bool,
-    /// Address at which the other nodes reach it.
+    /// Address at which the other nodes reach this member.
     pub addr: String,
-    /// Address at which it answers clients.
+    /// Address at which this member answers clients.
     pub client_addr: String,
-    /// The building or region that it shares with others, or empty if it is not known.
+    /// The building or region of this member, or empty if it is not known.
     pub zone: String,
 }
 
 impl Member {
-    /// Whether it is a voter with data in the in-sync set.
+    /// Whether this member is a voter with data in the in-sync set.
     pub(crate) fn is_in_sync(&self) -> bool {
         self.part == Part::Voter && self.in_sync
     }
@@ -190,7 +190,7 @@ pub struct CommitRule {
     pub min_in_sync: u8,
     /// The primary's disk.
     pub primary: DiskId,
-    /// All members, by node id.
+    /// All members, sorted by node id.
     pub members: Vec<Member>,
     /// What the cluster may decide without an operator.
     pub policy: Policy,
@@ -205,11 +205,11 @@ pub enum RuleError {
     /// The mode needs more copies than there are nodes with data.
     #[error("mode {mode} needs {needs} nodes with data, the cluster has {has}")]
     TooFew {
-        /// The mode.
+        /// The requested commit mode.
         mode: Mode,
-        /// Nodes it needs.
+        /// Number of nodes with data that the mode needs.
         needs: usize,
-        /// Nodes there are.
+        /// Number of voters with data in the cluster.
         has: usize,
     },
 }
@@ -278,7 +278,6 @@ impl CommitRule {
         new
     }
 
-    /// Adds a member to the in-sync set, or takes it out.
     pub(crate) fn set_in_sync(&mut self, disk: DiskId, in_sync: bool) {
         self.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = in_sync);
     }

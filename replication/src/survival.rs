@@ -12,22 +12,22 @@ use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part, are_apart};
 /// What happens to acknowledged writes, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DurabilityImpact {
-    /// Each of them is on a disk that remains.
+    /// Every acknowledged write is on a disk that remains.
     Safe,
-    /// Only those within `max_lag` can be lost.
+    /// Only acknowledged writes within `max_lag` can be lost.
     Bounded,
-    /// Nothing limits the loss.
+    /// Nothing limits the loss of acknowledged writes.
     AtRisk,
 }
 
 /// What happens to new writes, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AvailabilityImpact {
-    /// The primary commits them without a pause.
+    /// The primary commits new writes without a pause.
     Continue,
-    /// They wait for an election, or for a smaller in-sync set.
+    /// New writes wait for an election, or for a smaller in-sync set.
     Resume,
-    /// They wait for an operator, for a node that is down, behind or too slow, or for a connection.
+    /// New writes wait for an operator, for a node that is down, behind or too slow, or for a connection.
     Stop,
 }
 
@@ -55,16 +55,16 @@ impl AvailabilityImpact {
     }
 }
 
-/// The cost of a loss.
+/// What the loss of some members would cost, for acknowledged writes and for new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailureImpact {
-    /// For acknowledged writes.
+    /// What happens to acknowledged writes.
     pub data: DurabilityImpact,
-    /// `data` relies on the disk of this node, which is down. Nothing proves that it still exists.
+    /// A node that is down, and on whose disk `data` relies. Nothing proves that this disk still exists.
     pub relies_on: Option<NodeId>,
-    /// For new writes.
+    /// What happens to new writes.
     pub writes: AvailabilityImpact,
-    /// They resume only after this wait for another zone (R39).
+    /// How long the primary waits for another zone before writes resume (R39).
     pub wait: Duration,
 }
 
@@ -81,7 +81,7 @@ impl FailureImpact {
 pub enum CommitBlocker {
     /// Only this many voters with data have caught up.
     TooFewCopies(usize),
-    /// It waits for the last in-sync member outside its zone, for at most this much longer (R39).
+    /// The primary waits for this last in-sync member outside its zone, for at most this much longer (R39).
     WaitsFor(NodeId, Duration),
 }
 
@@ -89,11 +89,11 @@ pub enum CommitBlocker {
 #[derive(Clone, Debug)]
 pub struct SurvivalFacts {
     pub(crate) configuration: Configuration,
-    /// The earlier rules that an election can find if no voter holds that configuration. `None` if they are not known.
+    /// The earlier rules that an election can find if no voter holds `configuration`. `None` if they are not known.
     pub(crate) superseded: Option<Vec<CommitRule>>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(crate) is_established: bool,
-    /// The primary has just been elected, so the others may not have answered yet.
+    /// Whether the primary has just been elected, so that the others may not have answered yet.
     pub(crate) is_new: bool,
     /// The members that answer and, if they hold data, keep up.
     pub(crate) caught_up: Vec<DiskId>,
@@ -105,16 +105,16 @@ pub struct SurvivalFacts {
     pub(crate) slow: Vec<DiskId>,
     /// The pairs of members that have caught up, but are not known to reach each other (R42).
     pub(crate) unproven_connections: Vec<[DiskId; 2]>,
-    /// The pairs of voters among them for which that has lasted.
+    /// The pairs of voters that have caught up, but have not been known to reach each other for some time.
     pub broken_connections: Vec<[NodeId; 2]>,
-    /// The primary's setting for R39.
+    /// How long the primary waits before it drops the last in-sync member outside its zone (R39).
     pub degrade_after: Duration,
     /// The member that R39 keeps in the in-sync set now, and for how much longer.
     pub(crate) awaited: Option<(NodeId, Duration)>,
 }
 
 impl SurvivalFacts {
-    /// A cluster with this rule in which all is well.
+    /// Returns the facts of a fully healthy cluster with this rule.
     #[must_use]
     pub fn at_best(mut rule: CommitRule) -> Self {
         rule.members.iter_mut().for_each(|m| m.in_sync = true);
@@ -147,7 +147,7 @@ impl SurvivalFacts {
         self.caught_up.retain(|other| Some(*other) != disk);
     }
 
-    /// Returns the cost if these members were destroyed now, with their disks.
+    /// Returns the impact if the members that `is_lost` selects were destroyed now, with their disks.
     #[must_use]
     pub fn if_lost(&self, is_lost: impl Fn(&Member) -> bool) -> FailureImpact {
         let rest: Vec<_> = self.configuration.everybody().filter(|m| !is_lost(m)).collect();
@@ -185,13 +185,13 @@ impl SurvivalFacts {
         !self.unproven_connections.iter().any(|pair| *pair == [a, b] || *pair == [b, a])
     }
 
-    /// A member, and those of `up` whose answers it would get in time.
+    /// Returns the member on `disk`, and those of `up` whose answers it would get in time.
     fn reached_by<'a>(&self, disk: DiskId, up: &[&'a Member]) -> Vec<&'a Member> {
         let answers = |other| self.are_connected(disk, other) && !self.slow.contains(&other);
         up.iter().copied().filter(|m| m.disk == disk || answers(m.disk)).collect()
     }
 
-    /// A confirmation needs the votes of all active rules, but only the copies of the newest one (R8).
+    /// Whether `nodes` can confirm the configuration: it needs votes in all active rules, copies in the newest (R8).
     fn confirms(&self, nodes: &[&Member]) -> bool {
         self.rule().works_with(self.rule().set(among(nodes)))
             && self.configuration.active().all(|rule| rule.is_majority(rule.set(among(nodes))))
@@ -244,7 +244,7 @@ impl SurvivalFacts {
         self.in_sync().any(is_outside) && !up.iter().any(|m| m.part == Part::Voter && is_outside(m))
     }
 
-    /// Returns the cost of each zone that has a voter. A member without a zone counts as lost with each of them.
+    /// Returns the impact of losing each zone that has a voter. A member without a zone is lost with every zone.
     pub fn zones(&self) -> impl Iterator<Item = (&str, FailureImpact)> {
         self.rule().zones().into_iter().map(|zone| (zone, self.if_lost(|m| !are_apart(&m.zone, zone))))
     }
@@ -257,7 +257,7 @@ impl SurvivalFacts {
         rule.zones().into_iter().any(|zone| rule.has_enough_copies(nodes_in(zone)))
     }
 
-    /// Returns the cost of each member.
+    /// Returns the impact of losing each single member.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, FailureImpact)> {
         self.rule().members.iter().map(|lost| (lost.node, self.if_lost(|m| m.node == lost.node)))
     }

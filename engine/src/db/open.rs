@@ -19,7 +19,7 @@ use crate::record::TimelineStart;
 use crate::store::{Identity, Store, Workers, unless_short};
 use crate::{Env, Error, Lsn, Options, Result, TimelineId};
 
-/// Time between two looks for expired keys. Reads do not depend on it.
+/// Time between two checks for expired keys. Reads do not depend on it.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why the store has stopped.
@@ -29,12 +29,12 @@ type Failure = Arc<OnceLock<String>>;
 pub(super) struct OpenDb {
     pub(super) store: Arc<Store>,
     pub(super) transaction: TransactionThread,
-    /// Whether a key may have a time to live. Without one, a scan need not read the clock.
+    /// Whether any key may have a time to live. If none does, a scan need not read the clock.
     pub(super) has_ttl: AtomicBool,
     pub(super) gate: Arc<WriteGate>,
     failure: Failure,
     archiver: Mutex<ArchiverSlot>,
-    /// `None` after closing.
+    /// The expiry thread and the store's background workers; `None` after closing.
     threads: Option<(WorkerThread, Workers)>,
     // Last field: the lock must be released after everything else is dropped.
     _lock: Box<dyn LockGuard>,
@@ -42,7 +42,7 @@ pub(super) struct OpenDb {
 
 #[derive(Debug)]
 enum ArchiverSlot {
-    /// Data that has a repository retains its log meanwhile, so that the archive gets no gap.
+    /// No archiver runs. If the data has a repository, the slot retains the log, so that the archive gets no gap.
     Absent {
         _slot: Option<Slot>,
     },
@@ -88,7 +88,7 @@ impl OpenDb {
         Ok(Self { store, transaction, has_ttl, gate, failure, archiver, threads, _lock: lock })
     }
 
-    /// Fails after a failed sync of any file \[I3\]. The log and the tree each know only of their own.
+    /// Fails after a failed sync of any file \[I3\]. The log and the tree each track only their own files.
     pub(super) fn check_running(&self) -> Result<()> {
         self.failure.get().map_or(Ok(()), |why| Err(Error::Stopped(why.clone())))
     }
@@ -105,7 +105,7 @@ impl OpenDb {
     #[inline]
     pub(super) fn catch_up(&self) -> Result<()> {
         if self.transaction.is_inside() && self.store.applied().get() < self.store.appended().get() {
-            // The transaction must not commit what it makes of an older state.
+            // The transaction must not commit a result that is based on an older state.
             self.store.sync().inspect_err(|e| drop(self.failure.set(e.to_string())))?;
         }
         Ok(())

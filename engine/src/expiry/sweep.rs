@@ -13,18 +13,18 @@ use crate::table::successor;
 use crate::tree::{Entry, View};
 use crate::{Epoch, Lsn, Result};
 
-/// A pass begins after this many writes to the index for each entry that the last pass has kept.
+/// The next pass over the index begins after this many index writes per entry that the previous pass kept.
 const WRITES_PER_ENTRY: u64 = 2;
-/// A step examines this many entries for each write since the step before it, within these limits. Small steps hardly delay other
-/// writes, but could not keep up with batches.
+/// Entries that a sweep step examines per index write since the previous step, clamped to `STEP_ENTRIES`. Small steps
+/// hardly delay other writes, but could not keep up with batches.
 const ENTRIES_PER_WRITE: u64 = 4;
 const STEP_ENTRIES: (u64, u64) = (1024, 65_536);
-/// A step also ends when its record has this fraction of a memtable, or after this time on a slow disk.
+/// A sweep step ends early when its record reaches this fraction of a memtable, or after `STEP_TIME` on a slow disk.
 const RECORD_PART: u64 = 8;
 const STEP_TIME: Duration = Duration::from_millis(200);
 
-/// Sweeps an index in passes, whose work is in proportion to the writes between them. It stores nothing, so a new process first
-/// takes the index for empty.
+/// Removes stale entries from an expiry or lease index, in passes whose work is proportional to the writes between
+/// them. It persists nothing, so a new process first assumes that the index is empty.
 #[derive(Debug)]
 pub struct IndexSweep {
     kind: u8,
@@ -35,7 +35,7 @@ pub struct IndexSweep {
     pass: Option<Pass>,
 }
 
-/// What is left of a pass. It leaves out later entries, or it might never catch up with the writers.
+/// The keys that a pass has yet to examine. It skips entries above `lsn`, or it might never catch up with the writers.
 #[derive(Debug)]
 struct Pass {
     start: Vec<u8>,
@@ -52,7 +52,7 @@ impl IndexSweep {
         Self { kind, writes_min: 10_000, writes: 0, kept: 0, pass: None }
     }
 
-    /// Lets a pass begin after this few writes, and makes the steps as small.
+    /// Sets the minimum number of index writes before a pass begins, and lowers the minimum step size to match.
     #[cfg(feature = "sim")]
     #[must_use]
     pub fn with_writes_min(self, writes_min: u64) -> Self {
@@ -111,7 +111,8 @@ impl IndexSweep {
     }
 }
 
-/// The entry of a key that cannot be read stays. `View::changed_after` would not do, because compaction drops deletes.
+/// Whether the key of an index entry is absent or has another LSN. A key that cannot be read keeps its entry.
+/// `View::changed_after` would not do, because compaction drops deletes.
 fn is_stale(view: &View, entry: &Entry) -> Result<bool> {
     Ok(view.get_with(Keyspace::USER, &indexed_key(entry)?, |lsn, _| lsn).is_ok_and(|lsn| lsn != Some(entry.lsn)))
 }

@@ -11,7 +11,6 @@ use super::segment::Segment;
 use crate::exec::Wake;
 use crate::fs::Window;
 
-/// A mapped range of a segment.
 #[derive(Debug)]
 pub(super) struct MappedRange {
     segment: Arc<Segment>,
@@ -21,19 +20,18 @@ pub(super) struct MappedRange {
 }
 
 impl MappedRange {
-    /// Returns `None` if the file system does not support mapping.
+    /// Maps `from..to` of a segment. Returns `None` if the file system does not support mapping.
     pub(super) fn new(segment: &Arc<Segment>, from: u64, to: u64) -> io::Result<Option<Self>> {
         let len = usize::try_from(to.saturating_sub(from)).map_err(|_| io::ErrorKind::InvalidInput)?;
         let window = segment.file.window(from, len)?;
         Ok(window.map(|window| Self { segment: Arc::clone(segment), from, to, window }))
     }
 
-    /// Checks both ends, because offsets start lower again after a truncation.
+    /// Whether this range contains `offset..end` of `segment`. Checks both ends, because a truncation lowers offsets.
     pub(super) fn holds(&self, segment: &Arc<Segment>, offset: u64, end: u64) -> bool {
         self.from <= offset && end <= self.to && Arc::ptr_eq(&self.segment, segment)
     }
 
-    /// The end of the range in the file.
     pub(super) fn to(&self) -> u64 {
         self.to
     }
@@ -108,7 +106,6 @@ impl WindowPremapper {
         true
     }
 
-    /// Discards all windows.
     pub(super) fn clear(&self) {
         let mut state = lock(&self.state);
         let gone = (state.wanted.take(), state.made.take(), state.used.take());

@@ -12,10 +12,10 @@ use super::signal::Signal;
 use crate::clock::Clock;
 
 /// After a group completes, its threads usually return with new records at once. Waiting for them for a third of the
-/// last commit's duration, within these limits, doubles the group size on two cores.
+/// last commit's duration, from `GATHER_MIN` to `GATHER_MAX`, doubles the group size on two cores.
 const GATHER_MIN: Duration = Duration::from_micros(40);
 const GATHER_MAX: Duration = Duration::from_micros(100);
-/// Limits the wait if the clock does not advance, as in simulations.
+/// Maximum number of polls while a group gathers. It limits the wait if the clock does not advance, as in simulations.
 const GATHER_LOOKS: usize = 1000;
 
 /// Whether the group leader waits briefly for more threads to join.
@@ -33,18 +33,18 @@ struct State {
     /// Expected size of the next group.
     expected: usize,
     acked: Duration,
-    /// How long the next group leader waits for it, from `acked` on.
+    /// How long the next group leader waits for the expected number of threads, counted from `acked`.
     patience: Duration,
 }
 
-/// The gate; see the module.
+/// Lets one of the threads that wait for a sync become the group leader, which writes and syncs for all of them.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommitGate {
     state: Mutex<State>,
     // The following fields change only under the lock.
     /// The group that threads currently join. All earlier groups have a leader.
     group: AtomicU64,
-    /// Number of threads in it.
+    /// Number of threads in the current group.
     queued: AtomicUsize,
     /// Number of threads waiting for exclusive leadership. They have priority.
     exclusive: AtomicUsize,
@@ -52,7 +52,7 @@ pub(super) struct GroupCommitGate {
     free: Condvar,
 }
 
-/// The right to write and sync the log. `writer::Leading` returns it through [`GroupCommitGate::end`], even after a panic.
+/// The right to write and sync the log. `GroupCommitGuard` returns it with [`GroupCommitGate::end`], even on a panic.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct SyncPermit {

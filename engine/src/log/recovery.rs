@@ -34,7 +34,7 @@ use crate::open_files::FileWait;
 use crate::record::Record;
 use crate::watermark::Watermark;
 
-/// The result of recovery.
+/// What recovery found and repaired when it opened the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The end of the log. Everything up to here is durable now.
@@ -54,11 +54,11 @@ pub struct Recovered {
 /// Bytes of unfinished writes, which recovery has replaced with zeros. None of them was ever acknowledged as durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment.
+    /// The segment file that contained the unfinished writes.
     pub path: PathBuf,
     /// Where the log ends in the segment, in bytes.
     pub offset: u64,
-    /// Number of bytes from there to the end of the unfinished writes.
+    /// Number of bytes from `offset` to the end of the unfinished writes.
     pub bytes: u64,
     /// The LSN that the first lost record would have had.
     pub lsn: Lsn,
@@ -103,15 +103,13 @@ fn read_intent(env: &Env, log_dir: &Path) -> Result<Option<TruncationIntent>> {
     TruncationIntent::decode(&bytes).map(Some).map_err(|e| Error::corruption(&path, 0, None, e.to_string()))
 }
 
-/// A segment with a readable header.
 struct ScannedSegment {
     path: PathBuf,
     file: Arc<dyn File>,
     header: Header,
     index: Vec<(Lsn, u64)>,
-    /// Where the valid frames end.
+    /// The offset at which the valid frames end.
     end: u64,
-    /// Whether only the header was checked.
     header_only: bool,
 }
 
@@ -145,12 +143,10 @@ struct LogScan<'a> {
     history_differs: bool,
 }
 
-/// The content of a frame.
 enum FrameContent {
     Record(Position),
-    /// A frame without a record.
     Mark,
-    /// The first truncated record.
+    /// The first record that the interrupted truncation removes.
     Cut,
 }
 
@@ -315,7 +311,6 @@ impl<'a> LogScan<'a> {
         self.history_differs |= position.lsn == self.base.lsn && position != self.base;
     }
 
-    /// Reads the frames of the last segment.
     fn frames(&mut self) {
         let bytes = std::mem::take(&mut self.last_bytes);
         let mut at = FRAMES_AT;
@@ -480,7 +475,6 @@ impl<'a> LogScan<'a> {
         Ok((dirty > 0).then_some(TornTail { path, offset, bytes: dirty as u64, lsn }))
     }
 
-    /// Creates the first segment.
     fn create(&self, bytes: u64) -> Result<ScannedSegment> {
         for path in self.unused.iter().rev() {
             self.env.fs.remove_file(path).map_err(|e| Error::io("remove", path, e))?;

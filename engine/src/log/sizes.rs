@@ -21,11 +21,12 @@ const DISK_PART: u64 = 8;
 
 /// A new log creates this many segments at once: one to write to, and the next one.
 const FIRST_SEGMENTS: u64 = 2;
-/// They have this fraction of the maximum size. That is what writes and deletes may still add when another program has filled the disk.
+/// The first segments have this fraction of the maximum size. That is what writes and deletes may still add when
+/// another program has filled the disk.
 const FIRST_PART: u64 = 8;
 const FIRST_BYTES_MIN: u64 = 3 << 20;
-/// They are small only if the disk has room for this many full segments. A log that has two full segments can reuse them without
-/// any free space, so it should get them while it can.
+/// The first segments are small only if the disk has room for this many full segments. A log that has two full segments
+/// can reuse them without any free space, so it should get them while it can.
 const AMPLE_SEGMENTS: u64 = 40;
 
 /// Returns the size limit for the segment with number `seq` in `dir`. Small first segments make a start quick and cheap.
@@ -35,15 +36,14 @@ pub(super) fn limit_of(seq: u64, max: u64, fs: &dyn Fs, dir: &Path) -> u64 {
     if seq <= FIRST_SEGMENTS && small < max && is_ample() { small } else { max }
 }
 
-/// The segment that has just been filled.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FilledSegment {
     pub(super) bytes: u64,
-    /// The frame that did not fit.
+    /// Size of the frame that did not fit into the segment.
     pub(super) next_frame_bytes: u64,
-    /// The whole log, with what slots retain.
+    /// Size of the whole log, including what slots retain.
     pub(super) log_bytes: u64,
-    /// Monotonic time.
+    /// When the segment became full, in monotonic time.
     pub(super) at: Duration,
 }
 

@@ -42,7 +42,7 @@ pub struct CutTail {
     pub path: PathBuf,
 }
 
-/// A truncation that has been decided.
+/// The content of the intent file. Once it is durable, recovery completes the truncation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TruncationIntent {
     /// The new end of the log.
@@ -84,7 +84,7 @@ impl TruncationIntent {
     }
 }
 
-/// Not `Error::io`, which would report a lack of space as `DiskFull`: every failed sync is final.
+/// Wraps the error of a failed sync, which is always final. `Error::io` would report a lack of space as `DiskFull`.
 fn unsynced(path: &Path, source: std::io::Error) -> Error {
     Error::Io { action: "sync", path: path.to_owned(), source }
 }
@@ -144,7 +144,7 @@ impl Shared {
             return Ok(None);
         }
         self.sync_to(last.lsn, |_| ())?;
-        // No cut may use the temporary file meanwhile.
+        // No truncation may use the temporary file meanwhile.
         let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
         self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
     }
@@ -205,10 +205,10 @@ impl Shared {
         Ok((end, segment, offset))
     }
 
-    /// Saves the records above `end` in a file of their own, synced. Returns also the first one's chain.
+    /// Saves the records above `end` in a synced file of their own. Also returns the chain hash of the first one.
     fn save_tail(self: &Arc<Self>, end: Lsn, last: Position, committed: bool) -> Result<(CutTail, Chain)> {
         self.write_tail(end, last, committed).inspect_err(|_| {
-            // Half a tail is of no use, and it may hold the room that is missing.
+            // A partial file is useless, and may take up the disk space that is missing.
             let _ = self.env.fs.remove_file(&self.dir.join(DIVERGED).join(TAIL_TMP));
         })
     }
@@ -256,7 +256,7 @@ impl Shared {
         self.fatal_io(action, path, e)
     }
 
-    /// Hides everything above `end` from readers: in segment `seq`, and all later segments, which are returned.
+    /// Hides the records above `end`, which is in segment `seq`, from readers. Returns the later segments.
     pub(super) fn hide_above(&self, end: Lsn, seq: u64) -> Vec<Arc<Segment>> {
         let mut segments = lock(&self.segments);
         // A reader that finds a segment or record missing must also see the truncation.

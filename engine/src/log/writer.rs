@@ -24,9 +24,9 @@ use crate::record::{self, Header, Kind, Record, RecordError, TimelineStart};
 
 /// When this many bytes are waiting in memory, the next appender first writes them.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the buffers that are kept for reuse, in bytes.
+/// Maximum size of the write buffers that are kept for reuse, in bytes.
 const SPARE_BYTES_MAX: usize = 4 << 20;
-/// Kept free at the end of each segment, so that a mark always fits.
+/// Bytes kept free at the end of each segment, so that a mark (a frame without a record) always fits.
 const MARK_BYTES: u64 = frame::HEADER_BYTES as u64;
 
 /// Number of zeros written after each group. They mark the end of the log in a reused segment.
@@ -45,8 +45,7 @@ pub(super) struct SegmentWrite {
 }
 
 impl SegmentWrite {
-    /// Appends the zeros that mark the end of the log, as far as the segment has room. Returns the length without
-    /// them.
+    /// Appends the zeros that mark the end of the log, as far as there is room. Returns the length without them.
     fn end(&mut self) -> usize {
         let len = self.bytes.len();
         let room = self.segment.bytes.saturating_sub(self.offset + self.bytes.len() as u64);
@@ -56,7 +55,6 @@ impl SegmentWrite {
     }
 }
 
-/// The end of the log, where records are appended.
 #[derive(Debug)]
 pub(super) struct LogHead {
     pub(super) last: Position,
@@ -65,7 +63,7 @@ pub(super) struct LogHead {
     /// Highest durable LSN stated by a frame so far, written or not.
     pub(super) evidence: Lsn,
     pub(super) segment: Arc<Segment>,
-    /// Where the next frame starts.
+    /// The offset in `segment` at which the next frame starts.
     pub(super) offset: u64,
     pub(super) pending: VecDeque<SegmentWrite>,
     /// Empty buffers. Appends fill one while the other is written.
@@ -118,7 +116,6 @@ fn memory(writes: &VecDeque<SegmentWrite>) -> usize {
     writes.iter().map(|p| p.bytes.capacity()).sum()
 }
 
-/// The preparation of the next segment.
 #[derive(Debug)]
 pub(super) struct SegmentPreparation {
     pub(super) next_seq: u64,
@@ -135,7 +132,7 @@ impl SegmentPreparation {
     }
 }
 
-/// Ends the group leadership when dropped. If the thread panics meanwhile, the log is stopped first, since it is
+/// Ends the current group commit when dropped. If the thread panics meanwhile, the log is stopped first, since it is
 /// unknown what was written and other threads are waiting for it.
 pub(super) struct GroupCommitGuard<'a> {
     log: &'a Shared,
@@ -312,7 +309,7 @@ impl Shared {
         if sync { self.step().map(|_| ()) } else { Ok(()) }
     }
 
-    /// See [`Log::begin_segment`](super::Log::begin_segment).
+    /// Starts a new segment and syncs the log; see [`Log::begin_segment`](super::Log::begin_segment).
     pub(super) fn begin_segment(&self) -> Result<()> {
         self.check_stopped()?;
         let mut head = lock(&self.head);
@@ -353,7 +350,8 @@ impl Shared {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// See [`Log::sync_to_and`](super::Log::sync_to_and).
+    /// Syncs the log up to `lsn`. If this thread does the sync, it calls `synced` before it wakes the other writers;
+    /// see [`Log::sync_to_and`](super::Log::sync_to_and).
     pub(super) fn sync_to(&self, lsn: Lsn, synced: impl FnOnce(Lsn)) -> Result<()> {
         self.check_stopped()?;
         if self.durable.get() >= lsn {
@@ -494,7 +492,7 @@ impl Shared {
         self.env.fs.remove_file(blank.name()).map_err(|e| Error::io("remove", blank.name(), e))
     }
 
-    /// A new segment gets at least `needed` bytes.
+    /// Does one step of preparing the next segment. A newly created segment gets at least `needed` bytes.
     fn prepare_piece(&self, preparation: &mut SegmentPreparation, needed: u64) -> Result<()> {
         let mut blank = match preparation.blank.take() {
             Some(blank) => blank,
@@ -564,7 +562,7 @@ impl Shared {
 }
 
 impl Shared {
-    /// The segment being prepared was dropped: release the disk space reserved for it.
+    /// Releases the disk space that was reserved for a segment whose preparation was abandoned.
     pub(super) fn cancel_preparation(&self) {
         if let Some(space) = self.space.get() {
             space.segment_left(0);

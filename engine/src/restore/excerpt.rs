@@ -13,21 +13,21 @@ use crate::table::below_end;
 use crate::tree::{Scan, main_tables};
 use crate::value::Value;
 
-/// The keys with one prefix. Its directory never becomes a store. It needs disk space for the newest values, and for about as
-/// many that later records have replaced.
+/// A partial restore of the keys with one prefix. Its directory never becomes a store. It needs disk space for the
+/// newest values, and for about as many that later records have replaced.
 #[derive(Debug)]
 pub struct Excerpt {
-    /// Gets only the records that change such a key, and numbers them without gaps.
+    /// Gets only the records that change a key with the prefix, and numbers them without gaps.
     builder: Builder,
     prefix: Vec<u8>,
     base: Lsn,
     position: Position,
-    /// The last flush that was looked at, and the size of the flushed tables when they were last rewritten.
+    /// The flushed LSN at the last size check, and the size of the flushed tables when they were last rewritten.
     shrunk: (Lsn, u64),
 }
 
 impl Excerpt {
-    /// Returns the IDs of the tables in a manifest that can have something to say about a prefix.
+    /// Returns the IDs of the tables in a manifest that an excerpt may need: all except history tables.
     ///
     /// # Errors
     /// `Corruption` or `Format`.

@@ -17,7 +17,7 @@ pub(crate) const BYTES_PER_STEP: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotInMemory {
-    /// Size of that part in bytes. The read may need further ones.
+    /// Size of the missing part in bytes. The read may need further parts.
     pub bytes: usize,
 }
 
@@ -25,9 +25,9 @@ pub struct NotInMemory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Overrun {
-    /// It would have had to wait for the disk.
+    /// The read would have had to wait for the disk.
     Disk(NotInMemory),
-    /// It needs too many steps.
+    /// The read needs more steps than the budget allows.
     Steps,
 }
 
@@ -40,7 +40,7 @@ pub struct ReadBudget {
 }
 
 thread_local! {
-    /// What this thread has left.
+    /// The remaining read budget of this thread, or how it was exceeded.
     static LEFT: Cell<Result<ReadBudget, Overrun>> = const { Cell::new(Ok(ReadBudget::UNLIMITED)) };
 }
 
@@ -54,7 +54,7 @@ impl Drop for BudgetGuard {
 }
 
 impl ReadBudget {
-    /// Allows everything.
+    /// A budget that allows any number of steps, and waiting for the disk.
     pub const UNLIMITED: Self = Self::with_disk(u64::MAX);
 
     /// Allows about this many steps in the memtables, the block cache and the page cache.

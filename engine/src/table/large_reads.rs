@@ -19,7 +19,7 @@ pub struct LargeReads(Arc<(Mutex<Tickets>, Condvar)>);
 #[derive(Debug)]
 struct Tickets {
     next: u64,
-    /// The tickets below this one have had their permit.
+    /// Tickets below this number have been granted a permit.
     served: u64,
 }
 
@@ -27,11 +27,11 @@ struct Tickets {
 struct Permit(LargeReads);
 
 thread_local! {
-    /// Set while this thread is in [`LargeReads::run`].
+    /// The permit pool and this thread's permit, if it has one. Set while the thread is in [`LargeReads::run`].
     static CURRENT: RefCell<Option<(LargeReads, Option<Permit>)>> = const { RefCell::new(None) };
 }
 
-/// Returns the permit of this thread, even after a panic.
+/// Releases the permit of this thread when dropped, even after a panic.
 struct Scope;
 
 impl Drop for Scope {
@@ -77,7 +77,8 @@ impl Drop for Permit {
     }
 }
 
-/// Must be called before this many bytes are loaded at once, and without a lock. Fails if they exceed the budget of this thread.
+/// Takes a permit if `bytes` is large. Call it before loading that many bytes at once, without holding a lock. Fails if
+/// they exceed the read budget of this thread.
 #[inline]
 pub(crate) fn reserve(bytes: usize) -> Result<()> {
     if bytes > LARGE_BYTES {
@@ -91,7 +92,7 @@ pub(crate) fn reserve(bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Says that this thread has no large value anymore, so that others need not wait for the end of a long read.
+/// Releases the permit once this thread holds no large value, so that others need not wait for the end of a long read.
 pub(crate) fn release() {
     CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|(_, permit)| *permit = None));
 }

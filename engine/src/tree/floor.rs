@@ -21,15 +21,15 @@ pub(super) struct HistoryHorizon(Mutex<State>);
 struct State {
     /// The last applied record, and the monotonic time when it was first seen.
     newest: Option<(Lsn, Duration)>,
-    /// The history before this LSN is given up.
+    /// The history before this LSN may be dropped, even if it is within the window.
     given_up: Lsn,
-    /// The last result, and the end of the window for which it was computed.
+    /// The last computed horizon. `found_for` is the start of the window for which it was computed.
     found: (Lsn, CommitTs),
     found_for: Option<CommitTs>,
 }
 
 impl Tree {
-    /// See [`Store::drop_history`](crate::store::Store::drop_history).
+    /// Lets the history floor rise to `lsn`, regardless of the history window.
     pub(crate) fn drop_history(&self, lsn: Lsn) {
         let lsn = lsn.min(self.applied().lsn);
         let mut state = lock(&self.horizon.0);
@@ -41,7 +41,7 @@ impl Tree {
         lock(&self.horizon.0).given_up
     }
 
-    /// Notes the last record. Time then also passes for the history until there is another one.
+    /// Notes when the last record was first seen, so that the history window keeps moving while nothing is written.
     pub(super) fn note_last_record(&self) {
         let (applied, now) = (self.applied().lsn, self.env.clock.monotonic());
         let mut state = lock(&self.horizon.0);
@@ -57,7 +57,7 @@ impl Tree {
         CommitTs(applied.ts.0.saturating_add(quiet_us).saturating_sub(self.options.history_window_us).min(applied.ts.0))
     }
 
-    /// Returns the horizon, which may not be flushed yet.
+    /// Returns the newest record that is older than the window, or at which history was dropped. It may be unflushed.
     pub(super) fn horizon(&self) -> Result<(Lsn, CommitTs)> {
         let (start, given_up) = (self.window_start(), self.given_up_history());
         let (applied, version) = (self.applied(), self.version());

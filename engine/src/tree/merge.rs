@@ -24,7 +24,6 @@ use crate::table::{
 
 use super::memtable::{Memtable, MemtableCursor};
 
-/// A sorted source of entries.
 #[derive(Debug)]
 pub(crate) enum MergeSource {
     Memtable(MemtableCursor),
@@ -34,7 +33,8 @@ pub(crate) enum MergeSource {
 }
 
 impl MergeSource {
-    /// See [`TableCursor::advance_in_block`]. Returns the new key. Its value is not large, because that would have a block of its own.
+    /// Advances a table source with [`TableCursor::advance_in_block`], and returns the new key. Its value is not large,
+    /// because that would have a block of its own.
     #[inline(always)]
     fn advance_in_block(&mut self) -> Option<&[u8]> {
         let (Self::Table(t) | Self::Level(LevelCursor { current: Some(t), .. })) = self else { return None };
@@ -84,7 +84,6 @@ impl MergeSource {
         self.entry().map_or(&[], |entry| entry.key)
     }
 
-    /// Returns the table of the current entry.
     fn table(&self) -> Option<&Table> {
         match self {
             Self::Memtable(_) => None,
@@ -149,7 +148,6 @@ pub(crate) struct MergeCursor {
     heads: Vec<SourceHead>,
     reverse: bool,
     primed: bool,
-    /// Number of entries that the sources have stepped over without returning them.
     skipped: u64,
     /// Maximum size of a value that a source keeps while it waits for its turn.
     kept_bytes: usize,
@@ -180,7 +178,6 @@ impl MergeCursor {
         self.may_unload
     }
 
-    /// Whether the current value is large.
     pub(crate) fn is_at_large_value(&self) -> bool {
         self.first().is_some_and(|source| source.value_bytes() > LARGE_BYTES)
     }
@@ -198,7 +195,6 @@ impl MergeCursor {
         self.change_first(MergeSource::load)
     }
 
-    /// Returns the number of entries that the sources have stepped over without returning them.
     pub(crate) const fn skipped(&self) -> u64 {
         self.skipped
     }
@@ -247,7 +243,6 @@ impl MergeCursor {
         self.advance()
     }
 
-    /// Calls `change` with the source of the current entry, if there is one.
     fn change_first(&mut self, change: impl FnOnce(&mut MergeSource) -> Result<()>) -> Result<()> {
         let first = self.heads.last().and_then(|head| self.sources.get_mut(head.source));
         first.map_or(Ok(()), change).inspect_err(|_| self.heads.clear())
@@ -260,7 +255,7 @@ impl MergeCursor {
         Ok((!self.may_unload && self.step_in_block()) || self.advance_any()?)
     }
 
-    /// Does nothing and returns false unless the source of the current entry has another one in the same block.
+    /// Advances if the source of the current entry has another entry in the same block. Otherwise returns false.
     fn step_in_block(&mut self) -> bool {
         let Some(&SourceHead { source, .. }) = self.heads.last() else { return false };
         let Some(key) = self.sources[source].advance_in_block() else { return false };
@@ -351,7 +346,7 @@ fn head(key: &[u8], reverse: bool) -> u128 {
 #[derive(Debug)]
 pub(crate) struct LevelCursor {
     tables: Arc<Vec<Arc<Table>>>,
-    /// The tables that were not read yet.
+    /// The indexes of the tables that were not read yet.
     left: Range<usize>,
     current: Option<TableCursor>,
     bounds: Arc<KeyBounds>,
@@ -360,7 +355,7 @@ pub(crate) struct LevelCursor {
 }
 
 impl LevelCursor {
-    /// Tables without entries must come first.
+    /// Creates a cursor over `tables`, in which those without entries must come first.
     pub(crate) fn new(
         tables: &Arc<Vec<Arc<Table>>>,
         bounds: Arc<KeyBounds>,
@@ -424,7 +419,7 @@ pub(crate) struct HistoryCursor {
     versions: u64,
     /// The current version, if a point read has found it. The table's cursor is beyond its key then.
     hit: Option<FoundVersion>,
-    /// The length of its value, also while that is unloaded.
+    /// The length of the value of `hit`, also while the value is unloaded.
     hit_bytes: usize,
 }
 

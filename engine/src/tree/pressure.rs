@@ -15,16 +15,17 @@ use crate::limits::Options;
 
 /// Writers are slowed down when level 0 has this many times the number of flushes that triggers a compaction.
 const LEVEL0_FROM: f64 = 2.0;
-/// At this many times that number, writers are as fast as compaction.
+/// When level 0 has this many times the flushes that trigger a compaction, writers are only as fast as compaction.
 const LEVEL0_FULL: f64 = 5.0;
-/// The same limits for the bytes by which deeper levels exceed their target sizes, in multiples of a full level 0.
+/// Writers are slowed down when deeper levels exceed their target sizes by this many times a full level 0.
 const DEBT_FROM: f64 = 6.0;
 const DEBT_FULL: f64 = 20.0;
-/// Upper limit of all measures. At 1, writers are as fast as the background work.
+/// Upper limit of all measures of pressure. At 1, writers are as fast as the background work.
 const MAX: f64 = 2.0;
 /// Assumed speed of flush and compaction in bytes per second, until it is measured.
 const RATE: u64 = 32 << 20;
-/// Writers never get fewer bytes per second. So small writes continue after a failover to a replica with a large backlog.
+/// Lower limit of the write rate in bytes per second, so that small writes continue after a failover to a replica with
+/// a large backlog.
 const WRITE_RATE_MIN: f64 = 65_536.0;
 /// Compaction needs attention if it has not caught up this long after a measure has reached 1.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
@@ -40,17 +41,16 @@ pub enum Cause {
     Levels = 2,
 }
 
-/// How much to slow down writers.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Slowdown {
     pub(crate) cause: Cause,
-    /// Greater than 0 and at most 2. At 1, writers should be as fast as the background work.
+    /// The pressure: greater than 0 and at most 2. At 1, writers should be as fast as the background work.
     pub(crate) by: f64,
     /// Bytes per second that all writers together may write.
     pub(crate) rate: f64,
 }
 
-/// The measures, updated with every new version. `level0` and `levels` are in thousandths.
+/// How far flush and compaction are behind, as of the newest tree version. `level0` and `levels` are in thousandths.
 #[derive(Debug, Default)]
 pub(super) struct WritePressure {
     frozen: AtomicU64,
@@ -60,7 +60,7 @@ pub(super) struct WritePressure {
     merge_rate: AtomicU64,
     /// Whether compaction has found nothing that it can do about its backlog.
     is_blocked: AtomicBool,
-    /// When a measure of compaction has reached 1, until both are 0 again.
+    /// When `level0` or `levels` reached 1000. It is cleared when both are 0 again.
     behind_since: Mutex<Option<Duration>>,
 }
 
@@ -117,7 +117,6 @@ impl WritePressure {
 }
 
 impl Tree {
-    /// Returns how much to slow down writers, if at all.
     pub(crate) fn slow(&self) -> Option<Slowdown> {
         let p = &self.pressure;
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);

@@ -21,7 +21,7 @@ use super::view::{Entry, View};
 pub struct ScanEntry<'a> {
     /// The key without its keyspace.
     pub key: &'a [u8],
-    /// LSN of the record that wrote it, which is the version of the key.
+    /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
     /// The encoded [`Value`].
     pub envelope: &'a [u8],
@@ -43,15 +43,14 @@ impl ReverseCandidate {
     }
 }
 
-/// A scan reports its wasted steps when it has this many, to the source that it is in at that moment.
+/// A scan reports its wasted steps in batches of this size, to the source of its current entry.
 const WASTE_UNIT: u64 = 16;
 /// A scan that pauses keeps values up to this size, in bytes.
 const PAUSED_VALUE_BYTES: usize = 32 << 10;
 
-/// Counts the entries that a scan skips.
 #[derive(Debug, Default)]
 struct SkipCounter {
-    /// Deletes, and versions that are hidden, expired or too new.
+    /// Number of skipped entries: deletes, and versions that are hidden, expired or too new.
     all: u64,
     /// The steps that a flush or a compaction can save, and that are not reported yet.
     wasted: u64,
@@ -87,7 +86,7 @@ pub struct Scan {
     merge: MergeCursor,
     /// Keeps the memtables and tables that the scan reads.
     version: Arc<TreeVersion>,
-    /// Whether there are range deletes.
+    /// Whether the tree version has any range deletes.
     ranged: bool,
     /// The part of a range delete that has covered an entry last. It often covers the next one, too.
     deleted: Option<RangeDelete>,

@@ -40,11 +40,11 @@ pub(crate) struct TreeVersion {
     pub(crate) history: Vec<Arc<Table>>,
     /// The range deletes of all tables.
     pub(crate) ranges: Arc<FlushedRangeDeletes>,
-    /// All records up to here are in tables.
+    /// All records up to this position are in tables.
     pub(crate) flushed: Position,
     /// The oldest position that can be read.
     pub(crate) floor: (Lsn, CommitTs),
-    /// The cache, which also counts point reads.
+    /// The block cache, which also counts point reads.
     cache: Arc<BlockCache>,
     pub(crate) flush_trigger: Arc<FlushTrigger>,
 }
@@ -75,7 +75,7 @@ impl TreeVersion {
             frozen,
             levels: self.levels.clone(),
             ends: self.ends.clone(),
-            // Other reads do not need them, and copying the list takes time.
+            // Reads at or above the flushed LSN need no history tables, and copying the list takes time.
             history: if lsn < self.flushed.lsn { self.history.clone() } else { Vec::new() },
             ranges: Arc::clone(&self.ranges),
             flushed: self.flushed,
@@ -116,12 +116,10 @@ impl TreeVersion {
         self.levels.iter().flat_map(|l| l.iter())
     }
 
-    /// Iterates over all tables, including history tables.
     pub(crate) fn all_tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.tables().chain(&self.history)
     }
 
-    /// Returns the level of a main table.
     pub(super) fn level_of(&self, id: u128) -> Option<u8> {
         (0..).zip(&self.levels).find(|(_, tables)| tables.iter().any(|t| t.id() == id)).map(|(level, _)| level)
     }
@@ -140,7 +138,6 @@ impl TreeVersion {
         }
     }
 
-    /// Removes some tables, and adds others to their levels.
     pub(crate) fn change_tables(&mut self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
         let removed: BTreeSet<u128> = removed.iter().copied().collect();
         let mut ranged = added.iter().any(|(_, t)| !t.ranges().is_empty());
@@ -183,7 +180,7 @@ impl TreeVersion {
         }
     }
 
-    /// Replaces the handle of a table.
+    /// Replaces the handle of the table that has the same ID.
     pub(crate) fn replace_table(&mut self, table: &Arc<Table>) {
         let levels = self.levels.iter_mut().filter(|l| l.iter().any(|t| t.id() == table.id()));
         let all = levels.flat_map(|l| Arc::make_mut(l).iter_mut()).chain(&mut self.history);
@@ -209,7 +206,6 @@ impl TreeVersion {
         in_memtables.chain(self.ranges.first_above(key, above)).min().filter(|lsn| *lsn <= upto)
     }
 
-    /// Returns whether there are range deletes.
     pub(crate) fn has_ranges(&self) -> bool {
         !self.ranges.is_empty() || self.memtables().any(|m| m.has_ranges())
     }
@@ -236,8 +232,8 @@ impl TreeVersion {
         Ok((found.lsn >= self.covering(key, lsn)).then_some(found))
     }
 
-    /// Searches from new to old. Each part has older versions of the key than the part before, so the first match is
-    /// the newest version.
+    /// Searches the memtables and main tables from new to old. Each has older versions of the key than the one before,
+    /// so the first match is the newest version.
     fn find(&self, key: &[u8], hash: u64, lsn: Lsn, counts: &mut GetCounts) -> Result<Option<FoundVersion>> {
         if let Some(found) = self.memtables().find_map(|m| m.get(key, hash, lsn)) {
             return Ok(Some(found));
@@ -284,7 +280,7 @@ impl TreeVersion {
         MergeCursor::new(sources, false)
     }
 
-    /// Returns the memtables and tables, without history tables.
+    /// Returns cursors over the memtables and tables, without history tables.
     fn sources(&self, bounds: &Arc<KeyBounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<MergeSource> {
         let [level0, sorted @ ..] = &self.levels;
         let count = self.memtables().count() + level0.len() + sorted.iter().filter(|l| !l.is_empty()).count();
@@ -377,7 +373,7 @@ fn find_at(
     table.map_or(Ok(None), |t| t.get(key, hash, lsn, counts))
 }
 
-/// Tables without entries have no keys, so they come first, and searches never select them.
+/// Sorts tables by their first key. Those without entries come first, and searches never select them.
 fn sort_by_key(tables: &mut [Arc<Table>]) {
     tables.sort_by(|a, b| {
         let a = a.properties();

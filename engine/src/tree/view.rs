@@ -29,7 +29,7 @@ pub struct View {
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// LSN of the record that wrote it, which is the version of the key.
+    /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
     /// The encoded [`Value`].
     pub envelope: Vec<u8>,
@@ -40,7 +40,7 @@ pub struct Found {
 pub struct Entry {
     /// The key without its keyspace.
     pub key: Vec<u8>,
-    /// LSN of the record that wrote it, which is the version of the key.
+    /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
     /// The encoded [`Value`].
     pub envelope: Vec<u8>,

@@ -26,7 +26,6 @@ pub(super) const fn price(bytes: u64) -> u64 {
 #[derive(Debug)]
 pub(crate) struct FlushTrigger {
     price: u64,
-    /// Wakes the thread that flushes.
     pub(crate) wake: Wake,
 }
 

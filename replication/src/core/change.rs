@@ -9,29 +9,29 @@ use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
 /// Longest time that a member waits before it returns to the in-sync set (R13).
 const RETURN_MAX: Duration = Duration::from_secs(600);
-/// Departures from the in-sync set count for this long.
+/// How long a departure from the in-sync set lengthens the member's wait before it may return.
 const DEPARTURES_COUNT_FOR: Duration = Duration::from_secs(3600);
 
 /// What an operator can change while the cluster runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigurationChange {
-    /// Another commit mode.
+    /// Switches to another commit mode.
     Mode {
-        /// The mode.
+        /// The new commit mode.
         mode: Mode,
         /// Mode `sync`: minimum number of copies.
         min_in_sync: u8,
     },
-    /// Mode `async` with a bound (R26, R27).
+    /// Switches to mode `async` with a bound on the writes that a failover can lose (R26, R27).
     Bounded {
-        /// The bound.
+        /// How far acknowledgements may be ahead of the commits.
         max_lag: MaxLag,
         /// Whether a replica may take over without an operator.
         accepts_loss: bool,
     },
     /// The zones in which the primary should run. Empty means any.
     PreferZones(Vec<String>),
-    /// A member leaves.
+    /// Removes a member from the cluster.
     Remove(NodeId),
     /// A learner or a spare that has caught up becomes a voter.
     AddVoter(NodeId),
@@ -42,7 +42,7 @@ pub enum ConfigurationChange {
         /// The member that takes its vote.
         new: NodeId,
     },
-    /// Another time after which a spare takes the vote of a voter that is gone.
+    /// Sets the time after which a spare takes the vote of a voter that is gone.
     SpareAfter(Duration),
 }
 
@@ -126,8 +126,8 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the configuration may get other members or another mode now. A change replaces one that is not confirmed
-    /// yet, because that one may need a node that is gone.
+    /// Checks that members or the mode may change now. A change replaces an unconfirmed one, which may need a node that
+    /// is gone.
     pub(super) fn may_change(&self) -> Result<(), ChangeRefusal> {
         match &self.role {
             Role::Primary(r) if r.hand_over.is_some() => Err(ChangeRefusal("the primary is handing over".into())),
@@ -195,8 +195,8 @@ impl Core {
         }
     }
 
-    /// Asks the members of a cluster to take this node in. Only their primary can do that. `restored` is a node that is meant to
-    /// replace that cluster, which a promotion would undo.
+    /// Asks the members of a cluster to add this node. Only their primary can do that. `restored` is a node that is
+    /// meant to replace that cluster, which a promotion would undo.
     pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool, restored: Option<NodeId>) {
         let timeouts = self.timeouts();
         let part = if self.start.part == Part::Voter { Part::Joining } else { self.start.part };
@@ -217,7 +217,7 @@ impl Core {
         }
     }
 
-    /// A node asks to be taken in: a new node, or a known one with a new disk (R14).
+    /// Handles a request to join from a new node, or from a known one with a new disk (R14).
     pub(super) fn on_join(&mut self, from: PeerId, addr: String, client_addr: String, part: Part) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return };
         let known = rule.by_node(from.node).map(|m| m.disk);
@@ -259,8 +259,8 @@ impl Core {
         }
     }
 
-    /// The new disk votes at once, because perhaps no write can be committed before it has caught up. If writes wait for the old
-    /// disk under R39, they wait for the new one instead, for the rest of that time.
+    /// Replaces the disk of a member. The new disk votes at once, because perhaps no write can be committed before it
+    /// has caught up. If writes wait for the old disk under R39, they wait for the new one for the rest of that time.
     fn replace_disk(&mut self, old: DiskId, mut new: Member) -> Result<(), ChangeRefusal> {
         let replace = |rule: &mut CommitRule, new: &Member| {
             rule.members.iter_mut().filter(|m| m.disk == old).for_each(|m| m.clone_from(new))

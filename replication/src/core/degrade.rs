@@ -1,7 +1,8 @@
 //! Lets writes wait before a primary continues with copies in its own zone only (R39).
 //!
-//! A disaster often cuts the line before it destroys the zone, and no node can tell that from the loss of the other zone. This is
-//! only a timer: it delays proposals, and changes neither the commit rule nor what an election must prove.
+//! A disaster often cuts the network between zones before it destroys the zone, and no node can tell that from the loss
+//! of the other zone. This is only a timer: it delays proposals, and changes neither the commit rule nor what an
+//! election must prove.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ impl Core {
         self.start.degrade_after.checked_sub(waited).filter(|left| !left.is_zero())
     }
 
-    /// Whether R39 allows this change of the present rule now.
+    /// Whether this change of the present rule may be proposed now, without waiting for a member in another zone (R39).
     pub(super) fn may_degrade(&self, change: impl FnOnce(&mut CommitRule)) -> bool {
         self.rule().is_some_and(|old| self.degrade_delay(old, &old.with(change)).is_none())
     }
@@ -43,7 +44,7 @@ impl Core {
         ))
     }
 
-    /// The member that only this rule keeps in the in-sync set, and for how much longer.
+    /// The member that stays in the in-sync set only because it is in another zone (R39), and for how much longer.
     pub(super) fn awaited(&self) -> Option<(NodeId, Duration)> {
         let rule = self.rule().filter(|rule| rule.commit_mode() == Mode::Sync)?;
         let delay = |m: &Member| self.degrade_delay(rule, &rule.with(|rule| rule.set_in_sync(m.disk, false)));

@@ -17,14 +17,14 @@ use crate::rule::{CommitRule, DiskId, Mode};
 /// Maximum number of acknowledged records that are not committed. A new primary leaves this many LSNs unused, so that no
 /// other write gets the version of a lost one. It is a part of the protocol: all nodes must use the same number.
 pub const UNCOMMITTED_MAX: u64 = if cfg!(test) { 40 } else { 10_000 };
-/// Maximum number of marks. With fewer marks than records, the primary only acknowledges less.
+/// Maximum number of tracked log ends. With fewer marks than records, the primary only acknowledges less.
 const MARKS_MAX: usize = 4096;
 
 /// The end of the log at some moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     lsn: Lsn,
-    /// [`LocalFacts::log_bytes`].
+    /// The value of [`LocalFacts::log_bytes`] when the log ended at `lsn`.
     bytes: u64,
     /// The last time at which the log was seen to end here. Every later record is younger.
     time: Duration,
@@ -35,7 +35,7 @@ struct Mark {
 pub struct EarlyAckPosition {
     /// Writes up to here may be acknowledged.
     pub lsn: Lsn,
-    /// The bound is reached, so new writes have to wait (R26).
+    /// Whether `max_lag` or the limit on uncommitted records is reached, so that new writes have to wait (R26).
     pub holds_writes: bool,
 }
 
@@ -44,9 +44,9 @@ pub struct EarlyAckPosition {
 pub struct UnplannedFailover {
     /// The former primary.
     pub from: PeerId,
-    /// The bound that it kept.
+    /// The bound that the former primary kept on acknowledged, uncommitted writes.
     pub max_lag: MaxLag,
-    /// Its log was on its disk at least up to here. If it returns with less, its disk was set back.
+    /// The former primary's log was durable at least up to this LSN. If it returns with less, its disk was rolled back.
     pub durable: Lsn,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct EarlyAckTracker {
     acknowledged: EarlyAckPosition,
     /// End of the LSNs that this primary has left unused.
     pub(super) skipped_to: Lsn,
-    /// Ascending. Only the first one can be committed.
+    /// Recent ends of the log, ascending. Only the first one can be committed.
     marks: VecDeque<Mark>,
     pub(super) failover: Option<UnplannedFailover>,
 }
@@ -103,8 +103,8 @@ impl Core {
         }
     }
 
-    /// On a primary: a record up to here survives a failover once it is committed. That restricts only mode `async` without a bound,
-    /// where a commit needs no replica: there, a majority of the voters with data must have the record.
+    /// On a primary: the LSN up to which a record survives a failover once it is committed. That restricts only mode
+    /// `async` without a bound, where a commit needs no replica: there, a majority of the data voters must have it.
     #[must_use]
     pub fn replicated(&self) -> Lsn {
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Lsn::ZERO };

@@ -1,7 +1,7 @@
 //! Finding a primary, and becoming one: probes, candidacy, and the first configuration of an epoch.
 //!
-//! A node stands only if the answers to its probes show that it would win. So a node that cannot win, or that alone has
-//! lost the primary, disturbs nobody (R18).
+//! A node becomes a candidate only if the answers to its probes show that it would win. So a node that cannot win, or
+//! that alone has lost the primary, disturbs nobody (R18).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ const REPLIES_MAX: usize = 64;
 /// What an operator accepts so that a node can lead (R5).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForcedPromotion {
-    /// Lead although committed records may be missing.
+    /// Whether to lead although committed records may be missing.
     pub accept_loss: bool,
     /// Voters that are gone forever, with their disks. They count as having voted and leave the configuration.
     pub destroyed: Vec<NodeId>,
@@ -31,7 +31,7 @@ pub struct ForcedPromotion {
     pub decides: bool,
 }
 
-/// A node that collects votes.
+/// The state of a node while it collects votes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CandidateState {
     epoch: Epoch,
@@ -48,7 +48,6 @@ pub struct CandidateState {
 }
 
 impl CandidateState {
-    /// Whether an operator accepts a loss so that this node leads.
     pub(super) const fn accepts_loss(&self) -> bool {
         self.force.accept_loss
     }
@@ -57,11 +56,10 @@ impl CandidateState {
 /// The probes of a node without a live primary, and their replies (R18).
 #[derive(Clone, Debug, Default)]
 pub(super) struct PreVoteState {
-    /// This node neither probes nor stands before that.
+    /// This node neither probes nor becomes a candidate before this time.
     wait_until: Duration,
-    /// When to probe next.
     probe_at: Duration,
-    /// Since when there is no primary.
+    /// Since when this node has had no primary.
     since: Option<Duration>,
     replies: BTreeMap<PeerId, (Duration, NodeReport)>,
     /// The newest format that each node reads, by its last answer to a probe.
@@ -69,12 +67,11 @@ pub(super) struct PreVoteState {
 }
 
 impl PreVoteState {
-    /// Forgets everything, because there is a primary.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Neither probes nor stands before `until`.
+    /// Keeps this node from probing and from becoming a candidate before `until`.
     pub(super) const fn postpone(&mut self, until: Duration) {
         self.wait_until = until;
     }
@@ -83,7 +80,6 @@ impl PreVoteState {
         self.wait_until = self.wait_until.min(until);
     }
 
-    /// For how long this node has had no primary.
     pub(super) fn time_without_primary(&self, now: Duration) -> Duration {
         self.since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
@@ -99,10 +95,10 @@ impl PreVoteState {
     }
 }
 
-/// What votes, or answers to probes, are worth.
+/// The result of a tally of votes, or of replies to probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum VoteResult {
-    /// The candidate can lead. `lossy`: only because the operator accepts a loss.
+    /// The candidate can lead. `lossy` is set if it can only because the operator accepts a loss.
     Leads { lossy: bool },
     /// The node does not hold data in the newest configuration.
     NoCandidate,
@@ -110,7 +106,7 @@ pub(super) enum VoteResult {
     Learner,
     /// Another node has a newer log.
     Behind(DiskId),
-    /// Another primary could exist without the missing voters' knowledge.
+    /// The votes are no majority, so another primary could exist.
     NoMajority,
     /// A committed record could be on the missing voters only.
     NotBlocked,
@@ -209,7 +205,7 @@ impl Core {
         }
     }
 
-    /// Looks for a primary, and stands for election if there is none.
+    /// Looks for a primary, and starts an election if there is none.
     pub(super) fn tick_election(&mut self) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
@@ -263,7 +259,7 @@ impl Core {
         self.maybe_campaign();
     }
 
-    /// Address and disk of the other members of the active configurations that have these parts.
+    /// Address and disk of the other members of the active configurations whose part satisfies `is_asked`.
     fn other_members(
         &self,
         replies: &BTreeMap<DiskId, &NodeReport>,
@@ -333,7 +329,7 @@ impl Core {
             // Another node stands, or more nodes have to answer.
             _ => return,
         }
-        // If the others still reach the primary, the fault is in this node's own line.
+        // If the others still reach the primary, the fault is in this node's own network connection.
         let Some(configuration) = self.newest_configuration(&replies) else { return };
         let sees_none = |d| d == self.me.disk || replies.get(&d).is_some_and(|r| !r.primary_alive);
         if !configuration.active().all(|rule| rule.is_majority(rule.set(sees_none))) {
@@ -375,8 +371,8 @@ impl Core {
         }
     }
 
-    /// An operator wants this node to lead although the votes do not prove that nothing is lost. If that is not enough
-    /// either, nothing changes.
+    /// Handles an operator's request to lead although the votes do not prove that nothing is lost. If the accepted loss
+    /// is not enough either, nothing changes.
     pub(super) fn on_force(&mut self, mut force: ForcedPromotion) {
         force.decides = force.accept_loss && (force.decides || self.is_disputed());
         let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(ChangeRefusal(why)));
@@ -425,7 +421,7 @@ impl Core {
             && nodes.iter().all(|node| rule.by_node(*node).is_some_and(is_silent))
     }
 
-    /// Tells the operator why this node cannot lead; `None` if it can.
+    /// Explains to the operator why this node cannot lead; `None` if it can.
     fn refusal_reason(&self, result: &VoteResult) -> Option<String> {
         let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
         let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::everybody);
@@ -535,7 +531,7 @@ impl Core {
         }
     }
 
-    /// Leads, gives up, or waits for more votes.
+    /// Tallies the votes so far, and then leads, gives up, or waits for more.
     fn count_votes(&mut self) {
         let Role::Candidate(candidate) = &self.role else { return };
         // Like every vote, its own counts only when its log is on disk (R1).
@@ -647,7 +643,7 @@ impl Core {
         }
     }
 
-    /// A node without a configuration creates a cluster, or asks to join one (R0).
+    /// Creates a cluster or asks to join one, on a node without a configuration (R0).
     fn create_or_join_cluster(&mut self) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
@@ -715,7 +711,7 @@ impl Core {
         self.create_cluster(members);
     }
 
-    /// Stores the first configuration.
+    /// Stores the first configuration of a new cluster, and requests its log.
     fn create_cluster(&mut self, members: Vec<Member>) {
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;

@@ -10,9 +10,9 @@ use crate::rule::{DiskId, NodeId, Part};
 /// A node together with the disk that holds its votes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId {
-    /// The node.
+    /// The ID of the node.
     pub node: NodeId,
-    /// Its disk.
+    /// The disk that holds the node's votes.
     pub disk: DiskId,
 }
 
@@ -25,7 +25,7 @@ pub struct LogEnd {
     pub lsn: Lsn,
 }
 
-/// How far the log of a primary has come. Zero means that it does not say.
+/// How far a primary's log is committed and durable. Zero means that the primary does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrimaryProgress {
     /// The last committed record. It belongs to the primary's epoch.
@@ -34,30 +34,30 @@ pub struct PrimaryProgress {
     pub durable: Lsn,
 }
 
-/// What a node knows, for other nodes.
+/// The state that a node reports in its reply to a probe, and with its vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// The newest epoch that it voted in.
+    /// The newest epoch that the node voted in.
     pub epoch: Epoch,
-    /// Primary or candidate of that epoch.
+    /// Primary or candidate of `epoch`.
     pub primary: Option<PeerId>,
-    /// End of its log.
+    /// End of the node's log.
     pub last: LogEnd,
-    /// Whether it can vouch for its log. It cannot after losing data, until it has caught up.
+    /// Whether the node can vouch for its log. It cannot after losing data, until it has caught up.
     pub can_vouch: bool,
-    /// The last record that it knows to be committed, whether or not it has that record (R37).
+    /// The last record that the node knows to be committed, whether or not it has that record (R37).
     pub committed: LogEnd,
-    /// Whether another node should lead before it (R36).
+    /// Whether other nodes should lead in preference to this one (R36).
     pub is_unfit: bool,
-    /// Whether it has data.
+    /// Whether the node has data.
     pub has_data: bool,
-    /// Whether it considers the primary alive.
+    /// Whether the node considers the primary alive.
     pub primary_alive: bool,
-    /// What it wants to be in a new cluster.
+    /// The part that the node wants to have in a new cluster.
     pub part: Option<Part>,
-    /// Address at which it answers clients.
+    /// Address at which the node answers clients.
     pub client_addr: String,
-    /// The newest configuration that it holds.
+    /// The newest configuration that the node holds.
     pub configuration: Option<Configuration>,
 }
 
@@ -70,7 +70,7 @@ pub enum Message {
     Report(NodeReport),
     /// A candidate asks for a vote.
     RequestVote {
-        /// The epoch that it wants to lead.
+        /// The epoch that the candidate wants to lead.
         epoch: Epoch,
         /// The epoch whose primary has given up its read leases in favor of this candidate.
         take_over: Option<Epoch>,
@@ -86,15 +86,15 @@ pub enum Message {
     },
     /// The primary is alive.
     Heartbeat {
-        /// Its epoch.
+        /// The primary's epoch.
         epoch: Epoch,
-        /// The primary's clock.
+        /// When the heartbeat was sent, by the primary's clock.
         sent: Duration,
         /// The configuration, if the receiver does not hold it yet.
         configuration: Option<Configuration>,
         /// Age of the oldest unfinished sync on the primary.
         sync_age: Duration,
-        /// How far its log has come.
+        /// How far the primary's log is committed and durable.
         progress: PrimaryProgress,
     },
     /// The answer to a heartbeat.
@@ -103,21 +103,21 @@ pub enum Message {
         epoch: Epoch,
         /// The time that the heartbeat carried.
         sent: Duration,
-        /// The configuration that the node has on disk.
+        /// The ID of the configuration that the node has on disk, and whether it is confirmed.
         held: Option<(ConfigurationId, bool)>,
         /// Whether the voter granted a read lease.
         read_lease: bool,
         /// Age of the oldest unfinished sync on this node.
         sync_age: Duration,
-        /// Whether another node should lead before it (R36).
+        /// Whether other nodes should lead in preference to the sender (R36).
         is_unfit: bool,
-        /// Whether its disk is too full for writes that add data.
+        /// Whether the sender's disk is too full for writes that add data.
         is_full: bool,
-        /// Whether its disk is too slow for an election (R41).
+        /// Whether the sender's disk is too slow for an election (R41).
         is_slow: bool,
-        /// Whether some of its tables are still in a repository. Releases up to 0.7.0 do not say so.
+        /// Whether some of the sender's tables are still in a repository. Releases up to 0.7.0 do not say so.
         has_remote_tables: bool,
-        /// The members that answer its probes (R42). `None` from releases up to 0.7.0.
+        /// The members that answer the sender's probes (R42). `None` from releases up to 0.7.0.
         reaches: Option<Vec<DiskId>>,
     },
     /// The receiver's epoch is over.
@@ -135,12 +135,12 @@ pub enum Message {
         /// The epoch that ends.
         epoch: Epoch,
     },
-    /// A node without a configuration asks the primary to take it in.
+    /// A node without a configuration asks the primary to add it to the cluster.
     Join {
-        /// What it wants to be: a voter joins as `Joining`.
+        /// The part that the node wants to have. A voter joins as `Joining`.
         part: Part,
     },
-    /// The primary does not take the node in.
+    /// The primary refuses to add the node to the cluster.
     JoinRefused {
         /// The reason, for the operator.
         why: String,
@@ -160,6 +160,6 @@ pub struct Envelope {
     pub zone: String,
     /// The disk that the message is meant for. Any other disk ignores it (R2). `None`: any node at that address.
     pub to: Option<DiskId>,
-    /// The message.
+    /// The message that the envelope carries.
     pub message: Message,
 }

@@ -57,7 +57,7 @@ pub struct Promise {
     pub disk: DiskId,
     /// The newest epoch that this node voted in. It rejects every message of an older one \[I5\].
     pub epoch: Epoch,
-    /// The primary, or candidate, of that epoch.
+    /// The primary, or candidate, of `epoch`.
     pub primary: Option<PeerId>,
     /// The newest configuration received.
     pub configuration: Option<Configuration>,
@@ -74,7 +74,7 @@ impl Promise {
     }
 }
 
-/// What the core needs to know of its surroundings, as of one event.
+/// The local node's clock, log and disk state, which the driver passes to the core with each event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalFacts {
     /// A clock that never goes back and advances while the machine is suspended (R24).
@@ -93,34 +93,34 @@ pub struct LocalFacts {
     pub is_unfit: bool,
     /// Whether the disk is too full for writes that add data.
     pub is_full: bool,
-    /// Whether some of its tables are still in a repository.
+    /// Whether some of this node's tables are still in a repository.
     pub has_remote_tables: bool,
 }
 
-/// Something that happened.
+/// An input to the replication core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Time has passed. Comes at least every 10 ms.
     Tick,
     /// A message arrived.
     Received {
-        /// The message.
+        /// The message with its sender and its addressee.
         envelope: Box<Envelope>,
         /// The newest format that the sender reads; 0 if it does not say.
         reads: u32,
     },
     /// Answers [`Effect::SyncLog`].
     LogSynced {
-        /// The epoch of the effect.
+        /// The epoch given in the `SyncLog` effect.
         epoch: Epoch,
         /// End of the log; everything up to it is on disk.
         last: LogEnd,
     },
     /// Answers [`Effect::StartEpoch`]: the `EpochStart` record is in the log.
     EpochStarted {
-        /// The epoch.
+        /// The epoch that has started.
         epoch: Epoch,
-        /// LSN of the record.
+        /// LSN of the `EpochStart` record.
         start: Lsn,
     },
     /// The local log is on disk up to here. Comes in every role.
@@ -129,18 +129,18 @@ pub enum Event {
     Ack {
         /// The replica's disk.
         disk: DiskId,
-        /// The number of its stream.
+        /// The number of the stream that carried the acknowledgement.
         stream: u64,
-        /// The epoch that it follows.
+        /// The epoch that the replica follows.
         epoch: Epoch,
-        /// The LSN.
+        /// The last LSN that is durable on the replica.
         durable: Lsn,
     },
     /// [`Effect::CloseEpoch`] has succeeded.
     EpochClosed,
     /// The `EpochStart` record could not be written.
     EpochFailed {
-        /// The epoch.
+        /// The epoch that could not start.
         epoch: Epoch,
     },
     /// A replica has opened a stream. Its log ends here, which can be before what it had acknowledged.
@@ -149,7 +149,7 @@ pub enum Event {
         disk: DiskId,
         /// A number that is higher than that of any stream from before the replica's last start.
         stream: u64,
-        /// The last LSN that it has.
+        /// The last LSN that the replica has.
         last: Lsn,
     },
     /// The local log contains everything that the primary of the current epoch has committed.
@@ -162,7 +162,7 @@ pub enum Event {
     HandOver {
         /// The next primary; `None`: the best replica.
         to: Option<NodeId>,
-        /// How long writes may wait for it in mode `async`, where it can be far behind.
+        /// How long writes may wait for the next primary in mode `async`, where it can be far behind.
         patience: Duration,
     },
     /// An operator accepts that records are lost.
@@ -184,26 +184,26 @@ pub enum Effect {
     Send {
         /// Address of the receiver.
         addr: String,
-        /// The message.
+        /// The message with its sender and its addressee.
         envelope: Envelope,
     },
     /// Sync the log, then report [`Event::LogSynced`]. From now on no record of an older epoch is accepted.
     SyncLog {
-        /// To be repeated in the answer.
+        /// The epoch to repeat in the `LogSynced` event.
         epoch: Epoch,
     },
     /// Append an `EpochStart` record, then report [`Event::EpochStarted`].
     StartEpoch {
         /// The new epoch.
         epoch: Epoch,
-        /// Committed records may be missing, so a new timeline begins \[I8\].
+        /// Whether committed records may be missing, so that a new timeline begins \[I8\].
         lossy: bool,
     },
     /// Append empty records after the `EpochStart` record, before it is reported.
     Skip {
         /// The new epoch.
         epoch: Epoch,
-        /// Their number.
+        /// Number of empty records to append.
         records: u64,
     },
     /// If the log still ends here, append no further write in its epoch, and report [`Event::EpochClosed`] as the next event.
@@ -214,7 +214,7 @@ pub enum Effect {
     Refused(ChangeRefusal),
 }
 
-/// What a node currently does.
+/// Whether a node currently follows, is a candidate, or is the primary.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Role {
     /// Follows a primary, or looks for one.
@@ -225,18 +225,18 @@ pub enum Role {
     Primary(Box<PrimaryState>),
 }
 
-/// What a node is started with.
+/// The settings that a node's replication core is started with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreOptions {
-    /// This node.
+    /// The ID of this node.
     pub node: NodeId,
-    /// Address at which other nodes reach it.
+    /// Address at which other nodes reach this node.
     pub addr: String,
-    /// Address at which it answers clients.
+    /// Address at which this node answers clients.
     pub client_addr: String,
-    /// The building or region that it shares with others, or empty.
+    /// The building or region of this node, or empty.
     pub zone: String,
-    /// How long it waits, as the primary, before it drops the last in-sync member outside its zone (R39).
+    /// How long this node waits, as the primary, before it drops the last in-sync member outside its zone (R39).
     pub degrade_after: Duration,
     /// Nodes to ask for the cluster, this one included if it may create a cluster.
     pub contacts: Vec<(NodeId, String)>,
@@ -246,7 +246,7 @@ pub struct CoreOptions {
     pub join: bool,
     /// Whether to join again if this node was removed before it started.
     pub rejoin: bool,
-    /// Commit mode of a cluster that this node creates; `None`: by its members.
+    /// Commit mode of a cluster that this node creates; `None` chooses the mode by the members.
     pub mode: Option<Mode>,
     /// Mode `sync`: minimum number of copies, for a cluster that this node creates.
     pub min_in_sync: u8,
@@ -265,11 +265,10 @@ pub struct Core {
     role: Role,
     facts: LocalFacts,
     effects: Vec<Effect>,
-    /// Until then this node votes for no candidate, unless the primary has given up its read leases (R22).
+    /// Until this time the node votes for no candidate, unless the primary has given up its read leases (R22).
     read_lease_until: Duration,
-    /// A restarted voter does not remember its read leases, so it votes only from then on (R23).
+    /// The earliest time for a vote after a restart, because a voter does not remember its read leases (R23).
     may_vote_from: Duration,
-    /// When the primary was last heard from.
     primary_heard_at: Option<Duration>,
     /// Members that were moved: where they are now, and where they answer clients.
     moved: BTreeMap<DiskId, (String, String)>,
@@ -359,17 +358,17 @@ pub enum OmittedRule {
     ReturnSlowly,
     /// R34: the shortest of many round trips counts.
     ShortestRoundTrip,
-    /// R34: the times get shorter only if all voters were measured.
+    /// R34: the timeouts get shorter only if all voters were measured.
     AllRoundTrips,
-    /// R34: the times get shorter only clearly below the round trip at which they got longer.
+    /// R34: the timeouts get shorter only clearly below the round trip at which they got longer.
     SteadyTimes,
     /// R34: a restarted voter waits for the read lease of its configuration.
     RestartTimes,
-    /// R34: a read lease is as long as the times of the configuration only if the voter holds these times.
+    /// R34: a read lease is as long as the configuration's timeouts say only if the voter holds these timeouts.
     HeldTimes,
-    /// R34: when the times change, the primary no longer counts on the long read leases that it has.
+    /// R34: when the timeouts change, the primary no longer counts on the long read leases that it has.
     OldReadLeases,
-    /// Nobody writes what a member cannot read.
+    /// No node writes a format that a member cannot read.
     Format,
 }
 
@@ -388,7 +387,7 @@ macro_rules! omits {
 use omits;
 
 impl Core {
-    /// A node that has just started. `promise` is what it has on disk, `now` its clock.
+    /// Creates the core of a node that has just started. `promise` is what it has on disk, `now` its clock.
     #[must_use]
     pub fn new(start: CoreOptions, promise: Promise, now: Duration) -> Self {
         let me = PeerId { node: start.node, disk: promise.disk };
@@ -432,7 +431,7 @@ impl Core {
         }
     }
 
-    /// Makes this node one of another release.
+    /// Makes this node act like a release that reads formats only up to `format`.
     #[cfg(test)]
     const fn read_up_to(&mut self, format: u32) {
         self.reads = format;
@@ -450,7 +449,7 @@ impl Core {
         &self.promise
     }
 
-    /// What this node does.
+    /// Whether this node follows, is a candidate, or is the primary.
     #[must_use]
     pub const fn role(&self) -> &Role {
         &self.role
@@ -505,8 +504,8 @@ impl Core {
         self.facts.last.lsn >= self.promise.catch_up_to
     }
 
-    /// The newest promise could not be stored. This node continues as after a crash just before: with the promise that is on
-    /// disk, and without the votes and the role that relied on the newer one.
+    /// Reverts to `stored` after the newest promise could not be written. This node continues as after a crash just
+    /// before: without the votes and the role that relied on the newer promise.
     pub fn go_back_to(&mut self, stored: Promise) {
         let now = self.facts.now;
         let mut core = Self::new(self.start.clone(), stored, now);
@@ -652,14 +651,13 @@ impl Core {
         }
     }
 
-    /// Gives up leading or standing. The epoch stays: this node still votes for nobody else in it.
+    /// Stops being the primary or a candidate. The epoch stays: this node still votes for nobody else in it.
     fn step_down(&mut self) {
         self.role = Role::Following;
         self.primary_heard_at = None;
         self.pre_vote.postpone(self.facts.now + 2 * self.timeouts().read_lease);
     }
 
-    /// A random duration below `bound`.
     fn random_below(&mut self, bound: Duration) -> Duration {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;

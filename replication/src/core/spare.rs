@@ -10,9 +10,9 @@ use super::{ChangeRefusal, Core, Role, omits};
 use crate::configuration::Configuration;
 use crate::rule::{CommitRule, DiskId, Member, NodeId, Part};
 
-/// How long a voter must be gone before a spare takes its vote, unless the cluster has another time.
+/// How long a voter must be gone before a spare takes its vote, unless the policy sets another time.
 pub const SPARE_AFTER: Duration = Duration::from_secs(60);
-/// The times that an operator can choose. After a shorter one, each restart of a voter would move its vote.
+/// The values that an operator can choose for `spare_after`. With less, each restart of a voter would move its vote.
 pub const SPARE_AFTER_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(2)..=Duration::from_secs(7 * 86_400);
 
@@ -70,7 +70,7 @@ impl Core {
         }
     }
 
-    /// Prefers the zone of the voter that is gone, and then a zone with few voters, so that the voters stay spread.
+    /// Picks the spare for `gone`: first one in its zone, then one in a zone with few voters, to keep voters spread.
     fn best_spare(&self, gone: &Member) -> Option<DiskId> {
         let members = &self.rule()?.members;
         let voters_in = |zone: &str| members.iter().filter(|m| m.part.votes() && m.zone == zone).count();
@@ -151,9 +151,9 @@ impl Core {
         self.myself().is_some() && self.configuration().is_some_and(lacks_it)
     }
 
-    /// Asks the primary to take this node in again, if a failover has undone its join, or if it was removed before it started and is
-    /// set to rejoin. Its votes and its log are intact, so it keeps them. If another disk has taken its place, the primary waits
-    /// until that one is silent (R14).
+    /// Asks the primary to add this node again, if a failover has undone its join, or if it was removed before it
+    /// started and is set to rejoin. Its votes and its log are intact, so it keeps them. If another disk has taken its
+    /// place, the primary waits until that one is silent (R14).
     pub(super) fn rejoin_or_advise(&mut self, members: Vec<(String, DiskId)>) {
         if self.start.rejoin || self.is_being_added() {
             return self.ask_to_join(members, true, None);

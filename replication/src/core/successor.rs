@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::{ChangeRefusal, Claim, Core, Effect, Message, PeerState, Role};
 use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
 
-/// A primary that gives its role to another node.
+/// The state of a primary's hand-over to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HandOver {
     pub(super) to: DiskId,
     pub(super) since: Duration,
-    /// The primary goes on if the other node has not caught up by then.
+    /// The hand-over is abandoned if the other node has not caught up by this time.
     until: Duration,
     /// When the other node was asked to take over. From then on this primary neither reads nor sends heartbeats.
     pub(super) sent: Option<Duration>,
@@ -75,7 +75,7 @@ impl Core {
         [is_unfit, !member.in_sync, !(keeps_up && self.is_preferred(rule, member))]
     }
 
-    /// The replica that should lead next. That is the best one, which may be unfit, or the wanted one unless it is unfit.
+    /// The replica that should lead next: `wanted` unless it is unfit, or without `wanted` the best one, even if unfit.
     pub(super) fn successor(&self, wanted: Option<NodeId>) -> Option<DiskId> {
         self.best_replica(|m, peer| wanted.is_none_or(|node| m.node == node && !peer.is_unfit)).map(|m| m.disk)
     }
@@ -101,7 +101,8 @@ impl Core {
         self.best_replica(|_, peer| !peer.is_unfit).map(|m| m.node)
     }
 
-    /// The same for a primary that cannot fetch its tables. During an outage of the repository, only a node with all tables does better.
+    /// The best fit replica that has all its tables locally, to replace a primary that cannot fetch its own. During an
+    /// outage of the repository, no other node does better.
     #[must_use]
     pub fn complete_successor(&self) -> Option<NodeId> {
         self.best_replica(|_, peer| !peer.is_unfit && !peer.has_remote_tables).map(|m| m.node)

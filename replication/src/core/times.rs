@@ -1,4 +1,4 @@
-//! The times of the protocol. The configuration chooses one of three sets, by the distance between the voters.
+//! The timeouts of the protocol. The configuration chooses one of three sets, by the distance between the voters.
 //!
 //! While the set changes, nodes hold different ones. A voter grants a read lease, and waits after a restart, by the
 //! configuration on its disk. So a primary may count on a long lease only if the voter has no other set on its disk until the
@@ -10,7 +10,7 @@ use super::{Core, Role};
 use crate::configuration::Configuration;
 use crate::policy::Distance;
 
-/// The times that depend on the distance between the voters.
+/// The heartbeat interval and the timeouts, which depend on the distance between the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// Interval between the messages of an idle primary.
@@ -22,11 +22,11 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// The shortest times. Every cluster starts with them.
+    /// The shortest timeouts, for voters on one site. Every cluster starts with them.
     pub const SITE: Self = Self::millis(50, 250, 1000);
-    /// The times for one continent.
+    /// The timeouts for voters on one continent.
     pub const CONTINENT: Self = Self::millis(100, 600, 2000);
-    /// The longest times.
+    /// The longest timeouts, for voters on several continents.
     pub const WORLD: Self = Self::millis(150, 1500, 3000);
 
     const fn millis(heartbeat: u64, read_lease: u64, timeout: u64) -> Self {
@@ -37,7 +37,7 @@ impl Timeouts {
         }
     }
 
-    /// The times of a node that holds this configuration.
+    /// The timeouts of a node that holds this configuration.
     #[must_use]
     pub fn of(configuration: Option<&Configuration>) -> Self {
         match configuration.map(|c| c.rule.policy.distance) {
@@ -49,7 +49,7 @@ impl Timeouts {
 }
 
 impl Core {
-    /// The times of the configuration that this node holds.
+    /// The timeouts of the configuration that this node holds.
     #[must_use]
     pub fn timeouts(&self) -> Timeouts {
         Timeouts::of(self.configuration())

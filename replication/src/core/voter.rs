@@ -13,7 +13,7 @@ pub(super) struct VoteRequest {
     candidate: PeerId,
     addr: String,
     epoch: Epoch,
-    /// The primary of the current epoch has given up its read leases.
+    /// Whether the primary of the current epoch has given up its read leases.
     read_leases_given_up: bool,
 }
 
@@ -98,7 +98,7 @@ impl Core {
         );
     }
 
-    /// The local log is on disk up to `lsn`.
+    /// Notes that the local log is durable up to `lsn`.
     pub(super) fn on_own_durable(&mut self, lsn: Lsn) {
         if self.promise.catch_up_to > Lsn::ZERO && lsn >= self.promise.catch_up_to {
             // The log has everything again that this node ever acknowledged.

@@ -25,15 +25,15 @@ use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, REQUEST_TAB
 use super::{Driver, RETRY, lost};
 use crate::rule::DiskId;
 
-/// Begins the trouble of a node whose transfer has failed.
+/// Prefix of the trouble message of a node whose transfer has failed.
 pub(super) const CANNOT_FETCH: &str = "cannot fetch the data of the primary: ";
 
 /// Why no transfer was received.
 #[derive(Debug)]
 pub(super) enum FetchError {
-    /// The peer did not send it as it should. It may do so later.
+    /// The peer did not send a complete, valid transfer. A later attempt may succeed.
     Peer(String),
-    /// This node could not store it.
+    /// This node could not store the transfer.
     Own(Error),
     /// This node cannot use the base backup that the peer has offered.
     Base(String),
@@ -57,7 +57,6 @@ impl From<TransportError> for FetchError {
     }
 }
 
-/// A result of what a peer sends.
 pub(super) type FetchResult<T> = std::result::Result<T, FetchError>;
 
 pub(super) fn peer_error<T>(what: impl Into<String>) -> FetchResult<T> {
@@ -71,7 +70,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the pause before the next attempt, or an error that ends the node.
+    /// Reports a failed transfer. Returns the pause before the next attempt, or an error that ends the node.
     pub(super) fn note_failed_transfer(&self, e: FetchError) -> Result<Duration> {
         let why = match e {
             // No further attempt: the disk may have lost what the next one would find [I3].
@@ -86,7 +85,7 @@ impl Driver {
         Ok(10 * RETRY * (1 << failures))
     }
 
-    /// Ends what [`Driver::note_failed_transfer`] has begun, for a node that needs no transfer any more.
+    /// Resets the backoff and the trouble message of [`Driver::note_failed_transfer`], once no transfer is needed.
     pub(super) fn forget_failed_transfers(&self) {
         if self.failed_transfers.swap(0, Ordering::Relaxed) > 0 {
             self.set_trouble(None);
@@ -102,7 +101,7 @@ impl Driver {
         StagedTransfer::declare_empty(&self.env, &self.settings.dir).map(drop)
     }
 
-    /// Removes the tables of an interrupted transfer, unless another one is running. For a node that does not need them.
+    /// Removes the tables of an interrupted transfer once they are not needed, unless another transfer is running.
     pub(super) async fn discard_incoming(&self) {
         let Some(tables) = Arc::clone(&self.receiving).try_lock_owned().ok().filter(|t| t.may_exist()) else { return };
         if let Err(e) = blocking(move || tables.discard()).await {
@@ -207,7 +206,7 @@ impl Driver {
     }
 }
 
-/// What an empty node needs to take an offer, and the offer once it has arrived.
+/// What an empty node needs to accept the primary's offer of a base backup, and the offer once it has arrived.
 struct OfferExchange<'a> {
     source: &'a dyn TableSource,
     disk: DiskId,
@@ -221,13 +220,13 @@ fn is_final(e: &Error) -> bool {
 
 /// A transfer whose tables have all arrived, or can be read in a repository.
 pub(super) struct ReceivedTransfer {
-    /// `None` if the node has no data.
+    /// The new log, with this node's records after the checkpoint; `None` if the node has no data.
     log: Option<StagedLog>,
     receiver: Arc<TransferReceiver>,
-    /// The primary's history.
+    /// The primary's timeline. Together with `epochs`, it describes the primary's history.
     timeline: TimelineId,
     epochs: Vec<(Epoch, Lsn)>,
-    /// Whether it has left out the tables of a base backup.
+    /// Whether the transfer has left out the tables of a base backup.
     pub(super) has_remote_tables: bool,
 }
 

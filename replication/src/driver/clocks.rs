@@ -14,7 +14,7 @@ use super::{Driver, RoleName};
 use crate::core::PeerId;
 use crate::rule::NodeId;
 
-/// Time in which the fastest message counts. Until the end of the next period, its result stays in use.
+/// Period within which the fastest message determines a clock offset. The result stays in use during the next period.
 const PERIOD: Duration = Duration::from_secs(5);
 /// Clocks agree if they differ by at most this many microseconds.
 const AGREE_US: i64 = 1_000_000;
@@ -22,13 +22,13 @@ const AGREE_US: i64 = 1_000_000;
 /// What a node says about itself with each message about elections, heartbeats and the configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SenderInfo {
-    /// The newest format that it reads; 0 if its release does not say.
+    /// The newest format that the sender reads; 0 if its release does not say.
     pub reads: u32,
-    /// Its wall clock; 0 if its release does not say.
+    /// The sender's wall clock; 0 if its release does not say.
     pub wall: CommitTs,
-    /// The time of the cluster; 0 if it does not know that.
+    /// The time of the cluster; 0 if the sender does not know it.
     pub time: CommitTs,
-    /// Whether that time runs slow, because an operator corrects it.
+    /// Whether the time of the cluster runs slow, because an operator corrects it.
     pub is_slowed: bool,
 }
 
@@ -39,11 +39,11 @@ pub struct ClockDifference {
     pub ahead: NodeId,
     /// The node whose clock is behind.
     pub behind: NodeId,
-    /// By how much they differ.
+    /// By how much the two clocks differ.
     pub difference: Duration,
 }
 
-/// Microseconds by which the clock of another node is ahead of the own one.
+/// Microseconds by which the clock of another node is ahead of the local clock.
 #[derive(Clone, Copy, Debug)]
 struct ClockOffset {
     ahead: i64,
@@ -52,10 +52,9 @@ struct ClockOffset {
     at: Duration,
 }
 
-/// What a node knows about time.
+/// What a node knows about the wall clocks of the other nodes, and about the time of the cluster.
 #[derive(Debug, Default)]
 pub(super) struct PeerClocks {
-    /// The clocks of the other nodes.
     others: BTreeMap<NodeId, ClockOffset>,
     /// The time of the cluster as the node last learned it, and its monotonic clock then. A store continues that time by itself.
     learned: Option<(CommitTs, Duration)>,
@@ -76,7 +75,7 @@ impl PeerClocks {
         known.at = now;
     }
 
-    /// Returns by how much each clock is ahead of the own one, in order. Nodes that were silent lately do not count.
+    /// Returns by how much each clock is ahead of the local one, sorted. Nodes that were silent lately do not count.
     fn differences(&self, me: NodeId, now: Duration) -> Vec<(i64, NodeId)> {
         let recent = self.others.iter().filter(|(_, m)| now.saturating_sub(m.at) <= PERIOD);
         let others = recent.map(|(node, m)| (m.previous.map_or(m.ahead, |previous| previous.max(m.ahead)), *node));
@@ -85,16 +84,17 @@ impl PeerClocks {
         all
     }
 
-    /// Returns the median of all clocks: by how much it is ahead of the own one. With an even number of clocks, every time between
-    /// the middle two is one, and the nearest to `cluster` counts. So one wrong clock of two does not move the cluster.
+    /// Returns the median of all clocks: by how much it is ahead of the local one. With an even number of clocks, every
+    /// time between the middle two is one, and the nearest to `cluster` counts. So one wrong clock of two does not move
+    /// the cluster.
     fn median(&self, me: NodeId, cluster: i64, now: Duration) -> i64 {
         let all = self.differences(me, now);
         let at = |i: usize| all.get(i).map_or(0, |(ahead, _)| *ahead);
         cluster.clamp(at((all.len() - 1) / 2), at(all.len() / 2))
     }
 
-    /// Chooses the time of a cluster in which no node knows it: that on which a majority of the voters agrees, or else the earliest
-    /// that is not before the last record. All times are differences to the own clock.
+    /// Chooses the time of a cluster in which no node knows it: that on which a majority of the voters agrees, or else
+    /// the earliest that is not before the last record. All times are differences to the local clock.
     fn first_time(&self, me: NodeId, voters: &[NodeId], last: i64, now: Duration) -> i64 {
         let all = self.differences(me, now).into_iter().filter(|(_, node)| voters.contains(node) || *node == me);
         let all: Vec<i64> = all.map(|(ahead, _)| ahead).collect();
@@ -116,7 +116,7 @@ fn minus(a: CommitTs, b: CommitTs) -> i64 {
 }
 
 impl Driver {
-    /// What this node says about itself now.
+    /// Returns the format and the clocks that this node sends with each message.
     pub(super) fn sender(&self) -> SenderInfo {
         let learned = self.clocks.lock().learned;
         let time = learned.map_or(CommitTs(0), |(time, at)| match self.store() {
@@ -127,7 +127,7 @@ impl Driver {
         SenderInfo { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
     }
 
-    /// Compares the clock of another node with the own one, and lets the clock of the cluster follow.
+    /// Compares the clock of another node with the local one, and lets the clock of the cluster follow.
     pub(super) fn compare_clocks(self: &Arc<Self>, from: PeerId, sender: SenderInfo) {
         let cluster = self.cluster();
         let is_member = cluster.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk == from.disk);
@@ -162,7 +162,7 @@ impl Driver {
         }
     }
 
-    /// The time of the machines.
+    /// Returns the median of the nodes' wall clocks.
     fn median_time(&self, clocks: &PeerClocks, store: &Store) -> CommitTs {
         let own = self.env.clock.wall();
         // Without the time of the cluster, the earlier of two clocks hides no key too early.
@@ -177,7 +177,7 @@ impl Driver {
         }
     }
 
-    /// Chooses the time of the cluster for a new primary, unless it has learned that.
+    /// Chooses the time of the cluster for a new primary, unless the node has already learned it.
     pub(super) fn start_clock(&self, store: &Store) {
         let mut clocks = self.clocks.lock();
         if clocks.learned.is_some() {
@@ -201,8 +201,8 @@ impl Driver {
         Some(minus(store.time(), median))
     }
 
-    /// Corrects the time of the cluster, on its primary. A late one is set forward. An early one runs slow, because it must never
-    /// go back.
+    /// Corrects the time of the cluster, on its primary. If it is behind, it jumps forward. If it is ahead, it runs
+    /// slow, because it must never go back.
     pub fn correct_time(&self) {
         let Some(store) = self.store() else { return };
         let clocks = self.clocks.lock();

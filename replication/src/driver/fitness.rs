@@ -12,11 +12,11 @@ use mainstay_tasks::blocking;
 use super::{Driver, HAND_OVER_PATIENCE, TableState};
 use crate::core::{ChangeRefusal, Event, Timeouts};
 
-/// Time between two checks.
+/// Time between two checks of this node's fitness to lead.
 const INTERVAL: Duration = Timeouts::SITE.timeout;
 /// Time in which a copy of a damaged table from the repository may repair it.
 const DAMAGE_GRACE: Duration = Duration::from_secs(3);
-/// After a hand-over has failed, clients can write for as long as it took, and at least for this long, before the next one.
+/// Minimum pause between a failed hand-over and the next. Clients can also write for as long as the failed one took.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(3);
 
 impl Driver {
@@ -65,7 +65,7 @@ impl Driver {
         }
     }
 
-    /// Waits until this node cannot fetch its tables, or until that has ended.
+    /// Waits until this node cannot fetch its tables or, if `is_stalled` is false, until it can again.
     pub(super) async fn until_stalled(&self, is_stalled: bool) {
         loop {
             match self.table_state() {

@@ -17,7 +17,7 @@ use super::transport::{Ack, CatchUpMethod, Hello, PROTOCOL, PrimaryMessage, Welc
 use super::{Driver, RETRY, spawn_owned};
 use crate::core::{Event, PeerId, Timeouts};
 
-/// Maximum size of a few records, in bytes.
+/// Records up to this size in bytes may be appended without `block_in_place`.
 const SMALL_BYTES: usize = 64 << 10;
 /// Maximum size of records in the log's buffers at which appending does not wait for the disk, in bytes.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
@@ -27,7 +27,7 @@ const ACK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a stream from the primary ended.
 enum StreamEnd {
-    /// Look again which primary to follow.
+    /// Check again which primary to follow, and reconnect.
     TryAgain,
     /// The local log does not connect to the primary's.
     NeedsCheckpoint,
@@ -84,7 +84,7 @@ impl Driver {
         self.inner().core.accepts(epoch, primary.disk) || planted(Bug::FollowAfterVote)
     }
 
-    /// Returns the lock under which a primary may change the local log, unless this node has left it.
+    /// Returns the lock under which `primary` may change the local log, if this node still accepts that primary.
     fn lock_log_for(&self, epoch: Epoch, primary: PeerId) -> Option<MutexGuard<'_, Epoch>> {
         let voted = Some(self.append_lock()).filter(|_| self.accepts(epoch, primary))?;
         assert!(epoch >= *voted, "the primary of epoch {epoch} changes the log after a vote in epoch {voted} [I5]");
@@ -135,7 +135,8 @@ impl Driver {
         loop {
             let message = tokio::time::timeout(patience, messages.recv()).await;
             let Ok(Some(Ok(message))) = message else { return Ok(StreamEnd::TryAgain) };
-            // A large record can take any time on a slow line. The transport ends a connection on which no byte arrives.
+            // A large record can take any time on a slow network. The transport ends a connection on which no byte
+            // arrives.
             patience = Duration::MAX;
             match message {
                 PrimaryMessage::Welcome(welcome) => {
@@ -168,7 +169,7 @@ impl Driver {
         }
     }
 
-    /// Returns up to where the local log is the primary's, or why no records follow.
+    /// Handles the primary's answer to a hello. Returns up to where the logs match, or why no records follow.
     async fn on_welcome(
         self: &Arc<Self>,
         store: &Arc<Store>,
@@ -198,7 +199,7 @@ impl Driver {
         })
     }
 
-    /// Cuts the uncommitted tail, if this is still the log that the primary compared, and still the primary.
+    /// Truncates the uncommitted tail, unless the log or the primary has changed since the logs were compared.
     async fn truncate_tail(
         self: &Arc<Self>,
         store: &Arc<Store>,

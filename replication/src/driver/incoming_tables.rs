@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use super::planted::{Bug, planted};
 use super::staged_transfer::{self, INCOMING, StagedTransfer, TABLES};
 
-/// Identifies the content of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableDigest {
     pub(super) id: u128,
@@ -30,7 +29,7 @@ impl From<&TableFile> for TableDigest {
     }
 }
 
-/// The directory with the tables. All methods block.
+/// The directory that holds the tables of transfers until they are installed. All methods block.
 #[derive(Debug)]
 pub(super) struct IncomingTables {
     env: Env,
@@ -63,7 +62,7 @@ impl IncomingTables {
         Ok(unverified)
     }
 
-    /// Finds out the hash of a table, or removes it if it cannot be read.
+    /// Hashes a table and notes it as verified, or removes it if it cannot be read.
     pub(super) fn verify(&self, id: u128) -> Result<()> {
         let path = self.dir.join(table_name(id));
         let read = || {
@@ -101,7 +100,7 @@ impl IncomingTables {
         Ok(())
     }
 
-    /// Lets the next transfer verify all tables again.
+    /// Forgets which tables are verified, so that the next transfer verifies all of them again.
     pub(super) fn forget(&self) {
         self.verified.lock().clear();
     }
@@ -110,7 +109,7 @@ impl IncomingTables {
         self.may_exist.load(Ordering::Relaxed)
     }
 
-    /// Removes the directory, because no further transfer will use it. A complete one stays until it is installed.
+    /// Removes the directory, because no further transfer will use it. A complete transfer stays until it is installed.
     pub(super) fn discard(&self) -> Result<()> {
         if StagedTransfer::find(&self.env, &self.data_dir)?.is_some() {
             return Ok(());
@@ -121,7 +120,6 @@ impl IncomingTables {
         Ok(())
     }
 
-    /// Creates the file for a table that begins to arrive.
     pub(super) fn create(&self, table: TableDigest) -> Result<TableWriter> {
         let path = self.dir.join(format!("{:032x}.part", table.id));
         let file = self.env.fs.open(&path, OpenMode::CreateNew).map_err(|e| Error::io("create", &path, e))?;
@@ -172,7 +170,6 @@ pub(super) struct SyncRequest {
     whole: Option<TableDigest>,
 }
 
-/// Writes a table that is arriving.
 pub(super) struct TableWriter {
     table: TableDigest,
     path: PathBuf,
@@ -187,7 +184,7 @@ impl TableWriter {
         self.table.bytes.saturating_sub(self.written)
     }
 
-    /// Appends bytes. Returns a request after each [`SYNC_BYTES`], except at the end.
+    /// Appends bytes. Returns a sync request after each [`SYNC_BYTES`], except at the end.
     pub(super) fn write(&mut self, data: &[u8]) -> Result<Option<SyncRequest>> {
         self.file.write_all_at(data, self.written).map_err(|e| Error::io("write", &self.path, e))?;
         self.hash.update(data);
@@ -197,7 +194,7 @@ impl TableWriter {
         Ok(is_due.then(|| SyncRequest { path: self.path.clone(), file: Arc::clone(&self.file), whole: None }))
     }
 
-    /// Returns the last request, or the path of the file if that is not the announced table.
+    /// Returns the final sync request, or the path of the file if its size or hash is not the announced one.
     pub(super) fn finish(self) -> std::result::Result<SyncRequest, PathBuf> {
         let Self { table, path, file, hash, written } = self;
         if written != table.bytes || hash.finalize() != table.blake3 {

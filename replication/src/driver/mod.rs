@@ -92,17 +92,17 @@ pub struct DriverSettings {
     pub moved: bool,
     /// Whether a primary may answer reads without asking the other nodes, while they have promised not to vote.
     pub read_leases: bool,
-    /// Engine sizes.
+    /// The options of the node's store.
     pub options: Options,
     /// Whether the operator has chosen [`Options::retained_log_bytes`]. Otherwise, a transfer may retain more.
     pub has_log_limit: bool,
     /// Returns a record that follows the first one of an epoch that this node leads, so that replicas get both together.
     pub with_epoch: fn(&Store) -> Option<mainstay_engine::batch::Batch>,
-    /// `None` if all tables are always local.
+    /// Provides tables that are still in a repository; `None` if all tables are always local.
     pub table_source: Option<Arc<dyn TableSource>>,
 }
 
-/// The core, and when the local disk last made progress.
+/// The state under the driver's main lock: the core, its promise file, and when the local disk last made progress.
 #[derive(Debug)]
 struct Inner {
     core: Core,
@@ -133,7 +133,7 @@ pub struct Driver {
     /// How often the node was started on its disk.
     starts: u64,
     disk: Mutex<disk::DiskProbes>,
-    /// What the directory said at the start.
+    /// The identity that the data directory had at the start.
     first_identity: Option<Identity>,
     store: OnceLock<Arc<Store>>,
     ready: watch::Sender<bool>,
@@ -152,7 +152,7 @@ pub struct Driver {
     retention: Mutex<RetentionSlots>,
     /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
     cluster: watch::Sender<Arc<ClusterView>>,
-    /// It changes with each acknowledgement, so it is not a part of `cluster`.
+    /// What the loss of members would cost. It changes with each acknowledgement, so it is not a part of `cluster`.
     survival: Mutex<Option<SurvivalFacts>>,
     /// How old the data is while this node is a replica.
     freshness: Mutex<FreshnessTracker>,
@@ -172,7 +172,7 @@ pub struct Driver {
     used_lsn: AtomicU64,
     /// The format of the cluster.
     format: Arc<AtomicU32>,
-    /// The core wants a new, empty log.
+    /// Becomes true when the core wants a new, empty log.
     wants_log: watch::Sender<bool>,
     /// Address of a node that sent a message for another disk, while this node belonged to no cluster.
     missed_by: watch::Sender<Option<String>>,
@@ -262,7 +262,7 @@ impl Driver {
         *self.long_step.lock()
     }
 
-    /// This node.
+    /// The ID of this node.
     #[must_use]
     pub const fn me(&self) -> NodeId {
         self.settings.start.node
@@ -334,7 +334,7 @@ fn prepare_directory(env: &Env, settings: &DriverSettings) -> Result<PromiseFile
     Ok(file)
 }
 
-/// Starts a task that ends when the result is dropped.
+/// Starts a task that is aborted when the returned handle is dropped.
 fn spawn_owned(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(mainstay_tasks::spawn(task))
 }

@@ -28,11 +28,11 @@ const PART_BYTES: usize = 120 << 10;
 /// Number of parts that are read at a time, while the previous ones are sent.
 const CHUNK_PARTS: usize = 8;
 
-/// What the receiver gets: parts, and at the end perhaps the reason why no more come.
+/// The receiving end of a transfer. It yields parts, and finally an error if the transfer ended early.
 type PartReceiver<T> = mpsc::Receiver<Result<T, String>>;
 
 impl Driver {
-    /// Sends a checkpoint of this node, without the tables that the receiver has: parts, and at the end perhaps why no more come.
+    /// Streams a checkpoint of this node, without the tables that the receiver has. The stream may end with an error.
     ///
     /// # Errors
     /// This node is not the primary, belongs to another cluster, or still fetches its tables.
@@ -109,7 +109,7 @@ impl Driver {
     }
 }
 
-/// Returns the checkpoint, after the newest epochs of the log.
+/// Makes a checkpoint in `dir`. Returns the newest epochs of the log, and the checkpoint.
 fn make_checkpoint(store: &Store, dir: &Path) -> Result<(Vec<(Epoch, Lsn)>, Checkpoint), Error> {
     if let Some(parent) = dir.parent() {
         store.env().fs.create_dir_all(parent).map_err(|e| Error::io("create", parent, e))?;
@@ -119,7 +119,6 @@ fn make_checkpoint(store: &Store, dir: &Path) -> Result<(Vec<(Epoch, Lsn)>, Chec
     Ok((epochs, store.checkpoint(dir)?))
 }
 
-/// Reads the tables of a checkpoint, one after the other.
 struct Reader {
     store: Arc<Store>,
     files: CheckpointFiles,
@@ -143,15 +142,14 @@ impl Reader {
     }
 }
 
-/// The sender's end. Dropped before [`PartSender::end`], it tells the receiver that the transfer broke off.
+/// The sending end of a transfer. If dropped before [`PartSender::end`], it tells the receiver that it broke off.
 struct PartSender<T> {
     parts: mpsc::Sender<Result<T, String>>,
-    /// Room for the news of a failure, which must not wait for the receiver.
+    /// A reserved channel slot for the final error, which must not wait for the receiver.
     last: Option<mpsc::OwnedPermit<Result<T, String>>>,
     ended: Result<(), String>,
 }
 
-/// Creates both ends of a transfer.
 fn outgoing<T>() -> (PartSender<T>, PartReceiver<T>) {
     let (parts, receiver) = mpsc::channel(WINDOW + 1);
     let last = parts.clone().try_reserve_owned().ok();
@@ -169,7 +167,7 @@ impl<T> PartSender<T> {
         Ok(())
     }
 
-    /// Ends the transfer: everything was sent, or the reason why not.
+    /// Ends the transfer with `Ok` if everything was sent, or else with the reason why not.
     fn end(mut self, ended: Result<(), String>) {
         self.ended = ended;
     }

@@ -16,23 +16,23 @@ use crate::core::{PeerId, Promise};
 use crate::rule::{DiskId, NodeId};
 
 const NAME: &str = mainstay_engine::directory::PROMISE;
-/// An old version, whose blocks the next version reuses.
+/// File name of an old version of the promise, whose blocks the next version reuses.
 const NEXT: &str = "PROMISE.tmp";
 /// A second name of the current version while it is being replaced.
 const PREVIOUS: &str = "PROMISE.old";
-/// Begins the file. One byte with the version follows.
+/// The first bytes of the promise file. One byte with the version follows.
 const MAGIC: &[u8; 7] = b"mspromi";
-/// The version of the first release. It had no configuration: each node was started with the members.
+/// The file version of the first release. It had no configuration: each node was started with the members.
 const FIRST_VERSION: u8 = 2;
-/// The newest version that this release reads.
+/// The newest file version that this release reads.
 const NEWEST_VERSION: u8 = version(NEWEST_FORMAT);
 
-/// The version follows the format of the cluster, so that an older release can return until that is raised.
+/// The file version for a cluster format. It follows the format, so that a downgrade works until that is raised.
 const fn version(format: u32) -> u8 {
     FIRST_VERSION + format as u8
 }
 
-/// What the file contains.
+/// The content of the file `PROMISE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PromiseFile {
     pub(super) promise: Promise,

@@ -21,12 +21,12 @@ use super::{Driver, SlowPhase};
 
 /// Number of parts that are written at a time, while the next ones arrive.
 const CHUNK_PARTS: usize = 8;
-/// Maximum number of MiB that wait for a sync while another one runs, on a node that does not follow its primary meanwhile.
+/// Maximum number of MiB that wait for a sync while another sync runs, on a node that is not following its primary.
 const SYNC_BACKLOG: usize = 8;
 /// Silence after which a transfer is given up.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the primary sends.
+/// The parts of a checkpoint as they arrive from the primary.
 pub(super) type CheckpointParts = mpsc::Receiver<Result<CheckpointPart, TransportError>>;
 
 pub(super) async fn next_part(parts: &mut CheckpointParts) -> FetchResult<Option<CheckpointPart>> {
@@ -48,7 +48,7 @@ async fn next_chunk(parts: &mut CheckpointParts) -> (Vec<CheckpointPart>, Option
     (chunk, None)
 }
 
-/// One attempt to receive a transfer. The next one begins when no thread has this any more.
+/// One attempt to receive a transfer. The next attempt can begin only when the last thread has dropped this one.
 pub(super) struct TransferReceiver {
     pub(super) driver: Arc<Driver>,
     pub(super) tables: OwnedMutexGuard<IncomingTables>,
@@ -64,7 +64,7 @@ impl Drop for TransferReceiver {
 enum CurrentTable {
     None,
     New(Box<TableWriter>),
-    /// This node has it already. Primaries of releases up to 0.7.0 send it all the same.
+    /// This node has the table already. Primaries of releases up to 0.7.0 send it all the same.
     Known,
 }
 
@@ -121,7 +121,7 @@ impl TransferReceiver {
         Ok(())
     }
 
-    /// Receives, writes and syncs the tables, all three at the same time. After an error, the whole ones stay.
+    /// Receives, writes and syncs the tables, all three at the same time. After an error, the complete tables stay.
     pub(super) async fn receive(self: &Arc<Self>, mut parts: CheckpointParts) -> FetchResult<()> {
         // A large sync would delay those of the log, for which commits may wait.
         let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };

@@ -18,10 +18,11 @@ use crate::rule::DiskId;
 
 /// How long the log after a transfer is kept for the node that fetched it, until that node opens its stream.
 const TRANSFER_GRACE: Duration = Duration::from_secs(120);
-/// It is kept a second longer for this many bytes of its allowance. The node must open all tables, and delete its old ones.
+/// `TRANSFER_GRACE` grows by a second for this many bytes of the slot's allowance. The node must open all tables, and
+/// delete its old ones.
 const GRACE_BYTES_PER_SECOND: u64 = 1 << 30;
 
-/// The slots of the driver.
+/// The slots with which the driver retains log for replicas, transfers and lost writes.
 #[derive(Debug, Default)]
 pub(super) struct RetentionSlots {
     /// The log that each replica still needs, connected or not.
@@ -64,7 +65,7 @@ impl Driver {
         store.log().slot_with_allowance(name, at, allowance)
     }
 
-    /// Tells the operator why this node has not kept the log that was written during a transfer.
+    /// Explains to the operator why this node has not kept the log that was written during a transfer.
     pub(super) fn why_log_is_gone(&self) -> String {
         let advice = match self.settings.has_log_limit {
             true => "raise storage.retained_log_bytes there, or remove that setting",

@@ -30,7 +30,7 @@ use crate::rule::NodeId;
 const MESSAGE_BYTES: usize = 1 << 20;
 /// Maximum number of messages in flight to one replica.
 const WINDOW: usize = 8;
-/// How long the news of a commit waits for records that could carry it.
+/// How long a new commit LSN waits for records that could carry it to the replica.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// The streams that a replica has opened, and what the newest one says about it.
@@ -184,8 +184,8 @@ impl Driver {
         Some((from, self.retain_log_for(store, hello.from.disk, from, transfer.as_ref())))
     }
 
-    /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its starts would go
-    /// back together with its disk.
+    /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its
+    /// starts would not do, because a rollback of its disk lowers it.
     fn stream_opened(&self, node: NodeId) -> u64 {
         let mut peers = self.peers.lock();
         let streams = peers.entry(node).or_default();
@@ -335,7 +335,7 @@ impl NewestAck {
     }
 }
 
-/// Waits until the next message is due. Each watermark comes with what the replica knows of it.
+/// Waits until the next message is due. Each watermark comes with the value last sent to the replica.
 ///
 /// Records go at once. A commit waits for records that could carry it, but only briefly, for fresh reads on the replica. While
 /// records follow each other, this waits for nothing else, and `quiet` only moves, which takes no lock.

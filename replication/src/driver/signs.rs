@@ -1,4 +1,4 @@
-//! Notes why the term of a primary ends, as far as this node can see it. The server reports these signs as events.
+//! Notes why the epoch of a primary ends, as far as this node can see it. The server reports these causes as events.
 //!
 //! Nothing here influences the core.
 
@@ -11,10 +11,10 @@ use super::Driver;
 use crate::core::{Core, Event, LocalFacts, Message, Role, STALL};
 use crate::rule::NodeId;
 
-/// Maximum number of signs that wait for the server. Further ones replace the oldest.
+/// Maximum number of failover causes that wait for the server. Further ones replace the oldest.
 const WAITING_MAX: usize = 16;
 
-/// Something that explains the end of an epoch.
+/// Why the epoch of a primary has ended, as far as one node can see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailoverCause {
     /// This node has stepped down, after its disk had made no progress for this time.
@@ -31,15 +31,15 @@ pub enum FailoverCause {
     AskedToTakeOver(NodeId),
 }
 
-/// Watches the steps of the core.
+/// Derives failover causes from the state of the core before and after each step.
 #[derive(Debug)]
 pub(super) struct FailoverCauseTracker {
     found: broadcast::Sender<(Epoch, FailoverCause)>,
-    /// Time of the last step.
+    /// When the core last took a step.
     stepped: Duration,
     /// The end of the last long time without a step, and its reason.
     pause: Option<(Duration, FailoverCause)>,
-    /// The last sign. Some occur again and again until there is a new primary.
+    /// The last cause that was reported. Some recur until there is a new primary.
     last: Option<(Epoch, FailoverCause)>,
 }
 
@@ -56,7 +56,7 @@ impl FailoverCauseTracker {
         }
     }
 
-    /// Returns the sign to report if the core is not the primary after this step.
+    /// Returns the cause to report if the core is not the primary after this step.
     pub(super) fn before(&mut self, core: &Core, facts: &LocalFacts, event: &Event) -> Option<(Epoch, FailoverCause)> {
         let now = facts.now;
         self.note_gap(core, now, FailoverCause::Paused);
@@ -93,7 +93,7 @@ impl FailoverCauseTracker {
 }
 
 impl Driver {
-    /// Returns the signs from now on, each with the epoch whose end it explains.
+    /// Subscribes to the failover causes from now on, each with the epoch whose end it explains.
     #[must_use]
     pub fn failover_causes(&self) -> broadcast::Receiver<(Epoch, FailoverCause)> {
         self.inner().failover_causes.found.subscribe()

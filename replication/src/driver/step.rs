@@ -19,7 +19,7 @@ use crate::core::{ChangeRefusal, Core, Effect, Envelope, Event, LocalFacts, LogE
 use crate::rule::DiskId;
 
 impl Driver {
-    /// Takes a message, with what its sender says about itself.
+    /// Passes a message from another node to the core, and compares the sender's clock with the local one.
     pub fn receive(self: &Arc<Self>, envelope: Envelope, sender: SenderInfo) {
         if self.cluster().configuration.is_none() && envelope.to.is_some_and(|to| to != self.inner().core.me().disk) {
             self.missed_by.send_replace(Some(envelope.from_addr.clone()));
@@ -219,7 +219,7 @@ impl Driver {
     }
 }
 
-/// The disks of all members with data.
+/// The disks of all other members with data.
 fn disks(core: &Core) -> Vec<DiskId> {
     let members = core.rule().into_iter().flat_map(|r| &r.members);
     members.filter(|m| m.part.has_data() && m.disk != core.me().disk).map(|m| m.disk).collect()

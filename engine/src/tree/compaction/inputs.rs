@@ -11,7 +11,6 @@ use crate::tree::waste;
 use super::layout::{LevelLayout, TableSummary};
 use super::picker::{PickerOptions, Plan};
 
-/// The inputs of a merge, and its target level.
 #[derive(Debug)]
 pub(super) struct MergeInputs<'a> {
     tables: BTreeMap<u128, &'a TableSummary>,
@@ -19,7 +18,7 @@ pub(super) struct MergeInputs<'a> {
 }
 
 impl<'a> MergeInputs<'a> {
-    /// Returns the inputs for a merge of these tables alone, or `None` if it is not allowed.
+    /// Returns the inputs for a merge of exactly these tables, or `None` if one must be avoided or they are too large.
     pub(super) fn exactly(
         options: &PickerOptions,
         tables: impl IntoIterator<Item = &'a TableSummary>,
@@ -97,7 +96,7 @@ pub(super) fn has_small_neighbor(
     options.is_small(table) && neighbors.next().is_some()
 }
 
-/// Returns the first tables of `outward` that a merge of `table` absorbs. It stops when they would make up a large one.
+/// Returns the leading small tables of `outward` that a merge of `table` absorbs, until they add up to a large table.
 fn small_run<'a>(
     options: &PickerOptions,
     table: &TableSummary,

@@ -39,7 +39,6 @@ impl Tree {
         Ok(())
     }
 
-    /// Moves a table to another level without rewriting it.
     pub(super) fn move_table(&self, version: &TreeVersion, id: u128, level: u8) -> Result<()> {
         let Some(table) = version.tables().find(|t| t.id() == id).cloned() else { return Ok(()) };
         let placed = lock(&self.manifest).state().tables.get(id);

@@ -13,7 +13,7 @@ use super::picker::{PickerOptions, Plan, move_down};
 const FLUSHES_MAX: usize = 16;
 /// A merge within level 0 stops before a flush that is more than this many times as large as the newer ones together.
 const TIER_RATIO: u64 = 2;
-/// Flushes may stay in level 0 until there are this many times the number that makes it due. Beyond that, writers are slowed down.
+/// Level 0 may hold this many times the flushes that trigger a compaction. Beyond that, writers are slowed down.
 const BACKLOG_FACTOR: usize = 2;
 
 /// Picks the work for a level 0 that is due. It moves a table down if it can, and otherwise merges the oldest flushes into the base level.
@@ -71,7 +71,7 @@ fn can_wait(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<
         && seeks.saturating_mul(waste::STEPS_PER_SEEK) < waste::price(rewritten / 2)
 }
 
-/// Picks the newest adjacent flushes of similar size, if there are at least this many, to merge them within level 0.
+/// Picks the newest adjacent flushes of similar size for a merge within level 0, if there are `at_least` of them.
 pub(super) fn pick_within(layout: &LevelLayout, options: &PickerOptions, at_least: usize) -> Option<Plan> {
     let flushes: Vec<&[TableSummary]> = flushes(layout.level(0)).collect();
     (0..flushes.len().min(FLUSHES_MAX)).find_map(|first| {

@@ -23,7 +23,7 @@ use crate::tree::stop::StopState;
 /// Maximum size of a history table in bytes. Its index and filter are in memory until it is finished.
 const HISTORY_BYTES: u64 = 64 << 20;
 
-/// The output tables of a flush or of a part of a merge.
+/// Writes the output tables of a flush or of a part of a merge.
 #[derive(Debug)]
 pub(crate) struct OutputTables {
     env: Env,
@@ -37,7 +37,7 @@ pub(crate) struct OutputTables {
     max_ts: CommitTs,
     /// The first keys of the tables that stay in the level, and that the merge has not passed yet. The lowest one is last.
     fences: Vec<Vec<u8>>,
-    /// In boxes, because a builder is large, and is taken and put back for each entry.
+    /// The unfinished main table. It is boxed, because a builder is large, and is taken and put back for each entry.
     main: Option<Box<TableBuilder>>,
     history: Option<Box<TableBuilder>>,
     done: Vec<LeveledTable>,
@@ -166,27 +166,23 @@ impl OutputTables {
         self.env.fs.sync_dir(&self.dir).map_err(|e| self.stop.fatal("sync", &self.dir, &e))
     }
 
-    /// Returns the finished tables.
     pub(crate) fn done(&self) -> &[LeveledTable] {
         &self.done
     }
 
-    /// Returns whether there is an unfinished main table.
     pub(crate) const fn has_open_main(&self) -> bool {
         self.main.is_some()
     }
 
-    /// Returns the size of the finished tables in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.done.iter().map(|p| p.file.bytes).sum()
     }
 
-    /// Returns the size of all tables so far in bytes.
+    /// Returns the size in bytes of all output tables so far, including unfinished ones.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.bytes() + self.main.iter().chain(&self.history).map(|builder| builder.bytes()).sum::<u64>()
     }
 
-    /// Returns the number of entries in the finished tables.
     pub(crate) fn entries(&self) -> u64 {
         self.done.iter().map(|p: &LeveledTable| p.file).map(|f: TableFile| f.entries).sum()
     }

@@ -31,13 +31,13 @@ use super::level0;
 const LEVEL0_SCORE_MAX: f64 = 2.0;
 /// A table above the deepest level is merged early if at least 1/2 of its entries are deletes.
 const DELETES_DIVISOR: u64 = 2;
-/// That merge may read at most this many entries for each of those deletes.
+/// An early merge of a table with many deletes may read at most this many entries per delete.
 const ENTRIES_PER_DELETE: u64 = 32;
 /// Number of small history tables that trigger a merge.
 const HISTORY_TABLES: usize = 16;
 /// Number of small history tables that are merged before any level.
 const HISTORY_TABLES_MAX: usize = 64;
-/// The same as [`HISTORY_TABLES`] for a short run. Each table costs every backup and restore some requests.
+/// Number of small history tables that trigger a merge in `pick_small`. Each table costs backups and restores requests.
 const HISTORY_TABLES_FEW: usize = 3;
 /// Approximate size of a merge of history tables in bytes. It must be short, because the levels wait for it.
 const HISTORY_STEP_BYTES: u64 = 128 << 20;
@@ -51,7 +51,7 @@ const USELESS_DIVISOR: u64 = 4;
 /// When the tree is idle, it is compacted further while more than 1/8 of its bytes are above the deepest level.
 const SETTLED_DIVISOR: u64 = 8;
 
-/// What to do next.
+/// The next compaction to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
     /// Delete these tables, because no read can see anything in them.
@@ -64,12 +64,12 @@ pub(super) enum Plan {
     MergeHistory(Vec<u128>),
 }
 
-/// Input for the selection besides the tables.
+/// The limits and the state that the picker needs besides the tables.
 #[derive(Clone, Debug)]
 pub(super) struct PickerOptions {
     /// Number of flushes in level 0 that triggers a merge.
     pub(super) level0_tables: usize,
-    /// See [`LevelTargets::of`].
+    /// The value of `Options::level_base_bytes`; see [`LevelTargets::of`].
     pub(super) base_bytes: u64,
     /// A table whose entries have fewer bytes before compression is small. Merges absorb the small tables beside their outputs.
     pub(super) large_bytes: u64,
@@ -92,7 +92,7 @@ impl PickerOptions {
     }
 }
 
-/// Picks the most important work, in the order of the table above.
+/// Picks the most important compaction. The module documentation lists the priorities.
 pub(super) fn pick(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
     let targets = LevelTargets::of(&layout.sizes(), options.base_bytes);
     pick_delete_only(layout, options)
@@ -107,8 +107,8 @@ pub(super) fn pick(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan
         .or_else(|| pick_idle(layout, options, &targets))
 }
 
-/// As [`pick`], if `bytes_max` limits the time and not the disk space. Level 0 is then merged within itself if it is too much work
-/// to merge it down.
+/// Picks a compaction like [`pick`], for a `bytes_max` that limits the time and not the disk space. Level 0 is then
+/// merged within itself if it is too much work to merge it down.
 pub(super) fn pick_small(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
     pick(layout, options)
         .or_else(|| level0::pick_within(layout, options, options.level0_tables))
@@ -142,7 +142,6 @@ pub(super) fn pick_all_main(layout: &LevelLayout, _: &PickerOptions) -> Option<P
     (!ids.is_empty()).then_some(Plan::Merge(ids, LAST_LEVEL))
 }
 
-/// Picks all history tables.
 pub(super) fn pick_all_history(layout: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
     let ids: Vec<u128> = layout.history.iter().map(|t| t.id).collect();
     (!ids.is_empty()).then_some(Plan::MergeHistory(ids))

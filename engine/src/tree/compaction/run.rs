@@ -24,7 +24,6 @@ use super::picker::{PickerOptions, Plan, pick, pick_delete_only};
 use super::state::{CompactionState, RunningSubcompaction};
 use super::subcompaction::Subcompaction;
 
-/// Bytes to merge in one step.
 pub(super) const STEP_BYTES: usize = 1 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and
 /// the log.
@@ -90,7 +89,7 @@ impl Tree {
         (running.is_some(), running.is_some_and(|r| !r.waiting.is_empty()))
     }
 
-    /// Does a step of about this many bytes.
+    /// Does a compaction step of about `bytes`. With `idle`, it also merges what is not due yet.
     pub(in crate::tree) fn compact(&self, idle: bool, bytes: usize) -> Result<Progress> {
         let progress = self.start_or_continue(idle, bytes).inspect_err(|e| self.merge_file.refused(e));
         self.pressure.set_compacting(matches!(progress, Ok(Progress::Worked)) || self.merging().0);

@@ -21,7 +21,6 @@ use crate::tree::{Tree, lock};
 use super::other_tables::OtherTables;
 use super::version_filter::{FilterDecision, VersionFilter};
 
-/// Number of blocks that are sampled in each table.
 const SAMPLES: usize = 64;
 /// A flush is worthwhile if it lets a sweep free this fraction of a memtable. Each flush adds a table to level 0, and so
 /// causes merges.
@@ -29,22 +28,21 @@ const FLUSH_PART: u64 = 16;
 /// Minimum time between two sweeps.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// How hard a sweep tries.
+/// The thresholds that decide how often a sweep runs and which tables it rewrites.
 #[derive(Clone, Copy, Debug)]
 struct Effort {
     /// A table is rewritten if this fraction of it is useless.
     useless_part: u64,
-    /// The pause before the sweep is this fraction of the history window.
+    /// The minimum pause between sweeps, as a fraction of the history window.
     window_part: u64,
-    /// The pause is also this many times as long as the last sweep took to sample the tables.
+    /// The minimum pause between sweeps, as a multiple of the time that the last sweep took to sample the tables.
     pause_factor: u32,
 }
 
 const RELAXED: Effort = Effort { useless_part: 4, window_part: 4, pause_factor: 100 };
-/// The disk is nearly full, or the history is given up.
+/// The effort of a sweep when the disk is nearly full, or history is being dropped.
 const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor: 1 };
 
-/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SweepStep {
     Nothing,
@@ -56,16 +54,16 @@ pub(crate) enum SweepStep {
     Finished,
 }
 
-/// The sweeps of a tree.
+/// Tracks the sweeps of a tree, which free the space that no merge would reach.
 #[derive(Debug)]
 pub(in crate::tree) struct Sweeper {
     state: Mutex<SweeperState>,
-    /// The last LSN before which the history was given up, and for which a sweep has finished.
+    /// The highest LSN before which a finished sweep has dropped the history.
     dropped: AtomicU64,
 }
 
 impl Sweeper {
-    /// `floor` is the history floor of the tree that is opened.
+    /// Creates the sweeper for a tree that is opened with the history floor `floor`.
     pub(in crate::tree) fn new(floor: Lsn) -> Self {
         Self { state: Mutex::default(), dropped: AtomicU64::new(floor.0) }
     }
@@ -74,14 +72,14 @@ impl Sweeper {
 #[derive(Debug, Default)]
 struct SweeperState {
     sweep: Option<Sweep>,
-    /// What the last sweep has looked at, and how much disk space it has left.
+    /// The inputs of the last sweep, and the free disk space after it.
     last: Option<(SweepInputs, u64)>,
-    /// When the need for a sweep was last checked, and how long the last one took to sample the tables.
+    /// When the need for a sweep was last checked, in monotonic time.
     checked: Option<Duration>,
     took: Duration,
 }
 
-/// All that the findings of a sweep depend on.
+/// Everything that the result of a sweep depends on. A sweep with the same inputs would find nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SweepInputs {
     /// The oldest position that must stay readable. It may not be flushed yet.
@@ -94,15 +92,14 @@ struct SweepInputs {
 #[derive(Debug)]
 struct Sweep {
     inputs: SweepInputs,
-    /// The LSN before which it gives up the history, or zero.
+    /// The LSN before which this sweep drops the history, or zero.
     drops: Lsn,
-    /// The end of the tables when it began.
+    /// The flushed LSN when the sweep began.
     flushed: Lsn,
-    /// The tables that are not sampled yet.
     unsampled: Vec<u128>,
     /// The tables to rewrite, each with its expected size afterwards.
     worthwhile: Vec<(u64, u128)>,
-    /// Expected number of bytes that this frees.
+    /// Expected number of bytes that the rewrites free.
     gain: u64,
     stage: Stage,
 }
@@ -115,13 +112,13 @@ enum Stage {
 }
 
 impl Tree {
-    /// See [`Store::dropped_history`](crate::store::Store::dropped_history).
+    /// Returns the highest LSN before which a finished sweep has dropped the history.
     pub(crate) fn dropped_history(&self) -> Lsn {
         Lsn(self.sweeper.dropped.load(Ordering::Relaxed))
     }
 
-    /// Does a step of a sweep. One begins and samples only if the tree is idle, the disk space is short, or history is given up.
-    /// [`Tree::compact_step`] runs the rewrites that this starts.
+    /// Does a step of a sweep. A sweep begins and samples only if the tree is idle, disk space is short, or history is
+    /// being dropped. [`Tree::compact_step`] runs the rewrites that this starts.
     ///
     /// # Errors
     /// As [`Tree::compact_step`].
@@ -236,7 +233,7 @@ impl Tree {
         SweepStep::Finished
     }
 
-    /// Notes a table if it is worth a rewrite.
+    /// Samples a table, and adds it to `sweep.worthwhile` if enough of it is useless.
     fn sample(&self, sweep: &mut Sweep, id: u128) -> Result<()> {
         let version = self.version();
         let table = version.tables().find(|t| t.id() == id).filter(|_| !self.damaged.ids().contains(&id));

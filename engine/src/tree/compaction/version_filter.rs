@@ -21,33 +21,31 @@ use crate::value::Value;
 
 use super::other_tables::OtherTables;
 
-/// What to do with a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FilterDecision {
     Keep,
-    /// Write it to a history table. Reads at this LSN and above do not see it.
+    /// Write the version to a history table. Reads at this LSN and above do not see it.
     Superseded(Lsn),
     Drop(DropReason),
 }
 
-/// Why a version is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DropReason {
-    /// A newer version replaced it, at or below the floor.
+    /// A newer version replaced this one, at or below the history floor.
     Superseded = 0,
-    /// A range delete covers it, at or below the floor.
+    /// A range delete at or below the history floor covers the version.
     RangeDeleted = 1,
-    /// It is a delete that hides nothing.
+    /// The version is a delete that hides nothing.
     Delete = 2,
     Expired = 3,
-    /// It is in a history table, and is older than the history window.
+    /// The version is in a history table, and is older than the history window.
     History = 4,
 }
 
 /// Number of dropped versions by [`DropReason`].
 pub(crate) type DropCounts = [u64; 5];
 
-/// Decides about the versions of each key, which must come from new to old.
+/// Decides which versions a flush or merge keeps. The versions of each key must come from new to old.
 #[derive(Debug)]
 pub(in crate::tree) struct VersionFilter {
     ranges: Arc<FlushedRangeDeletes>,
@@ -90,7 +88,7 @@ impl VersionFilter {
         Ok(FilterDecision::Drop(if by < newer { DropReason::RangeDeleted } else { DropReason::Superseded }))
     }
 
-    /// `deleted` is the LSN of the earliest range delete that covers the entry.
+    /// Decides about the newest version of a key. `deleted` is the LSN of the earliest range delete that covers it.
     fn newest(&mut self, entry: EntryRef<'_>, deleted: Option<Lsn>) -> Result<FilterDecision> {
         let (floor, floor_ts) = self.floor;
         if deleted.is_some_and(|lsn| lsn <= floor) {
