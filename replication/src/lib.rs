@@ -152,7 +152,7 @@
 //!
 //! A *zone* names the building or region of a node. Zones never decide whether a record is committed or a node may
 //! lead. They order equal candidates and spares, and a primary outside the preferred zones hands over to a node inside
-//! (R33). If the voters are far apart, the primary proposes longer [`Timeouts`] (R34).
+//! (R33). If the voters are far apart, the primary proposes longer [`Timeouts`], heartbeat intervals and leases (R34).
 //!
 //! # Differences from Raft
 //!
