@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1::{
     BoundedModeChange, ChangeClusterRequest, CopyFrom, CorrectTimeRequest, CorrectTimeResponse, CreateBackupProgress,
     CreateBackupRequest, DropHistoryRequest, ListDamageRequest, ListDamageResponse, ListLostWritesRequest, LostWrites,
@@ -110,7 +111,7 @@ impl Client {
         // Not through `at_primary`: that gives up on a node as soon as another one is primary, which is the aim here.
         let answers = self.status_all().await;
         let up = answers.iter().filter_map(|(addr, s)| Some((addr, s.as_ref().ok()?)));
-        let primary = up.clone().filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch);
+        let primary = up.clone().filter(|(_, s)| s.role() == Role::Primary).max_by_key(|(_, s)| s.epoch);
         let none = || {
             let text = match up.filter(|(_, s)| !s.primary_addr.is_empty()).max_by_key(|(_, s)| s.epoch) {
                 Some((_, s)) => format!("cannot reach the last known primary at {}", s.primary_addr),

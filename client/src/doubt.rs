@@ -5,6 +5,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use mainstay_proto::typed::Level;
 use mainstay_proto::v1::{GetRequest, WriteResponse};
 
 use crate::attempt::Attempt;
@@ -87,7 +88,7 @@ impl InDoubtWrites {
     /// Notes an acknowledgement.
     pub(crate) fn note(&self, written: &WriteResponse) {
         let &WriteResponse { epoch, lsn, .. } = written;
-        let is_local = written.level == "local";
+        let is_local = written.level() == Level::Local;
         let mut state = self.lock();
         state.note(epoch, lsn, if is_local { written.commit_lsn } else { lsn });
         if epoch < state.epoch {

@@ -122,7 +122,7 @@ pub use fallback::Side;
 pub use history::History;
 pub use lease::Lease;
 pub use lock::Lock;
-pub use mainstay_proto::typed::{ErrorKind, Level, Mode, Part, Role, UserRole};
+pub use mainstay_proto::typed::{ErrorKind, Level, LinkState, Mode, Part, ReplicaState, Role, UserRole};
 pub use mainstay_proto::v1::{BusyCaller, BusyKey, Rates, SlowRequest, TrafficResponse};
 pub use mainstay_proto::v1::{ChildUsage, LogReader, UsageRequest, UsageResponse};
 pub use mainstay_proto::v1::{

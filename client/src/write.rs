@@ -230,7 +230,7 @@ impl Client {
         };
         // The LSNs of the second cluster are marked, and its epochs are its own.
         let is_here = self.fallback().is_none() || Side::First.position(done.lsn).is_ok();
-        if request.replicated && done.level == "local" {
+        if request.replicated && done.level() == Level::Local {
             // An older server has ignored the field.
             if !is_here || Box::pin(self.until_committed()).await.ok() != Some(done.epoch) {
                 let text = "the outcome is unknown: the primary has acknowledged the write, but it may not have reached the replicas";

@@ -153,6 +153,28 @@ words! {
         Joining = "joining",
     }
 
+    /// How a replica follows the primary.
+    ReplicaState {
+        /// It receives the log, and is not far behind.
+        Streaming = "streaming",
+        /// It receives the log, and is far behind.
+        CatchingUp = "catching up",
+        /// It fetches all data.
+        Seeding = "seeding",
+        /// It has no connection to the primary.
+        Disconnected = "disconnected",
+    }
+
+    /// How a cluster reads from a linked one.
+    LinkState {
+        /// It pulls the changes.
+        Following = "following",
+        /// It looks for the keys that differ.
+        Comparing = "comparing",
+        /// It cannot read from the other cluster.
+        Down = "down",
+    }
+
     /// What a user may do.
     UserRole {
         /// Everything.
@@ -234,6 +256,30 @@ impl v1::Member {
     #[must_use]
     pub fn part(&self) -> Part {
         self.part.as_str().into()
+    }
+}
+
+impl v1::PeerStatus {
+    /// The field `state` as an enum.
+    #[must_use]
+    pub fn state(&self) -> ReplicaState {
+        self.state.as_str().into()
+    }
+}
+
+impl v1::LinkStatus {
+    /// The field `state` as an enum.
+    #[must_use]
+    pub fn state(&self) -> LinkState {
+        self.state.as_str().into()
+    }
+}
+
+impl v1::WriteResponse {
+    /// The field `level` as an enum.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.level.as_str().into()
     }
 }
 

@@ -304,6 +304,8 @@ fn more_types_implement_the_promised_traits() {
     let Metadata { lease: _, fields: _ } = Metadata { lease: 0, fields: Vec::new() };
     let _: (Role, Mode) = (StatusResponse::default().role(), StatusResponse::default().mode());
     let _: (Part, UserRole) = (Member::default().part(), v1::User::default().role());
+    let _: mainstay_client::LinkState = v1::LinkStatus::default().state();
+    let _: mainstay_client::ReplicaState = v1::PeerStatus::default().state();
     let _: [Option<std::time::SystemTime>; 2] =
         [KeyChange::default().commit_time(), HistoryResponse::default().complete_since()];
     let _: [&'static str; 2] = [ErrorKind::NotPrimary.as_str(), Level::Local.as_str()];

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
+use mainstay_proto::typed::{Mode, ReplicaState};
 use mainstay_status::format::plural::{counted, counted_as};
 use serde_json::Value;
 
@@ -200,6 +201,10 @@ impl<'a> ScenarioRun<'a> {
 }
 
 impl ScenarioRun<'_> {
+    fn is_async(&self) -> bool {
+        Mode::from(self.mode.as_str()) == Mode::Async
+    }
+
     /// Returns the mode as reports name it. `modes` runs `async` twice, so it names the bound.
     fn mode_name(&self) -> String {
         match self.options.max_lag.filter(|_| self.scenario == Scenario::Modes) {
@@ -392,7 +397,7 @@ impl ScenarioRun<'_> {
                 let _ = client.switch_over(node.into()).await;
                 return None;
             }
-            status.peers.iter().all(|p| p.state == "streaming").then_some(status.epoch)
+            status.peers.iter().all(|p| p.state() == ReplicaState::Streaming).then_some(status.epoch)
         };
         let epoch = wait_for(&format!("node {node} to become the primary"), STEP_TIMEOUT, leads).await?;
         if self.faults_us.is_empty() {

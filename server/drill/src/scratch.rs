@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mainstay_client::{Client, StatusResponse};
+use mainstay_proto::typed::Role;
 use tokio::time::Instant;
 
 use super::network::{Network, ProxiedNode};
@@ -425,7 +426,7 @@ pub(super) async fn wait_for_full_recovery(
 /// Returns the reachable primary with the highest epoch.
 pub(super) async fn primary(client: &Client) -> Option<(String, StatusResponse)> {
     let answers = client.status_all().await.into_iter().filter_map(|(e, s)| Some((e, s.ok()?)));
-    answers.filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch)
+    answers.filter(|(_, s)| s.role() == Role::Primary).max_by_key(|(_, s)| s.epoch)
 }
 
 fn is_full(s: &StatusResponse, peers: usize, archived: bool, goal: u64) -> bool {

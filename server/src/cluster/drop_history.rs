@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1::{StatusResponse, StorageStatus};
 use mainstay_status::format::{size, time};
 use mainstay_status::{self as status, EndpointResponse};
@@ -104,7 +105,8 @@ fn report(lsn: u64, before: &[EndpointResponse], now: &[EndpointResponse]) -> Re
             log_bytes: has.map(|s| s.log_bytes),
         }
     };
-    let has_data = |(_, answer): &&EndpointResponse| !answer.as_ref().is_ok_and(|status| status.role == "witness");
+    let has_data =
+        |(_, answer): &&EndpointResponse| !answer.as_ref().is_ok_and(|status| status.role() == Role::Witness);
     Report { lsn, nodes: now.iter().filter(has_data).map(node).collect() }
 }
 

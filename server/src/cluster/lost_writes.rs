@@ -6,6 +6,7 @@ use std::path::Path;
 use clap::Args;
 use mainstay_client::{Change, Client, LostChanges, LostWrites, Operation};
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::Role;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_status::recovery::{self, RecoverySummary};
@@ -129,7 +130,7 @@ async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> 
     let mut diagnoses = Vec::new();
     for (addr, status) in ask(global).await? {
         let found = match &status {
-            Ok(s) if s.role == "witness" => continue,
+            Ok(s) if s.role() == Role::Witness => continue,
             Ok(s) => {
                 // The first release does not know this call, and has no recoveries.
                 diagnoses.extend(client.diagnose(&addr, u64::MAX).await.ok());

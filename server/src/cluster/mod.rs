@@ -12,6 +12,7 @@ use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_client::LossPolicy;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::{check_bound, parse_loss, parse_max_lag};
+use mainstay_proto::typed::{Mode, Role};
 use mainstay_proto::v1::StatusResponse;
 use mainstay_replication::policy::MaxLag;
 use mainstay_status::facts::PrimaryFacts;
@@ -275,12 +276,18 @@ pub(crate) async fn run(global: &GlobalArgs, command: ClusterCommand) -> anyhow:
     }
 }
 
+impl ModeArgs {
+    fn mode(&self) -> Mode {
+        self.mode.as_str().into()
+    }
+}
+
 async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let answers = mainstay_status::ask(&client).await;
     let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     // A flag that is left out keeps its value, unless the mode changes. Plain `async` removes the bound.
-    let now = known.max_by_key(|s| (s.epoch, s.role == "primary")).filter(|s| s.mode == args.mode);
+    let now = known.max_by_key(|s| (s.epoch, s.role() == Role::Primary)).filter(|s| s.mode == args.mode);
     let bound = now.and_then(|s| s.bounded_loss).filter(|_| args.max_lag.is_some() || args.loss.is_some());
     let accepts_loss = args.loss.unwrap_or(bound.is_some_and(|b| b.automatic));
     let max_lag = args.max_lag.or_else(|| max_lag_of(&bound?.max_lag?));
@@ -288,7 +295,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
     let (loss, name) = if accepts_loss { (LossPolicy::Auto, "auto") } else { (LossPolicy::Never, "never") };
     match max_lag {
         Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
-        None if args.mode == "sync" && args.min_in_sync.is_none() => {
+        None if args.mode() == Mode::Sync && args.min_in_sync.is_none() => {
             if let Some(min_in_sync) = kept_minimum(&connect::primary_status(global).await?) {
                 client.set_mode(&args.mode, min_in_sync).await?;
             }
@@ -304,7 +311,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
         min_in_sync = Some(after.min_in_sync).filter(|n| *n > 0).or(min_in_sync);
         warnings.extend(if_lost::worse(&PrimaryFacts::new(before), &PrimaryFacts::new(&after)));
     }
-    let min_in_sync = min_in_sync.filter(|_| args.mode == "sync");
+    let min_in_sync = min_in_sync.filter(|_| args.mode() == Mode::Sync);
     print(
         global,
         ChangeOutput { mode: Some(&args.mode), min_in_sync, warnings: &warnings, ..ChangeOutput::default() },
@@ -312,7 +319,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
             let warnings: String = warnings.iter().map(|text| format!("\nwarning: {text}")).collect();
             let bound = match max_lag {
                 Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
-                None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
+                None if args.mode() == Mode::Async => " without a bound and without an automatic failover".to_owned(),
                 None => min_in_sync.map(|n| format!(" --min-in-sync {n}")).unwrap_or_default(),
             };
             format!(
@@ -327,7 +334,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
 /// Says why `--min-in-sync` does not apply as given. Released versions accept these values, so they are no error.
 fn ignored_minimum(args: &ModeArgs) -> Option<&'static str> {
     match args.min_in_sync? {
-        _ if args.mode != "sync" => Some("--min-in-sync has an effect only in mode sync"),
+        _ if args.mode() != Mode::Sync => Some("--min-in-sync has an effect only in mode sync"),
         0 => Some("--min-in-sync 0 counts as 1, so the primary can commit writes alone"),
         _ => None,
     }
@@ -335,10 +342,10 @@ fn ignored_minimum(args: &ModeArgs) -> Option<&'static str> {
 
 /// Returns the minimum for a plain `cluster mode sync`, or `None` if any request might change the present one.
 fn kept_minimum(primary: &StatusResponse) -> Option<u32> {
-    match (&*primary.mode, primary.min_in_sync) {
+    match (primary.mode(), primary.min_in_sync) {
         // Releases up to 0.3.0 do not report it.
-        ("sync", 0) => None,
-        ("sync", present) => Some(present),
+        (Mode::Sync, 0) => None,
+        (Mode::Sync, present) => Some(present),
         _ => Some(1),
     }
 }
@@ -351,7 +358,7 @@ fn print(global: &GlobalArgs, value: impl Serialize, text: impl FnOnce() -> Stri
 async fn members(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let answers = ask(global).await?;
     let answers = answers.iter().filter_map(|(_, r)| r.as_ref().ok());
-    let newest = answers.max_by_key(|s: &&StatusResponse| (s.epoch, s.role == "primary"));
+    let newest = answers.max_by_key(|s: &&StatusResponse| (s.epoch, s.role() == Role::Primary));
     let member = |m: &mainstay_proto::v1::Member| Member {
         node: m.node_id,
         part: m.part.clone(),
@@ -409,7 +416,7 @@ fn without_repository(s: &StatusResponse) -> Option<String> {
 
 /// The addresses of the nodes that a promotion tries, in order.
 fn nodes_to_promote(mut nodes: Vec<(String, StatusResponse)>, destroyed: &[u64]) -> anyhow::Result<Vec<String>> {
-    for (addr, primary) in nodes.iter().filter(|(_, s)| s.role == "primary") {
+    for (addr, primary) in nodes.iter().filter(|(_, s)| s.role() == Role::Primary) {
         let advice = match primary.outage {
             None => "`mainstay cluster switchover` moves the role without losing a write",
             Some(_) if destroyed.is_empty() => "it cannot commit, and `mainstay status` says how to go on",
@@ -417,9 +424,9 @@ fn nodes_to_promote(mut nodes: Vec<(String, StatusResponse)>, destroyed: &[u64])
         };
         return Err(usage(format!("{addr} is primary; {advice}")));
     }
-    if nodes.iter().any(|(_, s)| s.role == "primary") {
+    if nodes.iter().any(|(_, s)| s.role() == Role::Primary) {
         // If it refuses, a replica that is cut off from it must not be promoted instead.
-        nodes.retain(|(_, s)| s.role == "primary");
+        nodes.retain(|(_, s)| s.role() == Role::Primary);
     }
     nodes.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
     Ok(nodes.into_iter().map(|(addr, _)| addr).collect())

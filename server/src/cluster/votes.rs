@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::Part;
 use mainstay_proto::v1::Member;
 use mainstay_replication::core::SPARE_AFTER_RANGE;
 use mainstay_status::format::size;
@@ -85,12 +86,12 @@ pub(super) async fn replace(global: &GlobalArgs, args: ReplaceArgs) -> anyhow::R
         return Err(usage("a node cannot replace itself; to replace its disk, start it with an empty data directory"));
     }
     // The primary checks this, too, but only after the long wait.
-    let part = member(global, old).await?.0.part;
-    if part != "voter" {
-        let what = format!("node {old} is no voter with data (its part is {part})");
+    let replaced = member(global, old).await?.0;
+    if replaced.part() != Part::Voter {
+        let what = format!("node {old} is no voter with data (its part is {})", replaced.part);
         return Err(hint(what, &format!("remove it with `mainstay cluster remove {old}`")));
     }
-    if member(global, new).await?.0.part == "voter" {
+    if member(global, new).await?.0.part() == Part::Voter {
         let what = format!("node {new} votes already, so the cluster would have one voter less");
         let next =
             format!("start a new node with --part learner, or shrink the cluster with `mainstay cluster remove {old}`");

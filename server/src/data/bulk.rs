@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use mainstay_client::{Client, Error, InDoubt, Write, Written};
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::Level;
 
 use super::put::AckLevel;
 use crate::failure::HintedError;
@@ -31,7 +32,7 @@ impl BulkWriter {
         let is_early = self.is_acknowledged_early.load(Ordering::Relaxed);
         let done =
             self.client.write_skipping(if is_early { write.replicated() } else { self.ack.apply(write) }).await?;
-        if done.0.level == "local" && self.ack == AckLevel::Committed {
+        if done.0.level() == Level::Local && self.ack == AckLevel::Committed {
             self.is_acknowledged_early.store(true, Ordering::Relaxed);
         }
         Ok(done)

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::LinkState;
 use mainstay_proto::v1::{LinkComparison, ListLinksResponse};
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
@@ -144,10 +145,10 @@ async fn until_compared(global: &GlobalArgs, client: &Client, link: &str) -> any
             break Err(anyhow::anyhow!("the link to {link} was removed"));
         };
         // After a failover, the new primary may not know the comparison.
-        if status.state == "following" && !joining && status.comparison.is_none_or(|c| c.finished) {
+        if status.state() == LinkState::Following && !joining && status.comparison.is_none_or(|c| c.finished) {
             break Ok(status.comparison.unwrap_or_default());
         }
-        if status.state != "down" {
+        if status.state() != LinkState::Down {
             last_up = Instant::now();
         } else if last_up.elapsed() > global.timeout {
             let what = format!("the link to {link} is down: {}", status.last_error);

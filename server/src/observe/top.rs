@@ -9,6 +9,7 @@ use mainstay_client::{Client, ErrorKind};
 use mainstay_node::codes::Exit;
 use mainstay_node::metrics::callers::CallerTotals;
 use mainstay_node::metrics::read::{Histogram, durations};
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::events::{Event, Level};
 use mainstay_status::format::time;
@@ -272,7 +273,7 @@ fn nodes(nodes: &[NodeRow]) -> Vec<Line> {
     let tone = |i: usize| match i.checked_sub(1).and_then(|i| nodes.get(i)) {
         None => Tone::Quiet,
         Some(node) if node.role == "unreachable" || !node.trouble.is_empty() => Tone::Bad,
-        Some(node) if node.role == "primary" => Tone::Good,
+        Some(node) if Role::from(node.role.as_str()) == Role::Primary => Tone::Good,
         Some(_) => Tone::Plain,
     };
     table.lines().enumerate().map(|(i, text)| vec![(tone(i), text.to_owned())]).collect()

@@ -2,6 +2,7 @@
 
 use mainstay_client::{BusyKey, Client, Error, Rates, SlowRequest, TrafficResponse};
 use mainstay_node::service::prefix_end;
+use mainstay_proto::typed::Role;
 use mainstay_status::EndpointResponse;
 use mainstay_status::format::size::{bytes, millis};
 use mainstay_status::format::text::escaped;
@@ -24,7 +25,7 @@ pub(super) struct ClusterTraffic {
 
 /// Asks the nodes that are up and have data.
 pub(super) async fn ask(client: &Client, answers: &[EndpointResponse], separator: &str) -> ClusterTraffic {
-    let nodes = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(|status| status.role != "witness"));
+    let nodes = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(|status| status.role() != Role::Witness));
     let asked =
         nodes.map(|(addr, _)| async move { client.traffic(addr, separator).await.map_err(|e| (addr.clone(), e)) });
     let (mut all, mut missing) = (Vec::new(), Vec::new());

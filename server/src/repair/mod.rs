@@ -9,6 +9,7 @@ use clap::Args;
 use futures::Stream;
 use mainstay_client::{Client, DamagedTable, ListDamageResponse, StatusResponse};
 use mainstay_node::codes::Exit;
+use mainstay_proto::typed::{Part, ReplicaState, Role};
 use mainstay_proto::v1::{ArchiveStatus, Member, PeerStatus};
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
@@ -353,8 +354,8 @@ async fn nodes_of(
         }
     }
     // A witness alone gets the error that it has no data.
-    if all.iter().any(|(_, status)| status.role != "witness") {
-        all.retain(|(_, status)| status.role != "witness");
+    if all.iter().any(|(_, status)| status.role() != Role::Witness) {
+        all.retain(|(_, status)| status.role() != Role::Witness);
     }
     Ok((all, silent))
 }
@@ -440,7 +441,8 @@ fn exit_code(report: &DamageReport, dry_run: bool) -> anyhow::Result<Exit> {
 fn with_advice(nodes: Vec<(&String, &StatusResponse, NodeDamage)>) -> Vec<NodeDamage> {
     let damaged: Vec<_> = nodes.iter().filter(|(.., node)| node.damaged()).map(|(_, s, _)| s.node_id).collect();
     // The primary knows most about the backups.
-    let archive = nodes.iter().max_by_key(|(_, s, _)| s.role == "primary").and_then(|(_, s, _)| s.archive.as_ref());
+    let archive =
+        nodes.iter().max_by_key(|(_, s, _)| s.role() == Role::Primary).and_then(|(_, s, _)| s.archive.as_ref());
     let advise = |(addr, status, node): (&String, _, NodeDamage)| NodeDamage {
         next: node.damaged().then(|| next_step(addr, status, &node, &damaged, archive)),
         ..node
@@ -459,18 +461,19 @@ fn next_step(
     let me = s.node_id;
     // A damaged primary cannot transfer its data. So a node that does not vote yet helps only if the log lets it catch up.
     let is_stuck = |m: &Member| {
-        let follows = |p: &PeerStatus| p.node_id == m.node_id && p.durable_lsn > 0 && p.state != "seeding";
-        s.role == "primary" && m.part != "voter" && !s.peers.iter().any(follows)
+        let follows =
+            |p: &PeerStatus| p.node_id == m.node_id && p.durable_lsn > 0 && p.state() != ReplicaState::Seeding;
+        s.role() == Role::Primary && m.part() != Part::Voter && !s.peers.iter().any(follows)
     };
-    let other = |parts: &[&str]| {
-        s.members.iter().find(|m| !damaged.contains(&m.node_id) && parts.contains(&&*m.part) && !is_stuck(m))
+    let other = |parts: &[Part]| {
+        s.members.iter().find(|m| !damaged.contains(&m.node_id) && parts.contains(&m.part()) && !is_stuck(m))
     };
-    if damaged.len() > 1 && other(&["voter", "joining", "learner", "spare"]).is_none() {
+    if damaged.len() > 1 && other(&[Part::Voter, Part::Joining, Part::Learner, Part::Spare]).is_none() {
         return last_resort(&format!("node {me} has no intact replicas"), archive, damage);
     }
     // A primary fetches data only after another voter has taken over.
-    if s.role == "primary" && other(&["voter", "joining"]).is_none() {
-        return match other(&["learner", "spare"]) {
+    if s.role() == Role::Primary && other(&[Part::Voter, Part::Joining]).is_none() {
+        return match other(&[Part::Learner, Part::Spare]) {
             Some(m) => format!(
                 "node {me} is the only voter with data; run `mainstay cluster add-voter {}`, so that it can hand over and fetch all data",
                 m.node_id

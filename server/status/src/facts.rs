@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use mainstay_engine::limits::records_between;
+use mainstay_proto::typed;
 use mainstay_proto::v1::{self, StatusResponse};
 use mainstay_replication::policy::{MaxLag, Policy};
 use mainstay_replication::rule::{self, CommitRule, DiskId, Mode, NodeId, Part};
@@ -423,14 +424,14 @@ impl NodeFacts {
     /// Reads the answer of a node.
     #[must_use]
     pub fn new(s: &StatusResponse) -> Self {
-        let role = match (s.role.as_str(), &s.standby) {
-            ("standby", Some(standby)) => Role::Standby(StandbyFacts::new(standby)),
-            ("primary", _) => Role::Primary(Box::new(PrimaryFacts::new(s))),
-            ("replica", _) => Role::Replica,
-            ("candidate", _) => Role::Candidate,
-            ("joining", _) => Role::Joining,
-            ("witness", _) => Role::Witness,
-            (other, _) => Role::Other(other.to_owned()),
+        let role = match (s.role(), &s.standby) {
+            (typed::Role::Standby, Some(standby)) => Role::Standby(StandbyFacts::new(standby)),
+            (typed::Role::Primary, _) => Role::Primary(Box::new(PrimaryFacts::new(s))),
+            (typed::Role::Replica, _) => Role::Replica,
+            (typed::Role::Candidate, _) => Role::Candidate,
+            (typed::Role::Joining, _) => Role::Joining,
+            (typed::Role::Witness, _) => Role::Witness,
+            _ => Role::Other(s.role.clone()),
         };
         let remote = |r: &v1::RemoteData| RemoteTableFacts {
             repository: r.repository.clone(),
@@ -449,7 +450,7 @@ impl NodeFacts {
             format: s.format.max(1),
             newest_format: s.newest_format.max(1),
             mode: s.mode.clone(),
-            min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode == "sync"),
+            min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode() == typed::Mode::Sync),
             history: text(&s.cluster_id).map(|cluster| DataIdentity { cluster, timeline: s.timeline.clone() }),
             lsns: Watermarks {
                 durable: s.durable_lsn,

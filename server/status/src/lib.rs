@@ -30,6 +30,7 @@ pub mod usage;
 mod zones;
 
 use mainstay_client::Client;
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1::{ArchiveStatus, StatusResponse};
 
 pub use failovers::failover_loss_text;
@@ -68,7 +69,7 @@ fn chain(e: &dyn std::error::Error) -> String {
 #[must_use]
 pub fn primary(answers: &[EndpointResponse]) -> Option<(&str, &StatusResponse)> {
     let up = answers.iter().filter_map(|(e, r)| Some((e.as_str(), r.as_ref().ok()?)));
-    up.filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch)
+    up.filter(|(_, s)| s.role() == Role::Primary).max_by_key(|(_, s)| s.epoch)
 }
 
 /// Returns the URL that opens the repository of a node. Older releases leave out its options, and without `endpoint` it would name

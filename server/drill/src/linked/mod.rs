@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use mainstay_client::{Client, Side, Switching};
+use mainstay_proto::typed::LinkState;
 use mainstay_status::format::plural::{counted, counted_as};
 
 use super::fault::{Sabotage, lose_region};
@@ -197,7 +198,8 @@ impl<'a> LinkedRun<'a> {
         let invitation = self.clients[0].invite_link(NAMES[0], &addresses[0]).await?;
         self.clients[1].join_link(invitation, NAMES[1], &addresses[1], false).await?;
         for client in &self.clients {
-            let works = |link: &mainstay_client::LinkStatus| link.state == "following" && link.rpo_ms.is_some();
+            let works =
+                |link: &mainstay_client::LinkStatus| link.state() == LinkState::Following && link.rpo_ms.is_some();
             wait_for("the link", STEP_TIMEOUT, || async { client.links().await.ok()?.links.into_iter().find(works) })
                 .await?;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mainstay_client::{Client, StatusResponse};
+use mainstay_proto::typed::Part;
 use mainstay_status::format::plural::counted;
 use mainstay_status::{self as status, EndpointResponse};
 use tokio::time::Instant;
@@ -41,7 +42,7 @@ pub(super) fn examine(answers: &[EndpointResponse], lsn: u64, failures: u32) -> 
         if node.epoch != primary.epoch || primary.peers.iter().any(|p| p.node_id == id && !p.connected) {
             return Err(format!("node {id} is not connected to the primary"));
         }
-        if member.part == "joining" || member.part != "witness" && node.durable_lsn < lsn {
+        if member.part() == Part::Joining || member.part() != Part::Witness && node.durable_lsn < lsn {
             return Err(format!("node {id} has not caught up"));
         }
         starts.push(node.starts);

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_client::Level;
 use mainstay_client::{Client, LossPolicy};
 use mainstay_replication::policy::MaxLag;
 use mainstay_status::format::plural::counted;
@@ -114,7 +115,10 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
             run.broken
                 .push(format!("epoch {epoch} lost {time:.3?} and {bytes} bytes of writes; the bound is {max_lag}"));
         }
-        if lost.iter().any(|a| matches!(&a.reply, Reply::Acked { level, .. } if level != "local")) {
+        if lost
+            .iter()
+            .any(|a| matches!(&a.reply, Reply::Acked { level, .. } if Level::from(level.as_str()) != Level::Local))
+        {
             run.broken.push(format!("epoch {epoch} lost a write that was acknowledged as committed"));
         }
         // `time` is too short by the latency of a write, so report the time between the acknowledgements.

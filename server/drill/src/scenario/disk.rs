@@ -107,7 +107,7 @@ pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackDa
     run.make_primary(&client, NODE).await?;
     stall_repeatedly(run, &client, &mut freezer).await?;
     // In mode `async`, a failover could lose writes.
-    if run.mode != "async" {
+    if !run.is_async() {
         stall_until_failover(run, &cluster, &client, &mut freezer).await?;
     }
     drop(freezer);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use futures::future::select_ok;
 use mainstay_client::Client;
+use mainstay_proto::typed::Role;
 use rustix::process::Signal;
 
 use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
@@ -98,7 +99,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
             recover(run, &mut cluster, &client, *fault).await?;
         }
     }
-    if run.mode == "async" && run.scenario != Scenario::RollingRestart {
+    if run.is_async() && run.scenario != Scenario::RollingRestart {
         run.results.push(format!(
             "no other node takes over; after {} s, an operator brings back the primary with its disk",
             OPERATOR_TAKES.as_secs()
@@ -120,7 +121,7 @@ pub(super) async fn recover(
     let primary = u32::try_from(primary)?;
     let id = if let Fault::Stop(id) = fault { id } else { primary };
     let hits_primary = id == primary;
-    let needs_operator = hits_primary && run.mode == "async";
+    let needs_operator = hits_primary && run.is_async();
     let old_epoch = if hits_primary && !(needs_operator && fault.keeps_process()) { epoch } else { 0 };
 
     let what = fault.describe(id);
@@ -185,7 +186,7 @@ pub(super) async fn new_primary(cluster: &ScratchCluster, old: u32, client: &Cli
     let looking = cluster.nodes.iter().filter(|n| n.id != old).map(|node| {
         let leads = move || async move {
             let status = client.status(&node.client).await.ok()?;
-            (status.role == "primary" && status.epoch > epoch).then_some(())
+            (status.role() == Role::Primary && status.epoch > epoch).then_some(())
         };
         Box::pin(wait_for("another primary", STEP_TIMEOUT, leads))
     });

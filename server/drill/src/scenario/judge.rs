@@ -13,7 +13,7 @@ impl ScenarioRun<'_> {
         match self.scenario {
             scenario if scenario.loses_region() => AllowedLoss::Tail,
             Scenario::PrimaryCrash if self.options.max_lag.is_some() => AllowedLoss::Tail,
-            Scenario::Modes if self.mode == "async" => AllowedLoss::Tail,
+            Scenario::Modes if self.is_async() => AllowedLoss::Tail,
             _ => AllowedLoss::Nothing,
         }
     }

@@ -72,7 +72,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 }
 
 fn needs_operator(run: &ScenarioRun<'_>) -> bool {
-    run.mode == "async" && run.options.max_lag.is_none()
+    run.is_async() && run.options.max_lag.is_none()
 }
 
 /// Starts the load, and measures its latency with all replicas healthy, and with a slow one.

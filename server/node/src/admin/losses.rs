@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1;
 use mainstay_replication::core::{LogEnd, UnplannedFailover};
 use mainstay_replication::driver::{Driver, RoleName};
@@ -103,7 +104,7 @@ pub struct FailoverLosses(Arc<Mutex<Vec<LossRecord>>>);
 impl FailoverLosses {
     pub(super) fn add_to_status(&self, out: &mut v1::StatusResponse) {
         let all = self.0.lock();
-        let mut messages = all.iter().map(LossRecord::message).filter(|_| out.role == "primary");
+        let mut messages = all.iter().map(LossRecord::message).filter(|_| out.role() == Role::Primary);
         let last = messages.next();
         let earlier = messages.filter(|loss| loss.records != Some(0)).collect();
         (out.failover_loss, out.earlier_losses) = (last, earlier);

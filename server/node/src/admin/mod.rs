@@ -21,6 +21,7 @@ use mainstay_backup::owner::ExpectedWrites;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
+use mainstay_proto::typed::{Mode, Part, Role};
 use mainstay_proto::v1;
 use mainstay_replication::core::ForcedPromotion;
 use mainstay_replication::driver::{Driver, RoleName};
@@ -153,12 +154,14 @@ impl Node {
         let mut status = report::report(self).await;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
-        if let Some(store) = self.driver.store().cloned().filter(|_| status.role == "primary" && self.checks_users) {
+        if let Some(store) =
+            self.driver.store().cloned().filter(|_| status.role() == Role::Primary && self.checks_users)
+        {
             let suspended =
                 self.disk_query.query(move || suspended_users(&store.view(), store.identity().timeline).ok()).await;
             status.users = Some(v1::UsersStatus { suspended });
         }
-        if status.role == "primary" && self.links.has_had_links() {
+        if status.role() == Role::Primary && self.links.has_had_links() {
             let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
             status.links = links.ok().and_then(Result::ok);
             status.link_rpo_ms = u64::try_from(self.link_rpo.as_millis()).unwrap_or(u64::MAX);
@@ -212,7 +215,7 @@ impl Node {
     pub async fn checks(&self) -> [ReadinessCheck; 3] {
         let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
         let mut status = self.report().await;
-        if status.role != "primary" && !self.driver.cluster().has_live_primary {
+        if status.role() != Role::Primary && !self.driver.cluster().has_live_primary {
             // The status names a dead primary until another one is elected.
             status.primary_id = 0;
         }
@@ -370,22 +373,22 @@ fn is_caught_up(s: &v1::StatusResponse, data_age: Option<Duration>) -> bool {
         return standby.lag_ms.is_some();
     }
     let is_recent = data_age.is_some_and(|age| age <= CAUGHT_UP_AGE);
-    let counts = |m: &v1::Member| match m.part.as_str() {
-        "witness" => true,
-        "learner" | "spare" => is_recent,
-        "voter" => is_recent && (m.in_sync || s.mode != "sync"),
+    let counts = |m: &v1::Member| match m.part() {
+        Part::Witness => true,
+        Part::Learner | Part::Spare => is_recent,
+        Part::Voter => is_recent && (m.in_sync || s.mode() != Mode::Sync),
         _ => false,
     };
     let mut own = s.members.iter().filter(|m| m.node_id == s.node_id).peekable();
-    s.role == "primary" || own.peek().is_some() && own.all(counts)
+    s.role() == Role::Primary || own.peek().is_some() && own.all(counts)
 }
 
 fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> [ReadinessCheck; 3] {
     let problem = |is_bad: bool, what| is_bad.then_some(what);
     let behind = problem(!has_caught_up, "this node has not caught up since its start");
-    let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role == "candidate");
+    let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role() == Role::Candidate);
     [
-        ("data", problem(s.role == "joining", "this node has no data yet").or(behind)),
+        ("data", problem(s.role() == Role::Joining, "this node has no data yet").or(behind)),
         ("primary", problem(lacks_primary, "no primary is known, so writes wait")),
         ("disk", problem(refuses_writes, "the disk is full, so this node rejects writes")),
     ]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Error, Lsn};
+use mainstay_proto::typed::LinkState;
 use mainstay_proto::v1::{FindPrimaryResponse, LinkStatus, LinkedCluster, ListLinksResponse};
 use mainstay_tasks::blocking;
 use tokio::time::Instant;
@@ -54,17 +55,17 @@ fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> Lin
     let is_comparing = link.position.compare_from.is_some() || live.comparison.is_some_and(|c| !c.finished);
     let is_read = live.reader(link).is_some_and(|reader| reader.is_open);
     let state = match &live.down {
-        None if live.position.is_some() && is_comparing => "comparing",
-        None if live.position.is_some() => "following",
-        _ => "down",
+        None if live.position.is_some() && is_comparing => LinkState::Comparing,
+        None if live.position.is_some() => LinkState::Following,
+        _ => LinkState::Down,
     };
     let (since, last_error) = live.down.unwrap_or_else(|| (Instant::now(), String::new()));
     LinkStatus {
         cluster: Some(link.cluster()),
         addresses: link.contact.addresses.clone(),
-        state: state.to_owned(),
+        state: state.to_string(),
         last_error,
-        down_ms: if state == "down" { millis(since.elapsed()) } else { 0 },
+        down_ms: if state == LinkState::Down { millis(since.elapsed()) } else { 0 },
         is_read,
         rpo_ms: missing.map(|(first, _)| {
             first.map_or(0, |ts| u64::try_from(store.time_since(ts).as_micros().div_ceil(1000)).unwrap_or(u64::MAX))

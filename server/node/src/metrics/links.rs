@@ -1,5 +1,6 @@
 //! Metrics of a primary's links to other clusters.
 
+use mainstay_proto::typed::LinkState;
 use mainstay_proto::v1::{LinkStatus, StatusResponse};
 use mainstay_status::links::{compared_keys, name};
 
@@ -10,7 +11,11 @@ pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     let each = |value: fn(&LinkStatus) -> Option<f64>| {
         all.links.iter().filter_map(move |l| Some((vec![("link", name(l.cluster.as_ref()).to_owned())], value(l)?)))
     };
-    m.gauges("link_up", "1 if this cluster reads from the other one", each(|l| Some(f64::from(l.state != "down"))));
+    m.gauges(
+        "link_up",
+        "1 if this cluster reads from the other one",
+        each(|l| Some(f64::from(l.state() != LinkState::Down))),
+    );
     m.gauges(
         "link_rpo_seconds",
         "Age of the oldest write that the other cluster has not confirmed",

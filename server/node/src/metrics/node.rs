@@ -1,5 +1,6 @@
 //! Metrics from the node's status: its role, the other nodes, and what a failure would lose.
 
+use mainstay_proto::typed::{Mode, Role};
 use mainstay_proto::v1::{ArchiveStatus, RepositoryCheck, StatusResponse};
 use mainstay_status::facts::{ArchiveFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
 use mainstay_status::{Kind, PotentialLoss, judge_node, spares};
@@ -32,14 +33,15 @@ pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
         m.gauges("commit_mode_info", "Commit mode of the cluster; always 1", [(label("mode", &s.mode), 1.0)]);
     }
     let help = "Mode sync: minimum number of copies of an acknowledged write";
-    m.gauge("min_in_sync", help, (s.mode == "sync").then(|| f64::from(s.min_in_sync)));
+    m.gauge("min_in_sync", help, (s.mode() == Mode::Sync).then(|| f64::from(s.min_in_sync)));
     let lsns = [
         ("appended", s.appended_lsn),
         ("durable", s.durable_lsn),
         ("committed", s.commit_lsn),
         ("applied", s.applied_lsn),
     ];
-    let lsns = lsns.iter().filter(|_| s.role != "witness").map(|(stage, lsn)| (label("stage", stage), *lsn as f64));
+    let lsns =
+        lsns.iter().filter(|_| s.role() != Role::Witness).map(|(stage, lsn)| (label("stage", stage), *lsn as f64));
     m.gauges("lsn", "Last record that reached each stage on this node", lsns);
     let node = NodeFacts::new(s);
     let findings = judge_node(&node);

@@ -9,6 +9,7 @@ mod links;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_proto::typed::Role;
 use mainstay_proto::v1::{PeerStatus, StatusResponse};
 use mainstay_status::facts::{self, PrimaryFacts};
 use mainstay_status::max_lag::max_lag_of;
@@ -112,7 +113,7 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         let status = node.report().await;
         let disk = node.storage_facts().await.map(|s| s.disk());
         let now = began.elapsed();
-        let is_primary = status.role == "primary";
+        let is_primary = status.role() == Role::Primary;
         let new_role =
             EventDetails { epoch: Some(status.epoch), primary: Some(status.primary_id), ..EventDetails::default() };
         for (kind, text) in observer.compare(status, disk, now) {
@@ -155,7 +156,7 @@ impl Observer {
                 Kind::BackupProblem,
                 format!("backups depend on whether this node is the primary: {}", s.backup_problem),
             )),
-            Some(false) if s.role == "primary" => {}
+            Some(false) if s.role() == Role::Primary => {}
             Some(false) => out.push((Kind::BackupProblemEnded, "this node could continue the backups".to_owned())),
             None => {}
         }
@@ -163,7 +164,7 @@ impl Observer {
         if let Some(disk) = disk {
             self.compare_disk(disk, now, &mut out);
         }
-        if s.role == "primary" {
+        if s.role() == Role::Primary {
             self.compare_findings(&s, now, &mut out);
             self.compare_cluster(&s, now, &mut out);
         } else {
@@ -175,16 +176,16 @@ impl Observer {
     }
 
     fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
-        let is_settled = s.primary_id != 0 && s.role != "candidate";
-        match self.no_primary.update(!is_settled && s.role != "standby", now, MISSING_AFTER) {
+        let is_settled = s.primary_id != 0 && s.role() != Role::Candidate;
+        match self.no_primary.update(!is_settled && s.role() != Role::Standby, now, MISSING_AFTER) {
             Some(true) => out.push((Kind::PrimaryLost, "no primary is known, so writes wait".to_owned())),
             _ if !is_settled => {}
             _ if (&s.role, s.primary_id, s.epoch) == (&self.before.role, self.before.primary_id, self.before.epoch) => {
             }
-            _ if s.role == "primary" => {
+            _ if s.role() == Role::Primary => {
                 out.push((Kind::RoleChanged, format!("this node is the primary now (epoch {})", s.epoch)));
             }
-            _ if s.role == "joining" => {
+            _ if s.role() == Role::Joining => {
                 let text = format!("this node joins the cluster of node {} (epoch {})", s.primary_id, s.epoch);
                 out.push((Kind::RoleChanged, text));
             }
@@ -270,7 +271,7 @@ impl Observer {
         out.extend(
             spares::used(&PrimaryFacts::new(&self.before), &PrimaryFacts::new(s)).map(|text| (Kind::SpareUsed, text)),
         );
-        if self.before.role == "primary" {
+        if self.before.role() == Role::Primary {
             out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
         }
     }

@@ -1,5 +1,6 @@
 //! The rules for the links to other clusters.
 
+use mainstay_proto::typed::LinkState;
 use mainstay_proto::v1::ListLinksResponse;
 
 use crate::facts::LinkFacts;
@@ -26,7 +27,7 @@ pub fn judge_links(all: &ListLinksResponse) -> Vec<Finding> {
     }
     for link in &all.links {
         let mut found = |kind, what: &str| out.push(about(name(link.cluster.as_ref()), kind, what));
-        let is_down = link.state == "down";
+        let is_down = link.state() == LinkState::Down;
         if is_down {
             let why = if link.last_error.is_empty() { "it is connecting" } else { &link.last_error };
             found(Kind::LinkDown, &format!("down for {}: {why}", size::millis(link.down_ms)));

@@ -16,6 +16,7 @@ use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
+use mainstay_proto::typed::{ReplicaState, Role};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
@@ -204,7 +205,7 @@ fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
     out.remote_data = archive.remaining().map(remote_data);
     out.standby = archive.standby().map(|standby| standby.status());
     if out.standby.is_some() {
-        out.role = "standby".to_owned();
+        out.role = Role::Standby.to_string();
     }
 }
 
@@ -338,9 +339,9 @@ fn peer(m: &Member, known: Option<&PeerProgress>, head: u64) -> v1::PeerStatus {
     let p = known.cloned().unwrap_or_default();
     let lag_records = records_between(p.durable.0, head);
     let state = match (p.connected, lag_records > 10_000) {
-        (false, _) => "disconnected",
-        (true, true) => "catching up",
-        (true, false) => "streaming",
+        (false, _) => ReplicaState::Disconnected,
+        (true, true) => ReplicaState::CatchingUp,
+        (true, false) => ReplicaState::Streaming,
     };
     v1::PeerStatus {
         node_id: m.node.0,
@@ -350,7 +351,7 @@ fn peer(m: &Member, known: Option<&PeerProgress>, head: u64) -> v1::PeerStatus {
         lag_records,
         lag_ms: 0,
         lag_unknown: lag_records > 0,
-        state: state.to_owned(),
+        state: state.to_string(),
         copies_again: p.needs_another_transfer,
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_proto::typed::{LinkState, Role};
 use mainstay_proto::v1::{LinkStatus, StatusResponse};
 use mainstay_status::format::plural::counted;
 use mainstay_status::links::{compared_keys, name};
@@ -24,14 +25,14 @@ pub(super) struct LinkAlarms {
 
 impl LinkAlarms {
     pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
-        if s.role != "primary" {
+        if s.role() != Role::Primary {
             self.alarms.clear();
         }
         let Some(all) = &s.links else { return };
         let exists = |known: &String| all.links.iter().any(|link| name(link.cluster.as_ref()) == known);
         self.alarms.retain(|known, _| exists(known));
         self.conflicts.retain(|known, _| exists(known));
-        for link @ LinkStatus { state, last_error, comparison, .. } in &all.links {
+        for link @ LinkStatus { last_error, comparison, .. } in &all.links {
             let there = name(link.cluster.as_ref());
             let (reported, at) = self.conflicts.entry(there.to_owned()).or_default();
             // A link that was created again counts from 0.
@@ -45,7 +46,7 @@ impl LinkAlarms {
             }
             let [down, compares] = self.alarms.entry(there.to_owned()).or_default();
             let why = if last_error.is_empty() { "it is connecting" } else { last_error };
-            match down.update(state == "down", now, MISSING_AFTER) {
+            match down.update(link.state() == LinkState::Down, now, MISSING_AFTER) {
                 Some(true) => out.push((Kind::LinkLost, format!("the link to {there} is down: {why}"))),
                 Some(false) => out.push((Kind::LinkReturned, format!("the link to {there} works again"))),
                 None => {}

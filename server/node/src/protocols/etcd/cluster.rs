@@ -2,6 +2,7 @@
 
 use mainstay_proto::etcd::cluster_server::Cluster;
 use mainstay_proto::etcd::{Member, MemberListRequest, MemberListResponse};
+use mainstay_proto::typed::Part;
 use mainstay_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -38,5 +39,5 @@ impl Cluster for EtcdApi {
 
 /// Whether a member has no vote.
 pub(super) fn is_learner(member: &v1::Member) -> bool {
-    matches!(member.part.as_str(), "learner" | "spare" | "joining")
+    matches!(member.part(), Part::Learner | Part::Spare | Part::Joining)
 }

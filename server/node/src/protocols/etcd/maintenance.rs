@@ -9,6 +9,7 @@ use mainstay_proto::etcd::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, HashKvRequest,
     HashKvResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
+use mainstay_proto::typed::{Part, Role};
 use mainstay_proto::v1;
 use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -45,7 +46,7 @@ impl Maintenance for EtcdApi {
         let mut errors: Vec<_> = alarms(&node, storage.as_ref()).iter().map(describe).collect();
         // A replica names its last primary until there is another one [I13].
         let is_current = self.service().data_age().is_some_and(|age| age <= AGE_MAX);
-        let leader = if is_current || node.role == "witness" { node.primary_id } else { 0 };
+        let leader = if is_current || node.role() == Role::Witness { node.primary_id } else { 0 };
         if leader == 0 {
             errors.push(Status::from(Error::NoLeader).message().to_owned());
         }
@@ -92,7 +93,7 @@ impl Maintenance for EtcdApi {
         if node.primary_id != node.node_id {
             return Err(Error::NotLeader.into());
         }
-        if !node.members.iter().any(|m| m.node_id == to && m.part == "voter") {
+        if !node.members.iter().any(|m| m.node_id == to && m.part() == Part::Voter) {
             return Err(Error::BadTransferee.into());
         }
         if to != node.node_id {
