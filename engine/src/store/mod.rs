@@ -8,20 +8,17 @@ mod cluster_clock;
 mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
+mod disk_space;
 mod evidence;
 mod group;
-mod headroom;
 mod identity;
 mod maintain;
 mod pace;
 mod pending;
-mod reclaim;
 mod repair;
-mod room;
 mod scrub;
 mod scrub_progress;
 mod session;
-mod small;
 mod stats;
 mod submit;
 mod transact;
@@ -35,13 +32,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
+pub(crate) use disk_space::unless_short;
 pub use group::WriteGroup;
 pub use identity::Identity;
 pub use pace::{SizeClass, StallStats, Stalls};
 pub use repair::ClosedStore;
 pub use scrub::{ScrubPass, ScrubStats};
 pub use session::WriteId;
-pub(crate) use small::unless_short;
 pub use stats::{StoreStats, SubmitStats};
 pub use submit::Completion;
 pub use transact::{Newest, Transacted};
@@ -106,8 +103,8 @@ pub struct Store {
     wake_apply: Wake,
     throttle: pace::WriteThrottle,
     space: Arc<SpaceBudget>,
-    headroom: headroom::WriteHeadroom,
-    small: small::SpaceReclaimer,
+    headroom: disk_space::WriteHeadroom,
+    small: disk_space::SpaceReclaimer,
     scrub: scrub::ScrubState,
     saved_damage: damage::SavedDamageList,
     wake_memtable_flush: Wake,
@@ -276,8 +273,8 @@ impl Store {
             wake_apply: Wake::new(),
             throttle: pace::WriteThrottle::default(),
             space: Arc::new(SpaceBudget::new(&env.fs, dir, options)),
-            headroom: headroom::WriteHeadroom::default(),
-            small: small::SpaceReclaimer::new(),
+            headroom: disk_space::WriteHeadroom::default(),
+            small: disk_space::SpaceReclaimer::new(),
             scrub: scrub::ScrubState::recall(&env, dir),
             saved_damage: damage::SavedDamageList::default(),
             wake_memtable_flush: tree.flush_wake(),

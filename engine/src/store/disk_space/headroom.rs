@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use super::Store;
 use crate::batch::Batch;
 use crate::error::{Error, Result, Shortage};
 use crate::lsn::Lsn;
 use crate::space::Room;
+use crate::store::Store;
 
 /// The free space is measured again after writes of this fraction of a log segment.
 const MEASURE_PART: u64 = 16;
@@ -27,7 +27,7 @@ const OVERHEAD_BYTES: u64 = 64;
 
 /// What may be written until the next measurement.
 #[derive(Debug, Default)]
-pub(super) struct WriteHeadroom {
+pub(in crate::store) struct WriteHeadroom {
     allowed_bytes: AtomicU64,
     /// Size of the last write that added data, if it was rejected.
     refused_bytes: AtomicU64,
@@ -84,7 +84,7 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::measure_headroom`].
-    pub(super) fn count_replicated(&self, bytes: u64) -> Result<()> {
+    pub(in crate::store) fn count_replicated(&self, bytes: u64) -> Result<()> {
         if self.take_allowance(bytes) { Ok(()) } else { self.measure_headroom(bytes).map(drop) }
     }
 
@@ -97,7 +97,7 @@ impl Store {
     ///
     /// # Errors
     /// `DiskFull`, `ReplicaFull`, and those of the log.
-    pub(super) fn check_headroom(&self, batch: &Batch) -> Result<()> {
+    pub(in crate::store) fn check_headroom(&self, batch: &Batch) -> Result<()> {
         let bytes = batch.encoded_len() as u64 + (batch.len() as u64 + 1) * OVERHEAD_BYTES;
         self.check_replicas().or_else(|full| if batch.adds_data() { Err(full) } else { Ok(()) })?;
         if self.take_allowance(bytes) {
@@ -136,7 +136,7 @@ impl Store {
     ///
     /// # Errors
     /// Those of deleting log that nobody needs.
-    pub(super) fn measure_headroom(&self, bytes: u64) -> Result<Shortage> {
+    pub(in crate::store) fn measure_headroom(&self, bytes: u64) -> Result<Shortage> {
         if self.small.get().is_some() {
             self.space.set_data_bytes(self.tree.current_bytes());
         }

@@ -7,12 +7,12 @@
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use super::Store;
 use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::exec::{Progress, pause};
 use crate::limits::Options;
 use crate::lsn::{Lsn, Position};
+use crate::store::Store;
 
 /// The log is flushed and started again if the next start would read more than this many of the smallest segments.
 const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
@@ -24,11 +24,11 @@ const REMOVAL_PAUSES_MAX: u32 = 2000;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Set for a database. The lock is held while space is freed.
-pub(super) type SpaceReclaimer = OnceLock<Mutex<ReclaimAttempts>>;
+pub(in crate::store) type SpaceReclaimer = OnceLock<Mutex<ReclaimAttempts>>;
 
 /// What earlier writes have found out, so that a full disk does not make each one slow.
 #[derive(Debug, Default)]
-pub(super) struct ReclaimAttempts {
+pub(in crate::store) struct ReclaimAttempts {
     estimate: Estimate,
     /// Number of obsolete tables that readers of the program seem to keep.
     kept_tables: u64,
@@ -77,7 +77,7 @@ impl Store {
 
     /// Runs a check that has no effect if it fails. If it lacks disk space, a database frees some and runs it again.
     #[inline]
-    pub(super) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
+    pub(in crate::store) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         let checked = check();
         match self.small.get() {
             Some(attempts) if matches!(checked, Err(Error::DiskFull { .. })) => {
@@ -89,7 +89,11 @@ impl Store {
 
     /// Appends a batch. If there is no space for its segment, a database frees some and tries once more.
     #[inline]
-    pub(super) fn append_with_space(&self, batch: &Batch, append: impl Fn() -> Result<Position>) -> Result<Position> {
+    pub(in crate::store) fn append_with_space(
+        &self,
+        batch: &Batch,
+        append: impl Fn() -> Result<Position>,
+    ) -> Result<Position> {
         match append() {
             Err(Error::DiskFull { .. }) if self.small.get().is_some() => {
                 self.with_space(|| self.log.prepare_for(batch.encoded_len() as u64)).and_then(|()| append())

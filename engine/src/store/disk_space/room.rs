@@ -3,10 +3,10 @@
 //!
 //! `crate::space` and `crate::open_files` keep track of the shortage itself.
 
-use super::Store;
 use crate::error::Result;
 use crate::open_files::{FileWait, OpenFilesStats};
 use crate::space::SpaceStats;
+use crate::store::Store;
 
 impl Store {
     /// Free disk space, and the work that is waiting for more.
@@ -35,7 +35,7 @@ impl Store {
     ///
     /// # Errors
     /// `DiskFull`, `TooManyFiles`.
-    pub(super) fn check_room(&self) -> Result<()> {
+    pub(in crate::store) fn check_room(&self) -> Result<()> {
         if self.space.flush_waits() && self.tree.needs_flush() {
             self.wake_memtable_flush.wake();
             return self.space.refuse_write();
@@ -48,13 +48,13 @@ impl Store {
     }
 
     /// Whether the last flush was refused for lack of disk space or a file handle.
-    pub(super) fn flush_is_refused(&self) -> bool {
+    pub(in crate::store) fn flush_is_refused(&self) -> bool {
         self.space.flush_waits() || self.tree.flush_file().waits()
     }
 
     /// After a new segment or a write was refused: whether a flush would release log and fits into the disk reserve.
     /// Freezes the active memtable if none is waiting.
-    pub(super) fn freeze_to_release_log(&self) -> bool {
+    pub(in crate::store) fn freeze_to_release_log(&self) -> bool {
         let flushed = self.tree.flushed().lsn;
         let held = self.log.slots().iter().any(|s| !s.lost && s.at <= flushed);
         // The newest segment is never released, so a flush that would release only this one does not help.

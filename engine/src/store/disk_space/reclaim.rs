@@ -1,11 +1,11 @@
 //! Frees the space of deleted, overwritten and expired values when no further writes cause a compaction, and gives up
 //! the history on request. `tree::compaction::sweep` does the work.
 
-use super::Store;
 use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::Lsn;
 use crate::space::Room;
+use crate::store::Store;
 use crate::tree::SweepStep;
 
 impl Store {
@@ -35,7 +35,7 @@ impl Store {
     }
 
     /// Unless the store is idle, this only continues the rewrites that were chosen, or does what is urgent.
-    pub(super) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
+    pub(in crate::store) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
         match self.tree.sweep_step(is_idle, self.space.room(false) != Room::Enough)? {
             SweepStep::Nothing => return Ok(Progress::Idle),
             SweepStep::Worked => {}

@@ -1,0 +1,15 @@
+//! What a store does about its disk space. [`crate::space`] keeps the accounts, which the log and the tree use as well.
+//!
+//! - `headroom` rejects writes while deletes can still free space.
+//! - `room` rejects writes when a flush lacks space or a file handle.
+//! - `reclaim` frees the space of deleted values, and of the history on request.
+//! - `small` lets a `Db` give up its history and its retained log before a write fails.
+
+mod headroom;
+mod reclaim;
+mod room;
+mod small;
+
+pub(super) use headroom::WriteHeadroom;
+pub(super) use small::SpaceReclaimer;
+pub(crate) use small::unless_short;
