@@ -75,6 +75,22 @@ pub enum Durability {
 }
 
 /// An open data directory. Share it in an `Arc`; all methods take `&self`.
+///
+/// # Threads
+/// A store starts no thread by itself. A node calls [`Store::start_workers`], and an embedded store
+/// [`Store::start_background`]. Without either, the caller does the work with [`Store::maintain_step`].
+///
+/// | thread | runs in | work |
+/// |---|---|---|
+/// | `log-writer` | both | writes and syncs the log; in an embedded store, only for submitted writes |
+/// | `applier` | a node | adds committed records to the tree; embedded writers do that themselves |
+/// | `log-flusher` | an embedded store | hands buffered records to the operating system |
+/// | `flush` | both | flushes memtables, and prepares and releases log segments |
+/// | `compaction`, `compaction-2`, … | both | the first runs compactions, and the others help with large ones |
+/// | `damage`, `scrub` | both | verify the files in which a read has met damage, and all files at intervals |
+// Lock order: `order`, `truncating`, `applier`, `reclaimer`, `evidence`, and then the locks of the log and the tree, whose
+// modules give their own order. `pending` comes after `order` and before those of the log and the tree. A group commit
+// already holds the log, so it only tries `truncating` and `applier`.
 #[derive(Debug)]
 pub struct Store {
     env: Env,
@@ -97,14 +113,14 @@ pub struct Store {
     /// being truncated \[I8\].
     truncating: Mutex<()>,
     evidence: Mutex<KnownWatermarks>,
+    /// Wakes the thread `log-writer` of a node.
     wake_log: Wake,
-    /// See [`Store::after_syncs`].
     after_syncs: Mutex<Option<Weak<dyn Fn() + Send + Sync>>>,
     wake_apply: Wake,
     throttle: pace::WriteThrottle,
     space: Arc<SpaceBudget>,
     headroom: disk_space::WriteHeadroom,
-    small: disk_space::SpaceReclaimer,
+    reclaimer: disk_space::SpaceReclaimer,
     scrub: scrub::ScrubState,
     saved_damage: damage::SavedDamageList,
     wake_memtable_flush: Wake,
@@ -113,10 +129,11 @@ pub struct Store {
     wake_helpers: Vec<Wake>,
     wake_log_flush: Wake,
     outstanding: submit::OutstandingWrites,
+    /// Wakes the thread `log-writer` of an embedded store.
     wake_completer: Wake,
-    /// Set while the flusher has been woken for buffered records but has not run yet.
+    /// Set while the thread `log-flusher` has been woken for buffered records but has not run yet.
     flusher_awaited: AtomicBool,
-    /// See [`Store::prolong_sessions`].
+    /// How much longer new sessions last, as set by [`Store::prolong_sessions`].
     session_extra_us: AtomicU64,
     // Last field: the lock must be released after everything else is dropped.
     _lock: Box<dyn LockGuard>,
@@ -274,7 +291,7 @@ impl Store {
             throttle: pace::WriteThrottle::default(),
             space: Arc::new(SpaceBudget::new(&env.fs, dir, options)),
             headroom: disk_space::WriteHeadroom::default(),
-            small: disk_space::SpaceReclaimer::new(),
+            reclaimer: disk_space::SpaceReclaimer::new(),
             scrub: scrub::ScrubState::recall(&env, dir),
             saved_damage: damage::SavedDamageList::default(),
             wake_memtable_flush: tree.flush_wake(),
@@ -346,7 +363,7 @@ impl Store {
         &self.log
     }
 
-    /// The tree.
+    /// The LSM tree that indexes the log.
     #[must_use]
     pub const fn tree(&self) -> &Arc<Tree> {
         &self.tree

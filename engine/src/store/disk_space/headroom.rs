@@ -104,7 +104,7 @@ impl Store {
             return Ok(());
         }
         // A large record of a database also needs a segment of its own.
-        let needs_segment = self.small.get().is_some() && bytes > self.space.segment_bytes();
+        let needs_segment = self.reclaimer.get().is_some() && bytes > self.space.segment_bytes();
         self.with_space(|| self.measure_for(batch, if needs_segment { 2 * bytes } else { bytes }))
     }
 
@@ -137,7 +137,7 @@ impl Store {
     /// # Errors
     /// Those of deleting log that nobody needs.
     pub(in crate::store) fn measure_headroom(&self, bytes: u64) -> Result<Shortage> {
-        if self.small.get().is_some() {
+        if self.reclaimer.get().is_some() {
             self.space.set_data_bytes(self.tree.current_bytes());
         }
         let segment = self.space.segment_bytes();

@@ -23,7 +23,7 @@ const PAUSES_MAX: u32 = 10_000;
 const REMOVAL_PAUSES_MAX: u32 = 2000;
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Set for a database. The lock is held while space is freed.
+/// Lets the store of a `Db` free disk space before a write fails; unset in a node. It is locked while space is freed.
 pub(in crate::store) type SpaceReclaimer = OnceLock<Mutex<ReclaimAttempts>>;
 
 /// What earlier writes have found out, so that a full disk does not make each one slow.
@@ -40,7 +40,7 @@ type Estimate = Option<(Lsn, u64)>;
 impl Store {
     /// Makes this the store of a database. Call it before the background threads start.
     pub(crate) fn enable_space_reclaim(&self, options: &Options) {
-        let _ = self.small.set(Mutex::default());
+        let _ = self.reclaimer.set(Mutex::default());
         self.log.restart_sizes(options.first_segment_bytes());
     }
 
@@ -79,7 +79,7 @@ impl Store {
     #[inline]
     pub(in crate::store) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         let checked = check();
-        match self.small.get() {
+        match self.reclaimer.get() {
             Some(attempts) if matches!(checked, Err(Error::DiskFull { .. })) => {
                 self.free_space(&mut attempts.lock().unwrap_or_else(PoisonError::into_inner), &check)
             }
@@ -95,7 +95,7 @@ impl Store {
         append: impl Fn() -> Result<Position>,
     ) -> Result<Position> {
         match append() {
-            Err(Error::DiskFull { .. }) if self.small.get().is_some() => {
+            Err(Error::DiskFull { .. }) if self.reclaimer.get().is_some() => {
                 self.with_space(|| self.log.prepare_for(batch.encoded_len() as u64)).and_then(|()| append())
             }
             appended => appended,
