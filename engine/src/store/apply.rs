@@ -45,7 +45,7 @@ impl Store {
         self.raise_committed(lsn.min(self.log.last().lsn));
     }
 
-    /// Every commit passes here. The caller holds `truncating` or `order`, so the log cannot become shorter.
+    /// Raises the commit LSN, as every commit must. The caller holds `truncating` or `order`, so the log cannot shrink.
     pub(super) fn raise_committed(&self, lsn: Lsn) {
         assert!(lsn <= self.appended().get(), "LSN {lsn} is committed before it is appended");
         self.committed.raise(lsn);

@@ -28,7 +28,7 @@ impl WriteGroup<'_> {
     /// [`Store::append_at_time`] as a part of this group.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `Store::append_at_time`.
     pub fn append_at_time<B: Borrow<Batch>>(
         &mut self,
         id: WriteId,
@@ -51,7 +51,7 @@ impl WriteGroup<'_> {
         self.append_to_reserve(id, last, now, batch)
     }
 
-    /// The same for a batch that may use the disk reserve.
+    /// Appends a batch after `last`, and lets it use the disk reserve. The caller holds the `order` lock.
     pub(super) fn append_to_reserve(
         &mut self,
         id: WriteId,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Store;
 use crate::tree::Cause;
 
-/// Shorter delays are accumulated.
+/// Minimum delay of a writer. Shorter delays are accumulated.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 /// A writer that waits for its turn asks again after this time, because the rate may have risen.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -128,7 +128,7 @@ impl StallCounters {
 
 #[derive(Debug, Default)]
 pub(super) struct WriteThrottle {
-    /// Off without background threads, since a delay would not help then.
+    /// Whether writers are throttled. False without background threads, since a delay would not help then.
     on: AtomicBool,
     debts: Mutex<Debts>,
     accounts: [StallCounters; 4],
@@ -139,7 +139,6 @@ impl WriteThrottle {
         self.on.store(true, Ordering::Relaxed);
     }
 
-    /// Records that a writer had to stop for this long.
     pub(super) fn stopped(&self, wait: Duration) {
         let [.., stopped] = &self.accounts;
         stopped.add(wait);

@@ -11,7 +11,6 @@ use crate::log::Reader;
 use crate::lsn::CommitTs;
 use crate::tree::{UnappliedRecords, View};
 
-/// Minimum for [`bytes_max`].
 const BYTES_MIN: usize = 4 << 20;
 
 /// Whether a read of the newest state may wait for a disk or for another thread.
@@ -30,7 +29,6 @@ struct PendingTail {
     cuts: u64,
 }
 
-/// Why reading the log has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
     End,

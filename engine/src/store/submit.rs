@@ -123,7 +123,6 @@ impl Drop for Completion {
     }
 }
 
-/// The outstanding writes and the bytes of their batches.
 #[derive(Debug, Default)]
 struct Usage {
     writes: usize,
@@ -186,7 +185,6 @@ struct Queue {
     waiting: VecDeque<PendingWrite>,
 }
 
-/// The outstanding writes of a store.
 #[derive(Debug)]
 pub(super) struct OutstandingWrites {
     queue: Mutex<Queue>,
@@ -315,7 +313,6 @@ impl Store {
         bytes
     }
 
-    /// Creates the worker that completes submitted writes.
     pub(super) fn completer(self: &Arc<Self>) -> WriteCompleter {
         self.outstanding.queue().completers += 1;
         self.log.set_preparer(&self.wake_completer);

@@ -24,8 +24,8 @@ use crate::value::Value;
 /// replaced all the time, or if it reads very much.
 const ATTEMPTS: usize = 4;
 
-/// The newest state, for a transaction. It includes records that are not committed yet, so nobody may learn of what it
-/// says before the result of the transaction is final: see [`Transacted::depends_on`].
+/// The newest state, for a transaction. It includes uncommitted records, so no client may learn of its content before
+/// the result of the transaction is final: see [`Transacted::depends_on`].
 #[derive(Debug)]
 pub struct Newest {
     view: View,
@@ -37,13 +37,13 @@ pub struct Newest {
 pub struct Transacted<T> {
     /// The record that was appended, if there is one.
     pub position: Option<Position>,
-    /// What the function returned.
+    /// The return value of the transaction's function.
     pub result: T,
     /// The last record on which the result depends. A reply may leave only when it is committed \[I1, I2\].
     pub depends_on: Lsn,
 }
 
-/// A decision about the newest state, which does not change while this exists.
+/// The result of a transaction's function, with the lock that keeps the newest state from changing.
 pub(super) struct TransactionDecision<'a, T> {
     result: T,
     depends_on: Lsn,
@@ -127,7 +127,6 @@ impl Newest {
 }
 
 impl Expect {
-    /// Whether it is true of a key with this version and value envelope.
     fn holds(&self, version: Lsn, envelope: &[u8]) -> Result<bool> {
         Ok(match self {
             Expect::Exists => true,

@@ -17,7 +17,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(64);
 const BUFFERED_TIME_MAX: Duration = Duration::from_millis(5);
 /// A store without a flush for this long counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// Such a store may still serve many reads. So after a sweep has sampled a table, it pauses this many times as long.
+/// An idle store may still serve many reads. So after a sweep has sampled a table, it pauses this many times as long.
 const SAMPLING_PAUSE_FACTOR: u32 = 9;
 /// Merges that are not due also wait until less than this fraction of a memtable is written in [`IDLE_AFTER`]. Otherwise, steady
 /// writes would cause one after each flush.
@@ -76,7 +76,7 @@ impl Store {
 }
 
 impl Store {
-    /// The compaction thread and its helpers for large merges.
+    /// Starts the compaction thread and its helpers for large merges.
     fn spawn_compaction(self: &Arc<Self>) -> Result<Vec<WorkerThread>> {
         let failed = |e| Error::io("start a thread for", &self.dir, e);
         let worker = Compaction::new(self);
@@ -90,7 +90,7 @@ impl Store {
         Ok(threads)
     }
 
-    /// The thread that checks the files in which reads have met damage, and the scrub thread if the scrub is turned on.
+    /// Starts the thread that checks the files in which reads have met damage, and the scrub thread if it is enabled.
     fn spawn_checks(self: &Arc<Self>) -> Result<Vec<WorkerThread>> {
         let worker = StoreWorker { store: Arc::clone(self), step: Store::damage_step, pause: Some(PAUSE) };
         let damage = WorkerThread::spawn("damage", self.tree.suspects().wake().clone(), worker);
@@ -99,7 +99,6 @@ impl Store {
         threads.map(|thread| thread.map_err(|e| Error::io("start a thread for", &self.dir, e))).collect()
     }
 
-    /// Decides how a background thread continues after an error.
     fn background_error(&self, e: &Error) -> Progress {
         match e {
             // Shortages are temporary, and writers get the same error from their own calls.
@@ -117,7 +116,7 @@ impl Store {
     }
 }
 
-/// A count, and when it has last changed.
+/// A counter, and the time of its last change.
 #[derive(Clone, Copy)]
 struct Activity(u64, Duration);
 
@@ -290,7 +289,7 @@ struct StoreWorker {
 
 fn log_step(store: &Store) -> Result<Progress> {
     let progress = store.log.step()?;
-    // Also without work: another thread may have synced the records for which this one was woken.
+    // Call it even without work: another thread may have synced the records for which this one was woken.
     let call = store.after_syncs.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(Weak::upgrade);
     if let Some(call) = call {
         call();

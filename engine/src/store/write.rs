@@ -22,7 +22,7 @@ const BUFFERED_BYTES_MAX: usize = 64 << 10;
 pub struct Written {
     /// Epoch and LSN of the record, its chain hash and commit timestamp.
     pub position: Position,
-    /// The durability it has reached.
+    /// The durability that the write has reached.
     pub durability: Durability,
 }
 
@@ -170,7 +170,7 @@ impl Store {
         let view = loop {
             match self.newest(order.now, WaitPolicy::Allowed) {
                 Ok(Some(view)) => break view,
-                // Nobody appends now, so the writers before can be caught up with.
+                // No other writer can append now, so applying the earlier records catches up with the log.
                 Ok(None) | Err(Error::Overloaded { .. }) => self.sync_and_apply(&order.last, cuts)?,
                 Err(e) => return Err(e),
             }
@@ -253,7 +253,6 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that no truncation since `cuts` has removed the record.
     fn check_not_truncated(&self, position: &Position, cuts: u64) -> Result<()> {
         if self.log.cuts() == cuts || matches!(self.log.position_at(position.lsn), Ok(Some(p)) if p == *position) {
             return Ok(());

@@ -26,7 +26,6 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 const INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of different refusals in [`INTERVAL`].
 const REFUSALS_MAX: usize = 100;
-/// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(super) struct AuditEntry {
     /// The name of the user, the ID of the token, or `None` if the caller is unknown.
@@ -60,7 +59,7 @@ pub(super) struct AuditLog {
 struct State {
     /// The open file and its length.
     file: Option<(Arc<dyn File>, u64)>,
-    /// The refusals that were written since a time of the monotonic clock.
+    /// The refusals that were written after `since`, a time of the monotonic clock.
     refusals: BTreeSet<AuditEntry>,
     since: Duration,
 }
@@ -70,7 +69,6 @@ impl AuditLog {
         Self { env, dir: dir.to_owned(), state: Mutex::default() }
     }
 
-    /// Records an action.
     pub(super) fn action(&self, entry: &AuditEntry) {
         let mut state = self.state.lock();
         self.write(&mut state, entry);

@@ -13,17 +13,16 @@ use crate::net::{CallerCertificate, CertificateKind, Connection};
 use crate::service::traffic::RequestSender;
 use crate::service::{Code, Failure, RetryClass};
 
-/// How a caller has identified itself.
 #[derive(Clone, Debug)]
 enum Identity {
-    /// Not at all, but the node trusts every caller.
+    /// The caller need not identify itself, because the node trusts every caller.
     Trusted,
     Certificate(CallerCertificate),
     /// The hash of a token.
     Token([u8; 32]),
     /// The token of `access.admin_token_file`.
     Admin,
-    /// Not at all, and such callers have this role.
+    /// The caller has sent no credential, and such callers have this role.
     Anonymous(Role),
     Unknown,
 }
@@ -44,7 +43,7 @@ pub struct Caller {
 /// What the checks and the handler of a request have found out.
 #[derive(Debug, Default)]
 struct Notes {
-    /// For the audit log.
+    /// A further description of the action, for the audit log.
     detail: OnceLock<String>,
     /// The user and its quota at the first check.
     user: OnceLock<(CallerId, Quota)>,
@@ -85,7 +84,7 @@ impl Caller {
         self.authorize_with(&self.permissions()?, action, keys)
     }
 
-    /// The same as [`Self::authorize`], with permissions that [`Self::permissions`] has just returned.
+    /// Checks like [`Self::authorize`], with permissions that [`Self::permissions`] has just returned.
     ///
     /// # Errors
     /// `PermissionDenied`.
@@ -131,10 +130,10 @@ impl Caller {
         self.find_permissions().map_err(|failure| self.refused(failure))
     }
 
-    /// Returns what the caller may do now.
+    /// Returns what the caller may do now, without recording a refusal in the audit log.
     ///
     /// # Errors
-    /// The same as [`Self::permissions`], which also records a refusal.
+    /// Those of [`Self::permissions`].
     pub fn find_permissions(&self) -> Result<Permissions, Failure> {
         if let Identity::Certificate(c) = &self.identity
             && let Some(problem) = c.validity.problem()
@@ -200,7 +199,7 @@ impl Caller {
     /// Checks that the caller has a valid token of this user, or that of the administrator. Records a refusal in the audit log.
     ///
     /// # Errors
-    /// The same as [`Self::permissions`].
+    /// Those of [`Self::permissions`].
     pub fn check_token_of(&self, user: &str) -> Result<(), Failure> {
         self.permissions()?;
         match &self.identity {
@@ -282,13 +281,11 @@ fn list(prefixes: &[Vec<u8>]) -> String {
     text
 }
 
-/// Returns the failure of a token or a password at a node that cannot check it.
 pub(super) fn users_unknown() -> Failure {
     let text = "this node does not know the users, because it is a witness or has no data yet; ask another node";
     Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
-/// Returns the failure of a request whose caller is unknown.
 pub(crate) fn unauthenticated(text: &str) -> Failure {
     Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text)
 }

@@ -22,7 +22,7 @@ const METERS_MAX: usize = 256;
 /// Time between two removals of the meters that were not used meanwhile.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// A caller, as far as its load is concerned.
+/// The identity under which the load of a caller is counted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum CallerId {
     User(String),
@@ -69,7 +69,6 @@ impl Meter {
     }
 }
 
-/// The meters of all callers of a node.
 #[derive(Debug)]
 pub(super) struct CallerMeters {
     metrics: CallerRegistry,
@@ -109,7 +108,7 @@ impl CallerMeters {
     }
 }
 
-/// Counts one call or stream on the meter of its caller. Dropping it returns its places in flight; a clone has none.
+/// Counts one call or stream on the meter of its caller. Dropping it releases its in-flight slots; a clone has none.
 #[derive(Debug)]
 pub(super) struct MeterHandle {
     meter: Arc<Meter>,
@@ -172,7 +171,7 @@ impl MeterHandle {
         if self.is_limited() { self.meter.allowance().charge(Instant::now(), bytes as u64) } else { Duration::ZERO }
     }
 
-    /// Returns the places of finished requests. `in_flight` is the number of the others.
+    /// Releases the in-flight slots of finished requests. `in_flight` is the number of unfinished ones.
     pub(super) fn keep(&mut self, in_flight: usize) {
         let finished = self.places.saturating_sub(in_flight as u64);
         if finished > 0 {

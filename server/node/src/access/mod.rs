@@ -33,7 +33,7 @@ pub use rules::{Action, KeyScope, Permissions, Role};
 pub(crate) use users::secret;
 pub use users::{AccountManager, SUSPENDED, UserTable, suspended_users};
 
-/// Checks the callers of a node. Cheap to clone.
+/// Authenticates and authorizes the callers of a node, and applies their quotas. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AccessGate(Arc<Inner>);
 
@@ -54,11 +54,11 @@ struct Inner {
 /// What a request contains to identify its caller, besides the certificate of its connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// Nothing.
+    /// The request has no credential.
     None,
     /// A token.
     Token(Vec<u8>),
-    /// Something that this node does not understand.
+    /// A credential that this node cannot parse.
     Malformed,
 }
 

@@ -9,20 +9,20 @@ use super::quota::WAIT_MAX;
 use super::{Action, Caller, KeyScope, Permissions};
 use crate::service::Failure;
 
-/// How a call counts.
+/// How a call counts toward the quota of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     /// One request that is in flight until its answer is sent.
     Single,
-    /// The same, and its answers are sent at the rate of the quota.
+    /// One request that is in flight until it ends, and whose responses are sent at the rate of the quota.
     Scan,
-    /// Like a scan, but it stays open for a long time, so it is not in flight.
+    /// A long-lived stream whose responses are sent at the rate of the quota. It does not count as in flight.
     Watch,
     /// One request that can wait for a long time, so it is not in flight.
     Lock,
     /// A stream whose requests go through a [`PipelinePermit`]. Only its answers count here.
     Pipeline,
-    /// It counts, but never waits. A user must not lose its locks because of its other requests.
+    /// A request that is counted, but never waits. A user must not lose its locks because of its other requests.
     KeepAlive,
 }
 
@@ -66,7 +66,7 @@ impl Caller {
         Ok(CallPermit { wait, meter, paced, pause: Duration::ZERO })
     }
 
-    /// Returns the pass for a stream of this caller's requests.
+    /// Returns the permit for a stream of this caller's requests.
     #[must_use]
     pub fn into_pipeline(self) -> PipelinePermit {
         PipelinePermit { permissions: self.find_permissions(), meter: self.meter(), caller: self }
@@ -74,7 +74,7 @@ impl Caller {
 }
 
 impl CallPermit {
-    /// Returns a pass that only counts bytes, for the request of this call.
+    /// Returns a permit that only counts bytes, for the request of this call.
     #[must_use]
     pub fn for_request(&self) -> Self {
         Self { wait: Duration::ZERO, meter: self.meter.clone(), paced: None, pause: Duration::ZERO }

@@ -20,11 +20,11 @@ use crate::limits::Limit;
 use crate::net::Connection;
 use crate::service::Failure;
 
-/// Number of queues. Each address uses one of them.
+/// Number of login queues. Each client address uses one of them.
 const QUEUES: usize = 64;
 /// Maximum number of logins that wait in a queue.
 const WAITING_MAX: usize = 128;
-/// Time in which a queue rests after a wrong password.
+/// Time for which a queue pauses after a wrong password.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) type Salt = [u8; 16];
@@ -43,7 +43,6 @@ pub(super) async fn derive(password: Vec<u8>, salt: Salt) -> Result<String, Fail
     .await
 }
 
-/// The logins of a node.
 pub(super) struct PasswordVerifier {
     queues: [(Semaphore, Arc<Turn<()>>); QUEUES],
     computing: Turn<()>,

@@ -1,8 +1,8 @@
 //! Decides whether a request is within the quota of its user. Everything here is a pure function of the time.
 //!
-//! A user earns requests and bytes at the rates of the quota, and can save those of one second. A request that comes too
-//! early waits, so that a client that sends as fast as it can is slowed down without errors. The size of an answer is known
-//! only afterward, so bytes can become a debt, which later requests wait for.
+//! A user earns requests and bytes at the rates of the quota, and may burst for one second. A request that comes too
+//! early waits, so that a client that sends as fast as it can is slowed down without errors. The size of a response is
+//! known only afterward, so bytes can become a debt, which later requests wait for.
 
 use std::time::Duration;
 
@@ -31,7 +31,6 @@ impl std::fmt::Display for QuotaLimit {
     }
 }
 
-/// What a user has used of the quota on this node.
 #[derive(Debug)]
 pub(super) struct QuotaUsage {
     quota: Quota,
@@ -70,8 +69,8 @@ impl QuotaUsage {
         }
     }
 
-    /// Counts a request of `bytes` that takes `places` in flight. Returns how long it has to wait, at most `patience`. A
-    /// refused request costs nothing.
+    /// Counts a request of `bytes` that takes `places` in-flight slots. Returns how long it has to wait, at most
+    /// `patience`. A refused request costs nothing.
     pub(super) fn admit(
         &mut self,
         now: Instant,
@@ -106,7 +105,6 @@ impl QuotaUsage {
         time_to_earn(self.bytes, self.quota.bytes_per_second)
     }
 
-    /// Returns places in flight.
     pub(super) const fn release(&mut self, places: u64) {
         self.in_flight = self.in_flight.saturating_sub(places);
     }

@@ -63,12 +63,12 @@ pub enum Action {
     Backup,
     /// Follow the changes as a linked cluster.
     Follow,
-    /// Everything else.
+    /// Any operation that no other action covers, such as managing users or members.
     Administer,
 }
 
 impl Action {
-    /// Whether the audit log records it if it changes something. It records the refusals of all actions.
+    /// Whether the audit log records this action if it changes something. It records the refusals of all actions.
     #[must_use]
     pub const fn is_audited(self) -> bool {
         matches!(self, Self::Backup | Self::Administer)
@@ -94,7 +94,7 @@ impl KeyScope<'_> {
 /// The permissions of a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
-    /// The role.
+    /// The role, which decides the allowed actions.
     pub role: Role,
     /// The user may only use keys with one of these prefixes. If there are none, the user may use all keys.
     pub prefixes: Vec<Vec<u8>>,
@@ -138,7 +138,7 @@ impl Permissions {
     pub fn allow_keys(&self, keys: KeyScope<'_>) -> bool {
         let contains = |prefix: &Vec<u8>| match keys {
             KeyScope::Prefix(key) => key.starts_with(prefix),
-            // Its keys are not known here.
+            // The keys of a lease are not known here.
             KeyScope::Lease(id) => id == 0,
             KeyScope::Range(start, end) => {
                 start.starts_with(prefix) && (end.starts_with(prefix) || end == prefix_end(prefix))

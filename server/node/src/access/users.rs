@@ -46,7 +46,7 @@ const NAME_BYTES_MAX: usize = 64;
 const PASSWORD_BYTES_MAX: usize = 1024;
 /// The first format of the cluster in which all nodes know quotas.
 const QUOTA_FORMAT: u32 = 2;
-/// Maximum time to wait for that format.
+/// Maximum time to wait until the cluster has reached `QUOTA_FORMAT`.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All users and tokens.
@@ -123,7 +123,7 @@ impl UserTable {
     }
 }
 
-/// The users of the cluster, as far as this node knows them. Cheap to clone.
+/// Reads and changes the users of the cluster, as far as this node knows them. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AccountManager {
     service: Service,
@@ -132,7 +132,7 @@ pub struct AccountManager {
 }
 
 impl AccountManager {
-    /// Creates the accounts of a node.
+    /// Creates the account manager of a node.
     #[must_use]
     pub fn new(service: Service) -> Self {
         Self { service, changing: Arc::default() }
@@ -142,7 +142,6 @@ impl AccountManager {
         &self.service
     }
 
-    /// Returns the counters of the load of each caller.
     pub(super) fn callers(&self) -> crate::metrics::CallerRegistry {
         self.service.metrics().callers.clone()
     }

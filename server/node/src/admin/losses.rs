@@ -31,11 +31,11 @@ const LOSSES_MAX: usize = 5;
 /// Time between two checks whether a former primary has returned.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// One failover.
+/// What one failover has lost, or may have lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct LossRecord {
-    /// The epoch that began with it, its primary, and when that was.
+    /// The epoch that the failover began. The next two fields are its primary and its start time.
     epoch: u64,
     to_node: u64,
     time_us: u64,
@@ -85,7 +85,8 @@ impl LossRecord {
         self.records.is_none() && !self.is_set_back
     }
 
-    /// Counts the records that the former primary has beyond the history with these epochs. Its fillers are no writes.
+    /// Counts the records that the former primary has beyond the history with these epochs. `fillers` are empty
+    /// records, which do not count.
     fn measure(&mut self, end: LogEnd, fillers: &[Range<Lsn>], epochs: &[(Epoch, Lsn)]) {
         // Records that it no longer has were not counted, and prove nothing [I16].
         self.is_set_back = end.lsn.0 < self.durable;
@@ -136,7 +137,7 @@ impl FailoverLosses {
         }
     }
 
-    /// Returns when no loss can be measured any more.
+    /// Stores the failovers, and measures their losses. Returns when no loss is left to measure.
     async fn follow_epoch(
         &self,
         host: &Host,
@@ -161,7 +162,7 @@ impl FailoverLosses {
         all.truncate(LOSSES_MAX);
         loop {
             for loss in all.iter_mut().filter(|loss| loss.is_open()) {
-                // With a later record, it has cut its log under another primary.
+                // If the former primary has a later record, it has truncated its log under another primary.
                 let hello = driver.first_hello_of(DiskId(loss.disk), epoch);
                 let Some(hello) = hello.filter(|hello| hello.last.epoch.0 < loss.epoch) else { continue };
                 let end = LogEnd { epoch: hello.last.epoch, lsn: hello.last.lsn };

@@ -29,7 +29,7 @@ use crate::service::{Failure, is_client_write};
 const KEY: &[u8] = &[SystemKey::Recoveries as u8];
 /// Maximum number of records in the cluster. The repository keeps all.
 const RECORDS_MAX: usize = 20;
-/// Time between two looks at what is stored, and between two attempts to store something.
+/// Time between two polls of the stored records, and between two attempts to store something.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks whether the cluster has become the successor, or has begun to archive.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,19 +37,19 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first event waits for the number of lost writes.
 const COUNT_PATIENCE: Duration = Duration::from_secs(2);
-/// The old archive is looked at again after this fraction of the time since the recovery, but at least this often.
+/// The old archive is read again after this fraction of the time since the recovery, up to `RECOUNT_PAUSE_MAX`.
 const RECOUNT_PART: u64 = 10;
 const RECOUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// Time between two questions to the other members, and for their answers.
+/// Time between two requests to the other members for their lost writes.
 const ASK_INTERVAL: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a promotion waits until its record can be left.
+/// Maximum time that a promotion waits until the record of an earlier recovery is stored.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
 /// A write is taken to be acknowledged at most this long after its commit timestamp.
 const COMMIT_TIME: Duration = Duration::from_secs(1);
 
-/// The records that this node knows, oldest first. Cheap to clone.
+/// The records of recoveries that this node knows, oldest first. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecoveryRecords(watch::Sender<Vec<Recovery>>);
 
@@ -76,7 +76,7 @@ impl RecoveryRecords {
         }
     }
 
-    /// Learns the stored records, and returns them. Data with a new cluster ID also has those of another cluster.
+    /// Loads and returns the stored records of this cluster. Data with a new cluster ID also has those of another one.
     async fn load(&self, store: &Arc<Store>) -> Result<Vec<Recovery>, Failure> {
         let mut stored: Vec<Recovery> = read_json(store, KEY).await?.unwrap_or_default();
         stored.retain(|recovery| recovery.cluster == store.identity().cluster);
@@ -103,7 +103,7 @@ impl RecoveryRecords {
         }
     }
 
-    /// Stores every change, and then reports it.
+    /// Stores every change of the records, and then reports it in the event log.
     async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>, events: &EventLog) {
         let mut known = self.0.subscribe();
         while let Ok(all) = known.wait_for(|all| *all != stored).await.map(|all| all.clone()) {
@@ -176,7 +176,7 @@ impl Node {
         let _ = timeout(BEGIN_PATIENCE, waiting).await;
     }
 
-    /// What every node does.
+    /// Polls the stored records, and adds the lost writes that this node keeps aside. Runs on every node.
     async fn follow_recoveries(&self) {
         let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
         let Some(store) = self.driver.store() else { return };
@@ -264,7 +264,7 @@ impl Node {
         }
     }
 
-    /// Whether no user is suspended, or nobody asks for users.
+    /// Whether no user is suspended, or this node does not check users.
     async fn are_users_active(&self, store: &Arc<Store>) -> bool {
         let store = Arc::clone(store);
         let suspended = move || suspended_users(&store.view(), store.identity().timeline);

@@ -38,7 +38,7 @@ const COUNTED_KEYS: usize = 10_000;
 pub struct JoinPlan {
     /// This cluster, as the group will know it.
     pub cluster: LinkedCluster,
-    /// The cluster belongs to the group already.
+    /// Whether the cluster keeps its data, because it belongs to the group already.
     pub keeps_data: bool,
     /// Names the new link in both clusters.
     pub link_id: u64,

@@ -24,7 +24,7 @@ const REQUEST_BYTES: usize = 8 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 const ANSWER_ITEMS: usize = 4096;
 
-/// A request whose answer has not arrived yet.
+/// A comparison request whose answer has not arrived yet.
 #[derive(Debug)]
 pub(super) struct PendingPage {
     pub digests: KeyDigests,
@@ -87,7 +87,7 @@ pub(super) fn request_page(items: &ItemReader, view: View, start: Bytes) -> Resu
     Ok(PendingPage { digests: KeyDigests { start, groups }, view })
 }
 
-/// Answers a request.
+/// Answers a comparison request with the items of the groups whose digests differ.
 pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> Result<(LinkPage, Vec<LinkItem>)> {
     let mut page = LinkPage { end: request.start.clone(), differing: Vec::new() };
     let mut found = Vec::new();

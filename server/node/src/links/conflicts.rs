@@ -59,11 +59,11 @@ struct ListedConflict {
     expiry: Option<CommitTs>,
 }
 
-/// The entries that one record adds to the list, or brings up to date.
+/// The entries that one record adds to the list of conflicts, or updates.
 pub(super) struct ConflictAdditions<'a> {
     newest: &'a Newest,
     entries: BTreeMap<Vec<u8>, ListedConflict>,
-    /// The number of those that were not in the list.
+    /// The number of entries that were not in the list.
     pub new: u64,
 }
 
@@ -85,7 +85,7 @@ impl<'a> ConflictAdditions<'a> {
         }
     }
 
-    /// Adds an entry, or what it knows about increments beyond the one in the list.
+    /// Adds an entry, or merges what it knows about increments into the existing one.
     fn insert(&mut self, entry: Vec<u8>, new: ListedConflict) -> Result<(), Error> {
         let Some(old) = self.get(&entry)? else {
             self.new += 1;

@@ -8,14 +8,14 @@ use super::merge::{KeyState, MergeResult, merge};
 use super::seen::{RangeEnd, RangeVectors};
 use crate::service::stamps::item::{Payload, Stamp, StampedItem};
 
-/// What matters about a key besides the two states.
+/// The facts about a key that a merge needs besides its two states.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct KeyFacts {
     /// The key has a value with a lease. Such a value is not pulled, so its item is a tombstone.
     pub is_leased: bool,
-    /// The cluster is joining, and has seen nothing of this key yet. What it has only saves transfers.
+    /// The cluster is joining, and has seen nothing of this key yet. Its own value only serves to save a transfer.
     pub is_from_before_join: bool,
-    /// The other cluster has replaced this value since, and a later change says by what.
+    /// The other cluster has replaced this value since, and a later change has the new one.
     pub is_replaced: bool,
 }
 
@@ -30,7 +30,6 @@ pub(super) enum MergeAction {
     Store,
 }
 
-/// The effect of another cluster's change on a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MergeDecision<V> {
     pub merged: Option<StampedItem<V>>,

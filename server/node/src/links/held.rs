@@ -11,7 +11,7 @@ use mainstay_proto::v1::LinkPosition;
 
 use super::record::PulledChange;
 
-/// Limits of what is held. The record must also have room for the next page, and for the losers of conflicts.
+/// Maximum keys and bytes that are held. The record also needs room for the next page and the losers of conflicts.
 const KEYS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 8 << 20;
 
@@ -31,7 +31,7 @@ fn bytes(change: &PulledChange) -> usize {
 impl HeldChanges {
     /// Adds a change, instead of an earlier one of its key.
     pub(super) fn add(&mut self, mut change: PulledChange) {
-        // These share the memory of their whole message.
+        // The key and the value share the memory of their whole message, so copy them.
         change.key = Bytes::copy_from_slice(&change.key);
         if let Some(value) = change.item.as_mut().and_then(|item| item.value.as_mut()) {
             value.data = Bytes::copy_from_slice(&value.data);

@@ -3,23 +3,21 @@
 //! For each cluster, a version is new (not seen), here, or gone (seen, but not here). A version only moves in this direction,
 //! so clusters converge whatever the order of their merges, and however often one is repeated.
 //!
-//! A cluster can also lack a version because it has forgotten it: its disks were set back, or its time is ahead. So absence
-//! removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
+//! A cluster can also lack a version because it has forgotten it: its disks were rolled back, or its time is ahead. So
+//! absence removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
 
 use super::seen::VersionVector;
 use crate::service::stamps::item::{Stamp, StampedItem};
 
-/// The state of a key in one cluster.
 #[derive(Debug)]
 pub(super) struct KeyState<'a, V> {
     pub item: Option<&'a StampedItem<V>>,
     /// The writes of the key that the cluster has seen.
     pub seen: &'a VersionVector,
-    /// The tombstones that it knows to be removed.
+    /// The tombstones that the cluster knows to be removed.
     pub removed: &'a VersionVector,
 }
 
-/// The result of a merge.
 #[derive(Debug)]
 pub(super) struct MergeResult<V> {
     pub item: Option<StampedItem<V>>,

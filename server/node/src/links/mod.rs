@@ -46,21 +46,21 @@ pub use stored::{Link, StoredLinks};
 /// Version of the protocol between clusters.
 const VERSION: u32 = 1;
 
-/// The links of a node's cluster.
+/// Creates, serves and maintains the links of a node's cluster.
 #[derive(Debug)]
 pub struct LinkManager {
     service: Service,
     driver: Arc<Driver>,
-    /// What is stored, as of a moment ago.
+    /// The stored links, as of the last poll.
     known: watch::Sender<Arc<StoredLinks>>,
     /// Asks for `known` to be read again now.
     changed: Notify,
     tombstones: AtomicU64,
     /// The number of calls that other clusters have made.
     calls: AtomicU64,
-    /// By the ID of the link.
+    /// The progress of each link, by its ID.
     live: Mutex<BTreeMap<u64, LinkProgress>>,
-    /// They retain the log that the other clusters have not read. By the ID of the link.
+    /// The slots that retain the log which the other clusters have not read, by the ID of the link.
     slots: Mutex<BTreeMap<u64, Slot>>,
 }
 
@@ -69,7 +69,7 @@ pub struct LinkManager {
 struct LinkProgress {
     /// How far this cluster has read. It can be ahead of the stored position, if nothing had to be written since.
     position: Option<LinkPosition>,
-    /// Since when this cluster does not read, and why.
+    /// Since when this cluster has not been pulling, and why.
     down: Option<(Instant, String)>,
     caught_up: Option<Instant>,
     clock_difference_ms: Option<i64>,
@@ -95,7 +95,7 @@ impl LinkProgress {
 }
 
 impl LinkManager {
-    /// Creates the links of a node. They do nothing until [`Self::watch_links`] and [`Self::while_primary`] run.
+    /// Creates a link manager. It does nothing until [`Self::watch_links`] and [`Self::while_primary`] run.
     #[must_use]
     pub fn new(service: Service, driver: Arc<Driver>) -> Self {
         Self {

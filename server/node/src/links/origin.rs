@@ -1,7 +1,7 @@
 //! Draws a new origin when the cluster may have forgotten some of its own writes.
 //!
-//! A cluster claims to have all writes of its origin. After a restore, it knows that this is wrong. After its disks were set
-//! back to a snapshot, only the linked clusters know. So when all nodes have started from their disks, the cluster neither
+//! A cluster claims to have all writes of its origin. After a restore, it knows that this is wrong. After a rollback to
+//! a disk snapshot, only the linked clusters know. So when all nodes have started from their disks, the cluster neither
 //! writes nor sends until those have confirmed its log, or it has a new origin. Afterward would be too late: a false claim
 //! spreads, and two histories of one part of a number cannot be added up.
 //!
@@ -36,7 +36,7 @@ use crate::service::stamps::item::{LinkTime, OriginId};
 use crate::service::system_keys::SystemKey;
 use crate::service::{AbortReason, Failure, RoleChecks};
 
-/// Time between two looks at the calls of the linked clusters.
+/// Time between two polls of the calls of the linked clusters.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// Each origin stays in the state of all clusters. So a start draws none if a linked cluster has not seen this many earlier
 /// ones, or if the group has this many in total. Restores and proven losses always do.
@@ -144,8 +144,8 @@ impl LinkManager {
         Ok(())
     }
 
-    /// Draws a new origin if the present one is among these. A linked cluster has read records of theirs that this one has
-    /// forgotten, for example because its machines were set back together with their memory.
+    /// Draws a new origin if the present one is in `origins`. A linked cluster has read records of these origins that
+    /// this one has forgotten, for example because its machines were rolled back together with their memory.
     pub(super) async fn leave_origins(&self, origins: &[OriginId]) -> Result<(), Failure> {
         let store = self.driver.require_store()?;
         if self.current_links().await?.2.state.is_none_or(|state| !origins.contains(&state.origin)) {
@@ -163,7 +163,7 @@ impl LinkManager {
         .await
     }
 
-    /// A new cluster from the backup of another one also drops its links.
+    /// Draws a new origin after a restore. A new cluster from the backup of another one also drops its links.
     async fn renew_after_restore(&self, store: &Arc<Store>, state: LinkState) -> Result<(), Failure> {
         let (identity, read) = (store.identity(), Arc::clone(store));
         let find = move || Ok::<_, Failure>((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));

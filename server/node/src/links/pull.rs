@@ -49,7 +49,7 @@ pub struct Puller {
     store: Arc<Store>,
     epoch: Epoch,
     own: LinkState,
-    /// Its position is that of the last message which was merged.
+    /// The link, with the position of the last message that was merged.
     link: Link,
     items: ItemReader,
     pending_page: Option<PendingPage>,
@@ -93,7 +93,7 @@ impl LinkManager {
         })
     }
 
-    /// Notes why this cluster does not read from another one. Returns whether it did until now.
+    /// Notes why this cluster cannot pull from another one. Returns whether this failure begins an outage.
     pub fn note_link_down(&self, id: u64, why: String) -> bool {
         self.live(id, |live| {
             let before = live.down.take();
@@ -108,7 +108,7 @@ fn removed() -> Failure {
 }
 
 impl Puller {
-    /// The link.
+    /// The link that this puller follows.
     #[must_use]
     pub const fn link(&self) -> &Link {
         &self.link

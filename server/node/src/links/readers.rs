@@ -13,7 +13,7 @@ const READERS_MAX: usize = 4;
 /// The newest call of one cluster.
 #[derive(Clone, Debug)]
 pub(super) struct LinkReader {
-    /// 0 if the cluster runs release 0.3.0. Then its origin names it.
+    /// The timeline of the reading cluster, or 0 if it runs release 0.3.0. Then its origin identifies it.
     timeline: u64,
     origin: OriginId,
     call: u64,
@@ -57,7 +57,7 @@ impl LinkReaders {
         self.0.iter_mut().find(|reader| reader.call == call)
     }
 
-    /// Returns the reader that counts.
+    /// Returns the reader that is the linked cluster itself, and not a clone of it.
     pub(super) fn linked(&self, linked: Option<&LinkState>) -> Option<&LinkReader> {
         self.0.iter().rfind(|reader| reader.is_linked(linked))
     }

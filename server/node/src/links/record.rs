@@ -32,11 +32,10 @@ pub(super) struct PulledChange {
     pub item: Option<Item>,
     /// The other cluster has replaced the value since.
     pub is_replaced: bool,
-    /// What it had seen when the key had this state.
+    /// What the other cluster had seen when the key had this state.
     pub seen: Arc<CausalContext>,
 }
 
-/// The content of one record.
 #[derive(Clone, Copy)]
 pub(super) struct RecordContent<'a> {
     pub changes: &'a [PulledChange],
@@ -52,13 +51,12 @@ pub(super) struct RecordContent<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoserPlacement {
     WithWinners,
-    /// The record has nothing else.
+    /// The record contains only the losers.
     Alone,
-    /// Earlier records have them.
+    /// Earlier records contain the losers.
     Written,
 }
 
-/// What records have done.
 #[derive(Debug, Default)]
 pub(super) struct PullStats {
     pub pulled: u64,
@@ -78,10 +76,9 @@ impl PullStats {
     }
 }
 
-/// Builds the records of a link.
 pub(super) struct RecordBuilder<'a> {
     pub links: &'a LinkManager,
-    /// Its position is that of the last message which was merged.
+    /// The link, with the position of the last message that was merged.
     pub link: &'a Link,
     pub items: &'a ItemReader,
     /// Whether an earlier record of the same message has changed a key.
@@ -200,7 +197,6 @@ fn resend_item(batch: &mut Batch, key: &[u8], item: Option<&Item>) -> Result<(),
     }
 }
 
-/// Replaces the state of a key.
 pub(super) fn store_item(
     batch: &mut Batch,
     key: &[u8],

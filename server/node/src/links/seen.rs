@@ -44,7 +44,6 @@ impl RangeEnd {
     /// The range without keys.
     pub(super) const START: Self = Self::Key(Vec::new());
 
-    /// Whether the range contains a key.
     #[must_use]
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
@@ -54,8 +53,8 @@ impl RangeEnd {
     }
 }
 
-/// Times for ranges of keys. Each entry counts for all keys of its range. Only a comparison that has not ended needs a second
-/// entry.
+/// Version vectors for ranges of keys. Each entry counts for all keys of its range. Only a comparison that has not
+/// ended needs a second entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RangeVectors(pub BTreeMap<RangeEnd, VersionVector>);
 
@@ -104,7 +103,7 @@ impl RangeVectors {
     }
 }
 
-/// What a cluster has seen.
+/// The writes and the removed tombstones that a cluster has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CausalContext {
     pub writes: RangeVectors,

@@ -42,17 +42,16 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// Maximum time without a message.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// What a record means for a reader.
+/// What a log record means for the linked cluster that reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
-    /// It changes no keys, or only removes expired values, which each cluster does by its own clock.
+    /// The record changes no keys, or only removes expired values, which each cluster does by its own clock.
     Nothing,
-    /// Its changes came from the reader.
+    /// The record's changes came from the reader.
     Echo,
     Changes,
 }
 
-/// Returns what a record means for the cluster with this ID and origin.
 pub(super) fn record_kind(record: &Record<'_>, cluster_id: &str, origin: OriginId) -> Result<RecordKind, Error> {
     let mut meaning = RecordKind::Nothing;
     for op in operations(record) {
@@ -81,7 +80,6 @@ pub(super) fn record_kind(record: &Record<'_>, cluster_id: &str, origin: OriginI
     Ok(meaning)
 }
 
-/// Where the position of a reader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReaderPosition {
     InLog,
@@ -201,14 +199,14 @@ impl LinkManager {
         }
     }
 
-    /// Notes a call, and returns its number.
+    /// Registers the call of a reader, and returns the number of the call.
     fn add_reader(&self, store: &Store, link: &Link, start: &FollowStart, confirms_log: bool) -> u64 {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
         let (mut reader, before) = (LinkReader::new(start, number, confirms_log), self.report_of(store, link));
         self.live(link.id, |live| {
             let linked = live.linked(link).cloned();
             if reader.is_linked(linked.as_ref()) {
-                // It may have forgotten what it has confirmed.
+                // The reader may have forgotten what it has confirmed.
                 reader.report =
                     FollowReport { lsn: before.lsn.min(start.lsn), stored_lsn: before.stored_lsn.min(start.lsn) };
             }
@@ -217,8 +215,8 @@ impl LinkManager {
         number
     }
 
-    /// Takes the requests of a call until it ends. This must go on while a large message is on its way: on a slow line, only
-    /// the reports show that the reader is alive.
+    /// Receives the requests of a call until it ends. This must go on while a large message is on its way: on a slow
+    /// network, only the reports show that the reader is alive.
     async fn take_requests(
         &self,
         link: &Link,
@@ -248,7 +246,7 @@ impl Drop for Call<'_> {
 }
 
 impl Call<'_> {
-    /// Returns false if the call has to end.
+    /// Applies `change` to the reader of this call. Returns false if the call has to end.
     fn change_reader(&self, change: impl FnOnce(&mut LinkReader)) -> bool {
         self.links.live(self.start.link_id, |live| live.readers.of_call(self.number).map(change).is_some())
     }

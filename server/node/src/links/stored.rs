@@ -19,7 +19,7 @@ pub struct Link {
     pub id: u64,
     /// How to reach the other cluster.
     pub contact: LinkContact,
-    /// The token with which this cluster reads there.
+    /// The token with which this cluster reads from the other one.
     pub token: String,
     pub(super) position: LinkPosition,
 }
@@ -27,9 +27,9 @@ pub struct Link {
 /// The state of a cluster and its links.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StoredLinks {
-    /// `None` if the cluster has never had a link.
+    /// The state of this cluster, or `None` if it has never had a link.
     pub(super) state: Option<LinkState>,
-    /// The links.
+    /// The links to other clusters.
     pub links: Vec<Link>,
 }
 
@@ -44,7 +44,7 @@ impl Link {
         key(kind, self.contact.cluster.as_ref().map_or("", |c| &c.cluster_id).as_bytes())
     }
 
-    /// Stores everything but the position.
+    /// Stores the link without its position.
     pub(super) fn put(&self, batch: &mut Batch) -> Result<()> {
         let stored = StoredLink { id: self.id, contact: Some(self.contact.clone()), token: self.token.clone() };
         put(batch, &self.key(SystemKey::Link), &stored)
@@ -124,7 +124,6 @@ pub(super) fn seen_with(state: &LinkState, position: &LinkPosition) -> CausalCon
     seen
 }
 
-/// Returns the state that a record stores.
 pub(super) fn state_in(record: &Record<'_>) -> Result<Option<LinkState>> {
     for op in operations(record) {
         if let Op::Put { keyspace: Keyspace::SYSTEM, key, envelope } = op?

@@ -43,7 +43,7 @@ pub(super) fn may_exist(store: &Store, state: &LinkState) -> bool {
 }
 
 impl LinkManager {
-    /// Stamps the values that the state asks for, if any.
+    /// Stamps the values without a stamp that were written after `unstamped_after`, if that is set.
     pub(super) async fn stamp_unstamped(&self, store: &Arc<Store>, epoch: Epoch) -> Result<(), Failure> {
         let view = store.view();
         let read = move || {
@@ -64,7 +64,7 @@ impl LinkManager {
     }
 }
 
-/// Returns the key at which the next step starts, and the record that this one has written.
+/// Stamps the values of one step. Returns the key at which the next step starts, and the LSN of the written record.
 fn stamp_some(
     store: &Store,
     epoch: Epoch,

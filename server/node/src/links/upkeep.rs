@@ -23,9 +23,9 @@ use super::{Link, LinkManager, LinkProgress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
 use crate::service::{Failure, ReadOptions, RoleChecks};
 
-/// Time between two looks at the stored links.
+/// Time between two polls of the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum time between two passes over the tombstones. After a long pass, the pause is `PAUSE_FACTOR` times as long as the pass.
+/// Minimum time between two scans of the tombstones. After a long scan, the pause is `PAUSE_FACTOR` times as long.
 const TOMBSTONE_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 10;
 /// Maximum number of tombstones that one record removes, and that are read in one step.
@@ -63,8 +63,8 @@ impl LinkManager {
         }
     }
 
-    /// Reads the stored links again and again, and retains the log that other clusters have not read. Replicas do this, too,
-    /// so that a link needs no comparison after a failover. Never ends.
+    /// Polls the stored links, and retains the log that other clusters have not read. Replicas do this, too, so that a
+    /// link needs no comparison after a failover. Never ends.
     pub async fn watch_links(&self) {
         let mut uptime = UptimeTracker::default();
         let mut read_at = None;
@@ -124,7 +124,7 @@ impl LinkManager {
         }
     }
 
-    /// The primary's part. Never ends.
+    /// Prepares the origin, and then removes tombstones regularly. Runs on the primary, and never ends.
     async fn lead_links(&self, epoch: Epoch) {
         while self.prepare_origin().await.is_err() || self.keep_removed().await.is_err() {
             tokio::time::sleep(INTERVAL).await;
@@ -192,7 +192,7 @@ impl LinkManager {
     }
 }
 
-/// A part of a pass over the tombstones.
+/// The result of one step of a scan of the tombstones.
 #[derive(Debug, Default)]
 struct Step {
     kept: u64,
@@ -200,7 +200,8 @@ struct Step {
     next: Option<Vec<u8>>,
 }
 
-/// `links` has, for each link, the keys that it has reached and what the other cluster has seen.
+/// Removes the unneeded tombstones of one step. `links` has, for each link, the keys that it has reached and what the
+/// other cluster has seen.
 fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();

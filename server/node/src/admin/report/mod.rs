@@ -31,7 +31,6 @@ use crate::archive::test_restore::TestRestoreResult;
 use crate::archive::{Archive, BaseBackupState};
 use crate::service::without_advice;
 
-/// Maximum wait for the disk.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads from the disk with a timeout, and only once at a time. So a disk that hangs does not delay `status`, and
@@ -63,7 +62,6 @@ impl DiskQuery {
     }
 }
 
-/// Returns the node's status.
 pub(super) async fn report(node: &Node) -> v1::StatusResponse {
     // Both can wait for a mount that hangs.
     let (state, backup_warnings) = tokio::join!(state(node), repository::warnings(node));
@@ -141,7 +139,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
     out
 }
 
-/// Returns what the archive knows without the log.
+/// Returns the part of the archive's status that does not need the log.
 fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
     v1::ArchiveStatus {
         diverged: archive.ownership.is_ahead_of_log(),
@@ -160,7 +158,6 @@ fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
     }
 }
 
-/// Adds what a primary knows about the other nodes.
 fn add_peers(driver: &Driver, rule: &CommitRule, out: &mut v1::StatusResponse) {
     let known = driver.peers();
     let is_replica = |m: &Member| m.node != driver.me() && m.part.has_data();
@@ -228,7 +225,6 @@ fn test_restore(t: TestRestoreResult) -> v1::TestRestore {
     v1::TestRestore { ended_us: t.at_us, took_ms: t.ms, percent: t.percent, error: t.error }
 }
 
-/// Sets the identity of the data and the positions in the log.
 fn set_position(store: &Store, out: &mut v1::StatusResponse) {
     let identity = store.identity();
     let last = store.log().last();
@@ -269,7 +265,6 @@ fn trouble(store: &Store, damaged: &[String]) -> Option<String> {
         .or_else(|| store.tree().compaction_trouble())
 }
 
-/// Describes the damage that reads, compaction and the scrub have found.
 fn damage(all: &[String]) -> Option<String> {
     let first = without_advice(all.first()?);
     let more = if all.len() > 1 { format!(" (and {})", counted(all.len() - 1, "more file")) } else { String::new() };

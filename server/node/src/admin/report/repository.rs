@@ -84,7 +84,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
         // If the disk does not answer, the last copied record gives an upper bound.
         lag_ms = archive_lag_ms(store, end.lsn, &known, disk_query).await.unwrap_or_else(|| age_ms(store, end.ts));
     } else if end.lsn > Lsn::ZERO {
-        // It has all committed records, but writes can be acknowledged before that.
+        // The copy has all committed records, but writes can be acknowledged before their commit.
         lag_ms = out.exposure.and_then(|exposure| exposure.age_ms).unwrap_or(0);
     }
     let (gap_first, gap_last) = copy.gap.unwrap_or_default();

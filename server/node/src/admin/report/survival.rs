@@ -7,7 +7,7 @@ use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::NodeId;
 use mainstay_replication::survival::{CommitBlocker, FailureImpact};
 
-/// Adds that part. `out` must have the peers already.
+/// Adds the cost of losing each zone or node, and any current outage. `out` must have the peers already.
 pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
     let Some(mut survival) = driver.survival() else { return };
     // A closed stream shows a second earlier than missing heartbeats that a replica is gone.

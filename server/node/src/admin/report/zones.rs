@@ -3,7 +3,7 @@
 use mainstay_proto::v1;
 use mainstay_replication::driver::ClusterView;
 
-/// Adds the times, and on a primary the round trips.
+/// Adds the distance setting and the preferred zones, and on a primary the round-trip times.
 pub(super) fn add(cluster: &ClusterView, leads: bool, out: &mut v1::StatusResponse) {
     let Some(rule) = cluster.configuration.as_ref().map(|c| &c.rule) else { return };
     rule.policy.distance.as_str().clone_into(&mut out.times);

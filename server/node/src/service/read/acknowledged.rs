@@ -13,7 +13,7 @@ use crate::service::{Failure, ReadOptions, RoleChecks, Service};
 const KEYS_MAX: usize = 256;
 
 impl Service {
-    /// Whether it can help to give [`Service::view_for`] the keys of a read.
+    /// Whether passing the keys of a read to [`Service::view_for`] can shorten its wait.
     #[must_use]
     pub fn lists_keys(&self) -> bool {
         self.driver.acknowledged().get() > Lsn::ZERO
@@ -29,7 +29,7 @@ impl Service {
             keys.iter().try_for_each(|key| newest.get_with(Keyspace::USER, key, |_, _| ()).map(drop))?;
             Ok((None::<Batch>, ()))
         });
-        // The read itself reports an error that concerns it.
+        // The read reports any error that concerns its keys, so errors can be ignored here.
         looked.map_or(acknowledged, |looked| looked.depends_on.min(acknowledged))
     }
 

@@ -13,16 +13,16 @@ use crate::service::{Failure, Service};
 
 /// Maximum number of short reads that wait for the disk at the same time. Each needs a thread.
 pub(crate) const DISK_READS_MAX: usize = 64;
-/// A read counts once for each this many bytes that it has missed. That limits the memory for indexes and values.
+/// A read takes one permit for each this many bytes that it has missed. That limits the memory for indexes and values.
 const BYTES_PER_READ: usize = 512 << 10;
 /// Maximum number of steps of a short read. They take about a millisecond, and allow a get of 1 MiB.
 const STEPS_MAX: u64 = 8192;
-/// What a request may read on an async worker.
+/// The budget of a read on an async worker.
 pub(in crate::service) const ON_WORKER: ReadBudget = ReadBudget::in_memory(STEPS_MAX);
-/// What a short read may do on a thread.
+/// The budget of a short read on a blocking thread.
 pub(in crate::service) const SHORT: ReadBudget = ReadBudget::with_disk(STEPS_MAX);
 
-/// Permits for the threads that take over from the workers.
+/// Permits for the blocking threads that take over reads from the async workers.
 #[derive(Debug)]
 pub(in crate::service) struct ReadThreadPermits {
     short: Arc<Semaphore>,

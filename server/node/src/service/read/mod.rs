@@ -52,13 +52,13 @@ pub struct ReadOptions {
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The value. Large ones count as an answer until they are dropped.
+    /// The value. A large one counts toward the node's reply budget until it is dropped.
     pub value: Bytes,
-    /// LSN of the record that wrote it.
+    /// LSN of the record that wrote the value.
     pub version: Lsn,
     /// Expiry in microseconds since the Unix epoch, or 0 if the key does not expire.
     pub expiry_us: u64,
-    /// What travels with the value.
+    /// The metadata that stays with the value when it is exported or written again.
     pub metadata: PortableMetadata,
 }
 
@@ -81,7 +81,7 @@ pub struct ScanRange {
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the entries that a read returns, in bytes. They must fit into a message.
 const READ_BYTES_MAX: usize = MESSAGE_BYTES_MAX - ENTRY_OVERHEAD;
-/// Upper limit of what a message adds to the key and the value of an entry, and of what it contains beside the entries.
+/// Upper bound of the bytes that a message adds to each entry, and of the bytes that it has besides its entries.
 const ENTRY_OVERHEAD: usize = 64;
 
 /// Memory that short keys and values share, so that not each of them needs an allocation.
@@ -89,10 +89,10 @@ const ENTRY_OVERHEAD: usize = 64;
 pub struct EntryArena(BytesMut);
 
 impl EntryArena {
-    /// Size of an allocation in bytes. Allocators have a faster way for small ones.
+    /// Size of an allocation in bytes. Allocators have a fast path for small ones.
     const BYTES: usize = 1 << 10;
 
-    /// Copies bytes if they are short.
+    /// Copies `bytes` into the arena. Returns `None` if they are too long.
     fn copy(&mut self, bytes: &[u8]) -> Option<Bytes> {
         if bytes.len() > Self::BYTES / 4 {
             return None;
@@ -232,7 +232,7 @@ impl Service {
         Ok((view, epoch))
     }
 
-    /// Refuses stale reads, or answers them again. A new standby would say that keys do not exist that were archived long ago.
+    /// Sets whether stale reads are refused. A new standby would report keys as absent that were archived long ago.
     pub(crate) fn refuse_stale_reads(&self, refuses: bool) {
         self.refuses_stale_reads.store(refuses, Ordering::Release);
     }
@@ -242,7 +242,7 @@ impl Service {
         Ok(self.driver.require_store()?.view())
     }
 
-    /// The same as of an LSN. The inner error says why this node does not have that state.
+    /// Returns a view at `lsn`, without a check of the role. The inner error says why this node lacks that state.
     pub(crate) fn local_view_at(&self, lsn: Lsn) -> Result<Result<View, Error>, Failure> {
         Ok(self.driver.require_store()?.view_at(lsn))
     }
@@ -304,7 +304,7 @@ impl Service {
                 Err(overrun) => {
                     let view = view.clone();
                     let keys: Vec<_> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
-                    // Others may take the memory while this read waits for its thread.
+                    // Other requests may take the memory while this one waits for its thread.
                     let read = move |service: &Self| match is_large && service.answers.are_too_many() {
                         true => Ok(None),
                         false => service.read(&view, at, &keys, &mut EntryArena::default()),
@@ -320,8 +320,8 @@ impl Service {
         }
     }
 
-    /// The same without any wait. Returns `None` if the answer is large, and clients must first take others: see
-    /// [`ReplyBudget::until_few`].
+    /// Reads several keys in a view without waiting. Returns `None` if the response is large and clients must first
+    /// read other responses: see [`ReplyBudget::until_few`].
     pub(crate) fn try_get_in(
         &self,
         view: &View,
@@ -390,7 +390,7 @@ impl Service {
         let (place, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
         let lsn = view.lsn();
         let (tx, rx) = mpsc::channel(2);
-        // Keep a place for an error, so that it arrives even if the client takes no pages.
+        // Reserve a slot in the channel for an error, so that it arrives even if the client reads no pages.
         let last = tx.clone().try_reserve_owned().ok();
         let service = self.clone();
         spawn_blocking(move || {
@@ -438,7 +438,6 @@ fn failure_at_time(e: Error) -> Failure {
     Failure::new(Code::HistoryGone, RetryClass::NeverRetry, text)
 }
 
-/// See [`Service::oldest_readable`].
 pub(super) fn oldest_readable(store: &Store) -> Lsn {
     store.tree().history_floor().max(first_lsn_of_timeline(store))
 }

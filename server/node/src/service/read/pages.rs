@@ -26,7 +26,7 @@ type Page = Result<Vec<Entry>, Failure>;
 enum PageEnd {
     EndOfScan,
     Size,
-    /// Its last entry is large.
+    /// The last entry of the page is large.
     LargeEntry,
     /// There is no memory for the next entry, which has this key and size. The scan is beyond it.
     Memory(Vec<u8>, usize),

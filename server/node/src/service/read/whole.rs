@@ -10,7 +10,7 @@ use crate::service::stamps::state::partly_compared;
 use crate::service::{Code, Failure, RetryClass, Service};
 
 impl Service {
-    /// Checks a read of a range. An empty end is the end of the keyspace.
+    /// Refuses a fresh read of a range that a comparison has partly applied. An empty end is the end of the keyspace.
     ///
     /// # Errors
     /// A comparison is in the middle of the range, or reading failed.
@@ -26,7 +26,7 @@ impl Service {
         Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text))
     }
 
-    /// Checks a read of these keys.
+    /// Refuses a fresh read of keys on both sides of the position of a running comparison.
     ///
     /// # Errors
     /// As [`Self::check_whole_range`].

@@ -86,7 +86,6 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
     Ok(Some(stamped))
 }
 
-/// Returns the keys that a batch gives to leases.
 fn leased_keys(batch: &Batch) -> Result<BTreeSet<Vec<u8>>> {
     let mut keys = BTreeSet::new();
     for op in batch.iter() {

@@ -30,10 +30,9 @@ pub(crate) const OLD: LinkTime = 1;
 const STAMP: u8 = 1;
 const PARTS: u8 = 2;
 const LEASED: u8 = 3;
-/// The field that marks a value with a lease.
+/// The metadata field that marks a value with a lease.
 pub(super) const LEASED_FIELD: [u8; 2] = [LEASED, 0];
 
-/// What a put has written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PutContent {
     pub data: Bytes,
@@ -49,7 +48,7 @@ impl Payload for PutContent {
 
 pub(crate) type Item = item::StampedItem<PutContent>;
 
-/// An item of this cluster.
+/// The state of a key in this cluster, with the facts that other clusters do not get.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalItem {
     pub item: Item,
@@ -59,7 +58,6 @@ pub(crate) struct LocalItem {
     pub etcd: Option<EtcdMetadata>,
 }
 
-/// Reads items.
 #[derive(Debug, Default)]
 pub(crate) struct ItemReader {
     /// The origin of values without a stamp.
@@ -68,7 +66,6 @@ pub(crate) struct ItemReader {
     old_leased: HashSet<Vec<u8>>,
 }
 
-/// Returns the field with a stamp.
 pub(super) fn stamp_field(stamp: Stamp) -> [u8; 14] {
     let mut field = [STAMP, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     field[2..10].copy_from_slice(&stamp.0.to_le_bytes());
@@ -87,7 +84,6 @@ pub(crate) fn put_tombstone(batch: &mut Batch, key: &[u8], stamp: Stamp) -> Resu
     Ok(())
 }
 
-/// Decodes the entry of a tombstone.
 pub(crate) fn tombstone(envelope: &[u8]) -> Result<Item> {
     Ok(Item { stamp: stamp_of(Value::decode(envelope)?.metadata).unwrap_or_default(), ..Item::default() })
 }
@@ -137,7 +133,7 @@ fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<OriginId, Count
 }
 
 impl ItemReader {
-    /// Creates a reader that takes values from before the first link for values without a lease.
+    /// Creates a reader that treats values from before the first link as having no lease.
     pub(crate) fn without_old_leases(old_origin: OriginId) -> Self {
         Self { old_origin, old_leased: HashSet::new() }
     }
@@ -158,7 +154,6 @@ impl ItemReader {
         Ok(items)
     }
 
-    /// Decodes a value.
     pub(crate) fn value(&self, key: &[u8], lsn: Lsn, envelope: &Bytes) -> Result<LocalItem> {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         let stamp = stamp_of(metadata);

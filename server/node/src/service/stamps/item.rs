@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
 pub(crate) type LinkTime = u64;
-/// Names a cluster until it may have forgotten some of its writes.
+/// The identity under which a cluster writes. The cluster draws a new one when it may have forgotten some writes.
 pub(crate) type OriginId = u32;
 
 /// An increment adds no part to a number that has this many. The metadata of a value has room for four times as many, which
@@ -26,9 +26,9 @@ pub(crate) struct CounterPart {
     pub last: LinkTime,
 }
 
-/// What a put has written, as far as the rules look at it.
+/// The content of a put, as far as the merge rules need it.
 pub(crate) trait Payload: Clone + PartialEq {
-    /// Whether increments can be added to it.
+    /// Whether the content is a number that can be incremented.
     fn is_number(&self) -> bool;
 }
 
@@ -52,7 +52,6 @@ impl<V> Default for StampedItem<V> {
 }
 
 impl<V: Clone> StampedItem<V> {
-    /// Whether the item stands for a delete.
     #[must_use]
     pub(crate) fn is_tombstone(&self) -> bool {
         self.value.is_none() && self.parts.is_empty()
@@ -82,7 +81,6 @@ impl<V: Clone> StampedItem<V> {
         Some(self)
     }
 
-    /// The highest time in the item.
     #[must_use]
     pub(crate) fn newest(&self) -> LinkTime {
         self.parts.values().map(|p| p.last).fold(self.stamp.0, LinkTime::max)

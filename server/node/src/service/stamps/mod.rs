@@ -29,7 +29,6 @@ use state::STATE;
 /// Maximum time that a cluster whose nodes have all started waits until the linked clusters confirm its log.
 pub(crate) const CONFIRM_TIME: Duration = Duration::from_secs(2);
 
-/// What a cluster needs to make stamps.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StampClock {
     origin: OriginId,
@@ -44,7 +43,7 @@ impl StampClock {
     }
 }
 
-/// What happens to the writes of clients.
+/// Whether the writes of clients are stamped, appended unchanged, or refused.
 #[derive(Clone, Copy, Debug)]
 enum Mode {
     Unchanged,
@@ -71,7 +70,7 @@ pub(crate) struct StampState {
     joined_at: AtomicU64,
     /// The LSN of the last record with which this node began to join. Until `joined_at` reaches it, reads look up the state.
     joins_at: AtomicU64,
-    /// Whether this node knows that the cluster has all writes of its origin. The disks may have been set back.
+    /// Whether this node knows that the cluster has all writes of its origin. The disks may have been rolled back.
     is_trusted: watch::Sender<bool>,
 }
 
@@ -91,7 +90,7 @@ impl StampState {
         self.cached().mode.filter(|(of, _)| *of == epoch).map(|(_, mode)| mode)
     }
 
-    /// Every transaction that changes the origin, `ahead`, `joining` or the links must call this.
+    /// Clears the cached mode. Each transaction that changes the origin, `ahead`, `joining` or the links must call it.
     pub(crate) fn forget_mode(&self, newest: &Newest) {
         let mut cached = self.cached();
         *cached = CachedMode { mode: None, valid_from: cached.valid_from.max(newest.view().lsn().next()) };
@@ -141,7 +140,7 @@ impl StampState {
     ) -> std::result::Result<Option<StampClock>, AbortReason> {
         match self.mode(store, epoch, newest)? {
             Mode::Stamped(clock) => Ok(Some(clock)),
-            // This can end before the batch gets its stamps.
+            // The mode may change before the batch gets its stamps.
             Mode::Starting => Err(AbortReason::Refused(just_started())),
             _ => Ok(None),
         }
@@ -180,7 +179,7 @@ impl StampState {
         self.is_trusted.send_if_modified(|is_trusted| !std::mem::replace(is_trusted, true));
     }
 
-    /// Waits for [`Self::trust`].
+    /// Waits a limited time for [`Self::trust`].
     pub(crate) async fn until_trusted(&self) -> std::result::Result<(), Failure> {
         if self.is_trusted() {
             return Ok(());
@@ -197,12 +196,11 @@ impl StampState {
         if !self.is_trusted() && has_links() { self.until_trusted().await } else { Ok(()) }
     }
 
-    /// The transaction that begins a join must call this.
+    /// Makes reads check whether the cluster is joining. The transaction that begins a join must call this.
     pub(crate) fn begin_join(&self, newest: &Newest) {
         self.joins_at.fetch_max(newest.view().lsn().next().0, Ordering::Relaxed);
     }
 
-    /// Notes whether the cluster was joining at this LSN.
     pub(crate) fn observe_join(&self, lsn: Lsn, is_joining: bool) {
         self.joined_at.store(if is_joining { 0 } else { lsn.0 }, Ordering::Relaxed);
     }
@@ -215,7 +213,6 @@ impl StampState {
     }
 }
 
-/// The failure of a call to a cluster that does not have the data of its group yet.
 pub(crate) fn still_joining() -> Failure {
     let text = "the cluster is joining a linked cluster, and does not have all data yet; try again later";
     Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
@@ -226,7 +223,6 @@ fn just_started() -> Failure {
     Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
 }
 
-/// The failure of a call to a restored cluster that has not drawn its new origin yet.
 pub(crate) fn just_restored() -> Failure {
     let text = "the cluster was restored, and is preparing its links; try again shortly";
     Failure::new(Code::NotReady, RetryClass::NotExecuted, text)

@@ -9,7 +9,7 @@ use mainstay_proto::v1;
 
 use super::sampler::{Sample, SampleWindow};
 
-/// The share from which a name is listed.
+/// Minimum share of the load with which a key or prefix is listed.
 const SHARE_MIN: f64 = 0.02;
 /// An estimate must be this many times its standard error. Otherwise, a key would be blamed because it was drawn by chance.
 const ERRORS_MIN: f64 = 3.0;
@@ -17,7 +17,7 @@ const ERRORS_MIN: f64 = 3.0;
 /// A sample, with the reads, writes, read bytes and written bytes per second that it stands for.
 type WeightedSample<'a> = (&'a Sample, [f64; 4]);
 
-/// What a name stands for. Those of one length are decided from the last kind to the first.
+/// The keys that a name stands for. Names of equal length are processed from the last variant to the first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     /// All samples that no other name has taken. They stay apart from the scans of all keys, whose callers are the suspects.

@@ -25,9 +25,9 @@ const KEY_BYTES_MAX: usize = 256;
 /// The sender of a request.
 #[derive(Clone, Debug, Default)]
 pub struct RequestSender {
-    /// The name of its user or certificate, or else empty.
+    /// The name of the user or of the certificate, or else empty.
     pub user: String,
-    /// Where its connection comes from.
+    /// The remote address of the connection.
     pub address: Option<SocketAddr>,
 }
 
@@ -50,7 +50,7 @@ fn shortened(key: &[u8]) -> &[u8] {
     key.get(..KEY_BYTES_MAX).unwrap_or(key)
 }
 
-/// The first target of a request, and the number of all of them.
+/// The key or range of the first operation of a request, and the number of its operations.
 #[derive(Clone, Debug, Default)]
 pub struct KeySummary {
     bytes: Vec<u8>,
@@ -60,7 +60,7 @@ pub struct KeySummary {
 }
 
 impl KeySummary {
-    /// Counts a target.
+    /// Counts the key or range of an operation. Only the first one is kept.
     #[inline]
     pub fn add(&mut self, target: OperationKeys<'_>) {
         match target {
@@ -74,7 +74,7 @@ impl KeySummary {
         self.count += 1;
     }
 
-    /// Removes all targets, and keeps the memory.
+    /// Empties the summary, and keeps its memory.
     #[inline]
     pub fn clear(&mut self) {
         self.bytes.clear();
@@ -148,7 +148,7 @@ impl TrafficMonitor {
 }
 
 impl Service {
-    /// What the clients of this node do.
+    /// Returns the monitor that samples the requests of this node's clients.
     #[must_use]
     pub fn traffic(&self) -> &TrafficMonitor {
         &self.traffic

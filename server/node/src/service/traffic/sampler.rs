@@ -35,7 +35,7 @@ pub(super) struct Sample {
     name_len: usize,
     /// Whether the name is the start of a long key, or what the keys of a range have in common.
     pub(super) is_prefix: bool,
-    /// 0 for a further page.
+    /// The number of requests that this counts as: 0 for a further page of a scan.
     pub(super) requests: f64,
     pub(super) bytes: f64,
     pub(super) chance: f64,
@@ -47,7 +47,6 @@ impl Sample {
     }
 }
 
-/// The recent samples, and the time that they cover.
 #[derive(Debug)]
 pub(super) struct SampleWindow {
     pub(super) samples: Vec<Sample>,
@@ -65,7 +64,7 @@ pub(super) struct Sampler {
 #[derive(Debug, Default)]
 struct State {
     samples: VecDeque<Sample>,
-    /// When the current second has begun.
+    /// When the current second began.
     second: Option<Instant>,
     /// The estimated requests and bytes of the current second, and of the one before.
     load: [f64; 2],

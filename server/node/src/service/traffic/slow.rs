@@ -32,31 +32,30 @@ pub enum Kind {
     History,
 }
 
-/// The names of the kinds, in their order.
 const NAMES: [&str; 4] = ["get", "write", "scan", "history"];
 
 /// What is kept of a slow request, besides its time.
 #[derive(Debug, Default)]
 pub struct SlowRequest {
-    /// Its sender.
+    /// The sender of the request.
     pub origin: RequestSender,
-    /// Its keys.
+    /// The first key or range of the request, and how many it had.
     pub keys: KeySummary,
-    /// The number of entries that it has read, whether it has returned them or not.
+    /// The number of entries that the request read, whether it returned them or not.
     pub examined: u64,
-    /// The number of entries that it has returned.
+    /// The number of entries that the request returned.
     pub returned: u64,
-    /// The code of its failure.
+    /// The error code, if the request failed.
     pub error: Option<&'static str>,
 }
 
 #[derive(Debug, Default)]
 struct List {
-    /// With the end and the duration of each. The last `of_period` are from the current period.
+    /// Each request with its end time and duration. The last `of_period` are from the current period.
     requests: VecDeque<(Instant, Duration, SlowRequest)>,
     of_period: usize,
     period_end: Option<Instant>,
-    /// A request of the current period must have taken longer than this.
+    /// A request of the current period is kept only if it took longer than this.
     floor: Duration,
 }
 

@@ -13,7 +13,7 @@ use super::{KeySummary, Kind, RequestSender, SlowRequest};
 use crate::metrics::RequestKind;
 use crate::service::{Code, Entry, Failure, ReadOptions, Service, Write, WriteOutcome};
 
-/// The work of one request.
+/// The duration, entry counts and result of one request. Dropping it reports them.
 #[derive(Debug)]
 pub struct RequestTrace {
     service: Service,
@@ -27,7 +27,7 @@ pub struct RequestTrace {
 struct Progress {
     took: Duration,
     examined: u64,
-    /// `None` before the first page.
+    /// Number of entries returned, or `None` before the first page.
     returned: Option<u64>,
     /// `None` until the request has succeeded or failed.
     result: Option<Result<(), Code>>,
@@ -39,7 +39,7 @@ struct Progress {
 pub struct TraceTimer<'a>(&'a RequestTrace, Instant);
 
 impl RequestTrace {
-    /// Starts a part of the work.
+    /// Starts a timer that adds to the duration of the request until it is dropped.
     #[must_use]
     pub fn timer(&self) -> TraceTimer<'_> {
         TraceTimer(self, Instant::now())
@@ -107,7 +107,7 @@ impl Drop for RequestTrace {
 }
 
 impl Service {
-    /// Starts to follow a request.
+    /// Starts the trace of a request.
     #[must_use]
     pub fn trace(&self, kind: Kind, origin: RequestSender, keys: KeySummary) -> RequestTrace {
         RequestTrace { service: self.clone(), kind, origin, keys, progress: Mutex::default() }
@@ -116,7 +116,7 @@ impl Service {
     /// [`Service::get`] for a request of a client, which is counted and timed.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `Service::get`.
     pub async fn get_for(
         &self,
         origin: RequestSender,
@@ -137,7 +137,7 @@ impl Service {
     /// [`Service::write`] for a request of a client, which is counted and timed.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `Service::write`.
     pub async fn write_for(&self, origin: RequestSender, keys: KeySummary, write: Write) -> WriteOutcome {
         let trace = self.trace(Kind::Write, origin, keys);
         let _timer = trace.timer();

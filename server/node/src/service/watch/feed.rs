@@ -34,7 +34,7 @@ const WATCH_BYTES: usize = 512;
 /// Time that the reader pauses for each watch that it has woken. Waking a watch costs much more than one further change, so
 /// many busy watches get their changes in groups and leave the processor to the writers.
 const PAUSE_PER_WATCH: Duration = Duration::from_micros(100);
-/// Maximum length of that pause.
+/// Maximum pause of the reader after it has woken watches.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// The watches of a node, and the recent records that concern them.
@@ -43,7 +43,7 @@ pub(in crate::service) struct WatchFeed {
     state: Mutex<FeedState>,
     /// The reader has handled all records up to here. It rises only while `state` is locked.
     pub(super) position: Watermark,
-    /// The origin of the timers of all watches.
+    /// The start time of the progress timers of all watches.
     pub(super) created: Instant,
     emptied: Notify,
 }
@@ -58,7 +58,7 @@ pub(super) struct FeedState {
     index: WatchIndex,
     queue: VecDeque<Arc<RecordChange>>,
     queue_bytes: usize,
-    /// The queue lacks records up to here.
+    /// The queue may lack records up to this LSN.
     evicted: Lsn,
     is_running: bool,
 }
@@ -241,7 +241,7 @@ fn watch_bytes(range: &KeyRange) -> usize {
     WATCH_BYTES + 2 * range.start.len() + range.end.len()
 }
 
-/// Reads the first records between two applied LSNs. Reuses `reader` if it is at the right place.
+/// Reads the first records between two applied LSNs. Reuses `reader` if it is positioned at `from`.
 pub(crate) fn read_log(
     store: &Store,
     reader: &mut Option<Reader>,

@@ -24,7 +24,7 @@ use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Time between two progress messages of a watch without changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Allows any page without a large record.
+/// A read budget that is enough for any page without a large record.
 const SMALL_READ: ReadBudget = ReadBudget::with_disk(1000);
 
 /// A set of watches, each with an ID that the caller chooses. Dropping it ends them.
@@ -35,7 +35,7 @@ pub struct Watcher {
     service: Service,
     number: u64,
     wake: Arc<Notify>,
-    /// For the watches that are behind. They share it, because it has a large buffer.
+    /// The log reader for the watches that lag. They share it, because it has a large buffer.
     reader: Option<Reader>,
     /// Set by [`Service::effects_watcher`], which may read tables.
     may_rebuild: bool,
@@ -77,7 +77,8 @@ impl Service {
         })
     }
 
-    /// The same for a caller that needs only the [effects](Service::effects) of changes. Its watches can start before the log does.
+    /// Returns an empty set of watches for a caller that needs only the [effects](Service::effects) of changes. These
+    /// watches can start before the log does.
     ///
     /// # Errors
     /// This node has no data.
@@ -172,7 +173,7 @@ impl Watcher {
                     let (_thread, large_reads) =
                         (self.service.readers.after(overrun).await, self.service.large_reads.clone());
                     let page = block_in_place(|| large_reads.run(|| self.try_read(id, upto, has_memory)));
-                    // Its buffer may have the next large record.
+                    // The reader's buffer may hold the next large record.
                     self.reader = None;
                     page
                 }

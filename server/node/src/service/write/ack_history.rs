@@ -15,13 +15,12 @@ use crate::service::RoleChecks;
 const EPOCHS_MAX: usize = 16;
 const SAMPLES_MAX: usize = 4096;
 
-/// The acknowledgements of one process.
 #[derive(Debug, Default)]
 pub(crate) struct AckHistory {
-    /// The last epochs that it has led, the newest one first. Some may have committed nothing.
+    /// The last epochs that this process has led, the newest one first. Some may have committed nothing.
     roles: Mutex<VecDeque<RoleView>>,
     early: Mutex<EarlyAcks>,
-    /// Ascending. No later record than this one was acknowledged at this time.
+    /// Ascending pairs of an LSN and a time at which no later record was acknowledged yet.
     samples: Mutex<VecDeque<(Lsn, CommitTs)>>,
 }
 
@@ -58,7 +57,7 @@ impl AckHistory {
         !early.has_ended
     }
 
-    /// Ends such acknowledgements, because the node is about to stop committing.
+    /// Forbids further acknowledgements before the commit, because the node is about to stop committing.
     pub(crate) fn end_early(&self) {
         self.early.lock().has_ended = true;
     }
@@ -82,7 +81,7 @@ impl AckHistory {
         Some((self.unacknowledged_at(start)?, began))
     }
 
-    /// Notes that no later record is acknowledged yet. Call it regularly.
+    /// Samples the last acknowledged LSN together with the current time. Call it regularly.
     pub(crate) fn sample(&self, store: &Store) {
         let (time, last) = (store.time(), self.last_early(store).max(store.committed().get()));
         let mut samples = self.samples.lock();

@@ -29,7 +29,7 @@ pub struct AcknowledgedWrite {
     pub position: Position,
     /// Name of the fulfilled [`Ack`].
     pub level: &'static str,
-    /// The last record up to this one that was committed then.
+    /// The commit LSN at the time of the acknowledgement, but at most the LSN of this write.
     pub commit: Lsn,
     /// Whether the cluster runs with fewer copies than configured.
     pub degraded: bool,
@@ -44,14 +44,14 @@ pub type WriteOutcome = Result<AcknowledgedWrite, Failure>;
 
 /// Writes that wait for the same kind of acknowledgement. Each has a tag that tells the caller which write it is.
 ///
-/// This does not wait for the archive. [`Service::outcome`] does that, after the write has given up its place.
+/// This does not wait for the archive. [`Service::outcome`] does that, after the write has released its memory permit.
 #[derive(Debug)]
 pub struct UnacknowledgedWrites<T> {
     service: Service,
     ack: Ack,
     /// Ordered by LSN.
     writes: VecDeque<(T, AppendedWrite)>,
-    /// No write has an earlier deadline.
+    /// A lower bound for the deadlines of all writes.
     deadline: Instant,
     /// Kept between the waits, because starting and ending each of them takes a lock that all connections share.
     waits: Option<Waits>,
@@ -155,7 +155,6 @@ impl<T> UnacknowledgedWrites<T> {
     }
 }
 
-/// Returns the failure of a write that may have been executed.
 pub(super) fn unknown(position: &Position, why: &str) -> Failure {
     let text = format!(
         "the outcome of the write at epoch {}, LSN {} is unknown: {why}; read the keys before you write them again",
@@ -165,7 +164,6 @@ pub(super) fn unknown(position: &Position, why: &str) -> Failure {
 }
 
 impl Service {
-    /// Waits for the outcome of a single write.
     pub(super) async fn until_acknowledged(&self, write: AppendedWrite) -> WriteOutcome {
         let mut waiting = UnacknowledgedWrites::new(self.clone(), write.ack);
         waiting.push((), write);
@@ -272,7 +270,6 @@ impl Service {
         }
     }
 
-    /// Returns the outcome of a write whose LSN fulfills the condition.
     fn acknowledged(&self, write: AppendedWrite, ack: Ack) -> WriteOutcome {
         let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {

@@ -24,7 +24,7 @@ use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
 /// are rejected, not queued.
 const WRITES_BYTES_MIN: u64 = 64 << 20;
-/// Size with which a small write counts, in KiB. So there is also a limit for the number of writes.
+/// Minimum size with which a write counts, in KiB. So the memory limit also limits the number of writes.
 const WRITE_KIB_MIN: usize = 16;
 /// Maximum number of writes that wait for the archive. They are committed, so they must not keep others from writing.
 const ARCHIVE_WAITS_MAX: usize = 4096;
@@ -34,16 +34,16 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// nothing was written.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
-/// What the archive can do for writes.
+/// Whether this node can archive writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ArchiveState {
-    /// Nothing: the node has no repository, or is a trial.
+    /// The node has no repository, or is a trial.
     Off,
-    /// Nothing yet: the node is restored, and may become the successor of its cluster.
+    /// The node is restored, and does not archive yet. It may become the successor of its cluster.
     Undecided,
-    /// It archives them while this node is the primary.
+    /// The node archives while it is the primary.
     On,
-    /// Nothing: another cluster has taken over the repository.
+    /// Another cluster has taken over the repository.
     Fenced,
 }
 
@@ -90,7 +90,7 @@ impl WriteSource {
     }
 }
 
-/// What admission needs to know about a write.
+/// The source, size, deadline and other facts that admission needs to know about a write.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionRequest {
     source: WriteSource,
@@ -99,7 +99,7 @@ pub struct AdmissionRequest {
     /// Whether the client wants to wait until the write is archived.
     pub(super) needs_archive: bool,
     pub(super) is_empty: bool,
-    /// Compaction may delay such a write, but never refuses it.
+    /// Whether the write only deletes. Compaction may delay such a write, but never refuses it.
     pub(crate) only_deletes: bool,
     pub(super) id: WriteId,
 }
@@ -136,7 +136,7 @@ pub(crate) struct AdmissionTicket<'a> {
     pub(super) permits: WritePermits,
 }
 
-/// A write counts towards the limits of the node as long as it has these.
+/// A write counts toward the limits of the node as long as it holds these permits.
 #[derive(Debug)]
 pub(super) struct WritePermits {
     _memory: Option<OwnedSemaphorePermit>,
@@ -144,7 +144,6 @@ pub(super) struct WritePermits {
     pub(super) archive_wait: Option<OwnedSemaphorePermit>,
 }
 
-/// The limits of a node's writes.
 #[derive(Debug)]
 pub(in crate::service) struct WriteLimits {
     /// One permit for each KiB of unacknowledged writes.
@@ -162,7 +161,7 @@ pub(in crate::service) struct WriteLimits {
 }
 
 impl WriteLimits {
-    /// Unacknowledged writes may use as much memory as the store.
+    /// Creates limits that let unacknowledged writes use as much memory as the store.
     pub(in crate::service) fn new(config: &Config) -> Self {
         let kib = usize::try_from(config.memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
         Self {
@@ -216,7 +215,7 @@ pub(super) fn timed_out() -> Failure {
 }
 
 impl Service {
-    /// Says whether this node archives, and how far writes may be ahead of the archive.
+    /// Sets whether this node archives, and how far writes may be ahead of the archive.
     pub(crate) fn set_archive(&self, archiving: ArchiveState, enforced_rpo: Option<Duration>) {
         let mut backlog = self.limits.backlog.lock();
         if backlog.as_ref().map(ArchiveBacklog::rpo) != enforced_rpo {
@@ -226,7 +225,7 @@ impl Service {
         *self.limits.archiving.lock() = archiving;
     }
 
-    /// Says whether the repository has a base backup from which a restore reaches what this node archives.
+    /// Sets whether the repository has a base backup from which a restore reaches what this node archives.
     pub(crate) fn set_has_base(&self, has_base: bool) {
         self.limits.has_base.send_replace(has_base);
     }

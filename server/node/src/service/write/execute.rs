@@ -65,7 +65,7 @@ impl Service {
 /// for them. Otherwise, it would run up to three times, and look up each key in each run.
 fn rewritten_keys_absent_at(store: &Store, write: &Write) -> Option<Lsn> {
     let view = (!write.rewrites.is_empty()).then(|| store.view())?;
-    // The transaction meets an error again.
+    // Errors can be ignored here, because the transaction runs into them again.
     let is_absent = |key| matches!(view.get_with(Keyspace::USER, key, |_, _| ()), Ok(None));
     write.rewrites.iter().all(|rewrite| is_absent(write.rewritten(&rewrite.key))).then(|| view.lsn())
 }
@@ -216,7 +216,6 @@ fn increment(
     Ok(sum)
 }
 
-/// Adds to a number that is stored as text.
 fn add(number: &[u8], by: i64) -> Result<i64, Failure> {
     let Some(number) = str::from_utf8(number).ok().and_then(|text| text.parse::<i64>().ok()) else {
         let text = "the value is not a whole number of 64 bits, so it cannot be incremented";

@@ -41,7 +41,6 @@ impl Default for FetchPool {
     }
 }
 
-/// The blocks that were fetched for some writes.
 #[derive(Debug, Default)]
 pub(super) struct FetchedBlocks {
     prefetch: Prefetch,

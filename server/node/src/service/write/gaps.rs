@@ -39,7 +39,7 @@ fn is_before(key: &[u8], end: &[u8]) -> bool {
 pub(super) struct EmptyRanges {
     /// The end of each gap by its start. Gaps do not overlap.
     ends: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// At the first record that the gaps do not reflect.
+    /// A log reader at the first record that the gaps do not reflect.
     log: Option<Reader>,
 }
 
@@ -122,7 +122,7 @@ impl EmptyRanges {
         Ok(true)
     }
 
-    /// Ends the gap that contains this key before it.
+    /// Shortens the gap that contains `key`, so that it ends before that key.
     fn end_at(&mut self, key: &[u8]) {
         let mut earlier = self.ends.range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         match earlier.next_back() {

@@ -1,4 +1,4 @@
-//! The one way of a write: admission, the log, the acknowledgement.
+//! The write path: admission, the log, the acknowledgement.
 //!
 //! This file has these steps from top to bottom. `admit` has all checks and waits that come before the log, `execute` the writes
 //! that read first, `fetch` their waits for the disk, and `acknowledge` the wait for the commit. If the outcome is unknown, the client
@@ -50,9 +50,9 @@ pub struct AppendedWrite {
     deadline: Instant,
     results: OperationResults,
     ack: Ack,
-    /// See [`Write::may_be_lost`].
+    /// Whether mode `async` with `max_lag` may acknowledge the write before its commit.
     may_be_lost: bool,
-    /// See [`Write::waits_for_replicas`].
+    /// Whether the client waits until no failover can lose the write.
     waits_for_replicas: bool,
     permits: WritePermits,
 }

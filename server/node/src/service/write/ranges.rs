@@ -22,20 +22,19 @@ const BYTES_MAX: usize = 17 << 20;
 /// Maximum steps of the check beside those for the live values. They include deleted and overwritten keys outside of [`EmptyRanges`].
 const STEPS_MAX: u64 = 250_000;
 
-/// What a scan has found.
+/// A range that a transaction has scanned, and that must be unchanged when the transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedRange {
     /// First key.
     pub start: Vec<u8>,
-    /// The range does not include this key. Empty means the end of the keyspace.
+    /// End of the range, exclusive. Empty means the end of the keyspace.
     pub end: Vec<u8>,
-    /// Position of the scan.
+    /// The LSN at which the scan read the range.
     pub lsn: Lsn,
     /// Number of keys that the scan has returned.
     pub keys: u64,
 }
 
-/// Checks the ranges of one write.
 #[derive(Debug, Default)]
 pub(super) struct RangeChecker {
     /// The first LSN of this timeline. A restore may have undone what an earlier scan has seen.

@@ -46,7 +46,7 @@ impl<E> From<Malformed> for AbortReason<E> {
 /// The final result of a transaction.
 #[derive(Debug)]
 pub struct TransactionResult<T> {
-    /// What the function returned.
+    /// The return value of the transaction's function.
     pub result: T,
     /// LSN of the record that the transaction wrote, or else of the state that it read.
     pub lsn: Lsn,
@@ -75,7 +75,6 @@ pub fn put_next_version(
     lease::attach(batch, key, lease)
 }
 
-/// Returns etcd's field of a key, if the key exists.
 pub(super) fn etcd_field(newest: &Newest, key: &[u8]) -> Result<Option<EtcdMetadata>, Error> {
     let read = |lsn, envelope: &[u8]| EtcdMetadata::read(Value::decode(envelope)?.metadata, lsn);
     Ok(newest.get_with(Keyspace::USER, key, read)?.transpose()?)
@@ -100,7 +99,7 @@ impl Service {
     /// [`Service::transact`] for a function that may get these keys of users. If it needs the disk, they are fetched side by side.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `Service::transact`.
     pub async fn transact_on<'a, T, E: From<Failure>>(
         &self,
         admission: AdmissionRequest,
@@ -166,7 +165,6 @@ impl Service {
         done.map_err(|e| self.append_failed(e))
     }
 
-    /// Converts the error of an append or a transaction.
     pub(crate) fn append_failed(&self, e: Error) -> Failure {
         match e {
             Error::Record(_) => Failure::epoch_ended(),
