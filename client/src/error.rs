@@ -107,7 +107,7 @@ impl Error {
         Self { message: format!("{}; {note}", self.message), ..self }
     }
 
-    /// The address and the epoch of the primary, as far as the node that failed knows them.
+    /// Returns the address and the epoch of the primary, as far as the node that failed knows them.
     pub(crate) fn hint(&self) -> Option<(&str, u64)> {
         self.primary.as_deref().map(|p| (p, self.epoch))
     }

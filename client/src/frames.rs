@@ -20,7 +20,7 @@ use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::tls::Tls;
 use crate::token::CallerInterceptor;
 
-/// Maximum time to open a connection. No request waits for that.
+/// Maximum time to open a framed connection. No request waits for it.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Silence after which the node counts as gone, as with the pings of HTTP/2. If only the client's bytes get lost, one more
 /// heartbeat arrives first.
@@ -32,7 +32,7 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// How a client reaches a node, and who it is there.
+/// The address of a node, and the client's TLS settings and credentials for it.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectOptions {
     pub(crate) addr: String,
@@ -40,14 +40,14 @@ pub(crate) struct ConnectOptions {
     pub(crate) caller: CallerInterceptor,
 }
 
-/// A connection on which the node has accepted frames.
 pub(crate) struct FramedConnection {
     socket: Box<dyn Socket>,
     arrived: BytesMut,
 }
 
 impl FramedConnection {
-    /// Connects to the process that has made this offer. Returns `None` if it, or the way to it, does not allow that.
+    /// Connects to the node process that has sent `offer`. Returns `None` if that process, or the network path to it,
+    /// does not allow frames.
     pub(crate) async fn open(options: &ConnectOptions, offer: &str) -> Option<Self> {
         let open = async {
             let tcp = TcpStream::connect(&options.addresses().await?[..]).await?;
@@ -57,7 +57,7 @@ impl FramedConnection {
                 None => Box::new(tcp),
             };
             let mut this = Self { socket, arrived: BytesMut::new() };
-            // Nothing else gets the token.
+            // Send the token only to the process that has made the offer.
             if this.ask::<String>(PREFACE).await? != offer {
                 return Err(io::Error::other("another node has answered"));
             }
@@ -79,7 +79,7 @@ impl FramedConnection {
         }
     }
 
-    /// Sends requests and hands over the replies, until the requests end or the connection does.
+    /// Sends requests and passes the replies to `answer`, until the requests or the connection end.
     pub(crate) async fn exchange(
         self,
         requests: impl Stream<Item = Requests> + Unpin,

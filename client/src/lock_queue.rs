@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::Changes;
 use crate::fork::process_id;
 
-/// The right to claim the key. It contains the watch of the previous waiter, if that one has got the lock.
+/// The right to claim a lock's key. It contains the watch of the previous waiter, if that waiter got the lock.
 type Turn<'a> = tokio::sync::MutexGuard<'a, Option<Changes>>;
 
-/// The process and the key. A forked process must not wait for the calls of its parent.
+/// The process ID and the key of a lock. A forked process must not wait for the calls of its parent.
 type QueueId = (u32, Vec<u8>);
 
-/// The queues of a client. Each exists for as long as it has waiters.
+/// A client's queues of lock waiters. Each queue exists for as long as it has waiters.
 #[derive(Debug, Default)]
 pub(crate) struct LockQueues(Mutex<BTreeMap<QueueId, Queue>>);
 

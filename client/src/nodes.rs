@@ -19,7 +19,7 @@ const OPEN_PATIENCE: Duration = Duration::from_secs(1);
 /// A call that has waited is not sent if less time than this remains.
 pub(crate) const CALL_TIME_MIN: Duration = Duration::from_millis(10);
 
-/// The kind of a call. It decides which limit and which circuit apply.
+/// Decides which concurrency limit and which circuit apply to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
@@ -86,7 +86,7 @@ impl Limits {
     }
 }
 
-/// The limits and the circuits of all nodes.
+/// The concurrency limits and the circuit breakers of all nodes.
 #[derive(Debug)]
 pub(crate) struct NodeLimiter {
     limits: Limits,
@@ -106,16 +106,16 @@ struct NodeLimits {
     circuits: Mutex<[Circuit; 2]>,
 }
 
-/// The place of a call among those in progress at a node. It becomes free on drop.
+/// A call's slot among the calls in progress at a node. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct CallSlot(#[expect(dead_code, reason = "held until the call ends")] Option<OwnedSemaphorePermit>);
 
-/// A call that may go to a node now. The owner reports its result.
+/// Permission to send a call to a node now. The holder reports the result of the call.
 #[derive(Debug)]
 pub(crate) struct CallPermit {
     pub(crate) slot: CallSlot,
     pub(crate) reporter: CircuitReporter,
-    /// When the call got it.
+    /// When the permit was granted.
     pub(crate) at: Instant,
 }
 
@@ -124,14 +124,13 @@ pub(crate) struct CallPermit {
 pub(crate) struct CircuitReporter(Option<(Arc<NodeLimits>, usize, AdmittedCall, Breaker)>);
 
 impl CircuitReporter {
-    /// Reports the result. Only the first report counts.
+    /// Reports the result of the call to its circuit. Only the first report counts.
     pub(crate) fn end(&mut self, outcome: CallHealth) {
         if let Some((node, circuit, admission, breaker)) = self.0.take() {
             node.circuits()[circuit].record(admission, outcome, Instant::now(), &breaker);
         }
     }
 
-    /// Reports the result of a failed call.
     pub(crate) fn fail(&mut self, error: &Error) {
         self.end(match error.code() {
             "TIMEOUT" => CallHealth::Failed,
@@ -155,7 +154,7 @@ impl NodeLimits {
     }
 }
 
-/// A call's place in the queue of its kind. A call has it only while it waits.
+/// A call's slot in the queue of its kind. The call holds the slot only while it waits.
 #[derive(Debug)]
 pub(crate) struct QueueSlot<'a> {
     nodes: &'a NodeLimiter,
@@ -168,7 +167,7 @@ impl QueueSlot<'_> {
         self.permit = None;
     }
 
-    /// Fails if too many calls are waiting.
+    /// Takes a slot in the queue. Fails if too many calls are waiting.
     pub(crate) fn join(&mut self) -> Result<()> {
         let Some(i) = self.kind.limit().filter(|_| self.permit.is_none()) else { return Ok(()) };
         self.permit = Some(self.nodes.queues[i].try_acquire().map_err(|_| {
@@ -214,7 +213,7 @@ impl NodeLimiter {
     /// Waits until a call may go to a node.
     ///
     /// # Errors
-    /// `CIRCUIT_OPEN` after [`OPEN_PATIENCE`], or `OVERLOADED` if there is no free place before `end`.
+    /// `CIRCUIT_OPEN` after [`OPEN_PATIENCE`], or `OVERLOADED` if there is no free slot before `end`.
     pub(crate) async fn enter(
         &self,
         addr: &str,
@@ -259,7 +258,7 @@ impl NodeLimiter {
         }
     }
 
-    /// Returns the error of a call that is not sent.
+    /// Counts a call that is not sent, and returns its error.
     fn reject(&self, code: &str, text: String) -> Error {
         self.rejected.add();
         Error::new(ErrorClass::NotExecuted, code, text)
@@ -278,7 +277,7 @@ impl NodeLimiter {
         Some(CircuitReporter(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
     }
 
-    /// Reports a call that takes too long, while it is still in progress. Never returns.
+    /// Reports a call to its circuit as failed if it takes too long, while it is still in progress. Never returns.
     pub(crate) async fn watch(
         &self,
         reporter: &mut CircuitReporter,

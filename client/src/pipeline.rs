@@ -33,20 +33,19 @@ use crate::token::Connection;
 
 /// Maximum size of a message in bytes, in both directions.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 24 << 20;
-/// Size from which a message is sent, in bytes.
+/// Size in bytes at which a message takes no further requests.
 const MESSAGE_BYTES: usize = 256 << 10;
 /// Size of the memory that several small requests share, in bytes.
 const SHARED_BYTES: usize = 4 << 10;
 
 /// Number of replies after which a stream is worth a connection of its own.
 const FRAMES_AFTER: usize = 32;
-/// Time for which streams stay with gRPC after frames have broken, in case something on the way breaks them again.
+/// Time for which streams stay with gRPC after a framed connection broke, in case the network path breaks it again.
 const FRAMES_PAUSE: Duration = Duration::from_secs(10);
 
-/// Stands for a stream that is not open yet.
+/// The value of `Target::timeline` until the node has accepted a stream.
 const NO_TIMELINE: u64 = u64::MAX;
 
-/// A request that was not sent yet.
 #[derive(Debug)]
 struct QueuedRequest {
     number: u64,
@@ -55,7 +54,7 @@ struct QueuedRequest {
     deadline: Instant,
 }
 
-/// A call that has not returned yet.
+/// The state of a call that has not returned yet.
 #[derive(Debug)]
 enum Progress {
     Open(Waker),
@@ -76,14 +75,14 @@ struct State {
     /// Number of callers that got a reply since the last message.
     answered: usize,
     waiting: VecDeque<QueuedRequest>,
-    /// Memory for the next requests.
+    /// Buffer into which the next requests are encoded.
     room: BytesMut,
-    /// By the number of their requests. Those of the open calls were sent, unless they are waiting.
+    /// The calls by request number. The request of an open call was sent, unless it is in `waiting`.
     calls: HashMap<u64, Progress>,
 }
 
 impl State {
-    /// Queues a request of this size, and returns its number.
+    /// Queues a request, given with its encoded size, and returns its number.
     fn push(
         &mut self,
         operation: Operation,
@@ -168,7 +167,6 @@ impl Shared {
     }
 }
 
-/// Returns the error of a request that was not sent.
 fn not_sent(why: &Status) -> Status {
     if is_connect_error(why) {
         return why.clone();
@@ -180,7 +178,7 @@ fn not_sent(why: &Status) -> Status {
     )
 }
 
-/// The requests of one stream, as messages.
+/// Yields the queued requests of one stream, batched into messages.
 struct RequestStream {
     shared: Arc<Shared>,
     stream: u64,
@@ -196,7 +194,7 @@ impl Stream for RequestStream {
             return Poll::Ready(None);
         }
         if !state.waiting.is_empty() && state.waiting.len() < std::mem::take(&mut state.answered) {
-            // The other callers are about to run, and probably send something, too. Give way to them once.
+            // The other callers are about to run, and probably send something, too. Yield to them once.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -252,7 +250,7 @@ impl Target {
         self.options.caller.cluster.check(&self.options.addr, answer).map_err(|e| Status::unavailable(e.to_string()))
     }
 
-    /// Runs a stream until it ends. Returns the reason.
+    /// Runs a stream until it ends, and returns why it ended.
     async fn run(&self, channel: Connection, shared: &Arc<Shared>, stream: u64) -> Result<Status, Status> {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|e| Status::unknown(format!("the connection is not ready: {e}")))?;
@@ -287,7 +285,7 @@ impl Target {
         }
     }
 
-    /// Returns `None` unless the node offers frames in these headers, and can be reached with them.
+    /// Opens a framed connection. Returns `None` unless the node offers one in `headers`, and can be reached with it.
     async fn open_frames(&self, shared: &Shared, headers: &MetadataMap) -> Option<FramedConnection> {
         let offer = headers.get(frames::OFFER)?.to_str().ok()?;
         let ended = shared.state().frames_ended;
@@ -336,12 +334,12 @@ impl Pipeline {
         self.runtime.is_running() && is_current && !is_misled.load(Ordering::Relaxed)
     }
 
-    /// Checks the cluster in the header of an answer.
+    /// Checks the cluster that the headers of a response name.
     pub(crate) fn check(&self, answer: &MetadataMap) -> Result<(), Status> {
         self.target.check(answer)
     }
 
-    /// Sends a request of this size, and waits for its reply. The server drops the request at the deadline.
+    /// Sends a request, given with its encoded size, and waits for its reply. The server drops it at the deadline.
     pub(crate) async fn call<A: Message + Default>(
         &self,
         operation: Operation,
@@ -359,7 +357,6 @@ impl Pipeline {
         content(reply.await?, operation)
     }
 
-    /// Queues a request for the stream and returns its number.
     fn enqueue(&self, operation: Operation, request: (&impl Message, usize), deadline: Instant, caller: &Waker) -> u64 {
         let mut state = self.shared.state();
         let number = state.push(operation, request, deadline, caller);

@@ -22,15 +22,16 @@ pub const OFFER: &str = "mainstay-frames";
 pub const PREFACE: &[u8; 24] = b"MAINSTAY * FRAMES/01\r\n\r\n";
 /// A frame without requests or replies.
 pub const EMPTY: [u8; HEAD] = [0; HEAD];
-/// Time between two signs of life.
+/// Time between two heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Maximum size of a message before the first request, in bytes.
 pub const HELLO_BYTES_MAX: usize = 16 << 10;
 
-/// Size of the zero and the length.
+/// Size of a frame header in bytes: the zero byte and the length.
 const HEAD: usize = 5;
 
-/// What a gRPC call has in its headers. Empty values are absent. It does not hide the token from `Debug`.
+/// The client's first frame, with the values that a gRPC call has in its headers. Empty values are absent. `Debug` does
+/// not hide the token.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Hello {
     /// The header `authorization`.

@@ -1,4 +1,4 @@
-//! What the function of a transaction calls, and what one run of it has read and written.
+//! The handle that the function of a transaction calls, and the reads and writes of one attempt.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,12 +29,12 @@ pub struct Transaction {
     pub(super) client: Client,
     /// When the transaction times out.
     pub(super) end: Instant,
-    /// Number of earlier runs.
+    /// Number of earlier attempts, each of which ended in a conflict.
     pub(super) conflicts: u32,
     run: Arc<Mutex<TransactionAttempt>>,
 }
 
-/// The reads and writes of one run.
+/// The reads and writes of one run of a transaction's function.
 #[derive(Debug, Default)]
 pub(super) struct TransactionAttempt {
     /// Set by the first read.
@@ -44,14 +44,13 @@ pub(super) struct TransactionAttempt {
     pub(super) is_finished: bool,
     /// The keys that were read, with their versions.
     versions: BTreeMap<Bytes, Option<u64>>,
-    /// The part that each scan has read.
+    /// One condition for each scan, on the part of its range that it has read.
     pub(super) ranges: Vec<v1::Condition>,
     pub(super) changes: BufferedWrites,
     /// The conditions and the options of the commit, without its operations.
     commit: Write,
 }
 
-/// The writes of a run.
 #[derive(Debug, Default)]
 pub(super) struct BufferedWrites {
     /// The last put of each key, or `None` for a delete. They are newer than `deleted_ranges`.
@@ -85,7 +84,7 @@ impl BufferedWrites {
         self.deleted_ranges.iter().any(|range| is_within(key, &range.start, &range.end))
     }
 
-    /// Returns the entry of a key if these changes decide it.
+    /// Returns the entry of a key, or `Some(None)` if it is deleted. Returns `None` if no buffered write covers it.
     fn get(&self, key: &[u8]) -> Option<Option<Entry>> {
         match self.keys.get(key) {
             Some(put) => Some(put.as_ref().map(unsent_entry)),
@@ -101,7 +100,8 @@ impl BufferedWrites {
 }
 
 impl TransactionAttempt {
-    /// Returns the commit, and how many of its first conditions are for the reads. Returns `None` if the run has written nothing.
+    /// Returns the write to commit, and how many of its first conditions guard the reads. Returns `None` if the attempt
+    /// has written nothing.
     pub(super) fn into_write(self) -> Option<(Write, usize)> {
         let mut write = self.commit;
         write.timeline = self.view.map(|view| view.timeline);
@@ -127,7 +127,7 @@ impl Transaction {
         self.run.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the run. Fails if it has lost its view.
+    /// Ends the attempt and returns it. Fails if it has lost its read view.
     pub(super) fn finish(&self) -> Result<TransactionAttempt> {
         let mut run = self.run();
         let finished = TransactionAttempt { is_finished: true, view: run.view, ..TransactionAttempt::default() };

@@ -21,17 +21,19 @@ pub use handle::Transaction;
 use handle::TransactionAttempt;
 pub(crate) use view::ClusterTimeline;
 
-/// The pause after a conflict is a multiple of the duration of the run, within these bounds. A run can also include a failover.
+/// Lower and upper bound for the duration of an attempt, which can also include a failover. The pause after a conflict
+/// is a multiple of that duration.
 const RUN_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// The maximum of that multiple. About this many transactions can take turns with few conflicts.
+/// Maximum pause after a conflict, in durations of an attempt. About this many transactions can take turns with few
+/// conflicts.
 const PAUSE_RUNS_MAX: u32 = 128;
-/// Maximum time that is reserved for another run. A commit that times out would have an unknown outcome.
+/// Maximum time that is reserved for another attempt. A commit that times out would have an unknown outcome.
 const RESERVE_MAX: Duration = Duration::from_secs(1);
 
-/// How a run of the function has ended, unless it has failed.
+/// How an attempt of a transaction has ended, unless it has failed.
 enum AttemptEnd<T> {
     Done(T, Option<Written>),
-    /// Nothing was written, and another run can succeed.
+    /// Nothing was written, and another attempt can succeed.
     Conflict(Error),
 }
 
@@ -69,7 +71,8 @@ impl Client {
         Ok(self.transaction_written(function).await?.0)
     }
 
-    /// The same as [`Client::transaction`], but also returns the acknowledgement of the commit, or `None` if there were no writes.
+    /// Runs a transaction like [`Client::transaction`], and also returns the acknowledgement of the commit, or `None`
+    /// if there were no writes.
     ///
     /// # Errors
     /// The same as [`Client::transaction`].

@@ -33,14 +33,14 @@ struct Cursor {
     /// The start and the end of the part that was not fetched yet.
     unfetched: Option<(Bytes, Bytes)>,
     fetched: VecDeque<v1::KeyValue>,
-    /// The writes from before the scan. It removes each key that it passes.
+    /// The transaction's writes from before the scan. The scan removes each key that it passes.
     changes: BufferedWrites,
     /// Number of entries that the scan may still return.
     left: u64,
     /// The LSN of the stored keys, and how many of them the scan has passed.
     lsn: u64,
     passed: u64,
-    /// Where the condition of this scan is in the run.
+    /// Index of this scan's condition in `TransactionAttempt::ranges`.
     index: Option<usize>,
 }
 
@@ -119,7 +119,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Returns the next key that is stored, or that the run has written.
+    /// Returns the next key that is stored, or that the transaction has written.
     fn next_key(&self) -> Option<Bytes> {
         let (stored, mut own) = (self.fetched.front().map(|entry| &entry.key).into_iter(), self.changes.keys.keys());
         if self.request.reverse { stored.chain(own.next_back()).max() } else { stored.chain(own.next()).min() }.cloned()

@@ -39,7 +39,7 @@ impl ClusterTimeline {
     }
 }
 
-/// The data that a run reads.
+/// The timeline and the LSN at which an attempt reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReadView {
     pub(super) timeline: ClusterTimeline,
@@ -54,14 +54,13 @@ impl ReadView {
     }
 }
 
-/// The fields that say which data a request reads.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadAt {
     pub(super) at_lsn: u64,
     pub(super) settled: bool,
 }
 
-/// What a node has returned.
+/// The entries that a node has returned for one get or scan request.
 pub(super) struct Page {
     pub(super) entries: Vec<v1::KeyValue>,
     pub(super) lsn: u64,

@@ -12,10 +12,8 @@ use serde::Serialize;
 use super::ledger::{Attempt, KeyChange, Reply, fnv};
 use super::workload::{HOT_KEYS, HotKeyRead, hot_key, receipt_key, writer_of};
 
-/// Maximum number of findings that are described.
 const FINDINGS_MAX: usize = 20;
 
-/// A value that was read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FoundValue {
     pub(super) value: Vec<u8>,
@@ -23,10 +21,9 @@ pub(super) struct FoundValue {
     pub(super) version: u64,
 }
 
-/// All keys that were read back.
 pub(super) type FoundKeys = BTreeMap<String, FoundValue>;
 
-/// The state to compare with.
+/// Limits the writes that the checker expects to find.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ExpectedState {
     /// The last LSN of the state. Later writes must be absent. `None` means that all writes count.
@@ -58,7 +55,7 @@ pub struct Counts {
     pub(super) unknown_absent: u64,
 }
 
-/// The result of a comparison.
+/// The result of comparing a cluster's keys and reads with the ledger.
 #[derive(Clone, Debug, Default)]
 pub struct CheckResult {
     pub counts: Counts,
@@ -75,7 +72,7 @@ pub struct CheckResult {
 }
 
 impl CheckResult {
-    /// The prefix rule: if a write is lost, all later writes are lost too.
+    /// Whether the prefix rule holds: if a write is lost, all later writes are lost too.
     pub(super) const fn prefix_rule_holds(&self) -> bool {
         self.holes == 0 && self.counts.torn == 0
     }
@@ -97,13 +94,13 @@ struct LastChange {
     hash: Option<u64>,
 }
 
-/// What the data shows of one write.
+/// What the keys that were read back show of one write.
 #[derive(Clone, Copy, Default)]
 struct Evidence {
     receipt_lsn: Option<u64>,
-    /// Whether a key other than its receipt is as this write has left it.
+    /// Whether a key other than the receipt is as this write has left it.
     is_visible: bool,
-    /// Whether its receipt exists without its data, or its data without its receipt.
+    /// Whether the write's receipt exists without its data, or its data without its receipt.
     is_torn: bool,
 }
 
@@ -147,7 +144,7 @@ pub(super) fn compare_reads(attempts: &[Attempt], reads: &[HotKeyRead]) -> Check
 }
 
 impl ExpectedState {
-    /// Says why a write must have left no trace, if it must not. `lsn` is where it was found.
+    /// Returns why a write that was found at `lsn` must not exist, or `None` if it may.
     fn forbids(self, a: &Attempt, lsn: u64) -> Option<String> {
         if let Reply::Refused { code } = &a.reply {
             return Some(format!("write {} was refused ({code}), but it happened", a.id));
@@ -305,7 +302,6 @@ impl<'a> Comparer<'a> {
     }
 }
 
-/// Returns the key of a change, unless it is a range.
 pub(super) fn key_of(change: &KeyChange) -> Option<&str> {
     match change {
         KeyChange::Put { key, .. } | KeyChange::Delete { key } => Some(key),
@@ -331,7 +327,7 @@ pub(crate) struct MeasuredLoss {
     pub(super) bytes: u64,
     pub(super) first_lost_lsn: Option<u64>,
     pub(super) last_lost_lsn: Option<u64>,
-    /// Lost writes that were sent after that fault, so the recovered system had acknowledged them.
+    /// Lost writes that were sent after the fault, so the recovered system had acknowledged them.
     pub(crate) after_fault: u64,
     /// Whether no write of the load before the fault has survived, so that a longer load could have lost more.
     pub(crate) is_lower_bound: bool,
@@ -348,7 +344,7 @@ impl std::fmt::Display for MeasuredLoss {
     }
 }
 
-/// Returns the loss of a comparison.
+/// Measures the loss that a check has found. `faults_us` are the times of the faults.
 pub(super) fn rpo(attempts: &[Attempt], c: &CheckResult, faults_us: &[u64]) -> MeasuredLoss {
     let lost = || attempts.iter().filter(|a| c.lost.contains(&a.id));
     let first_us = lost().map(|a| a.replied_us).min();
@@ -365,7 +361,7 @@ pub(super) fn rpo(attempts: &[Attempt], c: &CheckResult, faults_us: &[u64]) -> M
     }
 }
 
-/// Whether writes are lost, and none has survived that was sent and acknowledged in this time.
+/// Whether writes are lost, and none has survived that was sent and acknowledged within `time_us`.
 pub(super) fn has_lost_all(attempts: &[Attempt], c: &CheckResult, time_us: Range<u64>) -> bool {
     let is_inside = |a: &&Attempt| a.acked().is_some() && a.sent_us >= time_us.start && a.replied_us < time_us.end;
     !c.lost.is_empty() && attempts.iter().filter(is_inside).all(|a| c.lost.contains(&a.id))

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 const STREAK: usize = 10;
 /// Minimum rate of sustained service, as a share of the rate before the fault.
 const SUSTAINED_SHARE: f64 = 0.9;
-/// Time for which the rate must hold.
+/// Time for which the write rate must hold for service to count as sustained.
 const SUSTAINED_WINDOW_US: u64 = 1_000_000;
 /// Length of one step of the series in the report.
 pub(crate) const SERIES_STEP_US: u64 = 250_000;
@@ -31,7 +31,7 @@ impl Clock {
     }
 }
 
-/// The kind of a sample.
+/// The kind of call that a sample describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SampleKind {
     Read,
@@ -40,7 +40,7 @@ pub enum SampleKind {
     Shed,
 }
 
-/// A call, as its client saw it.
+/// The times and the result of one call, as its client saw them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallSample {
     pub kind: SampleKind,
@@ -161,7 +161,7 @@ pub fn latency(samples: &[CallSample], from_us: u64, to_us: u64) -> Option<Laten
     percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.intended_us))
 }
 
-/// The same as [`latency`], but only the time in the client library: without the drill's timer and its ledger.
+/// Returns [`latency`] with only the time in the client library: without the drill's timer and its ledger.
 pub(super) fn call_latency(samples: &[CallSample], from_us: u64, to_us: u64) -> Option<Latency> {
     percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.sent_us + s.ledger_us))
 }
@@ -181,7 +181,7 @@ fn percentiles(samples: &[CallSample], from_us: u64, to_us: u64, time_us: fn(&Ca
     Some(Latency { p50_ms: at(0.5)?, p99_ms: at(0.99)?, max_ms: at(1.0)? })
 }
 
-/// One step of the series.
+/// The results of the calls that ended in one step of the report's time series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct SeriesPoint {
     /// Start of the step in seconds after the drill began.

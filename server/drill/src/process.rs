@@ -14,14 +14,14 @@ use anyhow::{Context, anyhow, ensure};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process, kill_process_group};
 
-/// Time between two looks at the process. The drill's figures for starts and stops are as exact as this.
+/// Time between two polls of the process. The drill's figures for starts and stops are as exact as this.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time for a dropped process to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of lines of the log that an error quotes.
 const QUOTED_LINES: usize = 8;
 
-/// A process that has been started. Dropping this kills it.
+/// A running node process. Dropping it kills the process.
 #[derive(Debug)]
 pub struct NodeProcess {
     child: Child,
@@ -75,10 +75,10 @@ impl NodeProcess {
         self.check_ready(line)
     }
 
-    /// Does the same as [`Self::ready`] outside of a runtime.
+    /// Waits for the line `ready …` like [`Self::ready`], but blocks, for use outside of a runtime.
     ///
     /// # Errors
-    /// The same.
+    /// Fails with the end of the log if the node exits first, or takes too long.
     pub fn blocking_ready(&mut self, timeout: Duration) -> anyhow::Result<String> {
         let line = blocking_wait(timeout, || self.first_line());
         self.check_ready(line)
@@ -92,10 +92,10 @@ impl NodeProcess {
         wait(timeout, || self.exit_status()).await.context("the process does not exit")
     }
 
-    /// Does the same as [`Self::exited`] outside of a runtime.
+    /// Waits for the exit like [`Self::exited`], but blocks, for use outside of a runtime.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if the process still runs after the timeout.
     pub fn blocking_exited(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         blocking_wait(timeout, || self.exit_status()).context("the process does not exit")
     }

@@ -40,7 +40,6 @@ pub enum AllowedLoss {
     Tail,
 }
 
-/// The objectives of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Objectives {
     pub(crate) allowed_loss: AllowedLoss,
@@ -79,7 +78,7 @@ impl Objectives {
     }
 }
 
-/// What was measured. Times are in seconds since the fault; `None` if the scenario has no such time.
+/// The measurements of a run. Times are in seconds since the fault; `None` if the scenario has no such time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RunMeasurements {
     pub(super) acked_before_fault: u64,

@@ -48,7 +48,7 @@ impl Exit {
     }
 }
 
-/// How a protocol reports a failure.
+/// How each protocol reports an error code.
 #[derive(Clone, Copy, Debug)]
 pub struct CodeInfo {
     /// The name that all protocols use.
@@ -65,7 +65,7 @@ pub struct CodeInfo {
 
 macro_rules! codes {
     ($($(#[$doc:meta])+ $code:ident: $name:literal, $grpc:ident, $http:literal, $exit:ident, $advice:literal;)+) => {
-        /// Says what went wrong.
+        /// The error code of a failed request.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Code {
             $($(#[$doc])+ $code,)+

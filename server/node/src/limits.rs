@@ -56,7 +56,7 @@ static COUNTS: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()]
 static REPORTED: Mutex<[Option<Instant>; ALL.len()]> = Mutex::new([None; ALL.len()]);
 static EVENTS: OnceLock<EventLog> = OnceLock::new();
 
-/// Says where the events go. The limits belong to the process, like its ports.
+/// Sets the event log for reached limits. The limits belong to the process, like its ports.
 pub(crate) fn report_to(events: &EventLog) {
     EVENTS.get_or_init(|| events.clone());
 }

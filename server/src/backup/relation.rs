@@ -17,17 +17,16 @@ use crate::{DEFAULT_ENDPOINT, GlobalArgs, connect, output};
 /// Maximum wait for a cluster that a command does not need.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a repository is to a cluster.
+/// Whether a repository is a cluster's first repository or its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepositoryRelation {
     First,
     Copy,
 }
 
-/// Why a repository does not belong to a cluster.
 pub(super) struct RepositoryMismatch {
     pub(super) why: String,
-    /// Whether it has the cluster's timeline. It may then be the cluster's repository under another URL.
+    /// Whether the repository has the cluster's timeline. It may then be the cluster's repository under another URL.
     has_timeline: bool,
 }
 
@@ -38,7 +37,7 @@ fn is_same_place(a: &str, b: &str) -> bool {
     RepositoryLocation::of(a) == RepositoryLocation::of(b) || directory(a).is_some_and(|a| Some(a) == directory(b))
 }
 
-/// Returns what the settings of a node say.
+/// Returns whether the settings of a node name `repository` as the first repository or as the copy.
 pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Option<RepositoryRelation> {
     let archive = status.archive.as_ref()?;
     // The status lacks the endpoint of the copy. Up to release 0.3.0, it lacks that of the first repository, too.
@@ -90,7 +89,8 @@ pub(crate) async fn warn(global: &GlobalArgs, repository: &Repository) {
     }
 }
 
-/// Like [`warn`], before a change. Fails if the user has typed only the cluster, and a variable names a repository without its timeline.
+/// Checks a repository before a change, and warns like [`warn`]. Fails if the user has typed only the cluster, and an
+/// environment variable names a repository without its timeline.
 pub(super) async fn check_change(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<()> {
     let found = mismatch(global, repository).await.inspect_err(|e| {
         output::eprint(format!("warning: cannot check whether {} belongs to the cluster: {e}", repository.url()));

@@ -216,11 +216,11 @@ struct RestoreReport<'a> {
 struct Summary {
     data: String,
     start_command: String,
-    /// Where that command differs from what the old cluster had.
+    /// How the start command differs from the settings of the old cluster.
     start_note: Option<String>,
     /// The mode of the old cluster, as arguments for `cluster mode`.
     mode: Option<String>,
-    /// The zones in which its primary was meant to run.
+    /// The zones in which the primary of the old cluster was meant to run.
     preferred_zones: Vec<String>,
     /// A `Db` has written the data, and can open it.
     #[serde(skip)]
@@ -427,7 +427,7 @@ fn newest_settings(
     recorded.map_or((in_data, Some(doubt)), |newest| (Some(newest), None))
 }
 
-/// Completes the record of the recovery for the node. A restore must not fail because of it.
+/// Writes the recovery record for the restored node. A failure only warns, because it must not fail the restore.
 fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
     // A cluster still archives while its clients are cut off, so such a time may be right.
     if let Some(FailureTime { us, precision_us }) = recovery.failure()
@@ -444,7 +444,7 @@ fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSetting
     }
 }
 
-/// Warns if the time of the cluster was wrong at the target. If that was not found, a wrong time may be the reason.
+/// Warns if the time of the cluster was wrong at the target. If the target was not found, a wrong time may be why.
 async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<RestorePlan>, timeline: Option<TimelineId>) {
     let at_end = async {
         let latest = plan(repository, Target::Latest, timeline).await.ok()?;
@@ -558,7 +558,8 @@ fn summarize(
     }
 }
 
-/// A restore cannot know the mode of the new cluster, which depends on the settings and the members that it gets later.
+/// Returns advice on the mode. A restore cannot know the mode of the new cluster, which depends on the settings and the
+/// members that it gets later.
 fn mode_advice(old: Option<&str>) -> String {
     match old {
         Some(mode) => format!(

@@ -29,19 +29,19 @@ use crate::{GlobalArgs, OutputFormat, connect, output, system};
 use guard::GuardProcess;
 use job::LockedCommand;
 
-/// The most time that the lease has left when the command gets SIGTERM. With a short TTL, it is a quarter of that.
+/// Maximum time that the lease has left when the command gets SIGTERM. With a short TTL, it is a quarter of the TTL.
 const NOTICE_MAX: Duration = Duration::from_secs(5);
 
-/// Time between two looks at the lease. A timer would not count the time for which the machine is suspended.
+/// Time between two polls of the lease. A timer would not count the time for which the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Pause after a call has failed despite the client's retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Maximum time to wait for the release. Otherwise, the lock expires.
+/// Maximum time to wait for the release of the lock. Otherwise, the lock expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same for a claim that may be on its way when the wait ends.
+/// Maximum time to revoke a claim that may be in flight when the wait for the lock ends.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run a command while holding a lock
@@ -123,7 +123,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: LockArgs) -> anyhow::Result<E
     result
 }
 
-/// Returns `None` if another client holds the lock for too long.
+/// Acquires the lock. Returns `None` if another client holds it for too long.
 async fn take(client: &Client, args: &LockArgs, format: OutputFormat) -> mainstay_client::Result<Option<Lock>> {
     let wait = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let end = wait.and_then(|wait| Instant::now().checked_add(wait));
@@ -159,7 +159,8 @@ fn give_up(args: &LockArgs) -> anyhow::Result<Exit> {
         .ok_or_else(|| HintedError { what, next, exit: Exit::ConditionNotMet }.into())
 }
 
-/// Even if the outcome of the claim is unknown, the command has not run. So exit code 7 would mislead.
+/// Converts an error from acquiring the lock. Even if the outcome of the claim is unknown, the command has not run, so
+/// exit code 7 would mislead.
 fn not_taken(error: mainstay_client::Error) -> anyhow::Error {
     const WHAT: &str = "cannot take the lock, so the command was not started";
     if error.class() != ErrorClass::Indeterminate {
@@ -225,7 +226,7 @@ async fn until_time_left(lock: &Lock, left: Duration) {
     }
 }
 
-/// Returns when the key no longer has this version. Errors do not count, because the lease limits how long they can last.
+/// Returns when the key no longer has the version `token`. Retries after errors: the lease limits how long they last.
 async fn until_key_changed(client: &Client, key: &str, token: u64) {
     let follow = async || -> mainstay_client::Result<()> {
         let mut changes = client.watch_with(Watch::prefix(key)).await?;

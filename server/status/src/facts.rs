@@ -17,7 +17,7 @@ use super::EndpointResponse;
 /// What the nodes have answered at one moment.
 #[derive(Clone, Debug)]
 pub struct ClusterFacts {
-    /// That moment, in microseconds since the Unix epoch.
+    /// When the nodes answered, in microseconds since the Unix epoch.
     pub now_us: u64,
     /// Each endpoint with its node, or with the reason why it does not answer.
     pub endpoints: Vec<(String, Result<NodeFacts, String>)>,
@@ -26,41 +26,41 @@ pub struct ClusterFacts {
 /// A fact that a node may be unable to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportedValue<T> {
-    /// The node has measured it.
+    /// The node has measured the value.
     Known(T),
-    /// The node has tried, and failed.
+    /// The node has tried to measure the value, and failed.
     Unknown,
-    /// The release of the node does not measure it.
+    /// The release of the node does not measure the value.
     OlderRelease,
 }
 
-/// A node that answers.
+/// The facts that one node has reported.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
-    /// Its number in the cluster.
+    /// The node's ID in the cluster.
     pub id: u64,
     pub(crate) role: Role,
-    /// The newest epoch that it has voted in.
+    /// The newest epoch that the node has voted in.
     pub epoch: u64,
     pub(crate) version: String,
-    /// The format of the cluster, and the newest one that this node reads.
+    /// The data format of the cluster. `newest_format` is the newest one that this node reads.
     pub(crate) format: u32,
     pub(crate) newest_format: u32,
     /// The name of the commit mode, or nothing before the node has joined a cluster.
     pub(crate) mode: String,
-    /// Only in mode `sync`, and if its release says so.
+    /// Set only in mode `sync`, and only if the node's release reports it.
     pub(crate) min_in_sync: Option<u64>,
     /// `None` on a node without data.
     pub(crate) history: Option<DataIdentity>,
     pub(crate) lsns: Watermarks,
     /// The ID and the address of the primary, if it is alive as far as this node can tell.
     pub(crate) live_primary: Option<(u64, String)>,
-    /// Its most serious problem.
+    /// The node's most serious problem.
     pub(crate) trouble: Option<String>,
     pub(crate) damaged_files: u64,
-    /// Whether it is one of several voters.
+    /// Whether the node is one of several voters.
     pub(crate) votes_with_others: bool,
-    /// How long a sync has taken lately. `None` if its release does not say so.
+    /// How long a disk sync has taken lately. `None` if the node's release does not report it.
     pub(crate) sync_time: Option<Duration>,
     /// While the node fetches all data: the bytes that have arrived, and those of the whole transfer.
     pub(crate) transfer: Option<(u64, u64)>,
@@ -70,46 +70,45 @@ pub struct NodeFacts {
     pub(crate) other_cluster: Option<String>,
     /// The hook for a new primary has not run, because the repository fails.
     pub(crate) hook_waits: bool,
-    /// The repository that it would use as the primary, and why backups would then change or stop.
+    /// The repository that the node would use as the primary. `backup_problem` says why backups would then change or
+    /// stop.
     pub(crate) repository: Option<String>,
     pub(crate) backup_problem: Option<String>,
-    /// What endangers its backups, although they work now.
+    /// What endangers the node's backups, although they work now.
     pub(crate) backup_warnings: Vec<String>,
     /// What is still in the repository after an instant restore.
     pub(crate) remote: Option<RemoteTableFacts>,
-    /// `None` if its release does not say so.
+    /// `None` if the node's release does not report it.
     pub(crate) checks_users: Option<bool>,
-    /// Its settings for callers without a user.
+    /// The settings that give a role to callers without a user.
     pub(crate) default_roles: Option<String>,
 }
 
-/// What a node does, and what it knows because of that.
+/// The role of a node, with the facts that only this role has.
 #[derive(Clone, Debug)]
 pub enum Role {
-    /// It orders the writes.
+    /// The node orders the writes.
     Primary(Box<PrimaryFacts>),
-    /// It appends the log of the primary.
+    /// The node appends the log of the primary.
     Replica,
-    /// It asks for votes.
+    /// The node asks for votes.
     Candidate,
-    /// It has no data yet.
+    /// The node has no data yet.
     Joining,
-    /// It only votes.
+    /// The node only votes.
     Witness,
-    /// It follows the archive of another cluster.
+    /// The node follows the archive of another cluster.
     Standby(StandbyFacts),
     /// A role of a newer release.
     Other(String),
 }
 
-/// The cluster and the timeline that data belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataIdentity {
     pub(crate) cluster: String,
     pub(crate) timeline: String,
 }
 
-/// The watermarks of a node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Watermarks {
     pub(crate) durable: u64,
@@ -118,7 +117,6 @@ pub(crate) struct Watermarks {
     pub(crate) archived: u64,
 }
 
-/// Tables that a node has not fetched yet.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteTableFacts {
     pub(crate) repository: String,
@@ -132,12 +130,13 @@ pub(crate) struct RemoteTableFacts {
 #[derive(Clone, Debug)]
 pub struct StandbyFacts {
     pub(crate) repository: String,
-    /// Time since it had everything that was archived. `None` if it has not had that since its start.
+    /// Time since the standby last had everything that was archived. `None` if it has not caught up since its start.
     pub lag_ms: Option<u64>,
     pub(crate) error: Option<String>,
     /// For how long the archive has not grown. `None` until the standby has caught up, and if its release does not say so.
     pub(crate) silent_ms: Option<u64>,
-    /// The longest such time of a running cluster. `None` if the cluster writes nothing while it is idle, as older releases do.
+    /// The longest time for which the archive of a running cluster does not grow. `None` if the cluster writes nothing
+    /// while it is idle, as older releases do.
     pub(crate) silent_max_ms: Option<u64>,
 }
 
@@ -160,13 +159,13 @@ pub struct PrimaryFacts {
     pub(crate) tolerated_failures: u32,
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
-    /// What each loss would cost. Empty if its release does not say so.
+    /// What the loss of each node or zone would cost. Empty if the primary's release does not report it.
     pub if_lost: Vec<(FailureDomain, FailureImpact)>,
-    /// `None` if its release lacks that setting.
+    /// `None` if the primary's release lacks the setting `node.degrade_after`.
     pub(crate) degrade_after_ms: Option<u64>,
-    /// The voters that follow it, but do not reach each other.
+    /// Pairs of voters that follow the primary, but do not reach each other.
     pub(crate) broken_connections: Vec<[u64; 2]>,
-    /// Why it cannot commit.
+    /// Why the primary cannot commit.
     pub(crate) outage: Option<CommitBlocker>,
     pub(crate) preferred_zones: Vec<String>,
     /// The distance that leases and timeouts are chosen for.
@@ -176,9 +175,9 @@ pub struct PrimaryFacts {
     pub(crate) clocks: Option<v1::ClockDifference>,
     pub(crate) time: Option<v1::ClusterTime>,
     pub(crate) suspended_users: ReportedValue<u64>,
-    /// `None` if the cluster has never had links.
+    /// The links to other clusters. `None` if the cluster has never had links.
     pub links: Option<LinkFacts>,
-    /// `None` without a repository.
+    /// The state of the archive. `None` without a repository.
     pub archive: Option<ArchiveFacts>,
 }
 
@@ -202,9 +201,9 @@ pub(crate) struct MemberFacts {
     pub(crate) peer_addr: String,
     pub(crate) zone: Option<String>,
     pub(crate) in_sync: bool,
-    /// Whether it answers and, if it holds data, keeps up. `None` if the release of the primary does not say so.
+    /// Whether the member answers and, if it holds data, keeps up. `None` if the primary's release does not report it.
     pub(crate) caught_up: Option<bool>,
-    /// Whether it is known to need the repository for some of its tables.
+    /// Whether the member is known to need the repository for some of its tables.
     pub(crate) has_remote_tables: bool,
     pub(crate) round_trip_us: Option<u64>,
 }
@@ -212,36 +211,36 @@ pub(crate) struct MemberFacts {
 /// The progress of a replica, as the primary sees it.
 #[derive(Clone, Debug)]
 pub struct ReplicaFacts {
-    /// Its number in the cluster.
+    /// The replica's node ID.
     pub id: u64,
     pub(crate) addr: String,
-    /// Whether it has a stream to the primary.
+    /// Whether the replica has a stream to the primary.
     pub is_connected: bool,
-    /// The last record that it has acknowledged.
+    /// The last record that the replica has acknowledged.
     pub durable_lsn: u64,
-    /// The number of records that it lacks.
+    /// Number of records that the replica lacks.
     pub lag_records: u64,
-    /// The age of the oldest write that it lacks.
+    /// The age of the oldest write that the replica lacks.
     pub lag_ms: Option<u64>,
-    /// It needed more log during its last transfer of the data than the primary retains.
+    /// Whether the replica needed more log during its last transfer than the primary retains.
     pub(crate) needs_another_transfer: bool,
-    /// A word for people.
+    /// The replica's state as a word for display.
     pub(crate) state: String,
 }
 
 /// The links of a cluster.
 #[derive(Clone, Debug)]
 pub struct LinkFacts {
-    /// `None` if the primary could not read them.
+    /// `None` if the primary could not read the links.
     pub(crate) state: Option<v1::ListLinksResponse>,
     /// The objective `link.rpo`.
     pub rpo_ms: u64,
 }
 
-/// The first repository.
+/// The state of the archive, the base backups and the recovery objectives, as the primary reports it.
 #[derive(Clone, Debug)]
 pub struct ArchiveFacts {
-    /// What is known about its contents.
+    /// The state of the first repository.
     pub repository: RepositoryFacts,
     /// The archive has writes that the log lacks.
     pub is_diverged: bool,
@@ -272,38 +271,37 @@ pub struct ArchiveFacts {
     pub(crate) copy: Option<RepositoryFacts>,
 }
 
-/// The newest base backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NewestBaseBackup {
     Unknown,
     None,
-    /// Its commit timestamp.
+    /// The commit timestamp of the backup.
     At(u64),
 }
 
-/// What the primary knows about each of its repositories.
+/// What the primary knows about one repository: the first one or the copy.
 #[derive(Clone, Debug)]
 pub struct RepositoryFacts {
-    /// Without credentials.
+    /// The URL without credentials.
     pub(crate) url: String,
-    /// Whether it is a directory on the file system of the primary's data.
+    /// Whether the repository is a directory on the file system of the primary's data.
     pub(crate) is_on_own_disk: bool,
-    /// It existed, and has disappeared.
+    /// Whether the repository existed, and has disappeared.
     pub(crate) is_gone: bool,
-    /// The last record that it has.
+    /// The last record that the repository has.
     pub(crate) end_lsn: Option<u64>,
-    /// The age of the oldest record that it lacks.
+    /// The age of the oldest record that the repository lacks.
     pub lag_ms: Option<u64>,
-    /// Why the last attempt to write to it failed.
+    /// Why the last write to the repository failed.
     pub error: Option<String>,
-    /// The last range of records that it has missed.
+    /// The last range of records that the repository has missed.
     pub(crate) gap: Option<(u64, u64)>,
     /// Why the last audit was not completed.
     pub(crate) audit_error: Option<String>,
     pub(crate) damage: Option<RepositoryDamage>,
-    /// When the primary last found that it had lost something, and what. That may be repaired.
+    /// When the primary last found that the repository had lost something, and what. The loss may be repaired by now.
     pub(crate) last_loss: Option<(u64, String)>,
-    /// `None` if it was never tested.
+    /// The last test restore. `None` if the repository was never tested.
     pub test: Option<TestRestore>,
 }
 
@@ -315,7 +313,6 @@ pub(crate) struct RepositoryDamage {
     pub(crate) restorable: Option<RestorableRecord>,
 }
 
-/// A record that can be restored.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestorableRecord {
     pub(crate) lsn: u64,
@@ -326,13 +323,13 @@ pub(crate) struct RestorableRecord {
 /// The last test restore from a repository.
 #[derive(Clone, Debug)]
 pub struct TestRestore {
-    /// When it ended, in microseconds since the Unix epoch.
+    /// When the test ended, in microseconds since the Unix epoch.
     pub ended_us: u64,
-    /// How long it took.
+    /// How long the test took.
     pub took_ms: u64,
-    /// Below 100, only this part of the data was read, and nothing was restored.
+    /// Percentage of the data that was read. Below 100, nothing was restored.
     pub percent: u64,
-    /// `None` if it succeeded.
+    /// Why the test failed. `None` if it succeeded.
     pub error: Option<String>,
 }
 
@@ -349,7 +346,7 @@ fn number(n: u64) -> Option<u64> {
     (n > 0).then_some(n)
 }
 
-/// A word of a newer release counts as the worst one.
+/// Converts the reported cost of a failure. An impact that only a newer release knows counts as the worst one.
 fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
     let data = [DurabilityImpact::Safe, DurabilityImpact::Bounded].into_iter().find(|data| data.as_str() == c.data);
     let writes = [AvailabilityImpact::Continue, AvailabilityImpact::Resume]
@@ -388,7 +385,6 @@ impl ClusterFacts {
         Self { now_us, endpoints: answers.iter().map(endpoint).collect() }
     }
 
-    /// The nodes that answer, with their endpoints.
     pub(crate) fn answering(&self) -> impl Iterator<Item = (&str, &NodeFacts)> {
         self.endpoints.iter().filter_map(|(addr, node)| Some((addr.as_str(), node.as_ref().ok()?)))
     }
@@ -403,7 +399,7 @@ impl ClusterFacts {
         self.answering().filter(|(_, node)| node.primary().is_some()).max_by_key(|(_, node)| node.epoch)
     }
 
-    /// What that node knows as the primary.
+    /// Returns the facts of the primary with the highest epoch.
     pub fn primary(&self) -> Option<&PrimaryFacts> {
         self.primary_node()?.1.primary()
     }
@@ -414,7 +410,6 @@ impl ClusterFacts {
         all.next()?.filter(|_| all.all(|other| other.is_some()))
     }
 
-    /// Returns the age of a moment in milliseconds.
     pub(crate) const fn age_ms(&self, us: u64) -> u64 {
         self.now_us.saturating_sub(us) / 1000
     }
@@ -482,7 +477,7 @@ impl NodeFacts {
         if let Role::Primary(primary) = &self.role { Some(primary) } else { None }
     }
 
-    /// Returns what it says as a standby, if it is one.
+    /// Returns what this node knows as a standby, if it is one.
     pub const fn standby(&self) -> Option<&StandbyFacts> {
         if let Role::Standby(standby) = &self.role { Some(standby) } else { None }
     }
@@ -606,7 +601,6 @@ impl PrimaryFacts {
         })
     }
 
-    /// The members with a part.
     pub(crate) fn members_that_are(&self, part: Part) -> impl Iterator<Item = &MemberFacts> {
         self.members.iter().filter(move |m| m.part == Some(part))
     }
@@ -757,7 +751,6 @@ impl RepositoryFacts {
         }
     }
 
-    /// Why the last test restore failed, if it did.
     pub(crate) fn test_error(&self) -> Option<&String> {
         self.test.as_ref()?.error.as_ref()
     }

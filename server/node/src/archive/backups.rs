@@ -24,7 +24,7 @@ use super::term::OwnerSession;
 use crate::events::{EventLog, Kind};
 use crate::host::Host;
 
-/// A replica with a larger lag does not take base backups.
+/// Maximum lag of a replica that takes base backups.
 const LAG_RECORDS_MAX: u64 = 10_000;
 /// Up to this size, base backups move from the primary to a replica. The first one of a new cluster is that small.
 const SMALL_BASE_BYTES: u64 = 64 << 20;
@@ -57,7 +57,6 @@ fn replica_for_base(driver: &Driver, committed: Lsn, last: Option<&BaseInfo>) ->
     members.iter().find(|m| m.node == chosen && chosen != driver.me()).map(|m| m.client_addr.clone())
 }
 
-/// This node, as its supervisor sees it.
 pub(super) struct NodeSupervisorHost<'a> {
     pub(super) host: &'a Host,
     pub(super) base_backups: &'a BaseBackups,

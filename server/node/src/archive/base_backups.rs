@@ -25,14 +25,14 @@ const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time until the archiver has uploaded its first object after an accepted gap.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The base backups of this node.
+/// Takes base backups on this node, and reports their results as events.
 #[derive(Debug)]
 pub struct BaseBackups {
     settings: Arc<BackupSettings>,
     ownership: Arc<Ownership>,
     sessions: Arc<OwnerSessions>,
     events: EventLog,
-    /// Whether the last one failed.
+    /// Whether the last base backup failed.
     is_failing: AtomicBool,
 }
 

@@ -28,32 +28,31 @@ use super::term::OwnerSession;
 use super::test_restore::TestRestoreResult;
 use crate::events::{EventLog, Kind};
 
-/// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Time between two looks for new restore points, and the same after a failure. A new base backup is copied at once.
+/// Time between two polls for new restore points. A new base backup is copied at once.
 const BASES_INTERVAL: Duration = Duration::from_secs(3600);
 const BASES_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
-/// The state of the copy.
+/// The state of the repository's copy, for `status`.
 #[derive(Clone, Debug, Default)]
 pub struct CopyStatus {
-    /// Its URL without credentials.
+    /// The URL of the copy, without credentials.
     pub url: String,
-    /// The last record that it can restore, if that is known.
+    /// The last record that the copy can restore, if that is known.
     pub end: Option<Position>,
     /// Why copying has stopped.
     pub error: Option<String>,
-    /// It existed, and has disappeared.
+    /// Whether the copy existed, and has disappeared.
     pub is_gone: bool,
-    /// The last range of records that it has missed.
+    /// The last range of records that the copy has missed.
     pub gap: Option<(Lsn, Lsn)>,
-    /// What its audits have found.
+    /// What the audits of the copy have found.
     pub checked: AuditStatus,
-    /// Its last test restore.
+    /// The last test restore from the copy.
     pub test_result: Option<TestRestoreResult>,
 }
 
-/// The copying of one primary.
+/// The progress, audits and errors of the copy during one owner session.
 #[derive(Debug)]
 pub(super) struct CopyState {
     writer: WriterId,
@@ -64,7 +63,6 @@ pub(super) struct CopyState {
     errors: Mutex<[Option<(String, bool)>; 2]>,
 }
 
-/// Why copying is interrupted.
 enum Interruption {
     /// What comes back may be an older state of the copy, so a new [`Copier`] has to look at it.
     Gone,
@@ -72,7 +70,7 @@ enum Interruption {
     Damaged,
 }
 
-/// What was tried against the present damage of the copy.
+/// The repairs that were tried for the present damage of the copy.
 #[derive(Default)]
 struct Repair {
     /// The newest base backup when the copy started over, and when that was.
@@ -114,14 +112,13 @@ impl CopyState {
     }
 }
 
-/// What the task works with.
+/// Copies the log and the base backups to the second repository during one owner session.
 pub(super) struct CopyTask {
     pub(super) session: Arc<OwnerSession>,
     pub(super) base_backups: Arc<BaseBackups>,
     pub(super) events: EventLog,
     /// Minimum time between two copies of the log.
     pub(super) interval: Duration,
-    /// The retention policy of the copy.
     pub(super) keep: Option<RetentionPolicy>,
 }
 
@@ -138,7 +135,7 @@ impl CopyTask {
         tokio::join!(remembering, merging, self.copy_forever(&driver, &store, first, &copy_state));
     }
 
-    /// Notes the result of an attempt. While copying fails, its error is the news, and another one does not count.
+    /// Records the result of a duty on the copy. Ignores its error while copying fails, since that error is reported.
     fn note_in_copy(&self, copy_state: &CopyState, duty: Duty, error: Option<&Error>) {
         if error.is_none() || copy_state.errors.lock().iter().all(Option::is_none) {
             self.session.supervisor.note(duty, error);

@@ -1,6 +1,6 @@
 //! Feeds the [`Recorder`] with what this node sees, and uploads its records to the repository.
 //!
-//! The records belong to the process, not to a term. So a node that is no longer the primary still uploads what it has proved.
+//! The records belong to the process, not to an owner session. So a former primary still uploads what it has proved.
 //! It records exposure only up to its last proof of leadership: another primary may have archived its writes since, and accounts for that time.
 //! The exception are acknowledged writes that no other primary has archived, or ever will.
 
@@ -36,7 +36,6 @@ use crate::service::{AckHistory, is_client_write};
 
 /// Where release 0.5.0 kept the history that it had not uploaded.
 const OLD_KEY: &[u8] = &[SystemKey::Objectives as u8];
-/// Time between two observations.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks whether an upload is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,7 +44,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time for which the last upload delays a stop.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// A new primary waits this long for the last records of the one before.
+/// Time that a new primary waits for the last records of the previous primary.
 const HAND_OVER_TIME: Duration = Duration::from_secs(15);
 
 /// What this process has recorded about its repository.
@@ -61,14 +60,14 @@ struct RecorderState {
     speed: Option<RestoreSpeed>,
 }
 
-/// The record of release 0.5.0.
+/// The history that release 0.5.0 stored under `OLD_KEY`.
 #[derive(Deserialize)]
 struct OldRecord {
     cluster: String,
     history: ObjectiveHistory,
 }
 
-/// The history of the objectives that the repository lacks.
+/// Records evidence about the recovery objectives, and keeps it until it is uploaded to the repository.
 #[derive(Debug)]
 pub struct EvidenceCollector {
     sessions: Arc<OwnerSessions>,
@@ -96,7 +95,7 @@ impl EvidenceCollector {
         self.speed()?.predict_ms(self.sessions.current()?.supervisor.size()?)
     }
 
-    /// Tells the recorder what has come before a term: a move to this repository, or the end of another timeline.
+    /// Tells the recorder what preceded an owner session: a move to this repository, or the end of another timeline.
     pub(super) async fn begin_session(
         &self,
         ArchiveSource { store, log, repository, .. }: &ArchiveSource,
@@ -120,7 +119,7 @@ impl EvidenceCollector {
         }
     }
 
-    /// Records the last moment of a term.
+    /// Records the last moment of an owner session.
     pub(super) fn end_session(&self, driver: &Driver, store: &Store) {
         self.observe(driver, store, self.sessions.exposed(store, false));
         self.recorder().pause();
@@ -149,7 +148,7 @@ impl EvidenceCollector {
         self.recorder().add_exposure(unslowed_us(store, from), unslowed_us(store, to));
     }
 
-    /// Returns what records the uploads of an archiver.
+    /// Returns an observer that records the uploads of an archiver.
     pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> UploadObserver {
         let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
         let confirmed = move |UploadTimes { prev, first, last, first_write, stored_at }| {
@@ -249,7 +248,7 @@ impl EvidenceCollector {
         tokio::join!(observing, uploading);
     }
 
-    /// Uploads the rest, because the node stops or changes its settings.
+    /// Uploads the remaining records when the node stops or changes its settings.
     pub(super) async fn finish_records(&self, store: &Store, repository: &Repository) {
         let has_records = self.recorder().has_records();
         if has_records {

@@ -6,23 +6,23 @@ use mainstay_engine::{CommitTs, Lsn, Position};
 use super::term::OwnerSession;
 use crate::service::is_client_write;
 
-/// One search reads at most this many parts of the log, of this size. The next one continues.
+/// Maximum number of log chunks of `PART_BYTES` that one search reads. The next search continues from there.
 const PARTS_MAX: usize = 64;
 const PART_BYTES: usize = 64 << 10;
 
 /// The oldest write that a restore would lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldestUnarchivedWrite {
-    /// There is none.
+    /// All acknowledged client writes are archived.
     Nothing,
-    /// It was acknowledged at this time, or later.
+    /// The write was acknowledged at this time, or later.
     Write(CommitTs),
-    /// If there is one, it is later than this.
+    /// The search is incomplete. Any unarchived write is later than this time.
     After(CommitTs),
 }
 
 impl OldestUnarchivedWrite {
-    /// The earliest time of its acknowledgement.
+    /// Returns the earliest time at which the write can have been acknowledged.
     #[must_use]
     pub const fn ts(self) -> Option<CommitTs> {
         if let Self::Write(ts) | Self::After(ts) = self { Some(ts) } else { None }
@@ -34,7 +34,7 @@ impl OldestUnarchivedWrite {
 pub(super) struct SearchProgress {
     /// The last record that was read. No unarchived one before it is a write of a client.
     last: Lsn,
-    /// Its position, if it is one.
+    /// The position of the record `last`, if it is a client write.
     write: Option<Position>,
 }
 

@@ -16,16 +16,15 @@ use tokio::time::timeout;
 use super::evidence::EvidenceCollector;
 use super::term::OwnerSession;
 
-/// Time between two measurements of the speed of a restore.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Pause after a measurement that failed or was too small, unless the backups have doubled since.
 const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
-/// Memory for a measurement, in bytes.
 const MEASURE_MEMORY: u64 = 64 << 20;
 /// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
 const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Runs until the future is dropped. Only a cluster that has an RTO needs the speed.
+/// Measures the restore speed and finds the oldest restorable moment, until the future is dropped. Only a cluster that
+/// has an RTO needs the speed.
 pub(super) async fn repeat(
     session: Arc<OwnerSession>,
     evidence: Arc<EvidenceCollector>,

@@ -76,11 +76,11 @@ impl std::ops::Deref for Archive {
 pub struct ArchiveParts {
     /// The repositories and the objectives.
     pub settings: Arc<BackupSettings>,
-    /// What this node may do with them.
+    /// What this node may do with its repositories.
     pub ownership: Arc<Ownership>,
-    /// What it knows while it archives.
+    /// The state that this node has while it archives.
     pub sessions: Arc<OwnerSessions>,
-    /// What it has proved about the objectives.
+    /// What this node has proved about the recovery objectives.
     pub evidence: Arc<EvidenceCollector>,
     /// Takes base backups on request.
     pub base_backups: Arc<BaseBackups>,
@@ -90,9 +90,8 @@ pub struct ArchiveParts {
     options: ArchiverOptions,
     test_restores: TestRestoreTask,
     tables: OnceLock<Arc<RepositoryTables>>,
-    /// Set if this node is a standby.
     standby: OnceLock<Standby>,
-    /// Set if a signal stops this node: when its last uploads must end.
+    /// The deadline for the last uploads. Set if a signal stops this node.
     pub(crate) deadline: OnceLock<tokio::time::Instant>,
 }
 

@@ -32,7 +32,7 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The claim of a node that leads without knowing whether another cluster has taken over. An operator can then decide for it by force.
 const UNANSWERED: Claim = Claim::Disputed;
 
-/// What this node knows about its repository.
+/// What this node knows about its right to use its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OwnershipStatus {
     /// `None` until the repository has answered. A node without one is `Current`.
@@ -41,15 +41,15 @@ pub(super) struct OwnershipStatus {
     obstacle: Option<String>,
     /// Another cluster that continues the same data.
     other_cluster: Option<String>,
-    /// It leads, although the archive has writes that its log lacks.
+    /// Whether this node leads although the archive has writes that its log lacks.
     is_behind: bool,
-    /// An operator has promoted this node while it had this timeline.
+    /// The timeline that this node had when an operator promoted it.
     decided_after: Option<TimelineId>,
     origin: DataOrigin,
 }
 
 impl OwnershipStatus {
-    /// Whether the repository has said what this node is.
+    /// Whether the repository has given a definite verdict on this node.
     const fn is_decided(&self) -> bool {
         !matches!(self.verdict, None | Some(Verdict::Unreadable(_) | Verdict::Waiting(WaitReason::Answer)))
     }
@@ -74,7 +74,7 @@ fn unanswered(why: &str) -> String {
     )
 }
 
-/// Whether this node may lead, archive, and send clients to its cluster.
+/// Decides whether this node may lead, archive, and send clients to its cluster.
 #[derive(Debug)]
 pub struct Ownership {
     settings: Arc<BackupSettings>,

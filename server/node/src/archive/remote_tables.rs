@@ -26,7 +26,7 @@ use crate::host::Host;
 /// works, and should not vote before it has all data.
 const OFFER_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// Gives the driver this node's own repository.
+/// Gives the driver access to the tables in this node's repository.
 #[derive(Debug)]
 pub(crate) struct RepositoryTables {
     host: Host,
@@ -34,7 +34,7 @@ pub(crate) struct RepositoryTables {
     /// Set if some tables were in a repository when the node started.
     remote: Option<RemoteTables>,
     accepts_offer: AtomicBool,
-    /// Whether a transfer has taken the place of the node's data at this start.
+    /// Whether a transfer has replaced the node's data at this start.
     pub(crate) is_replaced: bool,
 }
 

@@ -17,13 +17,13 @@ use tokio::sync::watch;
 
 /// Time between two checks of a replica for what the primary has archived.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// The same after a check has failed, and until the node has seen a primary.
+/// Time between two checks of a replica after one has failed, and until the node has seen a primary.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// The log that this node keeps for the archive.
 #[derive(Debug, Default)]
 pub struct LogRetention {
-    /// An archiver moves it, too.
+    /// The log slot, which an archiver also advances.
     pub(super) retention: ArchiveRetention,
     is_started: watch::Sender<bool>,
     unreachable: Mutex<Option<String>>,
@@ -41,7 +41,7 @@ impl LogRetention {
         let _ = self.is_started.subscribe().wait_for(|is_started| *is_started).await;
     }
 
-    /// On a replica: why it cannot use the repository.
+    /// Returns why this replica cannot use the repository.
     pub(super) fn problem(&self) -> Option<String> {
         self.unreachable.lock().clone()
     }

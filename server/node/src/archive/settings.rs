@@ -33,7 +33,7 @@ pub(super) use follow::SettingsTask;
 /// The key of each retention policy, and that of the repository which it prunes.
 const POLICIES: [(&str, &str); 2] = [(KEEP, REPOSITORY), (COPY_KEEP, COPY)];
 
-/// The record in the system keyspace, as a node understands it.
+/// The backup settings that the cluster stores in the system keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StoredSettings(SettingsRecord);
@@ -85,7 +85,7 @@ impl StoredSettings {
         self.values.contains_key(REPOSITORY)
     }
 
-    /// Whether an embedded database has stored them. It has no members.
+    /// Whether an embedded database, which has no members, has stored these settings.
     #[must_use]
     pub fn is_embedded(&self) -> bool {
         self.has_repository() && self.disks.is_empty()
@@ -102,7 +102,7 @@ impl StoredSettings {
     }
 }
 
-/// What the operator has set for this node.
+/// The backup settings that the operator has set on this node.
 #[derive(Debug)]
 struct OwnSettings {
     buckets: Arc<dyn RepositoryOpener>,
@@ -115,7 +115,7 @@ struct OwnSettings {
     is_moved: bool,
 }
 
-/// The settings that this node uses.
+/// The backup settings in effect: the node's own settings merged with the stored ones.
 #[derive(Clone, Debug)]
 pub(super) struct ActiveSettings {
     pub(super) repository: Option<Repository>,
@@ -149,7 +149,7 @@ impl OwnSettings {
         self.buckets.open_copy(url, self.copy_key.clone())
     }
 
-    /// The settings of this node if the cluster has stored none.
+    /// Returns the settings that apply if the cluster has stored none.
     fn alone(&self) -> ActiveSettings {
         // `new` has checked the URL.
         let copy = self.values.get(COPY).and_then(|url| self.open_copy(url).ok());
@@ -238,7 +238,7 @@ fn shown(text: &str) -> String {
     if text.is_empty() { "none".to_owned() } else { format!("{text:?}") }
 }
 
-/// The settings that this node uses. Only the task in `follow.rs` changes them.
+/// This node's own and active backup settings. Only the task in `follow.rs` changes the active ones.
 #[derive(Debug)]
 pub struct BackupSettings {
     own: OwnSettings,
@@ -269,7 +269,6 @@ impl BackupSettings {
         self.active.borrow().repository.clone()
     }
 
-    /// The second repository, if there is one.
     pub(crate) fn copy(&self) -> Option<Repository> {
         self.active.borrow().copy.clone()
     }

@@ -65,7 +65,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the file `STANDBY`.
 const MARKER_BYTES_MAX: u64 = 128;
 
-/// A standby. Cheap to clone.
+/// A node that follows the archive of another cluster until it is promoted. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Standby {
     inner: Arc<Inner>,
@@ -85,7 +85,7 @@ struct Inner {
     appending: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
     promoted: watch::Sender<bool>,
-    /// Whether it was promoted to replace the cluster, and not as an exercise.
+    /// Whether the standby was promoted to replace the cluster, and not as an exercise.
     has_taken_over: AtomicBool,
     /// Set before the event that reports the promotion, which the hook must not get after an exercise.
     is_exercise: AtomicBool,
@@ -95,7 +95,7 @@ struct Inner {
 struct Progress {
     /// The last moment at which the node had everything that was archived.
     current_at: Option<Instant>,
-    /// The last record that this process has seen in the archive since then.
+    /// The last record that this process has seen in the archive since `current_at`.
     archive_end: Lsn,
     /// Number of promotions that wait for the rest of the archive.
     promotions: usize,
@@ -499,7 +499,6 @@ impl Standby {
         Some(if progress.promotions > 0 { format!("{what}; a promotion is waiting") } else { what })
     }
 
-    /// Returns the state for `status`.
     pub(crate) fn status(&self) -> v1::StandbyStatus {
         let progress = self.progress().clone();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -538,7 +537,7 @@ async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<Str
     Ok(archive_end)
 }
 
-/// Waits until the whole log is applied.
+/// Marks the whole log as committed, and waits until it is applied.
 async fn until_applied(store: &Store) -> anyhow::Result<()> {
     // After a crash, the log may end with records that are not marked as committed. They came from the archive, too.
     let last = store.log().last().lsn;

@@ -1,4 +1,4 @@
-//! A term: the time for which this node owns its repository with one fence.
+//! An owner session: the time for which this node owns its repository with one fence.
 //!
 //! Everything that holds only for that time is in one [`OwnerSession`], which is dropped at its end. The next primary continues the archive,
 //! so a node that leads again must not rely on what it knew before.
@@ -21,7 +21,7 @@ use super::ownership::Ownership;
 use super::test_restore::TestRestoreResult;
 use crate::service::{AckHistory, Service};
 
-/// What exists only while this node is the owner.
+/// The state that exists only while this node owns its repository with one fence.
 #[derive(Debug)]
 pub(super) struct OwnerSession {
     pub(super) supervisor: Supervisor,
@@ -31,11 +31,10 @@ pub(super) struct OwnerSession {
     pub(super) oldest: Mutex<Option<CommitTs>>,
     pub(super) pruned: Notify,
     pub(super) search: Mutex<SearchProgress>,
-    /// The last test restore.
+    /// The last test restore from the first repository.
     pub(super) test_results: Mutex<Option<TestRestoreResult>>,
     /// Restore points of nodes that remain although no member has said that it needs one.
     pub(super) unused_points: Mutex<Vec<String>>,
-    /// Set if there is a copy.
     pub(super) copy_state: Option<Arc<CopyState>>,
 }
 
@@ -45,7 +44,7 @@ impl OwnerSession {
     }
 }
 
-/// The present term, for those who want to know how the archive is doing.
+/// Holds the current owner session, if there is one, and answers questions about the state of the archive.
 #[derive(Debug)]
 pub struct OwnerSessions {
     ownership: Arc<Ownership>,
@@ -79,15 +78,15 @@ impl OwnerSessions {
         Arc::clone(self.current.lock().insert(Arc::new(session)))
     }
 
-    /// Ends the term, and forgets where the archive ends. If this node leads again, it would otherwise report everything since as not
-    /// archived.
+    /// Ends the session, and forgets where the archive ends. If this node leads again, it would otherwise report
+    /// everything since as not archived.
     pub(super) fn end(&self, service: &Service) {
         *self.current.lock() = None;
         service.set_has_base(false);
         self.archived.reset_after_truncation(Lsn::ZERO);
     }
 
-    /// Returns the term, if this node archives.
+    /// Returns the current session, if this node archives.
     pub(super) fn current(&self) -> Option<Arc<OwnerSession>> {
         self.current.lock().clone()
     }

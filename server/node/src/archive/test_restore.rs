@@ -52,12 +52,12 @@ const MAX_RATE: &str = "32MiB";
 const SUSPECTS_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The result of a test.
+/// The result of a test restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRestoreResult {
-    /// When it ended, in microseconds since the Unix epoch.
+    /// When the test ended, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// How long it took, in milliseconds.
+    /// How long the test took, in milliseconds.
     pub ms: u64,
     /// Which part of the data was read, in percent, rounded down. Below 100, nothing was restored.
     pub percent: u64,
@@ -82,7 +82,7 @@ impl TestRestoreResult {
         if self.error.is_empty() { 0 } else { self.earlier_failures.saturating_add(1) }
     }
 
-    /// Returns the time until the next test of the same repository, at most.
+    /// Returns the maximum time until the next test of the same repository.
     fn pause(&self, interval: Duration) -> Duration {
         let retry = |doublings| scaled(RETRY_PAUSE).saturating_mul(2_u32.saturating_pow(doublings)).min(interval);
         self.failures().checked_sub(1).map_or(interval, retry)
@@ -131,18 +131,18 @@ struct ChildFinding {
     problem: String,
 }
 
-/// The tests of one repository.
+/// Runs the test restores of one repository.
 struct RepositoryTester {
     shared: TestRestoreTask,
     session: Arc<OwnerSession>,
     audits: Arc<AuditScheduler>,
-    /// Set if it is the copy.
+    /// Set if the tested repository is the copy.
     copy_state: Option<Arc<CopyState>>,
     store: Arc<Store>,
     epoch: Epoch,
 }
 
-/// What the task works with.
+/// Schedules the test restores of the first repository and the copy.
 #[derive(Clone, Debug)]
 pub(super) struct TestRestoreTask {
     /// Time between two tests; zero turns them off.

@@ -1,6 +1,6 @@
 //! Starts and ends the tasks of the archive, and gives each one the parts that it needs.
 //!
-//! Some run as long as the node, some until the settings change, and some only during a term.
+//! Some run as long as the node, some until the settings change, and some only during an owner session.
 
 mod stop;
 
@@ -70,7 +70,7 @@ pub(crate) async fn run(
     ended
 }
 
-/// The archive of a node whose data is open.
+/// Runs the tasks of the archive on a node whose data is open.
 struct ArchiveTasks<'a> {
     archive: &'a ArchiveParts,
     driver: &'a Arc<Driver>,
@@ -79,7 +79,7 @@ struct ArchiveTasks<'a> {
 }
 
 impl ArchiveTasks<'_> {
-    /// Works with the active settings, and starts again whenever they change.
+    /// Runs the tasks with the active settings, and restarts them whenever the settings change.
     async fn repeat(&self, stop: &CancellationToken) -> anyhow::Result<()> {
         let Self {
             archive: ArchiveParts { settings, ownership, sessions, evidence, retention, .. },
@@ -132,7 +132,7 @@ impl ArchiveTasks<'_> {
     }
 
     /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns what it knew at the end.
-    /// The caller ends the last term.
+    /// The caller ends the last owner session.
     async fn supervise(
         &self,
         repository: &Repository,

@@ -1,4 +1,4 @@
-//! The rules between several settings. Each error names the key that the user most likely has to change.
+//! The rules that involve several settings. Each error names the key that the user most likely has to change.
 
 use std::net::SocketAddr;
 use std::time::Duration;

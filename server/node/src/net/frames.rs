@@ -29,10 +29,9 @@ use super::Connection;
 use super::listener::OPEN_TIMEOUT;
 use super::stream::AcceptedStream;
 
-/// Maximum size of one read in bytes.
 const READ_BYTES: usize = 16 << 10;
 
-/// Tells this process from others behind the same address.
+/// A random ID that distinguishes this process from others behind the same address.
 #[expect(clippy::disallowed_methods, reason = "sockets belong to the process")]
 static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:016x}", mainstay_engine::Env::real().rng.next_u64()));
 
@@ -44,12 +43,12 @@ impl Connection {
     }
 }
 
-/// Takes the work of a call that came as frames.
+/// Receives the future that serves a framed call, so that the connection's own task can run it.
 #[derive(Clone, Default)]
 struct Work(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
-/// Runs the work that produces the response of a call, even while the client takes nothing of it. It must end when the response
-/// is dropped.
+/// Runs the future that produces the response of a call, even while the client reads nothing of it. The future must end
+/// when the response is dropped.
 pub fn spawn_for_call(call: &Extensions, work: impl Future<Output = ()> + Send + 'static) {
     match call.get::<Work>() {
         Some(Work(of_connection)) => *of_connection.lock() = Some(work.boxed()),
@@ -61,12 +60,12 @@ pub fn spawn_for_call(call: &Extensions, work: impl Future<Output = ()> + Send +
 struct Wire {
     stream: AcceptedStream,
     arrived: BytesMut,
-    /// While the node waits for bytes: for how long it has, counted in heartbeats so that its own pauses do not count.
+    /// How long the node has been waiting for bytes, if it is. Counted in heartbeats, so that the node's own pauses do
+    /// not count.
     silence: Option<Duration>,
 }
 
 impl Wire {
-    /// Returns the next bytes, or `None` at the end.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if self.arrived.is_empty() {
             self.arrived.reserve(READ_BYTES);
@@ -80,7 +79,7 @@ impl Wire {
     }
 }
 
-/// Serves a connection that has sent the preface. A client loses it if it sends or takes nothing for `patience`.
+/// Serves a connection that has sent the preface. Closes it if the client sends or reads nothing for `patience`.
 pub(super) async fn serve(router: Router, mut stream: AcceptedStream, patience: Duration, end: CancellationToken) {
     let from = stream.connection.clone();
     let mut arrived = BytesMut::new();

@@ -1,8 +1,8 @@
 //! Limits the number of open connections.
 //!
-//! When all places are taken, a new connection replaces the one that has been silent for the longest time. If many have not
-//! started to speak HTTP, it replaces the oldest of those. So idle or hostile connections cannot lock out anyone, active ones are
-//! not affected, and a health check has time for its first bytes.
+//! At the limit, a new connection replaces the one that has been silent for the longest time. If many have not started
+//! to speak HTTP, it replaces the oldest of those. So idle or hostile connections cannot lock out anyone, active ones
+//! are not affected, and a health check has time for its first bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub fn calls_max(memory_limit: u64) -> (usize, usize) {
     (all, (all / 2).max(1024))
 }
 
-/// The open connections of one or more ports.
+/// Limits the open connections of one or more ports.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     max: usize,
@@ -48,7 +48,6 @@ pub struct ConnectionLimiter {
     clock: AtomicU64,
 }
 
-/// What the node knows about a connection.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionActivity {
     /// When the last bytes arrived, by `ConnectionLimiter::clock`.
@@ -59,13 +58,13 @@ pub(super) struct ConnectionActivity {
     written: AtomicU64,
     /// Number of calls in progress that count towards the limit.
     calls: AtomicUsize,
-    /// Whether most places were free when the connection got its own.
+    /// Whether more than half of the permits were free when the connection was accepted.
     had_room: bool,
     must_close: AtomicBool,
     reader: AtomicWaker,
 }
 
-/// The place of an open connection. Dropping it frees the place.
+/// Counts a connection towards the limit until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
@@ -75,7 +74,7 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionLimiter {
-    /// Creates `max` places. `limit` is reported when a connection loses its place.
+    /// Creates a limiter for `max` connections. It reports `limit` when it closes one connection to accept another.
     #[must_use]
     pub fn new(max: usize, limit: Limit) -> Arc<Self> {
         Arc::new(Self {
@@ -95,7 +94,7 @@ impl ConnectionLimiter {
         self.clock.fetch_add(1, Relaxed)
     }
 
-    /// Returns a place for a new connection. If there is none, closes the connection that has been silent for the
+    /// Returns a permit for a new connection. If none is free, closes the connection that has been silent for the
     /// longest time, and waits until its socket is closed.
     pub(super) async fn take(self: &Arc<Self>) -> ConnectionPermit {
         let free = Arc::clone(&self.free);
@@ -131,24 +130,22 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionActivity {
-    /// Number of bytes written to the socket.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Relaxed)
     }
 
-    /// Whether most places were free when the connection got its own.
+    /// Whether more than half of the permits were free when the connection was accepted.
     pub(super) const fn had_room(&self) -> bool {
         self.had_room
     }
 
-    /// Is ready when the connection must close, for example because another one has taken its place.
+    /// Is ready when the connection must close, for example because a new one needs its permit.
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         // Register first, so that no wake-up is lost.
         self.reader.register(cx.waker());
         if self.must_close.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Closes the connection.
     pub(super) fn close(&self) {
         self.must_close.store(true, Relaxed);
         self.reader.wake();
@@ -160,7 +157,7 @@ impl ConnectionActivity {
 pub struct CallGuard(Arc<ConnectionActivity>);
 
 impl CallGuard {
-    /// Returns `None` if the connection has `max` calls already.
+    /// Counts a call on `connection`. Returns `None` if the connection has `max` calls already.
     #[must_use]
     pub fn start(connection: &super::Connection, max: usize) -> Option<Self> {
         let call = Self(Arc::clone(&connection.activity));
@@ -180,7 +177,6 @@ impl ConnectionPermit {
         self.activity.last.store(self.limiter.tick(), Relaxed);
     }
 
-    /// Records that bytes were written to the socket.
     pub(super) fn wrote(&self, bytes: usize) {
         self.activity.written.fetch_add(bytes as u64, Relaxed);
     }
@@ -190,12 +186,10 @@ impl ConnectionPermit {
         self.activity.is_open.store(true, Relaxed);
     }
 
-    /// What other parts of the node may know about the connection.
     pub(super) fn activity(&self) -> Arc<ConnectionActivity> {
         Arc::clone(&self.activity)
     }
 
-    /// Is ready when the connection must close.
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         self.activity.poll_closed(cx)
     }

@@ -1,4 +1,4 @@
-//! Lets large requests take turns at the memory in which they arrive.
+//! Reserves memory for large requests while they arrive.
 //!
 //! A request reserves its whole length at once, so each one that has begun can finish. The others wait in order. Only while one
 //! waits, a sender that has gone silent loses its reservation. Nothing here relies on the task of a request being polled.
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// A sender counts as silent if less than this many bytes arrive in [`SILENCE_MAX`].
 const PROGRESS_BYTES: usize = 32 << 10;
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Maximum time that a request waits for its turn.
+/// Maximum time that a request waits for its memory.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The memory for large requests. Cheap to clone.
@@ -24,7 +24,7 @@ pub(super) struct RequestMemory(Arc<Mutex<Queue>>);
 #[derive(Debug, Default)]
 struct Queue {
     bytes_max: usize,
-    /// The size of all `holders`.
+    /// Total length of the requests in `holders`.
     bytes: usize,
     last_number: u64,
     holders: BTreeMap<u64, Request>,
@@ -34,19 +34,18 @@ struct Queue {
 #[derive(Debug)]
 struct Request {
     length: usize,
-    /// The time by which it must make progress, and how much had arrived when that was set. `None` if it is complete.
+    /// The deadline for progress, and how many bytes had arrived when it was set. `None` if the request is complete.
     due: Option<(Instant, usize)>,
     reader: Arc<AtomicWaker>,
 }
 
-/// The memory of a request, or its place in the queue.
+/// The memory reserved for a request, or its position in the queue.
 #[derive(Debug)]
 pub struct MemoryReservation {
     all: RequestMemory,
     number: u64,
 }
 
-/// What the reader of a request must do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReaderAction {
     Read,

@@ -16,7 +16,8 @@ use crate::service::{AckHistory, is_client_write};
 
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How much longer it waits for the replicas if a failover would lose acknowledged writes. The shipped services allow 60 s for a stop.
+/// Additional time that a stopping primary waits for the replicas if a failover would lose acknowledged writes. The
+/// shipped services allow 60 s for a stop.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(35);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

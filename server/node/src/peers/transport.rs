@@ -35,7 +35,7 @@ const IDENTITY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of addresses whose problems are remembered. A cluster has fewer members.
 const NODES_MAX: usize = 64;
 
-/// Connections to the other nodes.
+/// The gRPC connections to the other nodes.
 #[derive(Debug)]
 pub struct GrpcTransport {
     connections: Arc<Connections>,
@@ -59,7 +59,7 @@ impl Connections {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Gives up a connection if one of its messages has changed on the way.
+    /// Closes the connection to `addr` if `status` says that a message was corrupted in transit.
     fn check(&self, addr: &str, status: &tonic::Status) {
         if status.code() == Code::DataLoss {
             tracing::error!(addr, "a message between two nodes has changed on its way; opening a new connection");
@@ -69,7 +69,7 @@ impl Connections {
     }
 }
 
-/// Why there is no secure connection to an address, to log each reason only once.
+/// The last TLS failure of each address, so that each reason is logged only once.
 #[derive(Debug, Default)]
 struct InsecureNodes(Mutex<BTreeMap<String, String>>);
 

@@ -13,14 +13,12 @@ use mainstay_replication::driver::{
 };
 use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
-/// A message from another node cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: {0}")]
 pub(super) struct MalformedMessage(&'static str);
 
 type DecodeResult<T> = Result<T, MalformedMessage>;
 
-/// Maximum length of an address in bytes.
 const ADDR_BYTES_MAX: usize = 256;
 
 fn fixed<const N: usize>(bytes: &[u8], what: &'static str) -> DecodeResult<[u8; N]> {

@@ -33,7 +33,7 @@ fn kind(path: &str) -> Option<CallKind> {
     })
 }
 
-/// Returns `None` for a call that does not count.
+/// Returns the kind and the permit of a call, or `None` if the call is not metered.
 fn admit<B>(request: &Request<B>) -> Result<Option<(CallKind, CallPermit)>, Failure> {
     let call = kind(request.uri().path()).zip(request.extensions().get::<Caller>());
     call.map(|(kind, caller)| Ok((kind, caller.admit(kind)?))).transpose()
@@ -89,7 +89,7 @@ where
         let response = if permit.wait.is_zero() {
             Either::Left(self.0.call(request))
         } else {
-            // The call starts only after the wait, so that it takes no place that other callers could use.
+            // The call starts only after the wait, so that it takes no slot that other callers could use.
             let mut service = self.0.clone();
             Either::Right(sleep(permit.wait).then(move |()| service.call(request)).boxed())
         };
@@ -97,7 +97,7 @@ where
     }
 }
 
-/// A body whose bytes count for its caller.
+/// A body whose bytes count towards the quota of its caller.
 struct MeteredBody<B> {
     body: B,
     permit: CallPermit,

@@ -17,19 +17,19 @@ use crate::directory;
 use crate::limits::Limit;
 use crate::net::{ConnectionLimiter, H2, HTTP1, Listener, PortOptions, PortUrls, Tls};
 
-/// Everything that a node must know about one of its ports.
+/// The description of one port of a node: its setting, its defaults and its server.
 #[derive(Debug)]
 pub struct PortEntry {
     /// The setting with the address. Its last word names the port in the ready line and in [`PortUrls`].
     pub setting: &'static str,
-    /// Returns the value of that setting.
+    /// Returns the address that `setting` has in a configuration.
     pub address: fn(&Config) -> Option<SocketAddr>,
     /// The port on the loopback address that is used without the setting, or else any free one. `None`: the port stays closed.
     fallback: Option<u16>,
     /// The scheme without TLS, if other nodes tell clients the URL of this port.
     scheme: Option<&'static str>,
     pub(super) port: PortOptions,
-    /// Returns the work that serves the connections until the node stops.
+    /// Returns the future that serves the connections until the node stops.
     pub(super) serve: fn(&ServerContext, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
 }
 
@@ -80,7 +80,7 @@ impl PortEntry {
         self.setting.trim_start_matches("listen.")
     }
 
-    /// Returns `None` if the port stays closed.
+    /// Binds the port. Returns `None` if the port stays closed.
     async fn bind(&self, config: &Config) -> anyhow::Result<Option<TcpListener>> {
         if let Some(addr) = (self.address)(config) {
             let flag = KEYS.iter().find(|key| key.path == self.setting).and_then(|key| key.flag);

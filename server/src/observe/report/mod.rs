@@ -54,12 +54,11 @@ struct Report {
     verdict: &'static str,
     /// The verdict in one sentence, with the period that it covers.
     headline: String,
-    /// A warning if that period is much shorter than the requested one.
+    /// A warning if the covered period is much shorter than the requested one.
     #[serde(skip)]
     short_period: Option<String>,
     cluster: String,
     repository: String,
-    /// The version of this program.
     version: &'static str,
     /// The nodes that have added what is not in the repository yet.
     nodes: Vec<Reporter>,
@@ -68,7 +67,7 @@ struct Report {
     backups: BackupSummary,
     /// When this report was made, in microseconds since the Unix epoch.
     made_us: u64,
-    /// The command that makes it again.
+    /// The command that creates this report again.
     command: String,
     /// The objects that cannot be read.
     problems: Vec<String>,

@@ -34,7 +34,7 @@ pub fn judge_links(all: &ListLinksResponse) -> Vec<Finding> {
         } else if !link.is_read {
             found(Kind::LinkDown, "that cluster does not read from this one; run `mainstay link list` there");
         }
-        // The cluster may have been restored or set back, so its data can be of any age [I16].
+        // The cluster may have been restored or rolled back to a disk snapshot, so its data can be of any age [I16].
         if link.behind_ms.is_none() && !is_down && !all.joining {
             found(Kind::LinkBehind, "this cluster has not caught up yet, so reads can return old values");
         }

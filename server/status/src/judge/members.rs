@@ -9,7 +9,7 @@ use crate::format::plural::counted;
 use crate::format::size;
 use crate::{Finding, Kind};
 
-/// A replica that is further behind needs attention even if the cluster does not depend on it, in milliseconds.
+/// Lag in milliseconds above which a replica needs attention, even if the cluster does not depend on it.
 const LAG_MAX_MS: u64 = 30_000;
 
 pub(super) fn findings(node: &NodeFacts, p: &PrimaryFacts) -> Vec<Finding> {

@@ -24,7 +24,7 @@ use super::{Finding, Kind, Level};
 pub use links::judge_links;
 pub use time::offset_text;
 
-/// All findings in one word.
+/// The overall health of a cluster, derived from all findings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -84,7 +84,8 @@ pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     out
 }
 
-/// Adds the progress of its transfer to a node that is not connected. The primary does not know which node it sends one to.
+/// Adds the progress of a transfer to the finding about a node that is not connected. The primary does not know which
+/// node receives its transfer.
 fn with_transfer(mut finding: Finding, facts: &ClusterFacts) -> Finding {
     let lost = facts.nodes().find(|node| finding.kind == Kind::NodeLost && finding.node == Some(node.id));
     if let Some((done, total)) = lost.and_then(|node| node.transfer) {

@@ -7,7 +7,7 @@ use crate::format::plural::counted_as;
 use crate::format::size;
 use crate::{Finding, HOOK_WAITS, Kind};
 
-/// A standby that is further behind the archive needs attention, in milliseconds.
+/// Lag behind the archive, in milliseconds, above which a standby needs attention.
 const STANDBY_LAG_MAX_MS: u64 = 60_000;
 
 pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
@@ -32,7 +32,7 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
 }
 
 fn low_memory(id: u64, needed_bytes: u64) -> Finding {
-    // As the setting takes it.
+    // Use the syntax of `storage.memory_limit`.
     let limit = if needed_bytes >= 1 << 30 {
         format!("{}GiB", needed_bytes.div_ceil(1 << 30))
     } else {

@@ -4,9 +4,9 @@ use crate::facts::{ArchiveFacts, ClusterFacts, NewestBaseBackup, NodeFacts, Prim
 use crate::format::size;
 use crate::{Finding, Kind, PotentialLoss};
 
-/// Without an objective, an archive that is further behind needs attention, in milliseconds.
+/// Lag in milliseconds above which the archive needs attention if no RPO is set.
 const LAG_MAX_MS: u64 = 60_000;
-/// The same for the copy.
+/// Lag in milliseconds above which the copy needs attention.
 const COPY_LAG_MAX_MS: u64 = 15 * 60_000;
 
 pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &ArchiveFacts) -> Vec<Finding> {
@@ -61,7 +61,7 @@ pub(super) fn unused_points(facts: &ClusterFacts, primary: &PrimaryFacts) -> Vec
     names.map(|name| Finding::new(Kind::UnusedRestorePoint, text(name))).collect()
 }
 
-/// Reports what audits and test restores have found. While uploads fail, it is no news that audits do, too.
+/// Reports what audits and test restores have found. Omits a failed audit while uploads fail, too.
 fn contents(name: &str, repository: &RepositoryFacts, is_failing: bool) -> impl Iterator<Item = Finding> {
     let damage = repository.damage.as_ref().map(|damage| (Kind::RepositoryDamaged, damage.what.clone()));
     let unchecked = repository.audit_error.as_ref().filter(|_| !is_failing);

@@ -6,7 +6,8 @@ use crate::{Finding, Kind};
 
 /// Difference between two clocks that needs attention. Synchronized clocks differ by milliseconds.
 const CLOCKS_DIFFER_MS: u64 = 1000;
-/// Difference between the cluster and its machines that needs attention. It corrects a smaller one by itself within 90 minutes.
+/// Offset between the cluster's time and its machines' clocks that needs attention. The cluster corrects a smaller one
+/// by itself within 90 minutes.
 const TIME_DIFFERS_MS: u64 = 5000;
 
 pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {

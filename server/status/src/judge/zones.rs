@@ -21,7 +21,7 @@ pub(super) fn findings(p: &PrimaryFacts) -> Option<Finding> {
     misplaced_votes(p, &rule).or_else(|| better_mode(p, &rule))
 }
 
-/// For each zone: what happens to the data, and whether writes stop.
+/// Returns, for the loss of each zone, what happens to the data and whether writes stop.
 fn costs(rule: &CommitRule) -> Vec<(DurabilityImpact, bool)> {
     SurvivalFacts::at_best(rule.clone())
         .zones()
@@ -33,7 +33,8 @@ fn worst(rule: &CommitRule) -> (DurabilityImpact, bool) {
     costs(rule).into_iter().fold((DurabilityImpact::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
 }
 
-/// If so, a stall before the loss of that zone can cost data that the table calls safe now.
+/// Whether one zone alone can commit. If so, a stall before the loss of that zone can cost data that the table calls
+/// safe now.
 fn commits_in_one_zone(rule: &CommitRule) -> bool {
     SurvivalFacts::at_best(rule.clone()).can_commit_in_one_zone()
 }
@@ -42,7 +43,7 @@ fn is_better(new: &[(DurabilityImpact, bool)], old: &[(DurabilityImpact, bool)])
     new != old && new.iter().zip(old).all(|(new, old)| new.0 <= old.0 && new.1 <= old.1)
 }
 
-/// Says what a better rule achieves.
+/// Describes the benefit of the commit rule `new` over `old`.
 fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
     match worst(new) {
         (DurabilityImpact::Safe | DurabilityImpact::Bounded, false) if worst(old).1 => {
@@ -56,7 +57,8 @@ fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
     }
 }
 
-/// A spare keeps a vote even when the zone of the former voter has returned (R30).
+/// Suggests moving votes to spares in other zones. A spare keeps a vote even when the zone of the former voter has
+/// returned (R30).
 fn misplaced_votes(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let ready = spares::ready(p);
     let (mut rule, mut best) = (present.clone(), present.clone());
@@ -87,7 +89,8 @@ fn next_move(rule: &CommitRule, ready: &[u64]) -> Option<(u64, u64)> {
     (votes(&voter) > votes(&spare) + 1).then_some((voter.node.0, spare.node.0))
 }
 
-/// A lower minimum in mode `sync` is not offered: the operator has chosen to stop writes instead of risking them in a stall.
+/// Suggests a mode in which the loss of a zone costs less. It never offers a lower minimum in mode `sync`: the operator
+/// has chosen to stop writes instead of risking them in a stall.
 fn better_mode(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let modes =
         [(Mode::Quorum, 1), (Mode::Sync, 2), (Mode::Sync, 1)].into_iter().filter(|(mode, _)| *mode != present.mode);

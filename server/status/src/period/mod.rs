@@ -53,43 +53,43 @@ pub fn is(entry: &ReportEvent, kinds: &[Kind]) -> bool {
     kinds.iter().any(|kind| kind.as_str() == entry.event)
 }
 
-/// How one objective has fared.
+/// Whether one objective was met during a period, with the figures that show it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ObjectiveOutcome {
     /// The objective at the end of the period, in milliseconds. Each measurement is compared with that of its own time.
     pub objective_ms: Option<u64>,
     /// The other objectives that have applied during the period.
     pub earlier_objectives_ms: Vec<u64>,
-    /// The highest value.
+    /// The highest measured value, in milliseconds.
     pub worst_ms: Option<u64>,
-    /// Whether that is only an upper bound.
+    /// Whether `worst_ms` is only an upper bound.
     pub worst_is_upper_bound: bool,
-    /// Whether it is only a lower bound, as with an outage that has not ended.
+    /// Whether `worst_ms` is only a lower bound, as with an outage that has not ended.
     pub worst_is_lower_bound: bool,
-    /// Where it comes from: `monitoring`, `drill` or `recovery`.
+    /// Where `worst_ms` comes from: `monitoring`, `drill` or `recovery`.
     pub worst_source: Option<&'static str>,
     /// For how long nothing could be restored.
     pub unrestorable_ms: u64,
-    /// The share of the period in which it was met, from 0 to 1.
+    /// The share of the period in which the objective was met, from 0 to 1.
     pub met_share: f64,
-    /// The share in which it was missed.
+    /// The share of the period in which the objective was missed.
     pub missed_share: f64,
-    /// The rest, which had no evidence or no objective.
+    /// The share of the period that had no evidence or no objective.
     pub unknown_share: f64,
-    /// `None` without an objective, and if it is not proved either way.
+    /// Whether the objective was met. `None` without an objective, and if it is not proved either way.
     pub is_met: Option<bool>,
-    /// Why it is not simply met.
+    /// Why the objective is missed or not proved.
     pub reasons: Vec<String>,
 }
 
 /// The period that a user has asked for. Times are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct PeriodRequest {
-    /// Its start.
+    /// The start of the period.
     pub from_us: u64,
-    /// Its end, which must be later.
+    /// The end of the period, which must be after its start.
     pub to_us: u64,
-    /// Whether that is just the present moment, about which there is no evidence yet.
+    /// Whether `to_us` is just the present moment, about which there is no evidence yet.
     pub ends_now: bool,
     /// When the repository was created.
     pub created_us: u64,
@@ -98,11 +98,11 @@ pub struct PeriodRequest {
 /// What has happened during a period.
 #[derive(Debug, Serialize)]
 pub struct PeriodReport {
-    /// Its start, in microseconds since the Unix epoch.
+    /// The start of the period, in microseconds since the Unix epoch.
     pub from_us: u64,
-    /// Its end.
+    /// The end of the period, in microseconds since the Unix epoch.
     pub to_us: u64,
-    /// Whether it begins later than was asked for, because the backups of the cluster began only then.
+    /// Whether the period begins later than requested, because the backups of the cluster began only then.
     pub begins_with_backups: bool,
     /// The verdict on `recovery.rpo`.
     pub rpo: ObjectiveOutcome,
@@ -112,7 +112,7 @@ pub struct PeriodReport {
     pub audited_us: Option<u64>,
     /// The recoveries that have replaced a cluster.
     pub recoveries: Vec<RecoverySummary>,
-    /// The other changes of the primary.
+    /// The changes of the primary that are not recoveries.
     pub failovers: Vec<ReportEvent>,
     /// The test restores, and the drills of the backups.
     pub tests: Vec<ReportEvent>,
@@ -124,13 +124,13 @@ pub struct PeriodReport {
     pub steps: Vec<SpanTotals>,
 }
 
-/// Where the figures of one objective are.
+/// Selects the figures of one objective, RPO or RTO, from events and recoveries.
 struct Figures {
     drilled: fn(&ReportEvent) -> Option<u64>,
     achieved: fn(&RecoverySummary) -> AchievedObjective,
     /// Since when a recovery that has met the objective proves it.
     proved_from_us: fn(&RecoverySummary) -> u64,
-    /// What it means if the evidence misses the objective.
+    /// The reason to report if the evidence misses the objective.
     miss: &'static str,
 }
 
@@ -199,7 +199,7 @@ impl PeriodReport {
         }
     }
 
-    /// `None` unless an objective is missed, or there is one and all are met.
+    /// Whether all objectives are met. `None` if none is set, or if none is missed but one is not proved.
     #[must_use]
     pub fn is_met(&self) -> Option<bool> {
         let set = || [&self.rpo, &self.rto].into_iter().filter(|o| o.objective_ms.is_some()).map(|o| o.is_met);
@@ -213,7 +213,7 @@ fn outage_ends(recoveries: &[RecoverySummary], to_us: u64) -> Vec<u64> {
     recoveries.iter().zip(next).map(|(r, next_us)| r.record.outage_to_us().unwrap_or(next_us)).collect()
 }
 
-/// A new timeline takes a moment for its first base backup. Returns the prediction from that one for the time since the outage ended.
+/// Extends a new timeline's first prediction back to the end of the outage, since its first base backup takes a moment.
 fn first_prediction(predictions: &[Interval], end_us: u64) -> Option<Interval> {
     let first = within(predictions, end_us, end_us.saturating_add(FIRST_BASE_US)).next()?;
     (first.state == State::Measured).then_some(Interval { from_us: end_us, ..first })
@@ -291,7 +291,7 @@ impl Figures {
         }
     }
 
-    /// `proved` is the evidence of the period, and `whole` the same with the outages.
+    /// Judges one objective. `proved` is the evidence of the period, and `whole` is that evidence plus the outages.
     fn judge(
         &self,
         (from_us, to_us): (u64, u64),
@@ -357,7 +357,6 @@ impl Figures {
     }
 }
 
-/// Divides a period into steps.
 fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<SpanTotals> {
     let length_us = (to_us - from_us).div_ceil(STEPS);
     let step = |from_us: u64| {

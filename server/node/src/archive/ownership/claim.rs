@@ -25,7 +25,7 @@ use super::{CopyTimelines, Ownership, UNANSWERED, unanswered};
 use crate::archive::writer_id;
 use crate::service::{RoleChecks, is_client_write};
 
-/// Pause after the repository has failed, and the same if nothing waits for its answer.
+/// Pause after the repository has failed. `LONG_RETRY_PAUSE` applies if nothing waits for its answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two checks whether this node has another timeline, or has lost its fence.
@@ -36,12 +36,11 @@ const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promo
 const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with this node by `mainstay cluster \
                       promote --accept-loss --node ADDRESS`";
 
-/// What a primary may upload.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::archive) enum UploadPermission {
-    /// Everything.
+    /// The primary may upload everything, because it owns the repository with this fence.
     Owner(Arc<Fence>),
-    /// Only the writes of its clients, because this timeline has fenced it.
+    /// The primary may upload only the writes of its clients, because this timeline has fenced it.
     Fenced(TimelineId),
 }
 
@@ -71,7 +70,7 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
     })
 }
 
-/// The claim of this node to one repository.
+/// Keeps this node's claim to one repository up to date, and publishes what the node may upload.
 pub(in crate::archive) struct ClaimTask<'a> {
     ownership: &'a Ownership,
     copy: &'a CopyTimelines,
@@ -114,7 +113,7 @@ impl<'a> ClaimTask<'a> {
         self.permit.subscribe()
     }
 
-    /// Asks for a verdict again and again, on every node with data.
+    /// Polls for a verdict until the future is dropped. Runs on every node with data.
     pub(in crate::archive) async fn repeat(&mut self) {
         let Self { ownership, copy, driver, store, .. } = *self;
         let (mut roles, mut began, mut own) = (driver.role(), driver.now(), store.identity().timeline);
@@ -211,7 +210,7 @@ impl<'a> ClaimTask<'a> {
             (Verdict::Current | Verdict::Gone, Some(newer)) => {
                 Verdict::Disputed(format!("another cluster has begun timeline {newer} in the copy"))
             }
-            // That says nothing about the cluster whose data this node continues.
+            // A missing repository says nothing about the cluster whose data this node continues.
             (Verdict::Gone, _) if !ownership.is_settled(driver) => Verdict::Unreadable(self.gone()),
             (verdict, _) => verdict,
         })
@@ -271,7 +270,7 @@ impl<'a> ClaimTask<'a> {
             Verdict::Contested => {
                 (Claim::Undisputed, Some("another writer is trying to take over the repository".to_owned()))
             }
-            // The archiver of an owner says that.
+            // If this node is the owner, its archiver reports the missing repository.
             Verdict::Gone => (Claim::Undisputed, (leads && self.claimant.fence().is_none()).then(|| self.gone())),
             Verdict::Foreign(why) => (Claim::Undisputed, Some(why.clone())),
             Verdict::Unreadable(why) => (UNANSWERED, Some(why.clone())),
@@ -316,7 +315,7 @@ impl<'a> ClaimTask<'a> {
         }
     }
 
-    /// Tells the other parts of the node what a verdict means. `error` says why it has no fence nevertheless.
+    /// Tells the other parts of the node what a verdict means. `error` says why it still has no fence.
     fn publish(&self, view: &RoleView, verdict: Verdict, error: Option<String>) {
         let leads = view.role == RoleName::Primary;
         let (claim, obstacle) = self.consequences(&verdict, leads);

@@ -9,16 +9,15 @@ use mainstay_engine::TimelineId;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Time between two looks at the timelines of the copy, and the same after a failure.
+/// Time between two listings of the timelines of the copy.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(300);
 const TIMELINES_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum time that a starting node waits for the copy.
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a node knows about the timelines of the copy.
 pub(in crate::archive) struct CopyTimelines {
     copy: Option<Repository>,
-    /// Oldest first. `None` until the first look has ended.
+    /// The timelines, oldest first. `None` until the first listing has ended.
     listed: watch::Sender<Option<Vec<TimelineId>>>,
 }
 
@@ -31,12 +30,12 @@ impl CopyTimelines {
         self.copy.as_ref()
     }
 
-    /// Whether the copy has timelines, but not this one.
+    /// Whether the copy has timelines, but not `own`.
     pub(super) fn has_only_others(&self, own: TimelineId) -> bool {
         self.listed.borrow().as_ref().is_some_and(|all| !all.is_empty() && !all.contains(&own))
     }
 
-    /// Lists until the future is dropped.
+    /// Lists the timelines of the copy periodically, until the future is dropped.
     pub(in crate::archive) async fn repeat(&self) {
         let listed = &self.listed;
         let Some(copy) = &self.copy else {
@@ -58,7 +57,6 @@ impl CopyTimelines {
         tokio::join!(give_up, listing);
     }
 
-    /// Waits for the first look at the timelines of the copy.
     pub(super) async fn until_listed(&self) {
         let _ = self.listed.subscribe().wait_for(Option::is_some).await;
     }

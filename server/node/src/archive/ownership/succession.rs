@@ -23,19 +23,18 @@ use crate::archive::promotion::PROMOTION_TIMEOUT;
 use crate::archive::settings::{ActiveSettings, StoredSettings};
 use crate::service::{ArchiveState, Code, Failure, RetryClass, Service};
 
-/// Where the data of this node comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::archive) enum DataOrigin {
-    /// Its cluster has written it, or has become the successor.
+    /// The node's own cluster has written the data, or has become the successor.
     #[default]
     Own,
     /// The node has not read its data yet.
     Unknown,
-    /// A restore or the promotion of a standby.
+    /// The data comes from a restore or from the promotion of a standby.
     Restored,
 }
 
-/// Returns the origin of data whose stored settings are `record`. That is `None` if they cannot be read.
+/// Returns the origin of data whose stored settings are `record`. `record` is `None` if they cannot be read.
 pub(in crate::archive) async fn origin_of(
     store: &Arc<Store>,
     record: Option<Option<&StoredSettings>>,
@@ -105,7 +104,8 @@ impl Ownership {
         }
     }
 
-    /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
+    /// Returns whether this restored node is a successor, a trial or undecided. Returns `None` if it is not restored,
+    /// or was the successor long enough to store its settings.
     pub(super) fn succession(&self, driver: &Driver) -> Option<SuccessionVerdict> {
         let (decision, has_repository) = (self.decision(driver), self.settings.repository().is_some());
         let ownership = self.status.borrow();
@@ -133,7 +133,7 @@ impl Ownership {
         is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != OperatorDecision::None)
     }
 
-    /// Tells the writes of this node what the archive can do for them.
+    /// Tells the service whether its writes can be archived, and which RPO to enforce.
     pub(crate) fn inform(&self, driver: &Driver, service: &Service) {
         let succession = self.succession(driver);
         let is_fenced = matches!(self.status.borrow().verdict, Some(Verdict::Fenced(..)));
@@ -147,7 +147,7 @@ impl Ownership {
         service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != ArchiveState::Off));
     }
 
-    /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
+    /// Fails if this node must not write a base backup. After a restore, first waits for the repository's verdict.
     pub(in crate::archive) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
         let mut ownership = self.status.subscribe();
         let is_known = |s: &OwnershipStatus| match s.verdict {
@@ -174,7 +174,6 @@ impl Ownership {
         let _ = timeout(ANSWER_TIMEOUT, ownership.wait_for(|s| s.origin != DataOrigin::Unknown)).await;
     }
 
-    /// Whether this node is a trial of a restore.
     pub(crate) fn is_trial(&self, driver: &Driver) -> bool {
         self.succession(driver) == Some(SuccessionVerdict::Trial)
     }
@@ -195,7 +194,6 @@ impl Ownership {
             && self.is_settled(driver)
     }
 
-    /// Notes whether the hook holds back the event of a new primary.
     pub(crate) fn set_hook_is_held(&self, is_held: bool) {
         self.hook_is_held.store(is_held, Ordering::Relaxed);
     }

@@ -17,9 +17,8 @@ use crate::events::{EventLog, Kind};
 use crate::service::system_keys::{read_json, write_json};
 use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
-/// Time between two looks at the stored settings.
+/// Time between two polls of the stored settings.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum wait for the commit of new settings.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change that this node has tried to store. Only the data tells whether it took effect, because a write that has failed may still
@@ -50,7 +49,7 @@ impl Change {
     }
 }
 
-/// Writes the record, and waits until it is committed.
+/// Stores the settings, and waits until they are committed.
 async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &StoredSettings) -> Result<(), Failure> {
     let lsn = write_json(store, epoch, KEY, stored).await?;
     tokio::select! {
@@ -61,10 +60,10 @@ async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Store
     Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, "the settings may not be stored; try again"))
 }
 
-/// What the task works with.
+/// Applies the cluster's stored settings to this node, and stores this node's settings while it is the primary.
 pub(in crate::archive) struct SettingsTask<'a> {
     pub settings: &'a BackupSettings,
-    /// It learns from the stored settings whether the data was restored.
+    /// Learns from the stored settings whether the data was restored.
     pub ownership: &'a Ownership,
     pub driver: &'a Driver,
     pub service: &'a Service,
@@ -72,7 +71,7 @@ pub(in crate::archive) struct SettingsTask<'a> {
 }
 
 impl SettingsTask<'_> {
-    /// Runs until the future is dropped.
+    /// Polls and stores the settings until the future is dropped.
     pub(in crate::archive) async fn run(&self, store: &Arc<Store>) {
         let Self { driver, service, .. } = *self;
         let (mut role, mut ownership) = (driver.role(), self.ownership.subscribe());
@@ -82,7 +81,7 @@ impl SettingsTask<'_> {
             let view = role.borrow_and_update().clone();
             let is_primary = view.role == RoleName::Primary;
             if is_primary {
-                // The primary before may have stored other settings.
+                // The previous primary may have stored other settings.
                 tokio::select! {
                     _ = store.applied().reached(view.epoch_start) => {}
                     () = driver.until_role_ends(view.epoch) => continue,
@@ -200,13 +199,13 @@ impl SettingsTask<'_> {
             moved_us,
         });
         if Some(&new) != kept {
-            // After a failure, the next look at the stored settings shows whether they must be written again.
+            // After a failure, the next poll of the stored settings shows whether they must be written again.
             let _ = write(self.driver, store, epoch, &new).await;
         }
         old.filter(|old| old.values != new.values).map(|old| Change { old, new })
     }
 
-    /// Stores empty settings.
+    /// Turns backups off by storing empty settings.
     pub(in crate::archive) async fn turn_off(&self) -> Result<(), Failure> {
         let driver = self.driver;
         let (store, epoch, _) = driver.require_primary()?;

@@ -60,7 +60,8 @@ impl StoredSettings {
         copy.into_iter().chain(self.values.iter().filter_map(flag)).chain(self.interval_flag()).collect()
     }
 
-    /// A node rejects an RPO below four intervals of the archive, and the cluster does not store its interval.
+    /// Returns a flag that shortens the archive interval if the RPO needs it. A node rejects an RPO below four
+    /// intervals, and the cluster does not store its interval.
     fn interval_flag(&self) -> Option<String> {
         let longest = self.duration("recovery.rpo")? / 4;
         let default = Duration::from_millis(default_text("archive.interval_ms").parse().ok()?);

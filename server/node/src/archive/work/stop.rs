@@ -22,12 +22,12 @@ use crate::archive::OwnerSessions;
 use crate::archive::ownership::ClaimTask;
 use crate::service::is_client_write;
 
-/// Number of attempts, and the pause between them. Each request is repeated, too.
+/// Number of attempts at the last upload. Each request within an attempt is retried, too.
 const ATTEMPTS: usize = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for an attempt that no write of a client needs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum wait for uploads that may be on their way: a base backup, or the log of the primary before.
+/// Maximum wait for uploads that may be in flight: a base backup, or the log of the previous primary.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a node knew about its repository when it last archived.

@@ -21,7 +21,7 @@ const LOCAL_HEADERS: [&str; 7] =
 
 #[derive(Message)]
 pub(crate) struct Envelope {
-    /// See [`ForwardableProtocol::name`].
+    /// The [`ForwardableProtocol::name`] by which the primary finds the router.
     #[prost(string, tag = "1")]
     pub(super) protocol: String,
     /// The cluster of the sender. A witness does not know it.
@@ -31,7 +31,7 @@ pub(crate) struct Envelope {
     method: String,
     #[prost(string, tag = "4")]
     path_and_query: String,
-    /// They contain the token of the caller, if it has one.
+    /// The request headers, with the caller's token if it has one.
     #[prost(message, repeated, tag = "5")]
     headers: Vec<Header>,
     #[prost(bytes = "bytes", tag = "6")]
@@ -42,7 +42,7 @@ pub(crate) struct Envelope {
     /// The name in the certificate of the caller, which the sender has verified.
     #[prost(string, optional, tag = "8")]
     certificate: Option<String>,
-    /// Whether that certificate allows everything.
+    /// Whether the caller's certificate allows everything.
     #[prost(bool, tag = "9")]
     is_admin: bool,
 }
@@ -92,7 +92,7 @@ impl Envelope {
         bytes.into()
     }
 
-    /// Returns `None` if the bytes are incomplete or damaged.
+    /// Decodes a sealed envelope. Returns `None` if the bytes are incomplete or damaged.
     pub(crate) fn open(bytes: &Bytes) -> Option<Self> {
         let (message, checksum) = bytes.split_last_chunk()?;
         if xxh3_64(message) != u64::from_le_bytes(*checksum) {

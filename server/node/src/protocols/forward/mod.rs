@@ -18,12 +18,11 @@ pub(crate) use serve::router;
 pub(super) const PATH: &str = "/node/forward";
 /// Marks a response as that of the forwarded request itself. The value is the length of its body.
 const LENGTH: HeaderName = HeaderName::from_static("mainstay-forwarded-length");
-/// The checksum of that body.
+/// The checksum of the body of a forwarded response.
 const CHECKSUM: HeaderName = HeaderName::from_static("mainstay-forwarded-checksum");
 /// The commit LSN of the primary when it answered.
 const COMMITTED: HeaderName = HeaderName::from_static("mainstay-forwarded-lsn");
 
-/// A protocol whose requests can be forwarded.
 #[derive(Debug)]
 pub(crate) struct ForwardableProtocol {
     /// The name by which the primary finds the router.
@@ -32,7 +31,6 @@ pub(crate) struct ForwardableProtocol {
     pub(super) is_not_executed: fn(&Response) -> bool,
 }
 
-/// Marks a request that another node has forwarded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ForwardedMarker;
 

@@ -35,9 +35,9 @@ pub(crate) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// How much longer than the primary itself this node waits for the outcome of a write.
 const ANSWER_MARGIN: Duration = Duration::from_secs(2);
-/// Maximum number of requests in progress. The primary allows as many on one connection.
+/// Maximum number of forwarded requests in progress. The primary allows as many on one connection.
 const PLACES: u32 = 1024;
-/// A request takes a further place for each this many bytes.
+/// A request takes one more permit for each this many bytes.
 const PLACE_BYTES: usize = 64 << 10;
 /// Number of bytes of an answer that can arrive before this node has memory for all of it.
 const WINDOW: u32 = 128 << 10;
@@ -46,18 +46,17 @@ const TOO_OLD: &str = "it runs a release without forwarding";
 const REFUSED: &str =
     "it does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
 
-/// What a request does.
+/// Decides whether a forwarded request can be sent again, and how long it may wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestEffect {
-    /// It changes no data, so it can always be sent again.
+    /// The request changes no data, so it can always be sent again.
     Read,
-    /// It can be sent again only if it was provably not executed.
+    /// The request can be sent again only if it was provably not executed.
     Write,
     /// A write that then waits for as long as its caller wants, such as for a lock.
     WriteAndWait,
 }
 
-/// The reason why an attempt has no response.
 enum AttemptError {
     NotExecuted(String),
     Unknown(String),
@@ -71,13 +70,13 @@ pub(crate) struct Forwarder {
     places: Semaphore,
     /// Requests of several MiB take turns, so that they neither exceed `places` nor use them up.
     huge: Semaphore,
-    /// Requests that wait get only half of the places, because others must end their wait.
+    /// Requests that wait get only half of the permits, because other requests must end their wait.
     waiting: Semaphore,
     /// The highest commit LSN that came with an answer.
     answered: AtomicU64,
     /// The last epoch whose primary does not know forwarding. It writes each attempt to its audit log.
     old_epoch: AtomicU64,
-    /// Whether the log says that a primary has not accepted this node.
+    /// Whether this node has already logged that a primary does not accept it.
     is_refused: AtomicBool,
 }
 

@@ -22,7 +22,7 @@ use crate::admin::Node;
 use crate::net::{CertificateKind, Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
 
-/// The largest message must fit, with its headers.
+/// Maximum size of an envelope. The largest message must fit, with its headers.
 const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (1 << 20);
 
 const NOT_PRIMARY: (StatusCode, &str) = (StatusCode::MISDIRECTED_REQUEST, "it is no longer the primary");
@@ -33,7 +33,7 @@ struct Receiver {
     routers: Vec<(&'static ForwardableProtocol, Router)>,
 }
 
-/// Returns the path that other nodes use on the port for clients. Each of the `routers` must check its callers.
+/// Returns the router for forwarded requests on the port for clients. Each of the `routers` must check its callers.
 pub(crate) fn router(node: Node, routers: Vec<(&'static ForwardableProtocol, Router)>) -> Router {
     Router::new().route(PATH, post(execute)).with_state(Arc::new(Receiver { node, routers }))
 }

@@ -109,7 +109,6 @@ pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = KeyScop
     conditions.chain(operations).chain(leases)
 }
 
-/// Returns the caller of a request.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     guard::caller(request.extensions()).map_err(status)
 }

@@ -1,4 +1,4 @@
-//! Limits what the requests of clients can use: memory before they are executed, and places while they are in progress.
+//! Limits what the requests of clients can use: memory before they are executed, and slots while they are in progress.
 //!
 //! A message that is allowed by its size may still need too much memory when it is decoded; see `parts`.
 
@@ -29,12 +29,12 @@ use crate::net::{CallGuard, Connection, IncompleteRequest, IncompleteRequests, R
 use crate::protocols::{body, links, streaming};
 use crate::service::{Code, Failure, RetryClass};
 
-/// Maximum size of a message from a caller that the node does not know, in bytes. So strangers cannot crowd out the large
-/// messages of others.
+/// Maximum size of a message from an unauthenticated caller, in bytes, so that such callers cannot crowd out the
+/// large messages of others.
 const STRANGER_BYTES_MAX: usize = 4 << 10;
-/// Maximum number of calls in progress from callers that the node does not know. The same for their open streams.
+/// Maximum number of unauthenticated calls in progress, and separately of open unauthenticated streams.
 const STRANGERS_MAX: usize = 1024;
-/// Maximum time for such a call. A stream must only have started by then.
+/// Maximum time for an unauthenticated call. A stream must only have started by then.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The only stream that everybody may open.
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
@@ -55,14 +55,14 @@ pub struct ClientLimits {
 #[derive(Clone, Debug)]
 struct DataLimits {
     requests: Arc<Semaphore>,
-    /// Maximum number of them on one connection.
+    /// Maximum number of requests in progress on one connection.
     of_connection: usize,
     answers: ReplyBudget,
-    /// The same for the calls in `STREAMS`.
+    /// The reply budget for the calls in `STREAMS`.
     streams: ReplyBudget,
 }
 
-/// The place of a call among those in progress.
+/// Counts a call as in progress, for its node and its connection, until it is dropped.
 #[derive(Default)]
 struct CallSlot {
     _of_node: Option<OwnedSemaphorePermit>,
@@ -86,7 +86,7 @@ impl DataLimits {
     }
 }
 
-/// The places of callers that the node does not know. Without a certificate or a token, nobody can use up those of others.
+/// Limits the calls of unauthenticated callers separately, so that they cannot use up the slots of other callers.
 #[derive(Clone, Debug)]
 struct AnonymousLimiter {
     /// The newest calls, also those that have ended.
@@ -132,7 +132,7 @@ impl ClientLimits {
         }
     }
 
-    /// Returns the same limits for a protocol that has other errors.
+    /// Returns a handle to these limits that converts failures with `status`, for a protocol that has other errors.
     #[must_use]
     pub fn reporting_with(&self, status: fn(Failure) -> Status) -> Self {
         Self { status, ..self.clone() }
@@ -254,7 +254,7 @@ impl hyper::body::Body for ResponseBody {
     }
 }
 
-/// The body of a request.
+/// A request body that limits the size and the memory of its messages while they arrive.
 struct RequestBody {
     body: Body,
     framing: Framing,

@@ -42,7 +42,7 @@ use write_keys::WriteKeys;
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
 const REQUESTS_MAX: usize = 4096;
-/// The same for the size of requests that are not executed yet, in bytes. The last message can exceed it.
+/// Maximum size of a stream's requests that are not executed yet, in bytes. The last message can exceed it.
 const BYTES_MAX: usize = 4 << 20;
 const _: () = assert!(2 * REQUESTS_MAX <= u16::MAX as usize, "each write in progress has a number in `WriteKeys`");
 /// Maximum number of messages that wait until the client takes them.
@@ -67,7 +67,7 @@ pub(super) fn serve(
     ReceiverStream::new(stream)
 }
 
-/// A request without its content.
+/// What the pipeline keeps of a request to reply to it and to count it.
 #[derive(Clone, Copy, Debug)]
 struct Ticket {
     number: u64,
@@ -103,7 +103,7 @@ struct ReadyReplies {
     replies: Vec<v1::Reply>,
     /// The requests to count, with their failures.
     tickets: Vec<(Ticket, Option<Code>)>,
-    /// Also of the writes that are still in progress.
+    /// The keys of the writes that are not replied to, including those that are still in progress.
     write_keys: WriteKeys,
 }
 
@@ -128,7 +128,6 @@ impl ReadyReplies {
     }
 }
 
-/// The results of a group of requests.
 #[derive(Default)]
 struct GroupResults {
     /// Size of the requests.
@@ -233,7 +232,7 @@ impl Pipeline {
         }
     }
 
-    /// Starts, delays or refuses requests that have arrived together, as the gate decides.
+    /// Starts, delays or refuses requests that have arrived together, as the caller's permissions and quota decide.
     fn admit(&mut self, arrived: Instant, requests: Vec<v1::Request>) {
         self.open += requests.len();
         self.pass.refresh();
@@ -350,7 +349,6 @@ fn timeout(request: &v1::Request) -> Option<Duration> {
     (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms))
 }
 
-/// Appends writes to the log.
 async fn append(service: Service, tickets: Vec<Ticket>, writes: Vec<Write>) -> GroupResults {
     GroupResults {
         appended: tickets.into_iter().zip(service.append(writes).await).collect(),

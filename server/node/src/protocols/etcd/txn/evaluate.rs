@@ -25,7 +25,7 @@ use crate::protocols::etcd::keys::{KeySpan, decode, key_value, revision};
 use crate::service::metadata::{EtcdMetadata, PortableMetadata};
 use crate::service::{AbortReason, detach_from_lease, lease_exists, put_next_version};
 
-/// Each key that is read counts with this many bytes more than its size.
+/// Bytes that each key that is read costs in the budget, in addition to its size.
 const KEY_COST: usize = 256;
 /// A transaction deletes single keys until it has read this many bytes of them, and then whole ranges. Watches must read the
 /// keys of a deleted range again.
@@ -39,7 +39,7 @@ impl From<Error> for AbortReason<Error> {
     }
 }
 
-/// How much an evaluation may cost.
+/// Limits how much the evaluation of a transaction may read and return.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvaluationBudget {
     /// Maximum size of the keys that are read, in bytes. With a limit, the keys of a large deleted range are not counted.
@@ -48,17 +48,16 @@ pub(super) struct EvaluationBudget {
     pub(super) answer: usize,
 }
 
-/// The result of an evaluation.
 #[derive(Debug)]
 pub(super) struct EvaluationResult {
     pub(super) response: TxnResponse,
     /// Size of the keys in the response.
     pub(super) bytes: usize,
-    /// Whether a number of deleted keys is too low. An evaluation without a limit for reads has the right one.
+    /// Whether a count of deleted keys is too low. An evaluation without a read limit has the right count.
     pub(super) is_incomplete: bool,
     /// Whether a request for a range has deleted keys.
     pub(super) deletes_range: bool,
-    /// The number of entries that it has read in ranges.
+    /// Number of entries that the evaluation has read in ranges.
     pub(super) examined: u64,
 }
 
