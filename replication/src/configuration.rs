@@ -26,6 +26,15 @@ pub struct ConfigurationId {
     pub version: u32,
 }
 
+/// Identifies the configuration that a node has on disk. A confirmed one is newer than a pending one with the same ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredConfiguration {
+    /// Orders the configuration among those of the cluster.
+    pub id: ConfigurationId,
+    /// Whether the node has stored that the configuration is confirmed.
+    pub is_confirmed: bool,
+}
+
 /// The members and the commit rule of a cluster, as each node stores them with its vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
@@ -60,10 +69,10 @@ impl Configuration {
         std::iter::once(&self.rule).chain(predecessors)
     }
 
-    /// The ID and whether it is confirmed: what a node reports about the configuration that it holds.
+    /// What a node reports once it has this configuration on disk.
     #[must_use]
-    pub const fn held(&self) -> (ConfigurationId, bool) {
-        (self.id, self.confirmed)
+    pub const fn stored(&self) -> StoredConfiguration {
+        StoredConfiguration { id: self.id, is_confirmed: self.confirmed }
     }
 
     /// All members, also those that only a predecessor names.

@@ -311,11 +311,11 @@ impl Core {
         let own = state.durable;
         let since = state.since();
         let is_established = state.is_established;
-        let (_, next, noted) = state.commit_samples;
-        if now.saturating_sub(noted) >= timeouts.read_lease {
-            state.commit_samples = (next, state.commit, now);
+        let samples = &mut state.commit_samples;
+        if now.saturating_sub(samples.sampled_at) >= timeouts.read_lease {
+            (samples.older, samples.newer, samples.sampled_at) = (samples.newer, state.commit, now);
         }
-        let needed = state.commit_samples.0.max(state.epoch_start);
+        let needed = samples.older.max(state.epoch_start);
         for peer in state.peers.values_mut() {
             let is_here = peer.last_heard_at.is_some_and(|at| now.saturating_sub(at) < timeouts.timeout);
             if peer.durable >= own {

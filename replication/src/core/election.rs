@@ -125,8 +125,8 @@ impl Core {
         loop {
             let is_named = |disk: DiskId| newest.active().any(|rule| rule.member(disk).is_some());
             let named = replies.iter().filter(|(disk, _)| is_named(**disk));
-            match named.filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held()) {
-                Some(c) if c.held() > newest.held() => newest = c,
+            match named.filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.stored()) {
+                Some(c) if c.stored() > newest.stored() => newest = c,
                 _ => return Some(newest),
             }
         }
@@ -282,7 +282,7 @@ impl Core {
         self.pre_vote.reads.insert(from, reads);
         if let (Some(old), Some(new)) = (&self.promise.configuration, &report.configuration) {
             let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none() && !self.is_being_added();
-            if is_removed && new.held() > old.held() && old.everybody().any(|m| m.disk == from.disk) {
+            if is_removed && new.stored() > old.stored() && old.everybody().any(|m| m.disk == from.disk) {
                 // No primary sends heartbeats to a removed node, so it has to learn here that it was removed.
                 self.promise.configuration = Some(new.clone());
                 self.save();
@@ -515,8 +515,8 @@ impl Core {
             return;
         }
         // A newer configuration may have voters that were not asked yet (R3).
-        let known = self.promise.configuration.as_ref().map(Configuration::held);
-        let names_others = report.configuration.as_ref().map(Configuration::held) > known;
+        let known = self.promise.configuration.as_ref().map(Configuration::stored);
+        let names_others = report.configuration.as_ref().map(Configuration::stored) > known;
         candidate.votes.insert(from.disk, report);
         if names_others {
             self.ask_for_votes();
@@ -650,7 +650,7 @@ impl Core {
         self.probe_known_nodes();
         let recent = |at: &Duration| now.saturating_sub(*at) < timeouts.timeout;
         let replies = || self.pre_vote.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
-        let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
+        let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.stored());
         if let Some(configuration) = known {
             // Joining would discard the data, and with it the rollback that the operator wants.
             let is_restored = self.facts.has_data && self.promise.epoch == Epoch(0);

@@ -18,9 +18,9 @@ impl Core {
         let now = self.facts.now;
         if let Role::Primary(state) = &mut self.role
             && let Some(peer) = state.peers.get_mut(&disk)
-            && peer.reads.0 != reads
+            && peer.max_format != reads
         {
-            peer.reads = (reads, now);
+            (peer.max_format, peer.max_format_since) = (reads, now);
         }
     }
 
@@ -44,12 +44,12 @@ impl Core {
         let now = self.facts.now;
         let reads = |disk| {
             let peer = state.peers.get(&disk).copied().unwrap_or_default();
-            let (format, since) = peer.reads;
             // A message of the release that ran there before may arrive late, so the node has to say it for a while.
             let is_sure = |at: Duration| {
-                now.saturating_sub(at) < timeouts.timeout && at.saturating_sub(since) >= timeouts.timeout
+                now.saturating_sub(at) < timeouts.timeout
+                    && at.saturating_sub(peer.max_format_since) >= timeouts.timeout
             };
-            if peer.last_heard_at.is_some_and(is_sure) { format.max(FIRST) } else { FIRST }
+            if peer.last_heard_at.is_some_and(is_sure) { peer.max_format.max(FIRST) } else { FIRST }
         };
         let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
         let all =

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use crate::configuration::{Configuration, ConfigurationId};
+use crate::configuration::{Configuration, StoredConfiguration};
 use crate::rule::{DiskId, NodeId, Part};
 
 /// A node together with the disk that holds its votes.
@@ -103,8 +103,8 @@ pub enum Message {
         epoch: Epoch,
         /// The time that the heartbeat carried.
         sent: Duration,
-        /// The ID of the configuration that the node has on disk, and whether it is confirmed.
-        held: Option<(ConfigurationId, bool)>,
+        /// The configuration that the node has on disk.
+        stored: Option<StoredConfiguration>,
         /// Whether the voter granted a read lease.
         read_lease: bool,
         /// Age of the oldest unfinished sync on this node.

@@ -589,7 +589,7 @@ impl Core {
             Message::HeartbeatReply {
                 epoch,
                 sent,
-                held,
+                stored,
                 read_lease,
                 sync_age,
                 is_unfit,
@@ -598,7 +598,7 @@ impl Core {
                 has_remote_tables,
                 reaches,
             } => {
-                self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
+                self.on_heartbeat_reply(from.disk, epoch, sent, stored, read_lease, sync_age);
                 self.note_fitness(from.disk, is_unfit, is_full, is_slow, has_remote_tables);
                 self.note_reached(from.disk, reaches);
             }

@@ -10,7 +10,7 @@ use super::distance::RoundTrips;
 use super::early_ack::EarlyAckTracker;
 use super::successor::HandOver;
 use super::{Core, Effect, LogEnd, Message, PrimaryProgress, Role, STALL, Timeouts, omits};
-use crate::configuration::{Configuration, ConfigurationId};
+use crate::configuration::{Configuration, ConfigurationId, StoredConfiguration};
 use crate::rule::{CommitRule, DiskId, Member, Part};
 use crate::survival::SurvivalFacts;
 
@@ -19,15 +19,15 @@ use crate::survival::SurvivalFacts;
 pub struct PeerState {
     /// The node has this primary's log on disk up to here.
     pub durable: Lsn,
-    /// The number of its newest stream.
+    /// The number of the node's newest stream.
     stream: u64,
-    /// Whether it says that another node should lead before it.
+    /// Whether the node says that another one should lead before it.
     pub(super) is_unfit: bool,
-    /// Whether it says that its disk is full.
+    /// Whether the node says that its disk is full.
     pub(super) is_full: bool,
-    /// Whether it says that its disk is too slow for an election.
+    /// Whether the node says that its disk is too slow for an election.
     pub(super) is_slow: bool,
-    /// Whether it says that some of its tables are still in a repository.
+    /// Whether the node says that some of its tables are still in a repository.
     pub(super) has_remote_tables: bool,
     /// When the node was last heard from; `None`: not in this epoch.
     pub last_heard_at: Option<Duration>,
@@ -35,18 +35,17 @@ pub struct PeerState {
     pub(super) expected_since: Option<Duration>,
     /// When `durable` last advanced.
     pub(super) last_progress_at: Duration,
-    /// The configuration that the node has on disk.
-    stored_configuration: Option<(ConfigurationId, bool)>,
-    /// Send time of the newest heartbeat that the node answered.
+    stored_configuration: Option<StoredConfiguration>,
     acked_heartbeat_sent_at: Option<Duration>,
     /// Send time of the newest heartbeat that was answered with a read lease. Every lease lasts at least as long as the shortest.
     read_lease_from: Option<Duration>,
-    /// The same, for a read lease by the times of the present configuration.
+    /// Send time of the newest heartbeat that was answered with a lease as long as the present configuration says.
     full_read_lease_from: Option<Duration>,
     pub(super) round_trips: RoundTrips,
-    /// The newest format that the node reads, and since when it says so.
-    pub(super) reads: (u32, Duration),
-    /// Since when the node has kept up.
+    /// The newest format of a cluster that the node supports.
+    pub(super) max_format: u32,
+    pub(super) max_format_since: Duration,
+    /// Since when the node has kept up with the commit LSN.
     pub(super) kept_up_since: Option<Duration>,
 }
 
@@ -57,7 +56,7 @@ impl PeerState {
         if self.durable < own { now.saturating_sub(self.last_progress_at.max(since)) } else { Duration::ZERO }
     }
 
-    /// Whether that is too long.
+    /// Whether records have waited for the node's disk for [`STALL`] or longer.
     pub(super) fn is_stuck(&self, own: Lsn, since: Duration, now: Duration) -> bool {
         self.stuck_for(own, since, now) >= STALL
     }
@@ -88,14 +87,22 @@ pub struct PrimaryState {
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
     destroyed: BTreeSet<DiskId>,
     since: Duration,
-    /// The first configuration since which the times are the same.
+    /// The first configuration since which the timeouts are the same.
     timeouts_since: ConfigurationId,
     pub(super) heartbeat_at: Duration,
     pub(super) hand_over: Option<HandOver>,
     /// When members last left the in-sync set (R13).
     pub(super) departures: Vec<(DiskId, Duration)>,
-    /// The commit LSN of a moment ago, and when it was noted. A replica that keeps up is only a little behind.
-    pub(super) commit_samples: (Lsn, Lsn, Duration),
+    pub(super) commit_samples: CommitSamples,
+}
+
+/// The commit LSN at two recent moments, a read lease apart. A replica keeps up as long as it has the older one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CommitSamples {
+    pub(super) older: Lsn,
+    pub(super) newer: Lsn,
+    /// When `newer` was the commit LSN.
+    pub(super) sampled_at: Duration,
 }
 
 impl PrimaryState {
@@ -119,17 +126,17 @@ impl PrimaryState {
             is_established: false,
             hand_over: None,
             departures: Vec::new(),
-            commit_samples: (Lsn::ZERO, Lsn::ZERO, now),
+            commit_samples: CommitSamples { older: Lsn::ZERO, newer: Lsn::ZERO, sampled_at: now },
         }
     }
 
-    /// The epoch.
+    /// The epoch in which this node leads.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// LSN of its `EpochStart` record; zero until that is in the log.
+    /// LSN of the epoch's `EpochStart` record; zero until that is in the log.
     #[must_use]
     pub const fn epoch_start(&self) -> Lsn {
         self.epoch_start
@@ -141,7 +148,7 @@ impl PrimaryState {
         self.commit
     }
 
-    /// When it began.
+    /// When this node became the primary.
     pub(super) const fn since(&self) -> Duration {
         self.since
     }
@@ -167,10 +174,10 @@ impl PrimaryState {
         self.hand_over.is_some()
     }
 
-    /// Notes that the configuration with this number has other times. A voter that stores it and restarts waits only for
+    /// Notes that the configuration with this ID has other timeouts. A voter that stores it and restarts waits only for
     /// the new read lease, so the leases that it has granted before count as the shortest (R34).
-    pub(super) fn change_timeouts(&mut self, number: ConfigurationId, keeps_read_leases: bool) {
-        self.timeouts_since = number;
+    pub(super) fn change_timeouts(&mut self, id: ConfigurationId, keeps_read_leases: bool) {
+        self.timeouts_since = id;
         if !keeps_read_leases {
             self.peers.values_mut().for_each(|peer| peer.full_read_lease_from = None);
         }
@@ -236,7 +243,7 @@ impl Core {
         LeadershipProof { read_lease_until, proved: proved.unwrap_or_default() }
     }
 
-    /// What a primary does from time to time.
+    /// Steps down if this node cannot lead anymore. Otherwise, sends heartbeats and proposes the changes that are due.
     pub(super) fn tick_primary(&mut self) {
         let (timeouts, timeout) = (self.timeouts(), self.silence_timeout());
         let now = self.facts.now;
@@ -299,8 +306,8 @@ impl Core {
         let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else {
             return false;
         };
-        let held = Some(configuration.held());
-        let knows = |d| d == self.me.disk || state.peers.get(&d).is_some_and(|p| p.stored_configuration == held);
+        let stored = Some(configuration.stored());
+        let knows = |d| d == self.me.disk || state.peers.get(&d).is_some_and(|p| p.stored_configuration == stored);
         configuration.confirmed && configuration.rule.is_majority(configuration.rule.set(knows))
     }
 
@@ -320,7 +327,7 @@ impl Core {
             is_new: self.facts.now.saturating_sub(state.since) < self.timeouts().timeout,
             caught_up: those(&|member, _| self.has_caught_up(member)),
             complete: those(&|_, peer| state.is_complete(peer)),
-            informed: those(&|_, peer| peer.stored_configuration == Some(configuration.held())),
+            informed: those(&|_, peer| peer.stored_configuration == Some(configuration.stored())),
             slow: slow.chain(self.is_slow().then_some(self.me.disk)).collect(),
             unproven_connections: self.unproven_connections().iter().map(|pair| pair.map(|m| m.disk)).collect(),
             broken_connections: self.broken_connections(),
@@ -337,8 +344,8 @@ impl Core {
         let sync_age = self.facts.sync_age;
         let progress = PrimaryProgress { commit: state.commit, durable: state.durable };
         let heartbeat = |disk: DiskId| {
-            let held = state.peers.get(&disk).and_then(|p| p.stored_configuration);
-            let configuration = (held != Some(configuration.held())).then(|| configuration.clone());
+            let stored = state.peers.get(&disk).and_then(|p| p.stored_configuration);
+            let configuration = (stored != Some(configuration.stored())).then(|| configuration.clone());
             Message::Heartbeat { epoch, sent, configuration, sync_age, progress }
         };
         let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
@@ -353,7 +360,7 @@ impl Core {
         disk: DiskId,
         epoch: Epoch,
         sent: Duration,
-        held: Option<(ConfigurationId, bool)>,
+        stored: Option<StoredConfiguration>,
         grants_read_lease: bool,
         sync_age: Duration,
     ) {
@@ -371,12 +378,12 @@ impl Core {
         peer.acked_heartbeat_sent_at = peer.acked_heartbeat_sent_at.max(Some(sent));
         if grants_read_lease {
             peer.read_lease_from = peer.read_lease_from.max(Some(sent));
-            if held.is_some_and(|(number, _)| number >= state.timeouts_since) || omits_held_times {
+            if stored.is_some_and(|stored| stored.id >= state.timeouts_since) || omits_held_times {
                 peer.full_read_lease_from = peer.full_read_lease_from.max(Some(sent));
             }
         }
-        let is_news = held > peer.stored_configuration;
-        peer.stored_configuration = peer.stored_configuration.max(held);
+        let is_news = stored > peer.stored_configuration;
+        peer.stored_configuration = peer.stored_configuration.max(stored);
         self.note_round_trip(disk, sent);
         if is_news {
             self.confirm_and_commit();
@@ -443,8 +450,8 @@ impl Core {
         let mut is_confirmed = false;
         if !configuration.confirmed && state.epoch_start > Lsn::ZERO {
             let stores = |d: DiskId| {
-                let held = state.peers.get(&d).and_then(|p| p.stored_configuration).map(|(number, _)| number);
-                d == me || held == Some(configuration.id) || state.destroyed.contains(&d)
+                let stored = state.peers.get(&d).and_then(|p| p.stored_configuration).map(|stored| stored.id);
+                d == me || stored == Some(configuration.id) || state.destroyed.contains(&d)
             };
             let predecessors = if omits_predecessors { 1 } else { usize::MAX };
             let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));

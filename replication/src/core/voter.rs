@@ -52,8 +52,8 @@ impl Core {
         }
         self.role = Role::Following;
         self.note_primary();
-        let held = |c: &Option<Configuration>| c.as_ref().map(Configuration::held);
-        if held(&configuration) > held(&self.promise.configuration) {
+        let stored = |c: &Option<Configuration>| c.as_ref().map(Configuration::stored);
+        if stored(&configuration) > stored(&self.promise.configuration) {
             self.promise.configuration = configuration;
             changed = true;
         }
@@ -75,7 +75,7 @@ impl Core {
             // By the configuration that the reply names.
             self.read_lease_until = now + self.timeouts().read_lease;
         }
-        let held = held(&self.promise.configuration);
+        let stored = stored(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
         let (is_unfit, LocalFacts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
         self.probe_voters();
@@ -86,7 +86,7 @@ impl Core {
             Message::HeartbeatReply {
                 epoch,
                 sent,
-                held,
+                stored,
                 read_lease,
                 sync_age,
                 is_unfit,

@@ -189,14 +189,14 @@ impl Driver {
         }
         self.release_unneeded_log(core.configuration());
         self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
-        let held = core.configuration().map(Configuration::held);
+        let stored = core.configuration().map(Configuration::stored);
         *self.survival.lock() = core.survival();
         let round_trips = core.round_trips();
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
         let (caught_up, with_remote_tables) = (core.caught_up(), core.with_remote_tables());
         self.cluster.send_if_modified(|view| {
-            let is_same = view.configuration.as_ref().map(Configuration::held) == held
+            let is_same = view.configuration.as_ref().map(Configuration::stored) == stored
                 && view.round_trips == round_trips
                 && view.caught_up == caught_up
                 && view.with_remote_tables == with_remote_tables

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstay_engine::Epoch;
 
 use super::world::Record;
-use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
+use crate::configuration::{Configuration, ConfigurationId, StoredConfiguration, add_predecessor};
 use crate::core::Promise;
 use crate::rule::{CommitRule, DiskId};
 
@@ -25,7 +25,7 @@ pub(super) struct Ledger {
     /// The log with which each epoch started.
     started: BTreeMap<Epoch, (DiskId, Vec<Record>)>,
     configured: BTreeMap<ConfigurationId, Configured>,
-    last: Option<(ConfigurationId, bool)>,
+    last: Option<StoredConfiguration>,
     pub(super) reads: usize,
     /// The node that has answered the last read, and how many records that saw.
     pub(super) last_read: Option<(usize, usize)>,
@@ -125,10 +125,10 @@ impl Ledger {
 
     /// A primary has this configuration. Every configuration must derive from all confirmed ones with a lower number.
     fn configured(&mut self, configuration: &Configuration) {
-        if self.last == Some(configuration.held()) {
+        if self.last == Some(configuration.stored()) {
             return;
         }
-        self.last = Some(configuration.held());
+        self.last = Some(configuration.stored());
         let number = configuration.id;
         if !self.configured.contains_key(&number) {
             let base = self.base(configuration);

@@ -581,9 +581,9 @@ impl World {
             process.core.go_back_to(disk.promise.clone());
             return process.effects.clear();
         }
-        let held = |p: &Promise| (p.epoch, p.configuration.as_ref().map(|c| c.held()));
-        let old = held(&disk.promise);
-        let new = held(&promise);
+        let stored = |p: &Promise| (p.epoch, p.configuration.as_ref().map(|c| c.stored()));
+        let old = stored(&disk.promise);
+        let new = stored(&promise);
         if old.0 > new.0 || old.1 > new.1 {
             self.ledger.violation = Some(format!("node {} goes back from {old:?} to {new:?}", i + 1));
         }

@@ -135,7 +135,7 @@ async fn demand_promised_failover(w: &Arc<World>) {
 /// Returns the members whose disks the story has destroyed, if an election needs their votes (R4, R27).
 fn needed_lost_disks(w: &World) -> Option<Vec<NodeId>> {
     let promises: Vec<_> = w.nodes().filter_map(|n| Some(w.driver(n)?.promise())).collect();
-    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.held())?;
+    let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.stored())?;
     let is_lost = |m: &&Member| w.machine(m.node.0).has_lost_disk && promises.iter().all(|p| p.disk != m.disk);
     let lost: Vec<_> = newest.everybody().filter(is_lost).collect();
     let is_left = |disk| lost.iter().all(|m| m.disk != disk);

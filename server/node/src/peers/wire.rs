@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_engine::codec::Cursor;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::configuration::{Configuration, ConfigurationId};
+use mainstay_replication::configuration::{Configuration, ConfigurationId, StoredConfiguration};
 use mainstay_replication::core::{Envelope, LogEnd, Message, NodeReport, PeerId, PrimaryProgress};
 use mainstay_replication::driver::{
     Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PrimaryMessage,
@@ -159,7 +159,7 @@ pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Lett
         Message::HeartbeatReply {
             epoch,
             sent,
-            held,
+            stored,
             read_lease,
             sync_age,
             is_unfit,
@@ -170,9 +170,9 @@ pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Lett
         } => Wire::HeartbeatReply(v1::HeartbeatReply {
             epoch: epoch.0,
             sent_ns: nanos(*sent),
-            held_epoch: held.map(|(number, _)| number.epoch.0),
-            held_version: held.map_or(0, |(number, _)| number.version),
-            held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
+            held_epoch: stored.map(|stored| stored.id.epoch.0),
+            held_version: stored.map_or(0, |stored| stored.id.version),
+            held_confirmed: stored.is_some_and(|stored| stored.is_confirmed),
             lease: *read_lease,
             unfit: *is_unfit,
             disk_full: *is_full,
@@ -224,9 +224,10 @@ pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, Sen
         Wire::HeartbeatReply(h) => Message::HeartbeatReply {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
-            held: h
-                .held_epoch
-                .map(|e| (ConfigurationId { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
+            stored: h.held_epoch.map(|e| StoredConfiguration {
+                id: ConfigurationId { epoch: Epoch(e), version: h.held_version },
+                is_confirmed: h.held_confirmed,
+            }),
             read_lease: h.lease,
             is_unfit: h.unfit,
             is_full: h.disk_full,
