@@ -192,6 +192,11 @@ impl PrimaryState {
         if disk == me { self.durable } else { self.peers.get(&disk).map_or(Lsn::ZERO, |p| p.durable) }
     }
 
+    /// Whether enough disks for this rule have the log up to `lsn`.
+    fn satisfies(&self, rule: &CommitRule, me: DiskId, lsn: Lsn) -> bool {
+        rule.commits(rule.set(|disk| self.durable_on(disk, me) >= lsn))
+    }
+
     /// The latest time at which enough nodes were still following this primary, by what each of them reported.
     fn latest_quorum_time(
         &self,
@@ -438,56 +443,78 @@ impl Core {
 
     /// Confirms the pending configuration (R8) and commits records (R9, R10), as far as the nodes have reported.
     pub(super) fn confirm_and_commit(&mut self) {
-        let me = self.me.disk;
-        let omits_predecessors = omits!(self, Predecessors);
-        let omits_old_records = omits!(self, OldRecords);
-        let omits_early_records = omits!(self, EarlyRecords);
-        let omits_epoch_start = omits!(self, EpochStart);
-        let omits_old_rule = omits!(self, OldRule);
+        let confirms = self.leading().is_some_and(|(state, configuration)| {
+            !configuration.confirmed
+                && state.epoch_start > Lsn::ZERO
+                && self.majorities_store(state, configuration)
+                && self.new_rule_holds(state, &configuration.rule)
+        });
+        if confirms {
+            self.confirm();
+        }
+        let commit = self.leading().and_then(|(state, configuration)| {
+            let durable = state.peers.values().map(|peer| peer.durable).chain([state.durable]);
+            let new = durable.filter(|lsn| *lsn > state.commit && self.epoch_may_commit(state, *lsn));
+            new.filter(|lsn| self.all_rules_hold(state, configuration, *lsn)).max()
+        });
+        if let (Some(lsn), Role::Primary(state)) = (commit, &mut self.role) {
+            state.commit = lsn;
+            self.committed = LogEnd { epoch: state.epoch, lsn };
+            self.effects.push(Effect::Commit(lsn));
+        }
+        if confirms {
+            self.save();
+        }
+    }
+
+    fn leading(&self) -> Option<(&PrimaryState, &Configuration)> {
+        let Role::Primary(state) = &self.role else { return None };
+        Some((state, self.configuration()?))
+    }
+
+    /// R8: majorities of the configuration's voters, and of each predecessor's voters, have stored it.
+    fn majorities_store(&self, state: &PrimaryState, configuration: &Configuration) -> bool {
+        let stores = |disk: DiskId| {
+            let stored = state.peers.get(&disk).and_then(|peer| peer.stored_configuration);
+            disk == self.me.disk || stored.is_some_and(|s| s.id == configuration.id) || state.destroyed.contains(&disk)
+        };
+        let rules = if omits!(self, Predecessors) { 1 } else { usize::MAX };
+        configuration.active().take(rules).all(|rule| rule.is_majority(rule.set(stores)))
+    }
+
+    /// R8: the new rule holds for everything that may have been acknowledged.
+    fn new_rule_holds(&self, state: &PrimaryState, rule: &CommitRule) -> bool {
+        state.satisfies(rule, self.me.disk, self.last_acknowledged(state)) || omits!(self, OldRecords)
+    }
+
+    /// R8: the last record that a client may have been told about, even before its commit.
+    fn last_acknowledged(&self, state: &PrimaryState) -> Lsn {
+        let committed = if state.is_established { state.commit } else { state.epoch_start };
+        if omits!(self, EarlyRecords) { committed } else { committed.max(state.early_acks.needed()) }
+    }
+
+    /// R9: nothing commits before a configuration of the epoch is confirmed, and older records only with `EpochStart`.
+    fn epoch_may_commit(&self, state: &PrimaryState, lsn: Lsn) -> bool {
+        (state.is_established && lsn >= state.epoch_start) || omits!(self, EpochStart)
+    }
+
+    /// R10: until a change is confirmed, a record must satisfy both the old rules and the new one.
+    fn all_rules_hold(&self, state: &PrimaryState, configuration: &Configuration, lsn: Lsn) -> bool {
+        let pending = (!configuration.confirmed).then_some(&configuration.rule);
+        let old = if omits!(self, OldRule) && pending.is_some() { &[][..] } else { &state.in_force };
+        old.iter().chain(pending).all(|rule| state.satisfies(rule, self.me.disk, lsn))
+    }
+
+    /// Makes the pending configuration the only one in force. The caller saves it.
+    fn confirm(&mut self) {
         let (Role::Primary(state), Some(configuration)) = (&mut self.role, &mut self.promise.configuration) else {
             return;
         };
-        let mut is_confirmed = false;
-        if !configuration.confirmed && state.epoch_start > Lsn::ZERO {
-            let stores = |d: DiskId| {
-                let stored = state.peers.get(&d).and_then(|p| p.stored_configuration).map(|stored| stored.id);
-                d == me || stored == Some(configuration.id) || state.destroyed.contains(&d)
-            };
-            let predecessors = if omits_predecessors { 1 } else { usize::MAX };
-            let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));
-            let acknowledged = if state.is_established { state.commit } else { state.epoch_start };
-            let acknowledged =
-                if omits_early_records { acknowledged } else { acknowledged.max(state.early_acks.needed()) };
-            let rule = &configuration.rule;
-            let holds = rule.commits(rule.set(|d| state.durable_on(d, me) >= acknowledged));
-            is_confirmed = is_stored && (holds || omits_old_records);
-        }
-        if is_confirmed {
-            configuration.confirmed = true;
-            state.superseded = Some(std::mem::take(&mut configuration.predecessors));
-            state.is_established = true;
-            state.in_force = vec![configuration.rule.clone()];
-            // The others store that it is confirmed, so that a later election needs fewer votes.
-            state.heartbeat_at = self.facts.now;
-        }
-        if state.is_established || omits_epoch_start {
-            let pending = (!configuration.confirmed).then_some(&configuration.rule);
-            let old_rules = if omits_old_rule && pending.is_some() { &[][..] } else { &state.in_force };
-            let rules: Vec<&CommitRule> = old_rules.iter().chain(pending).collect();
-            let start = if omits_epoch_start { Lsn::ZERO } else { state.epoch_start };
-            let mut marks: Vec<Lsn> = state.peers.values().map(|p| p.durable).chain([state.durable]).collect();
-            marks.sort_unstable_by(|a, b| b.cmp(a));
-            let is_committed = |lsn: &Lsn| {
-                *lsn >= start && rules.iter().all(|r| r.commits(r.set(|d| state.durable_on(d, me) >= *lsn)))
-            };
-            if let Some(commit) = marks.into_iter().find(is_committed).filter(|lsn| *lsn > state.commit) {
-                state.commit = commit;
-                self.committed = LogEnd { epoch: state.epoch, lsn: commit };
-                self.effects.push(Effect::Commit(commit));
-            }
-        }
-        if is_confirmed {
-            self.save();
-        }
+        configuration.confirmed = true;
+        state.superseded = Some(std::mem::take(&mut configuration.predecessors));
+        state.is_established = true;
+        state.in_force = vec![configuration.rule.clone()];
+        // The others store that it is confirmed, so that a later election needs fewer votes.
+        state.heartbeat_at = self.facts.now;
     }
 }
