@@ -1,4 +1,4 @@
-//! A decoder as the fuzz targets see it, and tools to define one.
+//! A decoder as the fuzz target sees it, and tools to define one.
 //!
 //! A fuzzer cannot guess checksums. Most decoders therefore run twice: on the input as it is, and with valid
 //! checksums filled in or checksum errors ignored (see [`Bug::IgnoreChecksum`]).
@@ -11,7 +11,7 @@ use crate::rng::{Rng, SeededRng};
 /// A decoder to be fuzzed.
 #[derive(Clone, Copy, Debug)]
 pub struct Decoder {
-    /// Name of the decoder, of its fuzz target and of its corpus directory.
+    /// Name of the decoder and of its corpus directory.
     pub name: &'static str,
     /// Decodes the input and checks invariants, such as that encoding yields the same bytes. Panics if one is
     /// violated. Returns whether the input was accepted.

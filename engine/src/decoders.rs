@@ -1,4 +1,4 @@
-//! Every decoder of this crate by name, for the fuzz targets and for the test that replays their corpus.
+//! Every decoder of this crate by name, for the fuzz target and for the test that replays their corpus.
 
 use std::path::Path;
 
@@ -71,13 +71,4 @@ pub fn write_seeds(list: &[Decoder], corpus: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Runs one decoder, for a fuzz target.
-///
-/// # Panics
-/// If there is no decoder with this name, or if the decoder panics.
-pub fn run(list: &[Decoder], name: &str, bytes: &[u8]) {
-    let Some(decoder) = list.iter().find(|d| d.name == name) else { panic!("there is no decoder {name}") };
-    (decoder.run)(bytes);
 }

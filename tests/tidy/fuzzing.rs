@@ -1,4 +1,4 @@
-//! Checks that each decoder has a fuzz target and a corpus.
+//! Checks that each decoder has a corpus.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,12 +8,7 @@ const CORPUS_BYTES_MAX: u64 = 300 << 10;
 
 fn names(dir: &Path) -> BTreeSet<String> {
     let name = |e: std::io::Result<std::fs::DirEntry>| e.unwrap().file_name().into_string().unwrap();
-    std::fs::read_dir(dir)
-        .unwrap()
-        .map(name)
-        .filter(|n| !n.starts_with('.'))
-        .map(|n| n.trim_end_matches(".rs").to_owned())
-        .collect()
+    std::fs::read_dir(dir).unwrap().map(name).filter(|n| !n.starts_with('.')).collect()
 }
 
 /// Returns the names of all decoders. They are listed in files called `decoders.rs`.
@@ -25,14 +20,14 @@ fn decoders(sources: &[(String, String)]) -> BTreeSet<String> {
 }
 
 /// Returns an error for each name that is in only one of the sets.
-fn differences(decoders: &BTreeSet<String>, targets: &BTreeSet<String>) -> Vec<String> {
-    let without = decoders.difference(targets).map(|d| format!("decoder {d} has no fuzz target and corpus"));
-    let left = targets.difference(decoders).map(|t| format!("there is no decoder for fuzz target and corpus {t}"));
+fn differences(decoders: &BTreeSet<String>, corpora: &BTreeSet<String>) -> Vec<String> {
+    let without = decoders.difference(corpora).map(|d| format!("decoder {d} has no corpus"));
+    let left = corpora.difference(decoders).map(|t| format!("there is no decoder for corpus {t}"));
     without.chain(left).collect()
 }
 
 #[test]
-fn missing_decoders_and_missing_targets_are_reported() {
+fn missing_decoders_and_missing_corpora_are_reported() {
     let source = |name: &str, text: &str| (name.to_owned(), text.to_owned());
     let found = decoders(&[
         source("engine/src/log/decoders.rs", "vec![Decoder::new(\"a\", run, || vec![]), Decoder::new(\n    \"b\","),
@@ -43,30 +38,15 @@ fn missing_decoders_and_missing_targets_are_reported() {
     assert_eq!(found, names(&["a", "b", "c"]));
     assert!(differences(&found, &found).is_empty());
     let wrong = differences(&found, &names(&["a", "b", "gone"]));
-    assert_eq!(
-        wrong,
-        ["decoder c has no fuzz target and corpus", "there is no decoder for fuzz target and corpus gone"]
-    );
+    assert_eq!(wrong, ["decoder c has no corpus", "there is no decoder for corpus gone"]);
 }
 
 #[test]
-fn every_decoder_has_a_fuzz_target_and_a_corpus() {
+fn every_decoder_has_a_corpus() {
     let fuzz = crate::root().join("fuzz");
-    let targets = names(&fuzz.join("targets"));
     let corpus = names(&fuzz.join("corpus"));
-    assert_eq!(targets, corpus, "fuzz/targets and fuzz/corpus must contain the same names");
-    let wrong = differences(&decoders(&crate::sources()), &targets);
+    let wrong = differences(&decoders(&crate::sources()), &corpus);
     assert!(wrong.is_empty(), "{wrong:?}; see tests/README.md");
-    let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
-    for name in &targets {
-        assert!(
-            manifest.contains(&format!("name = \"{name}\"\npath = \"targets/{name}.rs\"")),
-            "fuzz/Cargo.toml has no binary {name}"
-        );
-        let text = std::fs::read_to_string(fuzz.join("targets").join(name).with_extension("rs")).unwrap();
-        assert!(text.contains(&format!("target!(\"{name}\")")), "the target {name} runs another decoder");
-    }
-    assert_eq!(manifest.matches("[[bin]]").count(), targets.len());
     let bytes = |dir: &String| -> u64 {
         let files = std::fs::read_dir(fuzz.join("corpus").join(dir)).unwrap();
         files.map(|f| f.unwrap().metadata().unwrap().len()).sum()

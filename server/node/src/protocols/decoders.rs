@@ -1,4 +1,4 @@
-//! The decoders for what clients and other nodes send, by name, for the fuzz targets and for the test that replays their corpus.
+//! The decoders for what clients and other nodes send, by name, for the fuzz target and for the test that replays their corpus.
 
 use std::sync::LazyLock;
 

@@ -1,5 +1,0 @@
-//! Fuzz target of the decoder `evidence`.
-
-#![no_main]
-
-mainstay_fuzz::target!("evidence");

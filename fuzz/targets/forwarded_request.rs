@@ -1,5 +1,0 @@
-//! Fuzz target of the decoder `forwarded_request`.
-
-#![no_main]
-
-mainstay_fuzz::target!("forwarded_request");

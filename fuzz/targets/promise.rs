@@ -1,5 +1,0 @@
-//! Fuzz target of the decoder `promise`.
-
-#![no_main]
-
-mainstay_fuzz::target!("promise");

@@ -1,5 +1,0 @@
-//! Fuzz target of the decoder `value`.
-
-#![no_main]
-
-mainstay_fuzz::target!("value");
