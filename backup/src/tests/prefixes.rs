@@ -79,8 +79,7 @@ async fn restore(store: &Arc<FaultStore>, target: Target<'_>, prefix: &str, dir:
 
 #[tokio::test]
 async fn any_prefix_of_any_moment_is_exact_with_encryption() {
-    let seed = std::env::var("MAINSTAY_SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(1);
     let (rng, store, mut world) = (SeededRng::new(seed), FaultStore::new(seed), World::default());
     *store.key.lock().unwrap() = Some(crate::Key::generate().unwrap());
     let key = || format!("{:03}", rng.below(1000));

@@ -51,8 +51,7 @@ async fn load(client: Client, writer: u64, round: u64, ledger: Ledger, acks: Arc
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_kills_lose_no_write_and_no_delete() {
-    let seed = std::env::var("MAINSTAY_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(42);
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(42);
     let scratch = Scratch::new();
     // Small sizes, so that some kills hit a flush, a compaction or a new log segment.
     let config = scratch.join("small.toml");

@@ -9,21 +9,42 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
 }
 
-/// The seed that the user has asked for.
+/// Returns the seed of a test that runs once, and prints it.
 #[must_use]
-pub fn given() -> Option<u64> {
-    number("MAINSTAY_SEED")
+pub fn one(default: u64) -> u64 {
+    let seed = number("MAINSTAY_SEED").unwrap_or(default);
+    println!("MAINSTAY_SEED={seed}");
+    seed
 }
 
-/// The seeds that the variables ask for, or else those from 1 to `fixed`. With both variables, the search begins at the given seed.
-pub fn chosen(fixed: u64) -> impl Iterator<Item = u64> {
-    let began = OsClock.monotonic();
-    let (seeds, seconds) = match (given(), number("MAINSTAY_SIM_SECONDS")) {
-        (Some(seed), None) => (seed..=seed, u64::MAX),
-        (first, Some(seconds)) => (first.unwrap_or(OsRng.next_u64() >> 20)..=u64::MAX, seconds),
-        (None, None) => (1..=fixed, u64::MAX),
-    };
-    seeds.take_while(move |_| (OsClock.monotonic() - began).as_secs() < seconds)
+/// The seeds to run: `default`, and then new ones if there is time for a search. A given seed replaces `default`, and a
+/// search begins at it.
+pub fn chosen(default: impl Iterator<Item = u64> + Send + 'static) -> Box<dyn Iterator<Item = u64> + Send> {
+    match (number("MAINSTAY_SEED"), number("MAINSTAY_SIM_SECONDS")) {
+        (Some(first), Some(seconds)) => Box::new(search(first, seconds)),
+        (Some(seed), None) => Box::new(std::iter::once(seed)),
+        (None, Some(seconds)) => Box::new(default.chain(random(seconds))),
+        (None, None) => Box::new(default),
+    }
+}
+
+/// Whether the user has given a seed. A test cannot demand then that its seeds reach every case.
+#[must_use]
+pub fn is_given() -> bool {
+    number("MAINSTAY_SEED").is_some()
+}
+
+/// Consecutive seeds from a random one on, until `seconds` have passed since the first.
+pub fn random(seconds: u64) -> impl Iterator<Item = u64> {
+    search(OsRng.next_u64() >> 20, seconds)
+}
+
+fn search(first: u64, seconds: u64) -> impl Iterator<Item = u64> {
+    let mut began = None;
+    (first..=u64::MAX).take_while(move |_| {
+        let now = OsClock.monotonic();
+        (now - *began.get_or_insert(now)).as_secs() < seconds
+    })
 }
 
 /// Returns the result of a run.

@@ -96,8 +96,7 @@ impl Run {
 #[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
-    let seed = std::env::var("MAINSTAY_SEED").map_or_else(|_| Env::real().rng.next_u64(), |seed| seed.parse().unwrap());
-    println!("seed {seed}");
+    let seed = mainstay_tasks::sim::seeds::one(Env::real().rng.next_u64());
     let (site, rng) = (Site::new(), SeededRng::new(seed));
     let (mut confirmed, mut requests, mut running) = (BTreeSet::new(), Vec::new(), None::<Arc<Run>>);
     for generation in 1..=30 {

@@ -10,12 +10,12 @@ mod world;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::Rng;
 use mainstay_engine::{CommitTs, Env, Options, Position};
+use mainstay_tasks::sim::seeds;
 
 use super::prefixes::data_of;
 use super::proof::{DIR, content};
@@ -36,13 +36,8 @@ type Tally = BTreeMap<(&'static str, &'static str), u64>;
 
 #[tokio::test]
 async fn a_restore_is_exact_or_says_why_not() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (env, time) = (Env::real(), Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0)));
-    let end = env.clock.monotonic() + time;
-    let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
-    let one = number("MAINSTAY_SEED");
     let (mut tally, mut histories) = (Tally::new(), 0);
-    for seed in one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none())) {
+    for seed in seeds::chosen(0..HISTORIES) {
         histories += 1;
         println!("MAINSTAY_SEED={seed}");
         let mut world = World::play(seed).await;
@@ -58,7 +53,7 @@ async fn a_restore_is_exact_or_says_why_not() {
         }
     }
     println!("{histories} histories: {tally:?}");
-    for kind in ["latest", "LSN", "time", "true time", "point", "before"].into_iter().filter(|_| one.is_none()) {
+    for kind in ["latest", "LSN", "time", "true time", "point", "before"].into_iter().filter(|_| !seeds::is_given()) {
         for outcome in ["exact", "warns", "fails"] {
             assert!(tally.contains_key(&(kind, outcome)), "no restore to a target of the kind {kind:?} {outcome}");
         }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use mainstay_engine::clock::Clock;
 use mainstay_engine::limits::first_lsn_of_timeline;
 use mainstay_engine::rng::{Rng, SeededRng};
-use mainstay_engine::{Env, Lsn, TimelineId};
+use mainstay_engine::{Lsn, TimelineId};
+use mainstay_tasks::sim::seeds;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -296,16 +297,11 @@ fn play(seed: u64) -> Checked<[usize; 3]> {
 
 #[test]
 fn a_repository_has_one_owner() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
-    let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
-    let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
-    let seeds = one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none()));
     let checked = |seed| play(seed).unwrap_or_else(|story| panic!("{story}"));
-    let mut all: Vec<_> = seeds.map(checked).collect();
+    let mut all: Vec<_> = seeds::chosen(0..HISTORIES).map(checked).collect();
     // Few takeovers leave writes behind, and each change of the model moves them to other seeds.
     let mut more = HISTORIES..1000;
-    while one.is_none()
+    while !seeds::is_given()
         && all.iter().all(|[_, _, left]| *left == 0)
         && let Some(seed) = more.next()
     {
@@ -316,7 +312,7 @@ fn a_repository_has_one_owner() {
         "{} histories with {fences} fences and {takeovers} takeovers, of which {left} left writes behind",
         all.len()
     );
-    assert!(one.is_some() || (1..takeovers).contains(&left));
+    assert!(seeds::is_given() || (1..takeovers).contains(&left));
 }
 
 #[test]

@@ -12,11 +12,11 @@ mod world;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures::TryStreamExt;
 use mainstay_engine::rng::Rng;
-use mainstay_engine::{CommitTs, Env, Epoch, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Lsn};
+use mainstay_tasks::sim::seeds;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
 
@@ -202,12 +202,8 @@ fn play(seed: u64, tally: &mut Tally) -> Checked {
 
 #[test]
 fn a_repository_can_be_restored_as_of_each_second() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
-    let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
-    let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
     let (mut tally, mut histories) = (Tally::default(), 0);
-    for seed in one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none())) {
+    for seed in seeds::chosen(0..HISTORIES) {
         println!("MAINSTAY_SEED={seed}");
         play(seed, &mut tally).unwrap_or_else(|story| panic!("{story}"));
         histories += 1;
@@ -216,7 +212,7 @@ fn a_repository_can_be_restored_as_of_each_second() {
     println!(
         "{histories} histories: {complete} restores had all writes, and {cut} failed because the log had lost its end"
     );
-    assert!(one.is_some() || (complete > 0 && cut > 0));
+    assert!(seeds::is_given() || (complete > 0 && cut > 0));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
+use mainstay_tasks::sim::seeds;
 
 use super::scenario::{ANYTHING, Fault, FaultMix, create, run};
 use super::timing::primary;
@@ -139,13 +140,10 @@ fn no_failover_loses_more_than_the_bound() {
         (1, Fault::Reject),
         (1, Fault::Partition),
     ];
-    let seeds = super::number("MAINSTAY_SIM_SECONDS").map_or(12, |seconds| seconds * 10);
-    for seed in super::number("MAINSTAY_SEED").map_or(0..seeds, |seed| seed..seed + 1) {
+    for seed in seeds::chosen(0..12) {
         let nodes = [(3, 0), (2, 1), (5, 0), (4, 1)][usize::try_from(seed % 4).unwrap()];
         for faults in [LAGGING, ANYTHING.faults] {
-            if let Err(why) = run(seed, &bounded(nodes, faults), None) {
-                panic!("{why}; MAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps");
-            }
+            seeds::passed(seed, run(seed, &bounded(nodes, faults), None));
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_tasks::sim::seeds;
+
 use super::scenario::{ANYTHING, Fault, FaultMix, describe, faults};
 use super::sites::{commits_within, destroy, in_zones};
 use super::world::{World, ms};
@@ -108,16 +110,11 @@ fn compare(w: &mut World, survival: &SurvivalFacts, lost: &[NodeId], impact: Fai
 
 #[test]
 fn a_loss_costs_what_the_primary_has_said() {
-    let seeds = match (super::number("MAINSTAY_SEED"), super::number("MAINSTAY_SIM_SECONDS")) {
-        (Some(seed), _) => seed..seed + 1,
-        (None, seconds) => 0..20 * seconds.unwrap_or(20),
-    };
     let mut seen = BTreeMap::new();
-    for seed in seeds.clone() {
-        let impact =
-            lose_one(seed).unwrap_or_else(|why| panic!("{why}\nMAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps"));
+    for seed in seeds::chosen(0..400) {
+        let impact = seeds::passed(seed, lose_one(seed));
         *seen.entry(impact.map(|impact| (impact.data, impact.writes))).or_insert(0) += 1;
     }
     println!("{seen:?}");
-    assert!(seeds.count() < 200 || seen.len() >= 6, "too few kinds of promises were checked");
+    assert!(seeds::is_given() || seen.len() >= 6, "too few kinds of promises were checked");
 }

@@ -17,10 +17,7 @@ mod timing;
 mod world;
 mod zones;
 
-use std::time::Duration;
-
-use mainstay_engine::clock::{Clock, OsClock};
-use mainstay_engine::rng::{OsRng, Rng};
+use mainstay_tasks::sim::seeds;
 
 use scenario::{ANYTHING, RunStats, run};
 
@@ -28,31 +25,12 @@ use scenario::{ANYTHING, RunStats, run};
 const FAILED: &[u64] =
     &[15_282_930_755_792, 7_612_258_847_167, 5_167_340_518_027, 1_945_578_721_312, 9_985_325_239_223];
 
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().and_then(|s| s.parse().ok())
-}
-
 #[test]
 fn clusters_lose_nothing_and_recover() {
-    let check = |seed: u64| match run(seed, &ANYTHING, None) {
-        Ok(outcome) => outcome,
-        Err(why) => panic!("{why}; MAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps"),
-    };
-    if let Some(seed) = number("MAINSTAY_SEED") {
-        println!("{:?}", check(seed));
-        return;
-    }
-    FAILED.iter().for_each(|seed| _ = check(*seed));
-    let clock = OsClock;
-    let began = clock.monotonic();
-    let first = OsRng.next_u64() >> 20;
-    let (seconds, most) = number("MAINSTAY_SIM_SECONDS")
-        .map_or((15, if cfg!(feature = "slow-tests") { 300 } else { 50 }), |s| (s, u64::MAX));
-    let mut total = RunStats::default();
-    let mut stuck = 0;
-    let mut runs = 0;
-    while runs < most && clock.monotonic() - began < Duration::from_secs(seconds) {
-        let outcome = check(first + runs);
+    let new = seeds::random(15).take(if cfg!(feature = "slow-tests") { 300 } else { 50 });
+    let (mut total, mut stuck, mut runs) = (RunStats::default(), 0, 0);
+    for seed in seeds::chosen(FAILED.iter().copied().chain(new)) {
+        let outcome = seeds::passed(seed, run(seed, &ANYTHING, None));
         total.acknowledged += outcome.acknowledged;
         total.reads += outcome.reads;
         total.epochs += outcome.epochs;

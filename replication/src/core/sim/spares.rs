@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mainstay_tasks::sim::seeds;
+
 use super::scenario::{Fault, FaultMix, create, go_through, lose_disk, restart_later};
 use super::timing::{cluster_without, primary};
 use super::world::{World, ms};
@@ -90,12 +92,8 @@ fn edit_rule(w: &mut World, change: impl FnOnce(&mut CommitRule)) {
 
 #[test]
 fn clusters_with_spares_lose_nothing_and_recover() {
-    let seeds = super::number("MAINSTAY_SEED")
-        .map_or(0..if cfg!(feature = "slow-tests") { 60 } else { 20 }, |seed| seed..seed + 1);
-    for seed in seeds {
-        if let Err(why) = go_through(with_impatient_spares(seed), SPARES) {
-            panic!("{why}; MAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps");
-        }
+    for seed in seeds::chosen(0..if cfg!(feature = "slow-tests") { 60 } else { 20 }) {
+        seeds::passed(seed, go_through(with_impatient_spares(seed), SPARES));
     }
 }
 

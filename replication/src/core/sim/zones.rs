@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mainstay_tasks::sim::seeds;
+
 use super::scenario::{Fault, FaultMix, clients, create, run};
 use super::timing::primary;
 use super::world::{World, ms};
@@ -108,14 +110,8 @@ fn leads(w: &World, i: usize) -> bool {
 
 #[test]
 fn clusters_in_zones_lose_nothing_and_recover() {
-    let seeds = match (super::number("MAINSTAY_SEED"), super::number("MAINSTAY_SIM_SECONDS")) {
-        (Some(seed), _) => seed..seed + 1,
-        (None, seconds) => 0..20 * seconds.unwrap_or(2),
-    };
-    for seed in seeds {
-        if let Err(why) = run(seed, &FAR_APART, None) {
-            panic!("{why}; MAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps");
-        }
+    for seed in seeds::chosen(0..40) {
+        seeds::passed(seed, run(seed, &FAR_APART, None));
     }
 }
 

@@ -30,14 +30,12 @@ const fn ms(milliseconds: u64) -> Duration {
 
 #[test]
 fn real_drivers_lose_nothing_and_recover() {
-    let mut seeds = seeds::chosen(FIXED_SEEDS).peekable();
-    let first = seeds.peek().copied().unwrap_or(0);
-    let all: Vec<_> = seeds.map(|seed| passed(seed, play(seed))).collect();
+    let all: Vec<_> = seeds::chosen(1..=FIXED_SEEDS).map(|seed| passed(seed, play(seed))).collect();
     let sum = |count: fn(&Outcome) -> u64| all.iter().map(count).sum::<u64>();
     let [transfers, truncations, torn] = [sum(|o| o.seen.transfers), sum(|o| o.seen.truncations), sum(|o| o.seen.torn)];
     let resumed = sum(|o| o.seen.resumed);
     println!(
-        "{} seeds from {first} on: {} simulated seconds, {} acknowledged writes, {} epochs, {transfers} transfers, {resumed} resumed \
+        "{} seeds: {} simulated seconds, {} acknowledged writes, {} epochs, {transfers} transfers, {resumed} resumed \
          ones, {truncations} truncations, {torn} torn logs, {} forced promotions, {} failovers despite lasting faults",
         all.len(),
         sum(|o| o.time.as_secs()),

@@ -19,7 +19,7 @@ use crate::policy::MaxLag;
 use crate::rule::{Mode, NodeId, Part};
 
 pub(super) fn play(story: impl Future<Output = ()>) {
-    let seed = sim::seeds::given().unwrap_or(1);
+    let seed = sim::seeds::one(1);
     passed(seed, sim::run(seed, story));
 }
 

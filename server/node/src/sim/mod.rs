@@ -78,13 +78,13 @@ fn play(story: impl AsyncFn(&Arc<World>)) {
 
 /// The same for a race, which needs several tries.
 fn play_seeds(count: u64, story: impl AsyncFn(&Arc<World>)) {
-    seeds::chosen(count).for_each(|seed| seeds::passed(seed, run(seed, &story).result()));
+    seeds::chosen(1..=count).for_each(|seed| seeds::passed(seed, run(seed, &story).result()));
 }
 
 #[test]
 fn random_disasters_are_survived_and_judged_truly() {
     let (mut count, mut time) = (0, Duration::ZERO);
-    for seed in seeds::chosen(FIXED_SEEDS) {
+    for seed in seeds::chosen(1..=FIXED_SEEDS) {
         let outcome = run(seed, random::story);
         (count, time) = (count + 1, time + outcome.time);
         seeds::passed(seed, outcome.result());

@@ -9,7 +9,8 @@ use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder
 use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
 use mainstay_backup::evidence::speed::{RestoreSize, RestoreSpeed};
 use mainstay_engine::rng::{Rng, SeededRng};
-use mainstay_engine::{CommitTs, Env, TimelineId};
+use mainstay_engine::{CommitTs, TimelineId};
+use mainstay_tasks::sim::seeds;
 
 use super::{PeriodReport, PeriodRequest};
 use crate::recovery::collect;
@@ -486,12 +487,8 @@ impl World {
 
 #[test]
 fn a_report_agrees_with_the_ledger() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
-    let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
-    let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
     let (mut tally, mut histories) = (BTreeMap::new(), 0);
-    for seed in one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none())) {
+    for seed in seeds::chosen(0..HISTORIES) {
         let (mut world, has_faults) = (World::new(seed), seed % 4 > 0);
         histories += 1;
         for _ in 0..20 {
@@ -519,5 +516,5 @@ fn a_report_agrees_with_the_ledger() {
         }
     }
     println!("{histories} histories; reports by faults, recoveries and verdict: {tally:?}");
-    assert!(one.is_some() || tally.len() == 7, "some kind of report never occurs");
+    assert!(seeds::is_given() || tally.len() == 7, "some kind of report never occurs");
 }

@@ -37,8 +37,7 @@ async fn times_written(client: &Client) -> BTreeMap<String, u32> {
 /// Set `MAINSTAY_SEED` to repeat a sequence of faults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_write_is_applied_once_while_connections_fail() {
-    let seed = std::env::var("MAINSTAY_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(1);
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(1);
     let mut random = seed;
     let mut choose = |n: u64| {
         random = u64::wrapping_add(u64::wrapping_mul(random, 6_364_136_223_846_793_005), 1_442_695_040_888_963_407);

@@ -196,8 +196,7 @@ async fn transact(client: &Client, steps: Vec<Step>, scans: Scans) -> Record {
 }
 
 fn seed() -> u64 {
-    let seed = std::env::var("MAINSTAY_SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(1);
     seed
 }
 

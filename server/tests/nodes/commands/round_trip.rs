@@ -91,8 +91,7 @@ async fn check(scratch: &Scratch, records: Vec<Record>) -> TestNode {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_records_survive_an_export_and_an_import() {
-    let seed = std::env::var("MAINSTAY_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(42);
-    eprintln!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(42);
     let (rng, scratch) = (SeededRng::new(seed), Scratch::new());
     let ttl =
         || rng.next_u64().checked_shr(rng.next_u64() as u32 % 128).map(|ms| Duration::from_millis(ms.max(3_600_000)));

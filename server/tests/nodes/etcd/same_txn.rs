@@ -119,8 +119,7 @@ async fn random_transactions_get_the_responses_of_etcd() {
     cluster.settled().await;
     let theirs = prepare(Channel::from_shared(etcd.url.clone()).unwrap().connect_lazy()).await;
     let ours = prepare(channel(&cluster.nodes[0])).await;
-    let seed = std::env::var("MAINSTAY_SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(1);
     let mut generator = Generator { state: seed, revision: FIRST_REVISION };
     let send = async |kv: &KvClient<Channel>, txn: &TxnRequest| match kv.clone().txn(txn.clone()).await {
         Ok(done) => {

@@ -156,8 +156,7 @@ async fn an_atomic_write_stays_whole_although_its_losers_do_not_fit_into_one_rec
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn three_clusters_converge_after_random_writes_and_cuts() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let seed = std::env::var("MAINSTAY_SEED").map_or(now, |seed| seed.parse().unwrap());
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(now);
     let rng = SeededRng::new(seed);
     let below = |n: u64| rng.next_u64() % n;
     let (eu, us, asia) = (Region::single("eu").await, Region::single("us").await, Region::single("asia").await);

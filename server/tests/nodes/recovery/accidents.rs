@@ -255,8 +255,7 @@ impl Story<'_> {
 }
 
 async fn compare_with_a_map(is_linked: bool) {
-    let seed = std::env::var("MAINSTAY_SEED").map_or(u64::from(is_linked), |seed| seed.parse().unwrap());
-    println!("MAINSTAY_SEED={seed}");
+    let seed = mainstay_tasks::sim::seeds::one(u64::from(is_linked));
     let (site, rng) = (&Site::start(is_linked), &SeededRng::new(seed));
     for round in 0..if is_full() {
         200

@@ -1,4 +1,4 @@
-//! A random simulation of two to four linked clusters, which decide with the server's `decide`, `merge` and `Seen`.
+//! A random simulation of two to four linked clusters, which decide with the server's `decide`, `merge` and `CausalContext`.
 //!
 //! The clusters around these are a model: the server's code for following, comparing and storing is tested with real
 //! processes. Digests and the limits of a record are not simulated.
@@ -11,9 +11,7 @@ mod scenarios;
 mod verdict;
 mod world;
 
-use std::time::Duration;
-
-use mainstay_engine::Env;
+use mainstay_tasks::sim::seeds;
 
 use rules::{Rule, Rules};
 use world::World;
@@ -54,32 +52,12 @@ const NEEDED: [(Rule, u64); 32] = [
     (Rule::UnstampedGetsStamp, 48),
 ];
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap())
-}
-
 #[test]
 fn linked_clusters_converge_and_lose_nothing_silently() {
-    let check = |seed, trace| {
-        if let Err(violation) = World::run(seed, Rules { without: None }, trace) {
-            panic!("{violation}; repeat it with MAINSTAY_SEED={seed} MAINSTAY_TRACE=1");
-        }
-    };
-    if let Some(seed) = variable("MAINSTAY_SEED") {
-        return check(seed, variable("MAINSTAY_TRACE").is_some());
-    }
-    #[expect(clippy::disallowed_methods, reason = "a search takes new seeds for a real time")]
-    let env = Env::real();
-    let first = env.rng.next_u64() >> 1;
-    println!("the first seed is {first}");
-    let time = Duration::from_secs(variable("MAINSTAY_SIM_SECONDS").unwrap_or(if cfg!(feature = "slow-tests") {
-        5
-    } else {
-        1
-    }));
-    let end = tokio::time::Instant::now() + time;
-    let seeds = (first..).take_while(|seed| *seed < first + 12 || tokio::time::Instant::now() < end);
-    println!("{} seeds passed", seeds.inspect(|seed| check(*seed, false)).count());
+    let traces = std::env::var_os("MAINSTAY_TRACE").is_some();
+    let check = |seed: &u64| seeds::passed(*seed, World::run(*seed, Rules { without: None }, traces));
+    let new = seeds::random(u64::MAX).take(12).chain(seeds::random(if cfg!(feature = "slow-tests") { 5 } else { 1 }));
+    println!("{} seeds passed", seeds::chosen(new).inspect(check).count());
 }
 
 #[test]

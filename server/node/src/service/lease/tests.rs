@@ -171,7 +171,7 @@ impl Model {
 
 #[test]
 fn no_key_outlives_its_time_or_its_lease_beside_sweeps_and_failovers() {
-    for seed in mainstay_tasks::sim::seeds::chosen(100) {
+    for seed in mainstay_tasks::sim::seeds::chosen(1..=100) {
         println!("MAINSTAY_SEED={seed}");
         let mut model = Model::new(seed);
         (0..500).for_each(|_| model.step());
