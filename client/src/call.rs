@@ -21,7 +21,6 @@ use crate::route::{KnownPrimary, SILENCE};
 /// the last attempt would replace their reason with "unknown".
 const REFUSED_MARGIN: Duration = Duration::from_millis(500);
 
-/// The attempts of a call.
 struct Attempts<'a> {
     client: &'a Client,
     kind: CallKind,

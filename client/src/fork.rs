@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The ID of this process, or 0 if it is not known.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 
-/// Returns the ID of this process.
 pub(crate) fn process_id() -> u32 {
     let known = PROCESS.load(Ordering::Acquire);
     if known != 0 {

@@ -64,14 +64,12 @@ impl Message for Requests {
     }
 }
 
-/// See [`mainstay_proto::v1::Replies`].
 #[derive(Message)]
 pub(crate) struct Replies {
     #[prost(message, repeated, tag = "1")]
     pub(crate) replies: Vec<Reply>,
 }
 
-/// See [`mainstay_proto::v1::Reply`].
 #[derive(Message)]
 pub(crate) struct Reply {
     #[prost(uint64, tag = "1")]

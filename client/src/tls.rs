@@ -197,7 +197,6 @@ pub fn tls_failure(status: &Status) -> Option<String> {
     })
 }
 
-/// Returns the errors that caused a status.
 pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(std::error::Error::source(status), |e| e.source())
 }

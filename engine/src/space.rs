@@ -62,7 +62,6 @@ enum SpaceUse {
     Write = 3,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct SpaceBudget {
     fs: Arc<dyn Fs>,

@@ -47,7 +47,6 @@ pub(super) struct AdvisedError {
     pub(super) next: String,
 }
 
-/// Creates a [`UsageError`] error.
 pub(super) fn usage(text: impl Into<String>) -> anyhow::Error {
     UsageError(text.into()).into()
 }

@@ -161,7 +161,6 @@ impl<'a> EpochTailReader<'a> {
         }
     }
 
-    /// As [`last_upload`].
     pub(crate) async fn last_upload(&mut self) -> Result<Option<(Position, u64)>> {
         let end = self.end(Lsn::ZERO).await?;
         let epoch = self.archive.last().and_then(|slice| self.archive.epochs.get(&slice.name.epoch));

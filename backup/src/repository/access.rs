@@ -172,7 +172,6 @@ impl ObjectAccess {
         blocking(move || encryptor.seal(&plain, true).map(Bytes::from)).await
     }
 
-    /// Returns the size of an object's content from its size in the store.
     pub(super) fn content_size(&self, name: &ObjectName, stored: u64) -> u64 {
         if self.keys_of(name).is_some() { plain_size(stored) } else { stored }
     }

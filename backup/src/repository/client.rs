@@ -28,7 +28,6 @@ const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 /// Names and values of environment variables.
 pub(crate) type EnvVariables = [(String, String)];
 
-/// The client of a bucket.
 pub(super) struct BucketClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// Only S3 has them.

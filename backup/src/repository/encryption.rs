@@ -87,7 +87,6 @@ impl Key {
         id_text(self.id)
     }
 
-    /// Returns the key for the object with this salt.
     fn object_key(&self, salt: &[u8]) -> std::result::Result<LessSafeKey, Unspecified> {
         let derived = Salt::new(HKDF_SHA256, salt).extract(&self.secret);
         let key = derived.expand(OBJECT_KEY, &AES_256_GCM)?;

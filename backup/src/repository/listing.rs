@@ -75,7 +75,6 @@ impl ObjectAccess {
         Ok(self.list_until(what, Some(after), |_| Some(true), |_| false).await?.0)
     }
 
-    /// Lists the epochs of a timeline from this one on.
     pub(crate) async fn list_epochs_from(&self, timeline: TimelineId, first: Epoch) -> Result<Vec<ListedObject>> {
         self.list_after(ListingScope::EpochsOf(timeline), ObjectName::Epoch(timeline, Epoch(first.0.saturating_sub(1))))
             .await

@@ -58,7 +58,6 @@ pub(crate) enum SyncPolicy {
     Often,
 }
 
-/// The file of a download.
 #[derive(Clone)]
 pub(crate) struct DownloadFile {
     file: Arc<dyn File>,

@@ -27,9 +27,7 @@ pub(super) struct ChecksummingStore {
     with: AmazonS3,
     /// Sends none.
     without: AmazonS3,
-    /// Whether the store has rejected a checksum.
     is_rejected: AtomicBool,
-    /// Whether it has rejected that of a part.
     is_rejected_in_parts: Arc<AtomicBool>,
 }
 

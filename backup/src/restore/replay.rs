@@ -100,7 +100,6 @@ async fn next_chunk(
 
 struct Replayer<S> {
     cluster: ClusterId,
-    /// Last LSN to replay.
     last: Lsn,
     store: S,
     records: u64,

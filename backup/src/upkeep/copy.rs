@@ -70,7 +70,6 @@ const GAPS_MAX: usize = 100;
 /// Minimum time between two checks whether another cluster writes to the copy.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the copy has of a timeline.
 #[derive(Clone, Debug, Default)]
 struct TimelineCopyProgress {
     /// The record after which the copied log continues. `None` if a base backup must come first.

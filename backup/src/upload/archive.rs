@@ -197,11 +197,9 @@ pub enum StepResult {
 /// State of an archiver that has found the end of the archive.
 struct ArchiveSession {
     access: ObjectAccess,
-    /// The end of the archive.
     end: Position,
     /// Whether the archive of this timeline has no object yet.
     is_empty: bool,
-    /// Epochs that have a document.
     documented: BTreeSet<Epoch>,
     next_epoch_check: Duration,
     next_idle_check: Duration,

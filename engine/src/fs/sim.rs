@@ -45,7 +45,6 @@ struct Machine {
     disk: Mutex<Disk>,
     syncs: Arc<StallGate>,
     reads: Arc<StallGate>,
-    /// See [`SimFs::set_room`].
     rooms: Mutex<BTreeMap<PathBuf, u64>>,
     clock: Option<Arc<dyn Clock>>,
 }

@@ -77,7 +77,6 @@ struct Shared {
     retained_bytes: u64,
     /// Maximum number of released segments kept for reuse.
     spares_max: usize,
-    /// See [`Log::log_flush_is_due`].
     flush_due_bytes: u64,
     head: Mutex<LogHead>,
     preparation: Mutex<SegmentPreparation>,

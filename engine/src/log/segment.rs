@@ -104,7 +104,6 @@ impl Header {
     }
 }
 
-/// Path of a segment.
 pub(super) fn path(log_dir: &Path, seq: u64) -> PathBuf {
     log_dir.join(format!("{seq:016x}.log"))
 }
@@ -134,7 +133,6 @@ pub(super) const fn next_salt(before: u32) -> u32 {
     }
 }
 
-/// Writes zeros to `from..to`.
 pub(super) fn write_zeros(file: &dyn File, from: u64, to: u64) -> std::io::Result<()> {
     let mut at = from;
     let zeros = [0; WRITE];

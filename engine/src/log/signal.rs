@@ -3,7 +3,6 @@
 //! With a condition variable, all threads of a group would queue for its mutex after waking up, one context switch
 //! each. Spurious wake-ups happen, so callers must check their condition again.
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Signal(crate::system::Futex);
 

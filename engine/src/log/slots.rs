@@ -36,7 +36,6 @@ struct Table {
     is_kept: bool,
 }
 
-/// All slots.
 #[derive(Debug, Default)]
 pub(super) struct SlotRegistry(Arc<Mutex<Table>>);
 

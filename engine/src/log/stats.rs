@@ -91,7 +91,6 @@ impl Drop for GroupMemoryGuard<'_> {
     }
 }
 
-/// See [`LogStats`].
 #[derive(Debug, Default)]
 pub(super) struct LogCounters {
     pub(super) buffers: BufferUsage,

@@ -63,7 +63,6 @@ pub(super) enum TailRead {
     Found(TailSlices),
 }
 
-/// See [`TailRead::Found`].
 pub(super) struct TailSlices {
     first: Lsn,
     last: Lsn,

@@ -68,7 +68,6 @@ impl ClusterClock {
         self.target = Some(Reading::new(target, at));
     }
 
-    /// Sets the clock.
     fn set(&mut self, time: CommitTs, at: Duration) {
         self.now = Some(Reading::new(time, at));
     }

@@ -140,7 +140,6 @@ struct Pass {
     save_at: Duration,
 }
 
-/// The state of the scrub.
 #[derive(Debug, Default)]
 pub(super) struct ScrubState {
     /// Held during each step, including its disk reads.

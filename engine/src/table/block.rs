@@ -61,7 +61,6 @@ pub(crate) struct Block {
     wide: bool,
 }
 
-/// An entry of a block.
 #[derive(Clone, Debug)]
 pub(super) struct BlockEntry<'a> {
     head: u64,

@@ -11,7 +11,6 @@ const PROBES: u8 = 6;
 const WORDS: usize = 8;
 const BITS_PER_KEY: usize = 10;
 
-/// Returns the hash of a key for filters.
 pub(crate) fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
 }

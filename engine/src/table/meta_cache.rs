@@ -25,7 +25,6 @@ const SHARDS_MOST: u64 = 16;
 /// Estimated memory overhead of a cached block in bytes.
 const ENTRY_BYTES: u64 = 128;
 
-/// A cached meta block.
 #[derive(Clone, Debug)]
 pub(super) enum AnyMetaBlock {
     Index(Arc<Index>),

@@ -248,7 +248,6 @@ impl Table {
         self.id
     }
 
-    /// See [`File::is_local`].
     pub(crate) fn is_local(&self) -> bool {
         self.file.is_local()
     }

@@ -13,7 +13,6 @@ pub(crate) struct SupersededVersion {
     /// Reads at this LSN and above do not see the version. A read below sees it, unless it finds a newer version in
     /// another table.
     pub(crate) by: Lsn,
-    /// Whether the version is a put.
     pub(crate) put: bool,
     /// Offset of the envelope.
     pub(crate) envelope_at: usize,

@@ -43,7 +43,6 @@ impl Counters {
     }
 }
 
-/// All copies of the counters.
 #[derive(Debug, Default)]
 pub(super) struct ReadCounters([Counters; COPIES]);
 

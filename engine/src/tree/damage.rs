@@ -45,7 +45,6 @@ impl DamagedTables {
         lock(&self.0).len() as u64
     }
 
-    /// Returns the ids of the damaged tables.
     pub(super) fn ids(&self) -> BTreeSet<u128> {
         lock(&self.0).keys().copied().collect()
     }

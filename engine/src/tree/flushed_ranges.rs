@@ -70,18 +70,15 @@ impl FlushedRangeDeletes {
         self.tiers.is_empty()
     }
 
-    /// See [`RangeDeleteIndex::covering`].
     pub(crate) fn covering(&self, key: &[u8], at: Lsn) -> Lsn {
         let mut found = self.tiers.iter().rev().map(|tier| tier.index.covering(key, at));
         found.find(|lsn| *lsn > Lsn::ZERO).unwrap_or_default()
     }
 
-    /// See [`RangeDeleteIndex::covering_range`].
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
         self.tiers.iter().rev().find_map(|tier| tier.index.covering_range(key, at))
     }
 
-    /// See [`RangeDeleteIndex::first_above`].
     pub(crate) fn first_above(&self, key: &[u8], lsn: Lsn) -> Option<Lsn> {
         self.tiers.iter().filter(|tier| tier.last > lsn).find_map(|tier| tier.index.first_above(key, lsn))
     }

@@ -179,7 +179,6 @@ impl Manifest {
         }
     }
 
-    /// Removes all other manifest files.
     pub(crate) fn remove_others(&self) -> Result<()> {
         let names = self.fs.list(&self.dir).map_err(|e| Error::io("list", &self.dir, e))?;
         for name in names {

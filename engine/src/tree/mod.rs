@@ -136,7 +136,6 @@ impl Drop for Tree {
 
 type BarrierFn = dyn Fn(Lsn) -> Result<()> + Send + Sync;
 
-/// See [`Tree::set_barrier`].
 #[derive(Default)]
 struct Barrier(OnceLock<Box<BarrierFn>>);
 
@@ -537,7 +536,6 @@ impl Tree {
         self.stop.fatal("sync", path, e)
     }
 
-    /// Returns whether the tree has a table with this id.
     pub(crate) fn has_table_id(&self, id: u128) -> bool {
         self.published.with(|v| v.all_tables().any(|t| t.id() == id))
     }

@@ -33,7 +33,6 @@ struct Block {
     last: Lsn,
 }
 
-/// An index of range deletes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RangeDeleteIndex {
     newest: Fragments<Lsn>,

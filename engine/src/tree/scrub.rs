@@ -32,7 +32,6 @@ impl TableScrub {
         self.table.upgrade()
     }
 
-    /// Returns the id of the table.
     pub(crate) const fn id(&self) -> u128 {
         self.file.id
     }

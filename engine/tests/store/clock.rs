@@ -21,7 +21,6 @@ struct Machine {
     clock: Arc<SimClock>,
 }
 
-/// Creates a node with this wall clock.
 fn node(wall: u64) -> Machine {
     let fs = SimFs::new(1);
     fs.prepare_dir(Path::new(DIR)).unwrap();

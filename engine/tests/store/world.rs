@@ -30,7 +30,6 @@ pub(crate) type KeyspaceStates = BTreeMap<Keyspace, State>;
 /// The keyspaces in use: the first two, which are adjacent, and the last.
 pub(crate) const SPACES: [Keyspace; 3] = [Keyspace::SYSTEM, Keyspace::USER, Keyspace(u8::MAX)];
 
-/// The kinds of condition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ConditionKind {
     Exists,

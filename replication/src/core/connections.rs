@@ -14,7 +14,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// For how long an answer proves a connection. The next one may have to wait for a disk.
 const PROOF_TIME: Duration = PROBE_INTERVAL.saturating_add(STALL);
 
-/// The probes of a member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberProbes {
     /// When each member last answered.

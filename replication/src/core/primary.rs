@@ -80,7 +80,6 @@ pub struct PrimaryState {
     pub(super) preferred_at: Duration,
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<CommitRule>,
-    /// See [`SurvivalFacts::superseded`].
     pub(super) superseded: Option<Vec<CommitRule>>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(super) is_established: bool,

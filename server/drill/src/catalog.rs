@@ -88,7 +88,6 @@ impl Scenario {
         ScenarioDescription { name, help, fault, must_hold }
     }
 
-    /// Returns the scenario with this name.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|scenario| scenario.as_str() == name)
     }

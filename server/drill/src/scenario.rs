@@ -89,7 +89,6 @@ struct ScenarioRun<'a> {
     epoch_before: u64,
 }
 
-/// What a scenario read back.
 struct ReadBackData {
     found: FoundKeys,
     upto: Option<u64>,

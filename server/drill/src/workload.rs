@@ -85,7 +85,6 @@ pub(super) struct HotKeyRead {
     pub(super) versions: Vec<u64>,
 }
 
-/// A planned change.
 #[derive(Clone, Debug)]
 pub(super) enum PlannedChange {
     Put(String),

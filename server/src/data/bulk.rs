@@ -27,7 +27,6 @@ impl BulkWriter {
         Self { client, ack, is_acknowledged_early: Arc::default() }
     }
 
-    /// See [`Client::write_skipping`].
     pub(super) async fn write(&self, write: Write) -> Result<(Written, Vec<usize>), Error> {
         let is_early = self.is_acknowledged_early.load(Ordering::Relaxed);
         let done =

@@ -27,7 +27,6 @@ use crate::failure::HintedError;
 /// Size of one part when a file is sent to a node, in bytes.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Options of a repair.
 pub(crate) struct RepairOptions<'a> {
     /// Repair only this table.
     pub(crate) table: Option<u128>,

@@ -117,7 +117,6 @@ pub(crate) struct NodeDamage {
     pub(crate) node: Option<u64>,
     /// Client address of the node, or its data directory.
     pub(crate) addr: String,
-    /// What a scrub read.
     pub(crate) read: Option<ScrubCoverage>,
     pub(crate) tables: Vec<DamagedTableRow>,
     /// Damage to the log or the manifest, which cannot be repaired with a copy.

@@ -59,7 +59,6 @@ impl Store {
     }
 }
 
-/// A cluster.
 pub(crate) struct Cluster {
     /// The line that describes it.
     pub(crate) setup: Line,

@@ -12,7 +12,6 @@ const IS_APART: &str = "MAINSTAY_SOAK_MOUNTS";
 /// The hidden setting with which minutes and days pass in seconds.
 pub(crate) const SHORT_TIMERS: &str = "MAINSTAY_SHORT_TIMERS";
 
-/// The binaries.
 #[derive(Debug)]
 pub(crate) struct Binaries {
     pub(crate) binary: PathBuf,

@@ -22,7 +22,6 @@ const UNUSABLE_MAX: usize = 100;
 /// Number of names of log objects that a search through the archive keeps before it lists more.
 const NAMES_KEPT: usize = 10_000;
 
-/// The history of a timeline.
 pub(super) struct TimelineHistory {
     pub(super) timeline: TimelineId,
     pub(super) ranges: Vec<TimelineRange>,

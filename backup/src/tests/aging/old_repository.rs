@@ -37,7 +37,6 @@ const RESTORES: [u64; 4] = [300, 150, 60, 20];
 pub(super) const TAIL: u64 = 20;
 const TABLE_BYTES: usize = 32 << 20;
 
-/// The size of a history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HistorySize {
     pub(super) days: u64,

@@ -7,7 +7,6 @@ use super::world::{HOUR, ModelTimeline, Moment, SECOND, World};
 use crate::names::ObjectName;
 use crate::{RestorePlan, Target};
 
-/// What is expected of one restore.
 #[derive(Debug, Default)]
 pub(super) struct ExpectedRestore {
     /// The records at which it may end. If there are none, it must fail.

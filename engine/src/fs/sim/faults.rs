@@ -162,7 +162,6 @@ pub(super) fn too_many_files() -> io::Error {
     io::Error::from_raw_os_error(24)
 }
 
-/// Returns `EIO`.
 pub(super) fn eio() -> io::Error {
     io::Error::from_raw_os_error(5)
 }

@@ -47,7 +47,6 @@ impl EntryAddress {
     }
 }
 
-/// An entry of the arena.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ArenaEntry<'a> {
     pub(super) lsn: Lsn,

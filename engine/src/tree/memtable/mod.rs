@@ -278,7 +278,6 @@ impl Memtable {
         if self.has_ranges() { self.read().range_index.covering(key, at) } else { Lsn::ZERO }
     }
 
-    /// See [`RangeDeleteIndex::covering_range`].
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
         if self.has_ranges() { self.read().range_index.covering_range(key, at) } else { None }
     }

@@ -93,7 +93,6 @@ async fn copied_lsn(client: &Client) -> Option<u64> {
     Some(primary(client).await?.1.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
 }
 
-/// Destroys what the scenario loses.
 async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut ScratchCluster, client: &Client) -> anyhow::Result<()> {
     let loses_bucket = run.scenario == Scenario::AccountLoss;
     upload_cycle::await_worst_moment(run, client).await?;

@@ -84,7 +84,6 @@ pub const OBSOLETE: &[ObsoleteKey] = &[ObsoleteKey {
     why: "the nodes choose their primary; `mainstay cluster switchover --to N` moves it",
 }];
 
-/// Returns the key with this path.
 pub(super) fn find(path: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(|k| k.path == path)
 }

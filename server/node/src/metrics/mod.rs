@@ -66,7 +66,6 @@ impl RequestKind {
     }
 }
 
-/// The labels of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct RequestLabels(&'static str, &'static str);
 

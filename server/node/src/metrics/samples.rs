@@ -7,7 +7,6 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// The labels of one sample.
 type Labels = Vec<(&'static str, String)>;
 
 /// Adds values to a registry. Metrics without a sample are left out: an absent value is better than a wrong one.

@@ -131,7 +131,6 @@ pub(super) struct DataDirectoryCheck<'a> {
 }
 
 impl DataDirectoryCheck<'_> {
-    /// Returns the check of the addresses.
     pub(super) fn addresses(&self) -> NodeAddresses<'_> {
         NodeAddresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
     }

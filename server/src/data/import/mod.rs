@@ -119,7 +119,6 @@ enum Failure {
     Interrupted,
 }
 
-/// The result of a batch.
 struct BatchResult {
     first_line: u64,
     last_line: u64,

@@ -154,7 +154,6 @@ fn an_unknown_configuration_key_suggests_the_right_one() {
     fails(&["config", "check", broken.path()], 2, &["not valid TOML", "line 1"]);
 }
 
-/// Flags override the environment, which overrides the file, which overrides the defaults.
 #[test]
 fn flags_override_environment_file_and_defaults() {
     let file = File::new("m.toml", "[node]\nid = 2\n");

@@ -11,7 +11,6 @@ pub(super) type Lsn = u64;
 /// Number of a write in the ledger.
 pub(super) type Id = usize;
 pub(super) type Item = item::StampedItem<Value>;
-/// A version that lost, by its key and stamp.
 pub(super) type Conflict = (Key, Stamp, LostVersion);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,7 +16,6 @@ use crate::service::{Ack, AcknowledgedWrite, Code, Failure, Operation, Precondit
 
 /// Whether the write may have fewer copies than the mode intends.
 const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
-/// Epoch of the write.
 const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
 /// In a request: what the write waits for. In a response: what it has reached.
 const ACK: HeaderName = HeaderName::from_static("mainstay-ack");

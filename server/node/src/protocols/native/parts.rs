@@ -87,7 +87,6 @@ pub(super) fn fields_of(path: &str) -> Option<&'static Fields> {
 enum NextToken {
     Tag,
     Number,
-    /// The length of a field.
     Length(Option<Field>),
     /// Content without parts, up to this position.
     Content(usize),

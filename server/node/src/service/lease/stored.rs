@@ -60,7 +60,6 @@ pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
     Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
 }
 
-/// Returns the LSN of a lease's grant, and the lease.
 pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, LeaseGrant)>, Error> {
     view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
 }

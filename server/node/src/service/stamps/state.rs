@@ -11,7 +11,6 @@ use prost::Message;
 
 use crate::service::system_keys::SystemKey;
 
-/// The key of the [`LinkState`].
 pub(crate) const STATE: [u8; 1] = [SystemKey::LinkState as u8];
 
 pub(crate) fn decode<T: Message + Default>(envelope: &[u8]) -> Result<T> {

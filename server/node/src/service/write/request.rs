@@ -109,7 +109,6 @@ pub fn deadline_after(arrived: Instant, timeout: Option<Duration>) -> Instant {
     arrived + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
 }
 
-/// See [`Operation::Rewrite`].
 #[derive(Debug)]
 pub(super) struct Rewrite {
     /// Where key and value are in [`Write::rewritten`].
@@ -145,7 +144,6 @@ pub struct Write {
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
     pub(super) id: WriteId,
-    /// See [`Write::set_unanswered`].
     pub(super) unanswered: u32,
     /// Set if the write deletes a range: who has sent it.
     pub(super) range_deleter: Option<String>,
