@@ -183,7 +183,7 @@ tests:
               description: The clocks of two nodes of db differ by 1m 30s.
               runbook: mainstay runbook clocks-differ
 
-  - name: A cluster has started with a wrong time, a disk was set back, and a replica lacks the key
+  - name: A cluster has started with a wrong time, a disk was rolled back, and a replica lacks the key
     interval: 1m
     input_series:
       - { series: 'mainstay_time_offset_seconds{job="late", instance="a"}', values: -3600x40 }

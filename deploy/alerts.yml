@@ -222,7 +222,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The archive has writes that the primary lacks
-          description: The disk of {{ $labels.instance }} was set back, so it archives nothing.
+          description: The disk of {{ $labels.instance }} was rolled back, so it archives nothing.
           runbook: mainstay runbook archive-diverged
 
       - alert: MainstayRepositoryDamaged

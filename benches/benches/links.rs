@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p mainstay-benches --bench links -- [writers|copy|lag] [--quick] [--json FILE]`
 //!
-//! Each cluster has one node, and the line between them has no delay.
+//! Each cluster has one node, and the network between them has no delay.
 
 use std::path::Path;
 use std::time::Duration;

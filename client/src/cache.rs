@@ -134,7 +134,7 @@ impl Shared {
 
     /// Replaces the copy, and returns the changes after it. Reads get the old copy until the new one is complete.
     async fn load(&self) -> Result<Changes> {
-        // A disk may be set back, and then the same LSNs name other writes. Only a stream that lasts from before the scan rules that out.
+        // A disk may be rolled back, and then the same LSNs name other writes. Only a stream that lasts from before the scan rules that out.
         let changes = self.client.watch_without_resuming(self.prefix.clone()).await?;
         let mut copy = Contents { fresh_at: clock::now(), ..Contents::default() };
         let mut entries = self.client.scan(Scan::prefix(self.prefix.clone())).await?;

@@ -345,7 +345,7 @@ impl Router {
         });
     }
 
-    /// Explains why the client refuses the newest primary that it can find. It cannot tell a cluster that was set back from a clone.
+    /// Explains why the client refuses the newest primary that it can find. It cannot tell a cluster that was rolled back from a clone.
     fn lower_epoch(&self) -> Option<String> {
         let seen = self.primary.borrow().term;
         let hidden = self.hidden().clone();
@@ -355,7 +355,7 @@ impl Router {
         // The lower half of a term is the epoch.
         (with_epoch(seen, 0)..seen).contains(&term).then(|| {
             format!(
-                "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been set back \
+                "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been rolled back \
                  to older disks, and the application needs a new client",
                 term as u64, seen as u64
             )

@@ -1,7 +1,7 @@
 //! Watches: streams of committed changes in LSN order, also across failovers.
 //!
 //! If a stream breaks, the client opens a new one after the last LSN that the server reported. So no change is missing
-//! or repeated. It also returns the last `history`, because the same LSNs name other writes after all disks were set back.
+//! or repeated. It also returns the last `history`, because the same LSNs name other writes after all disks were rolled back.
 
 use std::fmt;
 use std::pin::Pin;

@@ -257,7 +257,7 @@ impl BackupWorker {
             ),
             Verdict::Contested | Verdict::Waiting(WaitReason::Answer) => "another writer is trying to take over the repository".to_owned(),
             Verdict::Behind(..) => "the repository has records that this directory lacks. So it is a clone, a clone of it has taken \
-                 over, or its disk was set back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
+                 over, or its disk was rolled back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
                 .to_owned(),
             Verdict::Fenced(newer, _) | Verdict::Replaced(newer) => format!(
                 "restored data has taken over the repository with timeline {newer}. To go on with this directory, \

@@ -396,7 +396,7 @@ async fn the_records_of_a_damaged_last_object_are_archived_again() {
         } else {
             damage(&store, &name, 100).await
         }
-        // Its name still shows that a log without these records was set back.
+        // Its name still shows that a log without these records was rolled back.
         let behind = MemoryLog::new(&history.cut(9));
         let refused = archiver(&store, &behind, WRITER, Lsn(9), options(300)).archiver.step().await;
         assert!(matches!(refused, Err(Error::LogBehind { .. })), "{refused:?}");

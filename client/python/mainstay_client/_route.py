@@ -230,7 +230,7 @@ class Route:
         if term < self._term:
             verb = "reaches" if is_relay else "is"
             why = f"{verb} the primary of epoch {answer.epoch}, but this client has seen epoch {self._term[1]}"
-            advice = "the data may have been set back to older disks, and the application needs a new client"
+            advice = "the data may have been rolled back to older disks, and the application needs a new client"
             return NotExecuted(f"{node.endpoint} {why}; if that lasts, {advice}", "NOT_PRIMARY")
         current = self._primary
         if current is None or term > self._term or (current.is_relay and not is_relay):

@@ -188,7 +188,7 @@ def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(
                 db.put("a", "2", timeout=0.5)
             return str(error.value)
 
-        until(lambda: "set back to older disks, and the application needs a new client" in refusal())
+        until(lambda: "rolled back to older disks, and the application needs a new client" in refusal())
     with connect(cluster.endpoints, timeout=TIMEOUT) as new:
         assert new.get("a") is None
 
@@ -236,5 +236,5 @@ def test_a_watch_notices_that_the_disk_was_set_back(connect: Connect, new_cluste
         node.start()
         for _ in range(3):
             db.put("a", "other")
-        with pytest.raises(NeverRetry, match="set back"):
+        with pytest.raises(NeverRetry, match="rolled back"):
             next(changes)

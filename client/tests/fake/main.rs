@@ -405,7 +405,7 @@ async fn a_primary_with_a_lower_epoch_is_refused_with_the_reason() {
     let e = c.put("k", "v").await.unwrap_err();
     assert_eq!((e.class(), e.code(), b.writes()), (ErrorClass::NotExecuted, "NOT_PRIMARY", 0), "{e}");
     assert!(
-        [&b.addr, "epoch 3", "epoch 9", "set back", "new client"].iter().all(|part| e.to_string().contains(part)),
+        [&b.addr, "epoch 3", "epoch 9", "rolled back", "new client"].iter().all(|part| e.to_string().contains(part)),
         "{e}"
     );
     c.forget_cluster();

@@ -483,7 +483,7 @@ pub struct WatchRequest {
     #[prost(uint64, tag = "3")]
     pub to_lsn: u64,
     /// To resume a watch: `history` of its last event. The watch fails with LOG_GONE if the cluster no longer has that history,
-    /// for example because its disks were set back. Releases up to 0.4.0 ignore this field.
+    /// for example because its disks were rolled back. Releases up to 0.4.0 ignore this field.
     #[prost(bytes = "bytes", tag = "4")]
     pub history: ::prost::bytes::Bytes,
 }

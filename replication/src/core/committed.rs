@@ -1,4 +1,4 @@
-//! Notices a disk that was set back, by what the nodes know to be committed (R37).
+//! Notices a disk that was rolled back, by what the nodes know to be committed (R37).
 //!
 //! An election relies on each voter to have the records that it once acknowledged. A node whose disk was restored from an earlier
 //! copy breaks that promise without knowing it. But every node, also a witness, learns from heartbeats what is committed, and

@@ -456,7 +456,7 @@ impl Core {
                 names(&|r| r.can_vouch && r.last <= self.facts.last)
             ),
             VoteResult::LacksCommit(LogEnd { lsn, .. }) => format!(
-                "the record with LSN {lsn} was committed, but no node that answers has it, so a disk was set back to an earlier \
+                "the record with LSN {lsn} was committed, but no node that answers has it, so a disk was rolled back to an earlier \
                  state; start the other nodes, or give up these writes with `mainstay cluster promote --accept-loss`"
             ),
         })

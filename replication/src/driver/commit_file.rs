@@ -66,7 +66,7 @@ impl Driver {
                 let core = &self.inner().core;
                 (core.committed(), core.me().disk, core.rule().is_none_or(|rule| rule.members.len() == 1))
             };
-            // The file of a single node would be set back together with its log.
+            // The file of a single node would be rolled back together with its log.
             if std::mem::replace(&mut written, end) != end && !is_alone {
                 let this = Arc::clone(&self);
                 if let Ok(Err(error)) = spawn_blocking(move || this.write_commit(&encode(end, disk))).await {

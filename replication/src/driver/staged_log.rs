@@ -30,7 +30,7 @@ impl StagedLog {
             return Ok(last == Lsn::ZERO);
         };
         match self.copy(old.log(), shared) {
-            // The chain hashes differ, so a disk was set back.
+            // The chain hashes differ, so a disk was rolled back.
             Err(Error::Record(_)) => Ok(false),
             Err(e) if shared < last && (matches!(e, Error::LogGone { .. }) || e.damaged_file().is_some()) => Ok(false),
             copied => copied.map(|()| true),

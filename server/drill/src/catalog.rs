@@ -105,7 +105,7 @@ impl Scenario {
             && self.file_system().is_none()
     }
 
-    /// Whether the scenario delays or cuts the lines between the nodes.
+    /// Whether the scenario delays or cuts the network between the nodes.
     pub const fn needs_proxies(self) -> bool {
         matches!(self, Scenario::Partition | Scenario::Modes | Scenario::TwoSites)
     }

@@ -79,7 +79,9 @@ pub fn failover_loss_text(loss: &FailoverLoss) -> String {
             amount(loss.max_lag)
         ),
         Some(0) => {
-            format!("took over without node {from}, which has returned; nothing was lost, unless its disk was set back")
+            format!(
+                "took over without node {from}, which has returned; nothing was lost, unless its disk was rolled back"
+            )
         }
         Some(records) => format!(
             "took over without node {from}, which has returned; {} lost, including any that were not \

@@ -318,7 +318,7 @@ impl Cluster {
         let mut words = format!("--repository {}", repository.url());
         for (feature, flags) in [
             ("encrypted", &*format!(" --key-file {}", self.key_file().display())),
-            ("retention", " --set backup.keep=5s --set backup.schedule=*/10_*_*_*_*_*"),
+            ("retention", " --rolled backup.keep=5s --rolled backup.schedule=*/10_*_*_*_*_*"),
             ("objectives", " --set recovery.rpo=20s --set recovery.enforce_rpo=true --set recovery.rto=10m"),
         ] {
             words += if self.setup.has(feature) { flags } else { "" };
@@ -338,7 +338,7 @@ impl Cluster {
         }
         let mut words = "--archive-interval-ms 200".to_owned();
         for (feature, flags) in [
-            ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
+            ("throttled", " --rolled backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
             ("test-restores", " --set archive.test_restore_interval_s=4"),
         ] {
             words += if self.setup.has(feature) { flags } else { "" };

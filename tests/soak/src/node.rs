@@ -55,7 +55,7 @@ pub(crate) struct SoakNode {
     /// Whether it runs with a wrong clock or wrong settings.
     pub(crate) is_odd: bool,
     pub(crate) is_paused: bool,
-    /// Whether its disk was wiped, set back or damaged since `status` was last fine.
+    /// Whether its disk was wiped, rolled back or damaged since `status` was last fine.
     pub(crate) is_spoiled: bool,
     /// Set while it may have damage that it cannot know of. It stays spoiled until then, whatever `status` says.
     pub(crate) hidden: Option<DetectionDeadline>,

@@ -16,7 +16,7 @@ use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TransferLimiter, ran
 use crate::repository::probe::latency;
 use crate::restore::selection::BaseSelection;
 
-/// If the first, small sample takes longer, the line is the limit, and a large sample would only take more time.
+/// If the first, small sample takes longer, the network is the limit, and a large sample would only take more time.
 const SLOW: Duration = Duration::from_secs(2);
 
 /// The predicted duration of a download.

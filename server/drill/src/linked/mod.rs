@@ -214,7 +214,7 @@ impl<'a> LinkedRun<'a> {
         self.report.fault_at_s = Some(self.clock.us() as f64 / 1e6);
         if fault == Fault::Cut {
             self.network.cut(Some(CUT));
-            self.mark("the line between the regions is cut");
+            self.mark("the network between the regions is cut");
             tokio::time::sleep(self.options.duration / 2).await;
         }
         let ask = || async {

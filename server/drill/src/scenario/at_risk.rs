@@ -14,7 +14,7 @@ pub(super) const HOLD_TIME: Duration = Duration::from_millis(200);
 /// How much longer the drill waits for a write. The lowest load sends one each second.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits for `time`, and then until the nodes in `failing` have writes that all others lack. The caller has cut their lines.
+/// Waits for `time`, and then until the nodes in `failing` have writes that all others lack. The caller has cut them off.
 /// Returns the number of these writes, which is 0 if none comes.
 pub(super) async fn await_writes(cluster: &ScratchCluster, client: &Client, failing: &[u32], time: Duration) -> u64 {
     let end_of_logs = async |is_failing| {

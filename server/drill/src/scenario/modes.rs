@@ -25,7 +25,7 @@ use crate::workload::RunningLoad;
 
 /// The default round-trip times to the near replica and to the far ones.
 pub const DELAY: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
-/// The longest round trip. Longer lines need zones, which lengthen the timeouts of a cluster.
+/// The longest round trip. Longer ones need zones, which lengthen the timeouts of a cluster.
 pub const DELAY_MAX: Duration = Duration::from_millis(100);
 /// How much longer than a far replica the near one takes while it is slow.
 const SLOWER_BY: Duration = Duration::from_millis(80);

@@ -1,4 +1,4 @@
-//! Two data centers with two nodes each, and a witness in a third zone. The line to the second one stalls, and then the first one is
+//! Two data centers with two nodes each, and a witness in a third zone. The network to the second one stalls, and then the first one is
 //! destroyed with the primary. It is rebuilt with empty disks, and then the second one is destroyed.
 //!
 //! Before each loss, the drill notes what the primary says that it would cost.
@@ -21,7 +21,7 @@ use crate::scratch::{ScratchCluster, ScratchNode, primary, wait_for};
 pub const DEGRADE_AFTER: Duration = Duration::from_secs(30);
 /// The nodes with data. The witness has the next ID.
 pub(crate) const NODES: u32 = 4;
-/// The least time for which the line stalls. Without the setting, a primary waits for a second.
+/// The least time for which the network stalls. Without the setting, a primary waits for a second.
 const STALL_TIME: Duration = Duration::from_millis(1600);
 /// Time between the last look at the primary and its end. One that has stopped waiting acknowledges writes in it.
 const LAST_MOMENT: Duration = Duration::from_millis(400);
@@ -104,11 +104,11 @@ async fn until_protected(client: &Client) -> anyhow::Result<StatusResponse> {
     wait_for("the status to say that either zone can be lost", STEP_TIMEOUT, look).await
 }
 
-/// Stalls the lines of the second site, until the primary either waits for it or has gone on without it. Returns its status.
+/// Stalls the network to the second site, until the primary either waits for it or has gone on without it. Returns its status.
 async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) -> anyhow::Result<StatusResponse> {
     let degrade_after = time::duration(run.options.degrade_after);
     // Writes wait from now on, so the outage begins here.
-    run.fault(format!("the lines to zone b stall; node.degrade_after is {degrade_after}")).await?;
+    run.fault(format!("the network to zone b stalls; node.degrade_after is {degrade_after}")).await?;
     network.cut(B.cuts());
     tokio::time::sleep(STALL_TIME).await;
     let has_decided = |s: &StatusResponse| {

@@ -295,7 +295,7 @@ impl Story<'_> {
             sleep(secs(15)).await;
             w.set_down(&self.url, false);
         }
-        w.until_warned(nodes, &["set back"]).await;
+        w.until_warned(nodes, &["rolled back"]).await;
         delay(secs(5)).await;
         w.promote(nodes, &[], None).await;
         // If the node has led meanwhile, it needs a base backup of its own, which a dead prune delays.

@@ -100,12 +100,12 @@ fn objective(o: &ObjectiveOutcome) -> String {
 
 fn outcome_card(title: &str, o: &ObjectiveOutcome, worst: &str, monitored: &str) -> Markup {
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
-        "monitoring" => format!("The worst value is {monitored}. "),
+        "monitoring" => format!("This is {monitored}. "),
         "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
-            "The worst value is that of a recovery, from a time that an operator has typed. ".to_owned()
+            "This was measured in a recovery. An operator has entered the time of the failure. ".to_owned()
         }
-        "drill" => "The worst value is that of a drill, which restores one node. ".to_owned(),
-        source => format!("The worst value is that of a {source}. "),
+        "drill" => "This was measured in a drill, which restores one node. ".to_owned(),
+        source => format!("This was measured in a {source}. "),
     });
     let [met, missed, unknown] = [o.met_share, o.missed_share, o.unknown_share].map(percent);
     let why = if o.reasons.is_empty() { String::new() } else { format!(" Why: {}.", o.reasons.join("; ")) };
@@ -272,8 +272,8 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         @if let Some(warning) = &report.short_period { p.warning { (warning) } }
         p { b { (report.headline) } }
         .objectives {
-            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "an exposure"))
-            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "a prediction for one node"))
+            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "the most that was at risk at any moment"))
+            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "the longest predicted restore of one node"))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {

@@ -126,7 +126,7 @@ async fn first_message(region: &Region, start: &v1::FollowStart) -> v1::FollowRe
     region.call(call).await.unwrap()
 }
 
-/// That happens if machines are set back together with their memory. The test plays the linked cluster.
+/// That happens if machines are rolled back together with their memory. The test plays the linked cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_cluster_draws_a_new_origin_if_a_reader_has_read_other_records() {
     let eu = Region::single("eu").await;

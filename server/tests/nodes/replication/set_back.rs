@@ -1,4 +1,4 @@
-//! A disk is set back to a snapshot, so its node has an older log than the archive or the other nodes have seen.
+//! A disk is rolled back to a snapshot, so its node has an older log than the archive or the other nodes have seen.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -90,7 +90,7 @@ async fn a_node_that_learns_late_that_it_is_behind_serves_but_archives_nothing()
     }
     node.attention(&["it is not known whether the repository has newer writes"]).await;
     proxy.set(Fault::None);
-    let status = node.attention(&["archives nothing", "set back"]).await;
+    let status = node.attention(&["archives nothing", "rolled back"]).await;
     assert!(web::get(&node, "/metrics").1.contains("mainstay_archive_diverged 1"));
     assert!(node.run(&["put", "served", "1"]).status.success());
     assert!(!node.run(&["put", "promised", "1", "--ack", "archived", "--timeout", "2s"]).status.success());

@@ -294,7 +294,7 @@ impl World {
         for id in ids {
             cluster.start_node(id, "", None)?;
         }
-        // A node that was set back votes with a wrong memory until it has caught up.
+        // A node that was rolled back votes with a wrong memory until it has caught up.
         is_promised = is_promised && (!is_set_back || cluster.settle(SETTLE_TIMEOUT).await?);
         if happened && !is_promised && members > 0 {
             self.ledger.excuse_since(at, saved_at, before_start);

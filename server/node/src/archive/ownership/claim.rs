@@ -296,7 +296,7 @@ impl<'a> ClaimTask<'a> {
                 );
                 if self.driver.has_seen_primary() {
                     let why = format!(
-                        "{what}, so it archives nothing. Its disk was set back, or a copy of it has taken over. {CHOOSE}, which \
+                        "{what}, so it archives nothing. Its disk was rolled back, or a copy of it has taken over. {CHOOSE}, which \
                          leaves the archived writes behind"
                     );
                     return (Claim::Disputed, Some(why));

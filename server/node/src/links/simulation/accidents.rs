@@ -9,9 +9,9 @@ use crate::service::stamps::item::{OriginId, Stamp};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Accident {
-    /// The disks are set back to a snapshot, and the nodes start.
+    /// The disks are rolled back to a snapshot, and the nodes start.
     Disks,
-    /// The machines are set back together with their memory, so nothing starts.
+    /// The machines are rolled back together with their memory, so nothing starts.
     Memory,
     /// The time of the cluster jumps ahead by more than any time to live.
     Clock,
@@ -28,7 +28,7 @@ pub(super) const ACCIDENTS: [&[Accident]; 8] = {
 /// What has happened in a world. Only the checks use it, to tell a violation from a limit that the manual names.
 #[derive(Default)]
 pub(super) struct History {
-    /// Whether a cluster was restored or set back.
+    /// Whether a cluster was restored or rolled back.
     pub(super) restored: bool,
     /// Whether a cluster that had links has given up its data to join again.
     pub(super) rejoined: bool,
@@ -117,7 +117,7 @@ impl World {
         self.note(|| format!("cluster {c} has origin {}", self.origins));
     }
 
-    /// The nodes of a cluster start from their disks. They cannot know whether those were set back.
+    /// The nodes of a cluster start from their disks. They cannot know whether those were rolled back.
     fn start(&mut self, c: usize) {
         self.clusters[c].crash();
         let cluster = &self.clusters[c];
@@ -178,11 +178,11 @@ impl World {
         }
     }
 
-    /// Sets a cluster back to a snapshot. It keeps its timeline and its log up to there.
+    /// Rolls a cluster back to a snapshot. It keeps its timeline and its log up to there.
     fn set_back(&mut self, c: usize, starts: bool) {
         let Some(earlier) = self.go_back(c) else { return };
         let origin = earlier.origin;
-        self.note(|| format!("cluster {c} is set back to LSN {}, origin {origin}, starts: {starts}", earlier.lsn));
+        self.note(|| format!("cluster {c} is rolled back to LSN {}, origin {origin}, starts: {starts}", earlier.lsn));
         self.replace(c, earlier);
         self.history.noticed.remove(&origin);
         if starts {

@@ -174,7 +174,7 @@ impl World {
     /// A client writes to one cluster.
     pub(super) fn write(&mut self, c: usize, ops: &[(Key, Op)]) {
         let (mut time, rules) = (self.tick(c), self.rules);
-        // Real times are too fine for a cluster that was set back to hit one of its forgotten stamps.
+        // Real times are too fine for a cluster that was rolled back to hit one of its forgotten stamps.
         while self.ledger.iter().any(|write| write.stamp == Stamp(time, self.clusters[c].origin)) {
             time = self.tick(c);
         }

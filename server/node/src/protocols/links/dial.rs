@@ -26,7 +26,7 @@ const NAMED_MAX: usize = 2;
 /// Number of bytes that can be on their way. With a delay of 100 ms, a link can pull 80 MiB a second.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// A connection that tells when a piece of an answer arrives. On a slow line, a whole message can take minutes.
+/// A connection that tells when a piece of an answer arrives. On a slow network, a whole message can take minutes.
 #[derive(Clone, Debug)]
 pub(super) struct LinkConnection {
     channel: Channel,

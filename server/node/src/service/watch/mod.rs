@@ -149,7 +149,7 @@ pub fn beyond_log(from: Lsn, last: Lsn) -> Option<String> {
     (from > last.next()).then(|| {
         format!(
             "a watch starts at LSN {from}, but the log ends at LSN {last}, so it skips the writes in between; if its LSN comes from \
-             another cluster, or the data was set back, read the data again"
+             another cluster, or the data was rolled back, read the data again"
         )
     })
 }

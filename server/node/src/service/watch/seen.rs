@@ -1,6 +1,6 @@
 //! Checks that a watch resumes in the history that it has followed.
 //!
-//! After all disks were set back, the cluster uses the same LSNs and epochs for other writes. Only the hash tells them apart \[I14\].
+//! After all disks were rolled back, the cluster uses the same LSNs and epochs for other writes. Only the hash tells them apart \[I14\].
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl Service {
         }
         let text = format!(
             "the cluster has lost the write at LSN {lsn}, which the watch has passed: it was undone by a restore or a forced \
-             failover, or the disks were set back; read the data again"
+             failover, or the disks were rolled back; read the data again"
         );
         Err(Failure::new(Code::LogGone, RetryClass::NeverRetry, text))
     }

@@ -173,7 +173,7 @@ mod tests {
                 tree.flush_all().and_then(|()| tree.compact_all()).unwrap();
             }
         }
-        // After a disk was set back, a client may have read what no longer exists.
+        // After a disk was rolled back, a client may have read what no longer exists.
         assert_eq!(refusal(&node, &[range("x", "", Lsn(1 << 20), 0)]).await, Some(Code::ConditionFailed));
     }
 

@@ -82,7 +82,7 @@ fn without_a_repository_a_witness_keeps_a_node_that_was_set_back_from_leading() 
         w.set_back(2, image);
         w.start(&[2, 3]);
         w.check_no_primary(&EAST).await;
-        w.until_warned(&EAST, &["a disk was set back"]).await;
+        w.until_warned(&EAST, &["a disk was rolled back"]).await;
         w.start(&[1]);
         w.put(&EAST, Committed).await;
         assert!(w.has_write(w.primary(&EAST).unwrap(), write));

@@ -81,7 +81,7 @@ fn a_dead_prune_does_not_hold_up_a_promotion() {
     });
 }
 
-/// Node 1 leads without an archived write, because its disk was set back while the bucket was down.
+/// Node 1 leads without an archived write, because its disk was rolled back while the bucket was down.
 async fn diverge(w: &Arc<World>) {
     w.create(&[1], &[]).await;
     let image = w.image(1);
@@ -91,7 +91,7 @@ async fn diverge(w: &Arc<World>) {
     w.start(&[1]);
     w.until("a primary", || w.primary(&[1])).await;
     w.set_down(FIRST, false);
-    w.until_warned(&[1], &["set back"]).await;
+    w.until_warned(&[1], &["rolled back"]).await;
 }
 
 /// The new timeline forks at the LSN with which the old archive ends, but after another record. The order of their IDs matters.
@@ -154,7 +154,7 @@ fn a_promotion_that_catches_up_does_not_fail() {
         w.set_back(1, image);
         w.bucket(FIRST).behavior.lock().latency = ms(300);
         w.start(&[1]);
-        w.until_warned(&[1], &["set back"]).await;
+        w.until_warned(&[1], &["rolled back"]).await;
         sim::delay(secs(10)).await;
         w.promote(&[1], &[], w.begin_outage()).await;
     });
