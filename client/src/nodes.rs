@@ -102,7 +102,7 @@ pub(crate) struct NodeLimiter {
 
 #[derive(Debug)]
 struct NodeLimits {
-    places: [Arc<Semaphore>; 4],
+    slots: [Arc<Semaphore>; 4],
     circuits: Mutex<[Circuit; 2]>,
 }
 
@@ -157,7 +157,7 @@ impl NodeLimits {
 /// A call's slot in the queue of its kind. The call holds the slot only while it waits.
 #[derive(Debug)]
 pub(crate) struct QueueSlot<'a> {
-    nodes: &'a NodeLimiter,
+    limiter: &'a NodeLimiter,
     kind: CallKind,
     permit: Option<SemaphorePermit<'a>>,
 }
@@ -170,10 +170,10 @@ impl QueueSlot<'_> {
     /// Takes a slot in the queue. Fails if too many calls are waiting.
     pub(crate) fn join(&mut self) -> Result<()> {
         let Some(i) = self.kind.limit().filter(|_| self.permit.is_none()) else { return Ok(()) };
-        self.permit = Some(self.nodes.queues[i].try_acquire().map_err(|_| {
-            let n = self.nodes.limits.waiting;
-            let (_, what) = self.nodes.limits.each()[i];
-            self.nodes.reject(
+        self.permit = Some(self.limiter.queues[i].try_acquire().map_err(|_| {
+            let n = self.limiter.limits.waiting;
+            let (_, what) = self.limiter.limits.each()[i];
+            self.limiter.reject(
                 "OVERLOADED",
                 format!("this client already has {n} waiting {what}, which is its limit; try again later"),
             )
@@ -195,13 +195,13 @@ impl NodeLimiter {
             return Arc::clone(node);
         }
         let places = self.limits.each().map(|(n, _)| Arc::new(Semaphore::new(n.clamp(1, Semaphore::MAX_PERMITS))));
-        let node = Arc::new(NodeLimits { places, circuits: Mutex::default() });
+        let node = Arc::new(NodeLimits { slots: places, circuits: Mutex::default() });
         nodes.insert(addr.to_owned(), Arc::clone(&node));
         node
     }
 
     pub(crate) const fn queue(&self, kind: CallKind) -> QueueSlot<'_> {
-        QueueSlot { nodes: self, kind, permit: None }
+        QueueSlot { limiter: self, kind, permit: None }
     }
 
     /// Whether the node's circuit would let a call through now.
@@ -240,13 +240,13 @@ impl NodeLimiter {
                 continue;
             };
             let Some(i) = kind.limit() else { return Ok(CallPermit { slot: CallSlot(None), reporter, at: now }) };
-            if let Some(place) = place.take().or_else(|| Arc::clone(&node.places[i]).try_acquire_owned().ok()) {
+            if let Some(place) = place.take().or_else(|| Arc::clone(&node.slots[i]).try_acquire_owned().ok()) {
                 return Ok(CallPermit { slot: CallSlot(Some(place)), reporter, at: now });
             }
             // Check the circuit again after waiting.
             drop(reporter);
             queue.join()?;
-            let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.places[i]).acquire_owned())).await;
+            let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.slots[i]).acquire_owned())).await;
             place = free.ok().and_then(|p| p.ok());
             if place.is_none() {
                 let (n, what) = self.limits.each()[i];
@@ -295,7 +295,7 @@ impl NodeLimiter {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         let limits = self.limits.each();
         let stats = nodes.iter().map(|(addr, node)| {
-            let in_progress = |i: usize| limits[i].0.max(1).saturating_sub(node.places[i].available_permits());
+            let in_progress = |i: usize| limits[i].0.max(1).saturating_sub(node.slots[i].available_permits());
             let [reads, writes] = &*node.circuits();
             NodeStats {
                 addr: addr.clone(),

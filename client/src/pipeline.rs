@@ -76,7 +76,7 @@ struct State {
     answered: usize,
     waiting: VecDeque<QueuedRequest>,
     /// Buffer into which the next requests are encoded.
-    room: BytesMut,
+    buffer: BytesMut,
     /// The calls by request number. The request of an open call was sent, unless it is in `waiting`.
     calls: HashMap<u64, Progress>,
 }
@@ -91,13 +91,13 @@ impl State {
         caller: &Waker,
     ) -> u64 {
         let (request, bytes) = request;
-        if self.room.capacity() < bytes {
-            self.room.reserve(bytes.max(SHARED_BYTES));
+        if self.buffer.capacity() < bytes {
+            self.buffer.reserve(bytes.max(SHARED_BYTES));
         }
-        request.encode_raw(&mut self.room);
+        request.encode_raw(&mut self.buffer);
         self.last_number += 1;
         let number = self.last_number;
-        self.waiting.push_back(QueuedRequest { number, operation, content: self.room.split(), deadline });
+        self.waiting.push_back(QueuedRequest { number, operation, content: self.buffer.split(), deadline });
         self.calls.insert(number, Progress::Open(caller.clone()));
         number
     }
@@ -242,7 +242,7 @@ struct Target {
     timeline: AtomicU64,
     /// Set if frames lead to a node that is not the primary. Behind a load balancer, the channel may have found the primary at the
     /// same address meanwhile.
-    is_misled: AtomicBool,
+    reaches_non_primary: AtomicBool,
 }
 
 impl Target {
@@ -272,7 +272,7 @@ impl Target {
         };
         let answer = |replies: Replies| {
             if replies.replies.iter().any(|r| r.error.as_ref().is_some_and(|e| e.code == "NOT_PRIMARY")) {
-                self.is_misled.store(true, Ordering::Relaxed);
+                self.reaches_non_primary.store(true, Ordering::Relaxed);
             }
             shared.answer(replies);
         };
@@ -316,7 +316,7 @@ impl Pipeline {
             target: Arc::new(Target {
                 options,
                 timeline: AtomicU64::new(NO_TIMELINE),
-                is_misled: AtomicBool::new(false),
+                reaches_non_primary: AtomicBool::new(false),
             }),
             channel,
             shared: Arc::default(),
@@ -328,7 +328,7 @@ impl Pipeline {
     /// Whether calls may use this connection. Its runtime must still exist, and the client must not have found a newer timeline
     /// after the node had accepted the stream.
     pub(crate) fn is_usable(&self) -> bool {
-        let Target { options, timeline, is_misled } = &*self.target;
+        let Target { options, timeline, reaches_non_primary: is_misled } = &*self.target;
         let timeline = timeline.load(Ordering::Acquire);
         let is_current = timeline == NO_TIMELINE || timeline == options.caller.cluster.start();
         self.runtime.is_running() && is_current && !is_misled.load(Ordering::Relaxed)

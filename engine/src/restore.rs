@@ -22,7 +22,7 @@ use crate::tree::Tree;
 pub use excerpt::Excerpt;
 
 /// The initial content of a store that is being built.
-enum Start<'a> {
+enum InitialContent<'a> {
     /// The tables of this manifest.
     Manifest(&'a [u8]),
     /// No data. The first record follows this position.
@@ -32,7 +32,7 @@ enum Start<'a> {
 }
 
 /// How often the replay checks for full memtables, per memtable of replayed records.
-const CHECKS: usize = 16;
+const CHECKS_PER_MEMTABLE: usize = 16;
 
 /// Builds a store from tables and replayed records. The log is only created at the end: after an interruption, the
 /// restore starts again from the same tables, so a log would only cost time.
@@ -66,7 +66,7 @@ impl Builder {
     /// `Directory` if `dir` contains a store, `Corruption` if the manifest is damaged or a table is missing,
     /// `DiskFull`, `Io`; `Stopped` after a failed sync, which ends the process.
     pub fn create(env: Env, dir: &Path, options: &Options, manifest: Option<&[u8]>) -> Result<Self> {
-        let start = manifest.map_or(Start::After(Position::default()), Start::Manifest);
+        let start = manifest.map_or(InitialContent::After(Position::default()), InitialContent::Manifest);
         Self::begin(env.clone(), dir, options, start).map_err(|e| final_if_sync(&env, e))
     }
 
@@ -76,10 +76,10 @@ impl Builder {
     /// # Errors
     /// As [`Builder::create`].
     pub fn create_incomplete(env: Env, dir: &Path, options: &Options, at: Position) -> Result<Self> {
-        Self::begin(env.clone(), dir, options, Start::After(at)).map_err(|e| final_if_sync(&env, e))
+        Self::begin(env.clone(), dir, options, InitialContent::After(at)).map_err(|e| final_if_sync(&env, e))
     }
 
-    fn begin(env: Env, dir: &Path, options: &Options, start: Start<'_>) -> Result<Self> {
+    fn begin(env: Env, dir: &Path, options: &Options, start: InitialContent<'_>) -> Result<Self> {
         crate::fs::create_dir_synced(&*env.fs, dir)?;
         if Identity::read(&env, dir)?.is_some() {
             let what = "contains a store already; choose another directory".into();
@@ -87,9 +87,9 @@ impl Builder {
         }
         crate::store::remove_evidence(&env, dir)?;
         match start {
-            Start::Manifest(bytes) => crate::tree::install_manifest(&env, dir, bytes)?,
-            Start::After(at) => drop(Tree::create(env.clone(), dir, options, at)?),
-            Start::Excerpt(manifest, tables) => crate::tree::install_excerpt(&env, dir, manifest, tables)?,
+            InitialContent::Manifest(bytes) => crate::tree::install_manifest(&env, dir, bytes)?,
+            InitialContent::After(at) => drop(Tree::create(env.clone(), dir, options, at)?),
+            InitialContent::Excerpt(manifest, tables) => crate::tree::install_excerpt(&env, dir, manifest, tables)?,
         }
         let tree = Arc::new(Tree::open(env.clone(), dir, options)?);
         let wake_flusher = Wake::new();
@@ -143,7 +143,7 @@ impl Builder {
     /// Wakes the flusher for full memtables, and flushes on this thread if too many are full.
     fn limit_memory(&mut self, added_bytes: usize) -> Result<()> {
         self.unchecked_bytes += added_bytes;
-        if self.unchecked_bytes > self.options.memtable_bytes / CHECKS {
+        if self.unchecked_bytes > self.options.memtable_bytes / CHECKS_PER_MEMTABLE {
             self.unchecked_bytes = 0;
             if self.tree.has_frozen() {
                 self.wake_flusher.wake();

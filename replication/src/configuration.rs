@@ -76,7 +76,7 @@ impl Configuration {
     }
 
     /// All members, also those that only a predecessor names.
-    pub fn everybody(&self) -> impl Iterator<Item = &Member> {
+    pub fn all_members(&self) -> impl Iterator<Item = &Member> {
         let own = &self.rule;
         let earlier = self.active().skip(1).flat_map(|r| &r.members).filter(|m| own.member(m.disk).is_none());
         own.members.iter().chain(earlier)

@@ -59,11 +59,11 @@ impl AvailabilityImpact {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailureImpact {
     /// What happens to acknowledged writes.
-    pub data: DurabilityImpact,
+    pub durability: DurabilityImpact,
     /// A node that is down, and on whose disk `data` relies. Nothing proves that this disk still exists.
     pub relies_on: Option<NodeId>,
     /// What happens to new writes.
-    pub writes: AvailabilityImpact,
+    pub availability: AvailabilityImpact,
     /// How long the primary waits for another zone before writes resume (R39).
     pub wait: Duration,
 }
@@ -72,7 +72,7 @@ impl FailureImpact {
     /// Whether the cluster goes on by itself, and loses no committed record.
     #[must_use]
     pub fn is_survived(self) -> bool {
-        self.data != DurabilityImpact::AtRisk && self.writes != AvailabilityImpact::Stop
+        self.durability != DurabilityImpact::AtRisk && self.availability != AvailabilityImpact::Stop
     }
 }
 
@@ -116,7 +116,7 @@ pub struct SurvivalFacts {
 impl SurvivalFacts {
     /// Returns the facts of a fully healthy cluster with this rule.
     #[must_use]
-    pub fn at_best(mut rule: CommitRule) -> Self {
+    pub fn healthy(mut rule: CommitRule) -> Self {
         rule.members.iter_mut().for_each(|m| m.in_sync = true);
         let all: Vec<_> = rule.members.iter().map(|m| m.disk).collect();
         Self {
@@ -150,7 +150,7 @@ impl SurvivalFacts {
     /// Returns the impact if the members that `is_lost` selects were destroyed now, with their disks.
     #[must_use]
     pub fn if_lost(&self, is_lost: impl Fn(&Member) -> bool) -> FailureImpact {
-        let rest: Vec<_> = self.configuration.everybody().filter(|m| !is_lost(m)).collect();
+        let rest: Vec<_> = self.configuration.all_members().filter(|m| !is_lost(m)).collect();
         let up: Vec<_> = rest.iter().copied().filter(|m| self.caught_up.contains(&m.disk)).collect();
         let is_complete = |m: &&&Member| m.part.has_data() && self.complete.contains(&m.disk);
         let copy = rest.iter().filter(is_complete).min_by_key(|m| !m.is_in_sync());
@@ -166,7 +166,12 @@ impl SurvivalFacts {
             copy.filter(|_| data != DurabilityImpact::AtRisk && !up.iter().any(|m| is_complete(&m))).map(|m| m.node);
         let writes = self.writes_with(&up);
         let waits = writes == AvailabilityImpact::Resume && self.loses_other_zones(&up);
-        FailureImpact { data, relies_on, writes, wait: if waits { self.degrade_after } else { Duration::ZERO } }
+        FailureImpact {
+            durability: data,
+            relies_on,
+            availability: writes,
+            wait: if waits { self.degrade_after } else { Duration::ZERO },
+        }
     }
 
     fn writes_with(&self, up: &[&Member]) -> AvailabilityImpact {
@@ -281,7 +286,7 @@ impl SurvivalFacts {
 
     /// Returns why the primary cannot commit now. The short pause of a failover, or of R12, is no outage.
     #[must_use]
-    pub fn outage(&self) -> Option<CommitBlocker> {
+    pub fn commit_blocker(&self) -> Option<CommitBlocker> {
         let rule = self.rule();
         let is_copy = |disk| self.caught_up.contains(&disk) && rule.member(disk).is_some_and(|m| m.part == Part::Voter);
         let copies = rule.set(is_copy);
@@ -309,11 +314,11 @@ mod tests {
         let witnesses = layout.chars().filter(char::is_ascii_uppercase).count() as u64;
         let mut rule = CommitRule { min_in_sync, ..rule(mode, layout.len() as u64 - witnesses, witnesses) };
         rule.members.iter_mut().zip(layout.to_lowercase().chars()).for_each(|(m, zone)| m.zone = zone.into());
-        SurvivalFacts::at_best(rule)
+        SurvivalFacts::healthy(rule)
     }
 
     fn costs(cluster: &SurvivalFacts) -> Vec<(DurabilityImpact, AvailabilityImpact)> {
-        cluster.zones().map(|(_, impact)| (impact.data, impact.writes)).take(2).collect()
+        cluster.zones().map(|(_, impact)| (impact.durability, impact.availability)).take(2).collect()
     }
 
     #[test]
@@ -373,18 +378,18 @@ mod tests {
     fn a_copy_on_a_node_that_is_down_is_named() {
         let mut cluster = cluster("abC", Mode::Sync, 2);
         let of_primary =
-            |cluster: &SurvivalFacts| cluster.nodes().map(|(_, impact)| (impact.data, impact.relies_on)).next();
-        assert_eq!((of_primary(&cluster), cluster.outage()), (Some((Safe, None)), None));
+            |cluster: &SurvivalFacts| cluster.nodes().map(|(_, impact)| (impact.durability, impact.relies_on)).next();
+        assert_eq!((of_primary(&cluster), cluster.commit_blocker()), (Some((Safe, None)), None));
         cluster.set_down(NodeId(2));
         assert_eq!(of_primary(&cluster), Some((Safe, Some(NodeId(2)))));
-        assert_eq!(cluster.outage(), Some(CommitBlocker::TooFewCopies(1)));
+        assert_eq!(cluster.commit_blocker(), Some(CommitBlocker::TooFewCopies(1)));
         cluster.complete.truncate(1);
         assert_eq!(of_primary(&cluster), Some((AtRisk, None)));
     }
 
     #[test]
     fn tolerated_failures_count_what_heals_without_an_operator() {
-        let of = |mode, n| SurvivalFacts::at_best(rule(mode, n, 0)).tolerated_failures();
+        let of = |mode, n| SurvivalFacts::healthy(rule(mode, n, 0)).tolerated_failures();
         assert_eq!((of(Mode::Quorum, 1), of(Mode::Quorum, 3), of(Mode::Quorum, 5)), (0, 1, 2));
         assert_eq!((of(Mode::Sync, 2), of(Mode::Sync, 3)), (0, 1));
         assert_eq!((of(Mode::SemiSync { k: 1 }, 3), of(Mode::Async, 3)), (1, 0));

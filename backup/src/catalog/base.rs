@@ -12,7 +12,7 @@ use ulid::Ulid;
 use super::PARALLEL_READS;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, BlobRef, FORMAT};
 use crate::repository::listing::ListedObject;
 use crate::repository::read_document;
@@ -111,7 +111,7 @@ impl BaseDoc {
 
 impl BaseSummary {
     /// Downloads the document, which has the list of tables.
-    pub(crate) async fn read_whole(&self, access: &ObjectAccess) -> Result<BaseDoc> {
+    pub(crate) async fn read_whole(&self, access: &Access) -> Result<BaseDoc> {
         if self.id.is_nil() {
             return Ok(BaseDoc::empty(self.cluster, self.timeline));
         }
@@ -127,14 +127,14 @@ pub(crate) fn parallel_reads(sizes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Downloads the documents of base backups, a few at a time.
-pub(crate) fn read_whole(access: &ObjectAccess, bases: Vec<BaseSummary>) -> BoxStream<'_, Result<BaseDoc>> {
+pub(crate) fn read_whole(access: &Access, bases: Vec<BaseSummary>) -> BoxStream<'_, Result<BaseDoc>> {
     let parallel = parallel_reads(bases.iter().map(|base| base.tables.saturating_mul(BYTES_PER_TABLE)));
     stream::iter(bases).map(move |base| async move { base.read_whole(access).await }).buffered(parallel).boxed()
 }
 
 /// Reads the summaries of base backups. Adds to `problems` why some are left out.
 pub(super) async fn read_summaries(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     listed: Vec<ListedObject>,
     documents: &DocumentCache,
@@ -166,7 +166,7 @@ pub(crate) fn table_path(dir: &Path, id: u128) -> PathBuf {
 }
 
 /// Downloads and verifies the manifest of a base backup.
-pub(crate) async fn fetch_manifest(access: &ObjectAccess, base: &BaseDoc) -> Result<Bytes> {
+pub(crate) async fn fetch_manifest(access: &Access, base: &BaseDoc) -> Result<Bytes> {
     let name = ObjectName::Manifest(base.manifest.blake3);
     let manifest = access.get(&name, MANIFEST_BYTES_MAX).await?;
     if manifest.len() as u64 != base.manifest.bytes || ContentHash::of(&manifest) != base.manifest.blake3 {

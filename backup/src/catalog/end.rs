@@ -8,7 +8,7 @@ use crate::catalog::timeline::read_timeline;
 use crate::catalog::{LogSlice, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
@@ -76,17 +76,13 @@ pub async fn time_offset(repository: &Repository, cluster: ClusterId, timeline: 
 ///
 /// # Errors
 /// An error of the store, or `Damaged`.
-pub async fn last_upload(
-    access: &ObjectAccess,
-    cluster: ClusterId,
-    timeline: TimelineId,
-) -> Result<Option<(Position, u64)>> {
+pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<(Position, u64)>> {
     EpochTailReader::open(access, cluster, timeline, None, &DocumentCache::default()).await?.last_upload().await
 }
 
 /// The newest epochs of a timeline. It reads backward, and only as far as a question needs.
 pub(crate) struct EpochTailReader<'a> {
-    pub(crate) access: &'a ObjectAccess,
+    pub(crate) access: &'a Access,
     cluster: ClusterId,
     pub(crate) timeline: TimelineId,
     /// The owner, if it has this timeline.
@@ -101,7 +97,7 @@ pub(crate) struct EpochTailReader<'a> {
 impl<'a> EpochTailReader<'a> {
     /// Reads the newest epoch.
     pub(crate) async fn open(
-        access: &'a ObjectAccess,
+        access: &'a Access,
         cluster: ClusterId,
         timeline: TimelineId,
         owner: Option<&'a OwnerDoc>,
@@ -190,7 +186,7 @@ impl<'a> EpochTailReader<'a> {
 
 /// Returns the base backups of a timeline from `known` on. If there are none, returns the newest one that can be read.
 pub(crate) async fn newest_bases(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     timeline: TimelineId,
     known: Option<BaseRef>,
@@ -225,7 +221,7 @@ pub(crate) async fn newest_bases(
 /// Returns a test for the base backup at which a backward search for the newest one of a timeline ends: one of that timeline, or one
 /// from before its start.
 pub(crate) async fn up_to_newest_of(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     timeline: TimelineId,
 ) -> Result<impl Fn(&BaseSummary) -> bool + use<>> {
@@ -236,7 +232,7 @@ pub(crate) async fn up_to_newest_of(
 
 /// Removes base backups from the end of a listing until one is wanted, and returns that.
 pub(crate) async fn next_base(
-    access: &ObjectAccess,
+    access: &Access,
     bases: &mut Vec<ListedObject>,
     is_wanted: impl Fn(&BaseSummary) -> bool,
 ) -> Result<Option<BaseSummary>> {
@@ -260,7 +256,7 @@ pub(crate) async fn next_base(
 ///
 /// Damaged objects at the end do not count, so that the archiver writes their records again.
 async fn archive_end(
-    access: &ObjectAccess,
+    access: &Access,
     archive: &mut TimelineArchive,
     timeline: TimelineId,
     known: Lsn,
@@ -278,7 +274,7 @@ async fn archive_end(
 }
 
 async fn end_of_usable(
-    access: &ObjectAccess,
+    access: &Access,
     archive: &mut TimelineArchive,
     timeline: TimelineId,
     known: Lsn,

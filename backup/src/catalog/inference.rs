@@ -15,7 +15,7 @@ use crate::catalog::{Catalog, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::listing::ListedObject;
 use crate::repository::wal_object::is_possible_size;
 use crate::window::utc;
@@ -150,7 +150,7 @@ pub(crate) fn choices(timelines: &[TimelineId]) -> String {
 /// # Errors
 /// `Ambiguous`, or an error of the store.
 pub(super) async fn check_ended(
-    access: &ObjectAccess,
+    access: &Access,
     catalog: &Catalog,
     older: TimelineId,
     newer: TimelineId,
@@ -197,7 +197,7 @@ fn created_us(catalog: &Catalog, timeline: TimelineId) -> u64 {
 }
 
 /// Lists the log objects of a timeline that may be newer than its documents.
-async fn newest_log(access: &ObjectAccess, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<ListedObject>> {
+async fn newest_log(access: &Access, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<ListedObject>> {
     let Some(epoch) = catalog.archive(timeline).epochs.values().next_back() else { return Ok(Vec::new()) };
     let from = catalog.last_base_on(access, timeline).await?.iter().map(|b| b.at.lsn).fold(epoch.start_lsn, Lsn::max);
     let (mut log, _) = access.list_log(epoch, from, |_| false).await?;
@@ -211,7 +211,7 @@ fn last_written(catalog: &Catalog, timeline: TimelineId, log: &[ListedObject]) -
 }
 
 /// Whether a log object was written after this time. The time of a damaged one is that of its damage.
-async fn has_intact_after(access: &ObjectAccess, log: &[ListedObject], time_us: u64) -> Result<bool> {
+async fn has_intact_after(access: &Access, log: &[ListedObject], time_us: u64) -> Result<bool> {
     let mut later: Vec<_> = log.iter().filter(|l| l.written_us > time_us).filter_map(wal_object).collect();
     later.sort_unstable_by_key(|(_, bytes)| *bytes);
     for (name, _) in later.iter().take(SUSPECTS_MAX) {
@@ -227,7 +227,7 @@ async fn has_intact_after(access: &ObjectAccess, log: &[ListedObject], time_us: 
 /// Returns when a timeline was last written, by the times in its objects. Also returns whether a [`crate::upkeep::copy::Copier`] may have
 /// written them, which keeps their order.
 async fn last_created(
-    access: &ObjectAccess,
+    access: &Access,
     catalog: &Catalog,
     timeline: TimelineId,
     log: &[ListedObject],

@@ -8,7 +8,7 @@ use super::{Catalog, inference};
 use crate::catalog::owners::{EarlierTimeline, OwnerDoc};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 
@@ -65,7 +65,7 @@ pub fn current_timeline<'a>(
 /// `UnknownTimeline`; `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it
 /// began; or an error of the store.
 pub(crate) async fn choose_timeline(
-    access: &ObjectAccess,
+    access: &Access,
     catalog: &Catalog,
     wanted: Option<TimelineId>,
 ) -> Result<TimelineId> {
@@ -109,7 +109,7 @@ pub(crate) fn check_splits(splits: &[TimelineId], newest: TimelineId) -> Result<
 
 /// Fails with `Ambiguous` if the timeline `older` was still written after the timeline `newer` began.
 pub(crate) async fn check_ended(
-    access: &ObjectAccess,
+    access: &Access,
     catalog: &Catalog,
     older: TimelineId,
     newer: TimelineId,

@@ -10,7 +10,7 @@ use mainstay_engine::{Lsn, TimelineId};
 use super::{TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, UnknownNames, WalName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
 use crate::repository::listing::{LIST_MAX, LIST_PAGE, ListedObject};
 use crate::repository::wal_object::RECORDS_MAX;
@@ -22,7 +22,7 @@ pub(crate) const SECTIONS_MAX: u64 = 16;
 
 /// Lists the objects with records in `first..=last`.
 pub(super) struct LogListing<'a> {
-    pub(super) access: &'a ObjectAccess,
+    pub(super) access: &'a Access,
     pub(super) archive: &'a TimelineArchive,
     pub(super) timeline: TimelineId,
     pub(super) epoch: &'a EpochDoc,

@@ -11,7 +11,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use crate::catalog::LogSlice;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ObjectName, WalName};
-use crate::repository::access::{CreateResult, ObjectAccess};
+use crate::repository::access::{Access, CreateResult};
 use crate::repository::in_flight::{RANGE_BYTES, TransferLimiter, ranges};
 use crate::repository::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, WalObject};
 
@@ -22,7 +22,7 @@ const DECODED_AHEAD: usize = 2;
 ///
 /// # Errors
 /// An error of the store; `Conflict` if an object of this name exists with other records; `CannotReplace`.
-pub(crate) async fn upload(access: &ObjectAccess, name: &WalName, bytes: Bytes) -> Result<()> {
+pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Result<()> {
     let name = ObjectName::Wal(*name);
     let theirs = match access.create_large(&name, bytes.clone()).await {
         Ok(CreateResult::Done) => return Ok(()),
@@ -44,7 +44,7 @@ pub(crate) async fn upload(access: &ObjectAccess, name: &WalName, bytes: Bytes) 
 }
 
 /// Downloads and verifies the header of a log object.
-pub(crate) async fn fetch_header(access: &ObjectAccess, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
+pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
     let object = ObjectName::Wal(*name);
     let head = access.get_range(&object, 0..HEADER_BYTES as u64).await?;
     let header = WalHeader::decode(&head).map_err(|e| Error::damaged(object, e))?;
@@ -55,12 +55,12 @@ pub(crate) async fn fetch_header(access: &ObjectAccess, cluster: ClusterId, name
 }
 
 /// Downloads and verifies a whole log object.
-pub(crate) async fn fetch_object(access: &ObjectAccess, name: &WalName) -> Result<WalObject> {
+pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
     decode(*name, download(access, *name, None).await?).await
 }
 
-/// Returns the positions of the records in a piece.
-pub(crate) async fn fetch_positions(access: &ObjectAccess, slice: &LogSlice) -> Result<Vec<Position>> {
+/// Returns the positions of the records in a slice.
+pub(crate) async fn fetch_positions(access: &Access, slice: &LogSlice) -> Result<Vec<Position>> {
     let mut positions = Vec::new();
     fetch_object(access, &slice.name).await?.each::<Error>(|record| {
         positions.extend((slice.from..=slice.to).contains(&record.header.lsn).then(|| record.position()));
@@ -69,8 +69,8 @@ pub(crate) async fn fetch_positions(access: &ObjectAccess, slice: &LogSlice) -> 
     Ok(positions)
 }
 
-/// Returns the position of the last record in a piece.
-pub(crate) async fn fetch_end(access: &ObjectAccess, cluster: ClusterId, slice: &LogSlice) -> Result<Position> {
+/// Returns the position of the last record in a slice.
+pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, slice: &LogSlice) -> Result<Position> {
     if slice.to == slice.name.last {
         return Ok(fetch_header(access, cluster, &slice.name).await?.end());
     }
@@ -78,17 +78,14 @@ pub(crate) async fn fetch_end(access: &ObjectAccess, cluster: ClusterId, slice: 
     end.ok_or_else(|| Error::damaged(slice.name, format!("record {} is missing", slice.to)))
 }
 
-/// Downloads many log objects at once and verifies them. Returns one result for each piece, in order: an error does
+/// Downloads many log objects at once and verifies them. Returns one result for each slice, in order: an error does
 /// not end the stream. Dropping the stream cancels the downloads.
 ///
 /// Objects stay compressed until shortly before their turn, because their size says nothing about their records' size.
-pub(crate) fn fetch_ahead(
-    access: ObjectAccess,
-    pieces: Vec<LogSlice>,
-) -> BoxStream<'static, Result<(LogSlice, WalObject)>> {
+pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'static, Result<(LogSlice, WalObject)>> {
     let limits = TransferLimiter::new(&access);
     let is_local = access.is_local();
-    let requests = pieces.into_iter().flat_map(move |slice| requests_for(&slice, is_local).map(move |r| (slice, r)));
+    let requests = slices.into_iter().flat_map(move |slice| requests_for(&slice, is_local).map(move |r| (slice, r)));
     let downloads = requests.map(move |(slice, range)| {
         let access = access.clone();
         let Range { start, end } = range.clone().unwrap_or(0..slice.bytes);
@@ -121,7 +118,7 @@ fn requests_for(slice: &LogSlice, is_local: bool) -> impl Iterator<Item = Option
     ranges(if is_split { slice.bytes } else { 0 }).map(Some).chain((!is_split).then_some(None))
 }
 
-async fn download(access: &ObjectAccess, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
+async fn download(access: &Access, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
     match range {
         Some(range) => access.get_range(&ObjectName::Wal(name), range).await,
         None => access.get(&ObjectName::Wal(name), OBJECT_BYTES_MAX as u64).await,

@@ -36,7 +36,7 @@ use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::catalog::timeline::read_listed_timeline;
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, UnknownNames, WalName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
 use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::remembered::DocumentCache;
@@ -107,7 +107,7 @@ impl TimelineArchive {
     /// # Errors
     /// An error of the store; `Damaged` if the document of an epoch is invalid.
     pub async fn load(
-        access: &ObjectAccess,
+        access: &Access,
         cluster: ClusterId,
         timeline: TimelineId,
         from: Lsn,
@@ -122,7 +122,7 @@ impl TimelineArchive {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn list(&mut self, access: &ObjectAccess, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+    pub async fn list(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
         let wanted = self.epochs.values().filter_map(|epoch| {
             let first = from.max(epoch.start_lsn);
             let last = to.min(self.epoch_end(epoch.epoch).prev());
@@ -142,7 +142,7 @@ impl TimelineArchive {
     /// were added.
     pub(crate) async fn list_ahead(
         &mut self,
-        access: &ObjectAccess,
+        access: &Access,
         timeline: TimelineId,
         records: RangeInclusive<Lsn>,
         max: usize,
@@ -190,7 +190,7 @@ impl TimelineArchive {
 
     /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
     /// its epoch has a document, which the archiver always writes first.
-    pub(crate) fn named(&self) -> impl Iterator<Item = LogSlice> {
+    pub(crate) fn listed_slices(&self) -> impl Iterator<Item = LogSlice> {
         self.slices_of(self.objects.iter().copied())
     }
 
@@ -217,8 +217,8 @@ impl TimelineArchive {
     /// If `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
     #[must_use]
     pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<LogSlice>, Vec<Missing>) {
-        let to = if to == Lsn::MAX { self.named().map(|p| p.to).max().unwrap_or_default() } else { to };
-        let mut usable: Vec<LogSlice> = self.named().filter(|p| self.is_usable(p)).collect();
+        let to = if to == Lsn::MAX { self.listed_slices().map(|p| p.to).max().unwrap_or_default() } else { to };
+        let mut usable: Vec<LogSlice> = self.listed_slices().filter(|p| self.is_usable(p)).collect();
         usable.sort_unstable_by_key(|p| (p.from, p.to));
         let mut chosen = Vec::new();
         let mut missing = Vec::new();
@@ -248,7 +248,7 @@ impl TimelineArchive {
     /// Returns the last usable slice, where the archive of this timeline ends.
     #[must_use]
     pub fn last(&self) -> Option<LogSlice> {
-        self.named().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
+        self.listed_slices().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
     }
 }
 
@@ -261,7 +261,7 @@ pub(crate) fn split_object_error<T>(read: Result<T>) -> Result<Result<T>> {
 }
 
 async fn read_epochs(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     listed: Vec<ListedObject>,
     documents: &DocumentCache,
@@ -320,7 +320,7 @@ struct Listings {
 }
 
 impl Listings {
-    async fn all(access: &ObjectAccess) -> Result<Self> {
+    async fn all(access: &Access) -> Result<Self> {
         let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) = try_join!(
             access.list(ListingScope::Timelines),
             access.list(ListingScope::Epochs),
@@ -403,7 +403,7 @@ impl Catalog {
 
     /// Reads a catalog without an owner from `listings`. Also returns the errors of skipped timelines and epochs.
     async fn from_listings(
-        access: &ObjectAccess,
+        access: &Access,
         repo: RepoDoc,
         listings: Listings,
         documents: &DocumentCache,
@@ -436,7 +436,7 @@ impl Catalog {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn list_log(&mut self, access: &ObjectAccess, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+    pub async fn list_log(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
         match self.archives.get_mut(&timeline) {
             Some(archive) => archive.list(access, timeline, from, to).await,
             None => Ok(()),
@@ -559,15 +559,15 @@ mod tests {
         }
     }
 
-    fn ranges(pieces: &[LogSlice]) -> Vec<(u64, u64, u64)> {
-        pieces.iter().map(|p| (p.name.epoch.0, p.from.0, p.to.0)).collect()
+    fn ranges(slices: &[LogSlice]) -> Vec<(u64, u64, u64)> {
+        slices.iter().map(|p| (p.name.epoch.0, p.from.0, p.to.0)).collect()
     }
 
     #[test]
     fn objects_of_a_deposed_primary_end_at_the_next_epoch() {
         let a = archive(&[(1, 1), (2, 21)], &[(1, 1, 10), (1, 11, 30), (1, 31, 40), (2, 21, 35)]);
-        let (pieces, missing) = a.cover(T, Lsn(1), Lsn::MAX);
-        assert_eq!(ranges(&pieces), [(1, 1, 10), (1, 11, 20), (2, 21, 35)]);
+        let (slices, missing) = a.cover(T, Lsn(1), Lsn::MAX);
+        assert_eq!(ranges(&slices), [(1, 1, 10), (1, 11, 20), (2, 21, 35)]);
         assert_eq!(missing, []);
         assert_eq!(a.last().unwrap().to, Lsn(35));
     }
@@ -581,16 +581,16 @@ mod tests {
     #[test]
     fn an_object_of_an_undocumented_epoch_is_ignored() {
         let a = archive(&[(1, 1)], &[(1, 1, 10), (2, 11, 20)]);
-        let (pieces, missing) = a.cover(T, Lsn(1), Lsn(20));
-        assert_eq!(ranges(&pieces), [(1, 1, 10)]);
+        let (slices, missing) = a.cover(T, Lsn(1), Lsn(20));
+        assert_eq!(ranges(&slices), [(1, 1, 10)]);
         assert_eq!(missing, [Missing { timeline: T, first: Lsn(11), last: Lsn(20) }]);
     }
 
     #[test]
     fn overlapping_records_are_used_once_and_every_gap_is_reported() {
         let a = archive(&[(1, 1)], &[(1, 5, 10), (1, 5, 7), (1, 8, 14), (1, 20, 25), (1, 30, 31)]);
-        let (pieces, missing) = a.cover(T, Lsn(3), Lsn(40));
-        assert_eq!(ranges(&pieces), [(1, 5, 10), (1, 11, 14), (1, 20, 25), (1, 30, 31)]);
+        let (slices, missing) = a.cover(T, Lsn(3), Lsn(40));
+        assert_eq!(ranges(&slices), [(1, 5, 10), (1, 11, 14), (1, 20, 25), (1, 30, 31)]);
         let gaps: Vec<_> = missing.iter().map(|m| (m.first.0, m.last.0)).collect();
         assert_eq!(gaps, [(3, 4), (15, 19), (26, 29), (32, 40)]);
         assert_eq!(a.cover(T, Lsn(21), Lsn(22)).1, []);

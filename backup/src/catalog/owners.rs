@@ -14,7 +14,7 @@ use crate::catalog::split_object_error;
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{Document, PositionDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
@@ -166,7 +166,7 @@ impl OwnerDoc {
     }
 
     /// Lists the fenced timelines that clients have written to since this one took over.
-    pub(crate) async fn splits(&self, access: &ObjectAccess) -> Result<Vec<TimelineId>> {
+    pub(crate) async fn splits(&self, access: &Access) -> Result<Vec<TimelineId>> {
         if self.earlier.is_empty() {
             return Ok(Vec::new());
         }
@@ -195,7 +195,7 @@ pub(crate) struct OwnershipState {
 }
 
 impl OwnershipState {
-    pub(crate) async fn read(access: &ObjectAccess, cluster: ClusterId, documents: &DocumentCache) -> Result<Self> {
+    pub(crate) async fn read(access: &Access, cluster: ClusterId, documents: &DocumentCache) -> Result<Self> {
         let mut this = Self::default();
         for group in access.list_owner_groups().await?.into_iter().rev() {
             let (listed, _) = access.list(ListingScope::Owners(group)).await?;

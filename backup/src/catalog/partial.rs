@@ -12,7 +12,7 @@ use crate::catalog::owners::{BaseRef, OwnershipState};
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::RepoDoc;
 use crate::repository::remembered::DocumentCache;
 
@@ -83,7 +83,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    async fn load_listed(access: &ObjectAccess, repo: RepoDoc, listings: Listings) -> Result<Self> {
+    async fn load_listed(access: &Access, repo: RepoDoc, listings: Listings) -> Result<Self> {
         let (catalog, unusable) = Self::from_listings(access, repo, listings, &DocumentCache::default()).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }

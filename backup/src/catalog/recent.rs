@@ -16,7 +16,7 @@ use super::{Catalog, Listings, PARALLEL_READS, owner_of_all, timeline_ids};
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName, UnknownNames};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseSummary, PositionDoc, RepoDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
@@ -37,7 +37,7 @@ pub(crate) struct UnreadDocuments {
 }
 
 struct NewestBases<'a> {
-    access: &'a ObjectAccess,
+    access: &'a Access,
     repo: &'a RepoDoc,
     documents: &'a DocumentCache,
     unread: Vec<ListedObject>,
@@ -176,7 +176,7 @@ impl Catalog {
     /// Adds base backups that were left out, if their timelines are in the catalog. The log after them may be unknown.
     pub(crate) async fn add_bases(
         &mut self,
-        access: &ObjectAccess,
+        access: &Access,
         documents: &DocumentCache,
         is_wanted: impl Fn(Ulid) -> bool,
     ) -> Result<()> {
@@ -193,11 +193,7 @@ impl Catalog {
     }
 
     /// Returns the last base backup of a timeline. If that was left out, this tries the last one before the next timeline began.
-    pub(crate) async fn last_base_on(
-        &self,
-        access: &ObjectAccess,
-        timeline: TimelineId,
-    ) -> Result<Option<BaseSummary>> {
+    pub(crate) async fn last_base_on(&self, access: &Access, timeline: TimelineId) -> Result<Option<BaseSummary>> {
         let last = self.bases_on(timeline).max_by_key(|base| base.at.lsn);
         let (None, Some(own)) = (last, self.timelines.get(&timeline)) else { return Ok(last.copied()) };
         let next_us = self.timelines.values().map(|doc| doc.created_us).filter(|us| *us > own.created_us).min();
@@ -241,7 +237,7 @@ async fn select_by_owner(owner: &OwnerDoc, bases: &NewestBases<'_>, listings: &m
 
 /// Lists all epochs. Returns `None` if one that was found to be `logged` lacks its document, which comes before its log.
 async fn list_epochs(
-    access: &ObjectAccess,
+    access: &Access,
     logged: Vec<(TimelineId, Epoch)>,
 ) -> Result<Option<(Vec<ListedObject>, UnknownNames)>> {
     let (listed, unknown) = access.list(ListingScope::Epochs).await?;

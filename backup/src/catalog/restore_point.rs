@@ -12,7 +12,7 @@ use ulid::Ulid;
 use crate::catalog::split_object_error;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName, POINT_NAME_MAX, PointName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{FORMAT, PointDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::pin::Pin;
@@ -23,12 +23,12 @@ const PARALLEL_READS: usize = 16;
 const NAMESAKE_DIGITS: usize = 8;
 
 /// Reads all restore points. Fails if one is unusable.
-pub(crate) async fn read_points(access: &ObjectAccess, cluster: ClusterId) -> Result<Vec<PointDoc>> {
+pub(crate) async fn read_points(access: &Access, cluster: ClusterId) -> Result<Vec<PointDoc>> {
     read_each_point(access, cluster).await?.into_iter().collect()
 }
 
 /// Returns each restore point, or why it is unusable.
-pub(crate) async fn read_each_point(access: &ObjectAccess, cluster: ClusterId) -> Result<Vec<Result<PointDoc>>> {
+pub(crate) async fn read_each_point(access: &Access, cluster: ClusterId) -> Result<Vec<Result<PointDoc>>> {
     let (listed, unknown) = access.list(ListingScope::Points).await?;
     if !unknown.is_empty() {
         return Err(Error::Unreadable(unknown.to_string()));
@@ -37,7 +37,7 @@ pub(crate) async fn read_each_point(access: &ObjectAccess, cluster: ClusterId) -
 }
 
 /// Returns the base backups of the restore point with this name, and those of its namesakes.
-pub(crate) async fn bases_named(access: &ObjectAccess, cluster: ClusterId, name: &str) -> Result<BTreeSet<Ulid>> {
+pub(crate) async fn bases_named(access: &Access, cluster: ClusterId, name: &str) -> Result<BTreeSet<Ulid>> {
     let (mut listed, _) = access.list(ListingScope::Points).await?;
     let stem = namesake_stem(name);
     let may_match =
@@ -58,11 +58,7 @@ fn namesake_stem(name: &str) -> String {
     name.chars().take(POINT_NAME_MAX - 1 - NAMESAKE_DIGITS).chain(['.']).collect()
 }
 
-async fn read_listed(
-    access: &ObjectAccess,
-    cluster: ClusterId,
-    listed: Vec<ListedObject>,
-) -> Result<Vec<Result<PointDoc>>> {
+async fn read_listed(access: &Access, cluster: ClusterId, listed: Vec<ListedObject>) -> Result<Vec<Result<PointDoc>>> {
     let read = |name: ObjectName| async move {
         let doc: PointDoc = match read_document(access, &name).await {
             // Someone has removed it since.

@@ -12,7 +12,7 @@ use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{EpochDoc, FORMAT, TimelineCause, TimelineDoc};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::{Repository, read_document};
@@ -62,7 +62,7 @@ impl Catalog {
         }
     }
 
-    async fn rebuild_epoch(&mut self, access: &ObjectAccess, timeline: TimelineId, epoch: Epoch) -> Result<()> {
+    async fn rebuild_epoch(&mut self, access: &Access, timeline: TimelineId, epoch: Epoch) -> Result<()> {
         let (listed, _) = access.list(ListingScope::Wal(timeline, epoch)).await?;
         let Some((first, _)) = listed.iter().filter_map(wal_object).min_by_key(|(name, _)| name.first) else {
             return Ok(());
@@ -90,7 +90,7 @@ impl Catalog {
         Ok(())
     }
 
-    async fn rebuild_timeline(&mut self, access: &ObjectAccess, timeline: TimelineId) -> Result<()> {
+    async fn rebuild_timeline(&mut self, access: &Access, timeline: TimelineId) -> Result<()> {
         let epoch = self.archive(timeline).epochs.values().next().cloned();
         let base = self.bases_on(timeline).map(|base| (base.at.lsn, base.created_us)).min();
         let Some((start_lsn, created_us)) =
@@ -120,9 +120,10 @@ impl Catalog {
     }
 
     /// Completes the document of a timeline, if its first record can be read.
-    async fn find_fork(&mut self, access: &ObjectAccess, doc: &mut TimelineDoc) -> Result<()> {
+    async fn find_fork(&mut self, access: &Access, doc: &mut TimelineDoc) -> Result<()> {
         self.list_log(access, doc.timeline, doc.start_lsn, doc.start_lsn).await?;
-        let firsts: Vec<_> = self.archive(doc.timeline).named().filter(|p| p.name.first == doc.start_lsn).collect();
+        let firsts: Vec<_> =
+            self.archive(doc.timeline).listed_slices().filter(|p| p.name.first == doc.start_lsn).collect();
         for slice in firsts {
             let Ok(object) = split_object_error(fetch_object(access, &slice.name).await)? else { continue };
             return object.each::<Error>(|record| {
@@ -139,19 +140,16 @@ impl Catalog {
 }
 
 /// Returns the epochs that have log objects.
-pub(super) async fn logged_epochs(access: &ObjectAccess) -> Result<Vec<(TimelineId, Epoch)>> {
+pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
     logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.0)).await
 }
 
 /// The same for some timelines.
-pub(super) async fn logged_epochs_of(
-    access: &ObjectAccess,
-    timelines: Vec<TimelineId>,
-) -> Result<Vec<(TimelineId, Epoch)>> {
+pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<(TimelineId, Epoch)>> {
     let listings: Vec<_> = timelines.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
     stream::iter(listings).buffered(PARALLEL_READS).try_concat().await
 }
 
-async fn epochs_of(access: &ObjectAccess, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
+async fn epochs_of(access: &Access, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
     Ok(access.list_epochs_with_log(timeline).await?.into_iter().map(|epoch| (timeline, epoch)).collect())
 }

@@ -6,7 +6,7 @@ use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Timeline
 
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 pub use crate::repository::documents::TimelineCause;
 use crate::repository::documents::{EpochDoc, FORMAT, GapDoc, TimelineDoc};
 use crate::repository::listing::ListedObject;
@@ -34,11 +34,7 @@ pub struct TimelineOrigin {
 ///
 /// # Errors
 /// An error of the store; `Damaged` if the document is invalid or belongs to another cluster or timeline.
-pub(crate) async fn read_timeline(
-    access: &ObjectAccess,
-    cluster: ClusterId,
-    timeline: TimelineId,
-) -> Result<TimelineDoc> {
+pub(crate) async fn read_timeline(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<TimelineDoc> {
     let name = ObjectName::Timeline(timeline);
     let doc: TimelineDoc = read_document(access, &name).await?;
     check_names(doc, cluster, timeline)
@@ -46,7 +42,7 @@ pub(crate) async fn read_timeline(
 
 /// As [`read_timeline`], for an object in a listing. Returns `None` if that is not the document of a timeline.
 pub(crate) async fn read_listed_timeline(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     listed: ListedObject,
     documents: &DocumentCache,
@@ -68,7 +64,7 @@ fn check_names(doc: TimelineDoc, cluster: ClusterId, timeline: TimelineId) -> Re
 /// # Errors
 /// As [`read_timeline`].
 pub(crate) async fn ensure_timeline(
-    access: &ObjectAccess,
+    access: &Access,
     writer: &WriterId,
     origin: &TimelineOrigin,
     now: CommitTs,
@@ -96,7 +92,7 @@ pub(crate) async fn ensure_timeline(
 /// An error of the store; `Conflict` if one exists that starts after `start` or follows another history, or if another run of the writer's
 /// node has begun the writer's epoch.
 pub(crate) async fn ensure_epoch(
-    access: &ObjectAccess,
+    access: &Access,
     writer: &WriterId,
     epoch: Epoch,
     prev: Position,
@@ -128,7 +124,7 @@ pub(crate) async fn ensure_epoch(
 /// Records that a restore to a moment within these records is not possible.
 pub(crate) async fn record_gap(
     repository: &Repository,
-    access: &ObjectAccess,
+    access: &Access,
     writer: &WriterId,
     gap: Missing,
 ) -> Result<()> {

@@ -81,7 +81,7 @@ impl BackupState {
     /// Whether a restore would return what is archived.
     fn can_restore(&self) -> bool {
         let is_sound =
-            |s: &Supervisor| s.status().state != ArchiverState::NoRepository && s.audits().checked().damage.is_none();
+            |s: &Supervisor| s.status().state != ArchiverState::NoRepository && s.audits().status().damage.is_none();
         self.supervisor.as_deref().is_some_and(is_sound)
             && !self.problems.contains_key(&ProblemSource::Rival)
             && self.base().is_some()
@@ -89,7 +89,7 @@ impl BackupState {
 
     fn problem(&self) -> Option<String> {
         let of_supervisor = self.supervisor.iter().flat_map(|supervisor| {
-            let checked = supervisor.audits().checked();
+            let checked = supervisor.audits().status();
             [
                 (ProblemSource::Damage, checked.damage.map(|damage| damage.what)),
                 (ProblemSource::Archiver, supervisor.status().last_error),

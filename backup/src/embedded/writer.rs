@@ -334,7 +334,7 @@ fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::
 struct LogListener;
 
 impl AuditListener for LogListener {
-    fn tell(&self, (AuditEvent::Damaged(text) | AuditEvent::Repaired(text)): AuditEvent) {
+    fn on_event(&self, (AuditEvent::Damaged(text) | AuditEvent::Repaired(text)): AuditEvent) {
         tracing::warn!("backups: {text}");
     }
 }

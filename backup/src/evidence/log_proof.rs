@@ -17,7 +17,7 @@ use crate::catalog::{Catalog, LogSlice, NAMES_AHEAD, PARALLEL_READS, TimelineArc
 use crate::error::Result;
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::BaseSummary;
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
@@ -195,7 +195,7 @@ enum GroupKind {
 }
 
 struct Search<'a> {
-    access: &'a ObjectAccess,
+    access: &'a Access,
     catalog: &'a Catalog,
     known: &'a ObjectiveHistory,
     groups_left: usize,
@@ -296,19 +296,19 @@ impl Search<'_> {
         listed.sort_unstable();
         let objects = listed.iter().filter_map(wal_object).collect();
         let found = TimelineArchive { epochs: archive.epochs.clone(), objects, ..TimelineArchive::default() };
-        let mut pieces: Vec<_> = found.named().filter(|slice| found.is_usable(slice)).collect();
+        let mut slices: Vec<_> = found.listed_slices().filter(|slice| found.is_usable(slice)).collect();
         // A merged object ends with the same record as one that it replaces. Only that one has the time of the upload.
-        pieces.sort_unstable_by_key(|slice| (slice.to, std::cmp::Reverse(slice.from)));
-        pieces.dedup_by_key(|slice| slice.to);
+        slices.sort_unstable_by_key(|slice| (slice.to, std::cmp::Reverse(slice.from)));
+        slices.dedup_by_key(|slice| slice.to);
         let written_us = |slice: &LogSlice| {
             let at = listed.binary_search_by_key(&ObjectName::Wal(slice.name), |l| l.name).ok()?;
             listed.get(at).map(|l| l.written_us)
         };
         let (mut timed, has_more) = (Vec::new(), listed.len() >= NAMES_AHEAD);
         // The time of the last one may depend on an object that is not listed yet.
-        let certain = pieces.len().saturating_sub(has_more.into());
-        for (at, slice) in pieces.iter().enumerate().take(certain).filter(|(_, slice)| slice.to > after) {
-            let dated = if slice.bytes > SMALL_BYTES { pieces.get(at + 1) } else { Some(slice) };
+        let certain = slices.len().saturating_sub(has_more.into());
+        for (at, slice) in slices.iter().enumerate().take(certain).filter(|(_, slice)| slice.to > after) {
+            let dated = if slice.bytes > SMALL_BYTES { slices.get(at + 1) } else { Some(slice) };
             let Some(us) = dated.and_then(written_us) else { break };
             timed.push((*slice, us));
             if us > until_us {

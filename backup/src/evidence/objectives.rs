@@ -15,7 +15,7 @@ use super::speed::RestoreSpeed;
 use crate::catalog::{PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::listing::ListedObject;
 use crate::repository::{Repository, create_document, read_document};
@@ -181,7 +181,7 @@ pub struct StoredHistory {
 }
 
 /// Lists the history since a time, and at least this many `earlier` objects if there are any.
-pub(crate) async fn list_history(access: &ObjectAccess, since_us: u64, earlier: usize) -> Result<Vec<ListedObject>> {
+pub(crate) async fn list_history(access: &Access, since_us: u64, earlier: usize) -> Result<Vec<ListedObject>> {
     // A running cluster adds an object every hour.
     let recent =
         access.list_after(ListingScope::Objectives, ObjectName::Objectives(since_us.saturating_sub(DAY_US))).await?;

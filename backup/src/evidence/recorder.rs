@@ -23,7 +23,7 @@ const JOINED_US_MAX: u64 = 300_000_000;
 const JOINED_PART: u64 = 60;
 /// Maximum number of intervals of one objective, and of entries, that wait for the repository.
 const INTERVALS_MAX: usize = 4_000;
-const ENTRIES_MAX: usize = 100;
+const EVENTS_MAX: usize = 100;
 
 /// Whether a repository can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct ConfirmedUpload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The state of the repository.
-    pub backups: Restorability,
+    pub restorability: Restorability,
     /// Whether the last request of the archiver has failed.
     pub is_failing: bool,
     /// The earliest time of the acknowledgement of a write that is known to be unarchived.
@@ -224,15 +224,15 @@ impl Recorder {
         {
             self.push(1, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
         }
-        let is_awaited = matches!(seen.backups, Restorability::AwaitsFirst | Restorability::AwaitsOwn);
+        let is_awaited = matches!(seen.restorability, Restorability::AwaitsFirst | Restorability::AwaitsOwn);
         self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
-        match seen.backups {
+        match seen.restorability {
             Restorability::AwaitsFirst => self.good_from_us = u64::MAX,
             Restorability::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
             _ => {}
         }
         let overdue_us = self.awaited_us.filter(|us| led_us > us + FIRST_BASE_US);
-        let bad_from_us = overdue_us.or((seen.backups == Restorability::Unrestorable).then_some(now_us));
+        let bad_from_us = overdue_us.or((seen.restorability == Restorability::Unrestorable).then_some(now_us));
         if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
         {
             self.push_both(from_us, now_us.max(from_us + 1), State::Unrestorable);
@@ -375,7 +375,7 @@ fn bound(history: &mut ObjectiveHistory) {
         }
     }
     let entries: &mut Vec<ReportEvent> = &mut history.entries;
-    entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
+    entries.drain(..entries.len().saturating_sub(EVENTS_MAX));
 }
 
 #[cfg(test)]
@@ -401,7 +401,13 @@ mod tests {
     }
 
     fn seen(backups: Restorability) -> Observation {
-        Observation { backups, is_failing: false, exposed_us: None, led_us: u64::MAX, predicted_ms: None }
+        Observation {
+            restorability: backups,
+            is_failing: false,
+            exposed_us: None,
+            led_us: u64::MAX,
+            predicted_ms: None,
+        }
     }
 
     fn states(history: &ObjectiveHistory) -> Vec<(u64, u64, State)> {

@@ -37,7 +37,7 @@ const SLACK_US: u64 = 2_000_000;
 /// activity.
 const IDLE_US_MAX: u64 = 40_000_000;
 /// Maximum time in service after which a recovery no longer counts as a mere attempt, even if no client wrote.
-const TRY_US_MAX: u64 = 24 * 3_600_000_000;
+const ATTEMPT_US_MAX: u64 = 24 * 3_600_000_000;
 
 /// How a cluster was recovered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,11 +275,11 @@ impl Recovery {
     pub fn may_repeat(&self, earlier: &Self, continues: bool) -> bool {
         !(continues && earlier.outage_to_us().is_some())
             && earlier.first_write_us.is_none()
-            && self.began_us.saturating_sub(earlier.serving_us) <= TRY_US_MAX
+            && self.began_us.saturating_sub(earlier.serving_us) <= ATTEMPT_US_MAX
     }
 
     /// Adds a recovery that came before all known attempts, and in which no client wrote.
-    pub fn add_try(&mut self, earlier: &Self) {
+    pub fn add_attempt(&mut self, earlier: &Self) {
         let (earlier, later) = (earlier.clone().whole(), self.tries.take().unwrap_or_default());
         let is_source = earlier.timeline == self.parent;
         if is_source {
@@ -298,13 +298,13 @@ impl Recovery {
 
     /// Whether `other` is one of the earlier attempts at this recovery.
     #[must_use]
-    pub fn has_try(&self, other: &Self) -> bool {
+    pub fn has_attempt(&self, other: &Self) -> bool {
         self.tries.as_ref().is_some_and(|tries| tries.timelines.contains(&other.timeline.to_string()))
     }
 
     /// Notes that the old cluster has archived a record with this commit timestamp. If it has returned after the recovery, that does
     /// not make the outage shorter.
-    pub fn add_sign(&mut self, us: u64) {
+    pub fn note_old_activity(&mut self, us: u64) {
         if self.successor_us.is_none_or(|decided| us.saturating_sub(self.ahead_us) <= decided) {
             let sign_us = self.tries.as_mut().map_or(&mut self.last_sign_us, |tries| &mut tries.last_sign_us);
             *sign_us = us.max(*sign_us);
@@ -583,7 +583,7 @@ mod tests {
                 let typed = FailureTime { us: true_us - true_us % precision_us, precision_us };
                 let lost = Some(LostWrites { writes: 1, first_us: 100 * S, last_us: 100 * S });
                 let mut second_try = Recovery { lost, ..restore() };
-                second_try.add_try(&restore().with_failure(Some(typed)));
+                second_try.add_attempt(&restore().with_failure(Some(typed)));
                 for r in [Recovery { lost, ..restore() }.with_failure(Some(typed)), second_try.whole()] {
                     for (achieved, us) in [(r.rpo(), true_us - 100 * S), (r.rto(), 160 * S - true_us)] {
                         let bounds = achieved.at_least_ms * 1000..=achieved.ms.unwrap() * 1000;

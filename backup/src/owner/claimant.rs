@@ -24,7 +24,7 @@ use crate::catalog::owners::{AbandonedWrites, BaseRef, EarlierTimeline, FenceDoc
 use crate::catalog::{split_object_error, timeline_ids};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{EpochDoc, FORMAT};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
@@ -232,7 +232,7 @@ impl Claimant {
         let (mut observation, mut recorded) = (RepositoryObservation::default(), None);
         for _ in 0..ACTIONS_MAX {
             let event = match action {
-                Action::Look => Event::Looked(self.observe(writer, &mut observation).await?),
+                Action::Observe => Event::Observed(self.observe(writer, &mut observation).await?),
                 Action::Fence(number) => {
                     let doc = self.describe_fence(writer, number).await?;
                     Event::Fenced(number, self.create_fence(doc).await?)
@@ -337,7 +337,7 @@ impl Claimant {
 
     async fn read_owners(
         &self,
-        access: &ObjectAccess,
+        access: &Access,
         cluster: ClusterId,
         observation: &mut RepositoryObservation,
     ) -> Result<()> {
@@ -356,7 +356,7 @@ impl Claimant {
     /// Returns the newest fence and its time, if another process has created it and has not recorded it.
     async fn unrecorded(
         &self,
-        access: &ObjectAccess,
+        access: &Access,
         observation: &RepositoryObservation,
     ) -> Result<Option<(FenceDoc, u64)>> {
         let Some(listed) = observation.owners.unrecorded.filter(|_| observation.owners.newest != self.created.number)
@@ -370,7 +370,7 @@ impl Claimant {
     /// Says why a restore has to ask for the timeline, if that concerns the timeline `own`.
     async fn dispute(
         &self,
-        access: &ObjectAccess,
+        access: &Access,
         own: TimelineId,
         observation: &RepositoryObservation,
     ) -> Result<Option<String>> {
@@ -398,7 +398,7 @@ impl Claimant {
     /// Compares the log with the archive of its timeline. Returns the last record that it lacks.
     async fn compare(
         &mut self,
-        access: &ObjectAccess,
+        access: &Access,
         writer: &WriterState,
         observation: &mut RepositoryObservation,
     ) -> Result<Option<(Epoch, Lsn)>> {
@@ -450,7 +450,7 @@ impl Claimant {
     /// to the owner.
     async fn last_write(
         &mut self,
-        access: &ObjectAccess,
+        access: &Access,
         writer: &WriterState,
         observation: &RepositoryObservation,
         fenced: Option<(u64, TimelineId)>,
@@ -558,7 +558,7 @@ impl Claimant {
     /// Notes where the previous timeline ends, and whether the new one lacks any of its writes.
     async fn take_over(
         &self,
-        access: &ObjectAccess,
+        access: &Access,
         writer: &WriterState,
         observation: &RepositoryObservation,
         doc: &mut OwnerDoc,

@@ -79,7 +79,7 @@ pub(crate) async fn compare(
         start_ts: Some(f.start_ts),
     });
     let starts: Vec<_> = tail.newest_epoch().map(|e| unhashed(e.epoch, e.start_lsn)).into_iter().chain(fence).collect();
-    let named = tail.archive.named().max_by_key(|p| p.to).map(|p| unhashed(p.name.epoch, p.to));
+    let named = tail.archive.listed_slices().max_by_key(|p| p.to).map(|p| unhashed(p.name.epoch, p.to));
     let ends: Vec<_> = end.map(KnownRecord::from).into_iter().chain(named).collect();
     let (timeline, recorded) = (tail.timeline, tail.owner.and_then(|owner| owner.end));
     let is_compared = tail.owner.is_some_and(|owner| owner.is_compared);

@@ -9,13 +9,13 @@ use crate::catalog::base::BaseInfo;
 use crate::catalog::owners::{AbandonedWrites, OwnerDoc};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::{Repository, create_document};
 
 /// The right to write to a repository, until another writer creates the next fence.
 #[derive(Debug)]
 pub struct Fence {
-    access: ObjectAccess,
+    access: Access,
     /// The first version of the record.
     first: OwnerDoc,
     /// The newest base backup at that time.
@@ -34,7 +34,7 @@ impl PartialEq for Fence {
 }
 
 impl Fence {
-    pub(super) fn new(access: ObjectAccess, first: OwnerDoc, base: Option<BaseInfo>) -> Self {
+    pub(super) fn new(access: Access, first: OwnerDoc, base: Option<BaseInfo>) -> Self {
         let (record, saved) = (first.clone().into(), (1, first.clone()).into());
         Self { access, first, base, record, saved, is_end_taken: false.into(), is_lost: false.into() }
     }
@@ -117,6 +117,6 @@ impl Fence {
 }
 
 /// Whether no fence follows the one with this number.
-pub(crate) async fn is_newest(access: &ObjectAccess, number: u64) -> Result<bool> {
+pub(crate) async fn is_newest(access: &Access, number: u64) -> Result<bool> {
     Ok(!access.exists(&ObjectName::Fence(number.saturating_add(1))).await?)
 }

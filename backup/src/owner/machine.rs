@@ -78,7 +78,7 @@ pub(super) struct OwnershipFacts {
 /// The result of an [`Action`]. After a request has failed, the caller starts again with [`OwnershipMachine::start`].
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    Looked(OwnershipFacts),
+    Observed(OwnershipFacts),
     /// Whether the fence with this number is that of this process.
     Fenced(u64, bool),
     Recorded(u64),
@@ -89,7 +89,7 @@ pub(super) enum Event {
 /// What the claimant must do next. The numbers are those of its own fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    Look,
+    Observe,
     Fence(u64),
     /// Records what the last observation has found.
     Record(u64),
@@ -128,7 +128,7 @@ impl OwnershipMachine {
         if (self.timeline, self.leads) != (timeline, leads) {
             (self.timeline, self.leads, self.phase) = (timeline, leads, Phase::Outside);
         }
-        Action::Look
+        Action::Observe
     }
 
     /// Continues with a fence that the writer has created before it read the end of the archive, if there is one.
@@ -158,22 +158,22 @@ impl OwnershipMachine {
 
     pub(super) fn step(&mut self, event: Event) -> Action {
         let expected = match event {
-            Event::Looked(_) => self.phase,
+            Event::Observed(_) => self.phase,
             Event::Fenced(..) => Phase::Outside,
             Event::Recorded(number) | Event::Checked(number, _) => Phase::Fencing(number),
         };
         assert_eq!(self.phase, expected, "{event:?} is out of turn");
         let action;
         (self.phase, action) = match event {
-            Event::Looked(facts) => self.after_observation(facts),
+            Event::Observed(facts) => self.after_observation(facts),
             Event::Fenced(number, true) if omits(OmittedRule::ReadAfterFence) => {
                 (Phase::Fencing(number), Action::Record(number))
             }
-            Event::Fenced(number, true) => (Phase::Fencing(number), Action::Look),
+            Event::Fenced(number, true) => (Phase::Fencing(number), Action::Observe),
             // A record that comes after the next fence may not have been seen.
             Event::Recorded(number) => (self.phase, Action::Check(number)),
             Event::Checked(number, true) => (Phase::Owner(number), Action::Report(self.current())),
-            Event::Fenced(_, false) | Event::Checked(_, false) => (Phase::Outside, Action::Look),
+            Event::Fenced(_, false) | Event::Checked(_, false) => (Phase::Outside, Action::Observe),
         };
         assert!(self.leads.is_some() || self.phase == Phase::Outside, "only a primary has a fence");
         action
@@ -250,7 +250,7 @@ mod tests {
 
     fn look(machine: &mut OwnershipMachine, leads: Option<u64>, facts: OwnershipFacts) -> Action {
         machine.start(OWN, leads.map(Epoch));
-        machine.step(Event::Looked(facts))
+        machine.step(Event::Observed(facts))
     }
 
     #[test]
@@ -310,8 +310,8 @@ mod tests {
     fn a_copy_that_falls_behind_before_its_fence_withdraws() {
         let mut machine = OwnershipMachine::default();
         assert_eq!(look(&mut machine, Some(2), OwnershipFacts::default()), Action::Fence(1));
-        assert_eq!(machine.step(Event::Fenced(1, true)), Action::Look);
+        assert_eq!(machine.step(Event::Fenced(1, true)), Action::Observe);
         let behind = OwnershipFacts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..OwnershipFacts::default() };
-        assert_eq!(machine.step(Event::Looked(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
+        assert_eq!(machine.step(Event::Observed(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
     }
 }

@@ -19,7 +19,7 @@ use crate::catalog::split_object_error;
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::remembered::DocumentCache;
 use crate::timers::scaled;
 
@@ -156,7 +156,7 @@ impl SilenceTimer {
 /// Returns when the store last received log of a timeline, and the epoch of its writer. For a writer without usable log, returns
 /// when it began: it may be about to archive, and an abandoned one must not block a recovery forever.
 pub(super) async fn last_sign(
-    access: &ObjectAccess,
+    access: &Access,
     cluster: ClusterId,
     timeline: TimelineId,
     owners: &OwnershipState,

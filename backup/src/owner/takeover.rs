@@ -15,7 +15,7 @@ use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::split_object_error;
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::remembered::DocumentCache;
 use crate::sim::{OmittedRule, omits};
 
@@ -48,7 +48,7 @@ pub struct ForkPoint {
 
 /// Compares a new timeline with the one that it takes over from.
 pub(super) struct TakeoverCheck<'a> {
-    pub(super) access: &'a ObjectAccess,
+    pub(super) access: &'a Access,
     pub(super) documents: &'a DocumentCache,
     pub(super) writer: &'a WriterState,
     pub(super) fork: ForkPoint,
@@ -105,12 +105,12 @@ impl TakeoverCheck<'_> {
     async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
         let mut tail =
             EpochTailReader::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
-        let (pieces, missing) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
+        let (slices, missing) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
         // Records without a log object are in a base backup, which does not say who wrote them.
-        if pieces.len() > OBJECTS_MAX || missing.iter().any(|gap| Some(gap.last) > shared) {
+        if slices.len() > OBJECTS_MAX || missing.iter().any(|gap| Some(gap.last) > shared) {
             return Ok(true);
         }
-        let mut objects = fetch_ahead(self.access.clone(), pieces);
+        let mut objects = fetch_ahead(self.access.clone(), slices);
         while let Some((slice, object)) = objects.try_next().await? {
             let (log, is_write, mut is_found) = (Arc::clone(&self.writer.log), self.writer.is_client_write, false);
             let search = move || {

@@ -82,7 +82,7 @@ impl retry::RetryPolicy for RetryPolicy {
     }
 }
 
-/// The result of [`ObjectAccess::create`].
+/// The result of [`Access::create`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CreateResult {
     /// The object exists with this content.
@@ -102,7 +102,7 @@ pub(crate) enum ObjectState {
 
 /// Access to the objects of a repository. Clones are cheap.
 #[derive(Clone)]
-pub struct ObjectAccess {
+pub struct Access {
     store: Arc<dyn ObjectStore>,
     url: Arc<str>,
     pub(super) policy: RetryPolicy,
@@ -121,13 +121,13 @@ pub struct ObjectAccess {
     keys: Option<Arc<KeyRing>>,
 }
 
-impl fmt::Debug for ObjectAccess {
+impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ObjectAccess").field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("Access").field("url", &self.url).finish_non_exhaustive()
     }
 }
 
-impl ObjectAccess {
+impl Access {
     pub(crate) fn new(
         store: Arc<dyn ObjectStore>,
         url: Arc<str>,
@@ -192,7 +192,7 @@ impl ObjectAccess {
         self.rate_limiter.as_ref().and_then(RateLimiter::limit)
     }
 
-    async fn keep_pace(&self, bytes: usize) {
+    async fn wait_for_rate_limit(&self, bytes: usize) {
         if let Some(rate_limiter) = &self.rate_limiter {
             rate_limiter.wait(bytes as u64).await;
         }
@@ -357,7 +357,7 @@ impl ObjectAccess {
             .await?;
         let read =
             read.map_err(|size| Error::damaged(name, format!("it has {size} bytes, but at most {max} are allowed")))?;
-        self.keep_pace(read.len()).await;
+        self.wait_for_rate_limit(read.len()).await;
         let total = read.len() as u64;
         self.open(name, read, total, 0..u64::MAX).await
     }
@@ -396,7 +396,7 @@ impl ObjectAccess {
             }
             e => e,
         })?;
-        self.keep_pace(read.len()).await;
+        self.wait_for_rate_limit(read.len()).await;
         self.open(name, read, total, range).await
     }
 
@@ -423,7 +423,7 @@ impl ObjectAccess {
     }
 
     /// Finds out whether an object can be read, by reading one byte. Its size alone does not say that.
-    pub(crate) async fn look_at(&self, name: &ObjectName) -> Result<ObjectState> {
+    pub(crate) async fn probe_state(&self, name: &ObjectName) -> Result<ObjectState> {
         let path = name.path();
         let read = self.read_small("read", name, || async {
             let options = GetOptions { range: Some(GetRange::Bounded(0..1)), ..GetOptions::default() };
@@ -515,7 +515,7 @@ mod tests {
         use object_store::throttle::{ThrottleConfig, ThrottledStore};
         let config = ThrottleConfig { wait_delete_per_call: 100 * ANSWER_TIMEOUT, ..ThrottleConfig::default() };
         let store = ThrottledStore::new(object_store::memory::InMemory::new(), config);
-        let access = ObjectAccess::new(Arc::new(store), "memory".into(), RetryPolicy::default(), None);
+        let access = Access::new(Arc::new(store), "memory".into(), RetryPolicy::default(), None);
         let name = ObjectName::Probe(ulid::Ulid::nil());
         assert!(tokio::time::timeout(2 * ANSWER_TIMEOUT, access.discard(&name)).await.is_ok());
     }

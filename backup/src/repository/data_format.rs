@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::access::ObjectAccess;
+use super::access::Access;
 use super::documents::{DataFormatDoc, FORMAT};
 use super::{Repository, create_document, read_document};
 use crate::error::{Error, Result};
@@ -23,7 +23,7 @@ impl Repository {
     }
 
     /// Makes the repository state the format of the cluster.
-    pub(crate) async fn state_format(&self, access: &ObjectAccess) -> Result<()> {
+    pub(crate) async fn state_format(&self, access: &Access) -> Result<()> {
         let stated = self.inner.stated_format.load(Ordering::Acquire);
         let needed = self.inner.data_format.get().map_or(0, |format| format.load(Ordering::Acquire));
         for data_format in stated + 1..=needed {
@@ -52,7 +52,7 @@ impl Repository {
     }
 
     /// Fails if the repository states a format that this program does not know. Call this after listing what is to be read.
-    pub(crate) async fn check_format(&self, access: &ObjectAccess) -> Result<()> {
+    pub(crate) async fn check_format(&self, access: &Access) -> Result<()> {
         match read_document::<DataFormatDoc>(access, &ObjectName::DataFormat(NEWEST_DATA_FORMAT + 1)).await {
             Err(e) if e.is_not_found() => Ok(()),
             Err(e @ Error::Store { .. }) => Err(e),

@@ -97,7 +97,7 @@ impl DirectoryStore {
                 }
                 opened => opened?,
             };
-            let temporary = Temporary { file, name: TemporaryName { fs, path } };
+            let temporary = TemporaryFile { file, name: TemporaryName { fs, path } };
             owner.receive(&temporary.name.path)?;
             Ok(NewFile { temporary: Arc::new(temporary), target, length: 0 })
         });
@@ -165,14 +165,14 @@ async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send 
 /// An object that has no name yet.
 #[derive(Debug)]
 struct NewFile {
-    temporary: Arc<Temporary>,
+    temporary: Arc<TemporaryFile>,
     target: PathBuf,
     length: u64,
 }
 
 /// An open file. The order of the fields closes it before its name is removed: NFS renames an open file to `.nfs…` instead.
 #[derive(Debug)]
-struct Temporary {
+struct TemporaryFile {
     file: Arc<dyn File>,
     name: TemporaryName,
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
-use crate::repository::access::{ObjectAccess, time_limit};
+use crate::repository::access::{Access, time_limit};
 use crate::repository::parts::CachedSupportTest;
 
 /// Number of transfers that may always run, whatever their size. A local directory gets no more.
@@ -40,7 +40,7 @@ pub(crate) fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
 pub(crate) struct SharedTransferState {
     pub(crate) uploads: TransferLimiter,
     pub(crate) downloads: TransferLimiter,
-    pub(crate) tested: CachedSupportTest,
+    pub(crate) multipart_support: CachedSupportTest,
     /// Number of names in all listings so far.
     pub(crate) listed: AtomicU64,
 }
@@ -48,7 +48,12 @@ pub(crate) struct SharedTransferState {
 impl SharedTransferState {
     pub(crate) fn new(is_local: bool, max_rate: Option<u64>) -> Arc<Self> {
         let (uploads, downloads) = (TransferLimiter::with(is_local, None), TransferLimiter::with(is_local, max_rate));
-        Arc::new(Self { uploads, downloads, tested: CachedSupportTest::default(), listed: AtomicU64::new(0) })
+        Arc::new(Self {
+            uploads,
+            downloads,
+            multipart_support: CachedSupportTest::default(),
+            listed: AtomicU64::new(0),
+        })
     }
 }
 
@@ -76,7 +81,7 @@ struct State {
 
 impl TransferLimiter {
     /// Returns separate limits for downloads from a repository.
-    pub(crate) fn new(access: &ObjectAccess) -> Self {
+    pub(crate) fn new(access: &Access) -> Self {
         Self::with(access.is_local(), access.max_rate())
     }
 

@@ -8,7 +8,7 @@
 
 use mainstay_engine::ClusterId;
 
-use super::access::ObjectAccess;
+use super::access::Access;
 use super::documents::{DOCUMENT_BYTES_MAX, DataKey, Document, FORMAT, KeysDoc, RepoDoc};
 use super::encryption::{Key, KeyRing, id_text, key_id};
 use super::{Repository, create_document};
@@ -27,7 +27,7 @@ fn is_unreadable(e: &Error) -> bool {
     e.is_unusable() || matches!(e, Error::WrongKey { .. })
 }
 
-impl ObjectAccess {
+impl Access {
     /// Returns a warning if the data keys are not the newest ones.
     pub(crate) fn key_warning(&self) -> Option<String> {
         self.skipped_keys.as_ref().map(|why| {
@@ -53,7 +53,7 @@ impl Repository {
     }
 
     /// Returns access that encrypts and decrypts all objects.
-    pub(super) async fn unlock(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<ObjectAccess> {
+    pub(super) async fn unlock(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<Access> {
         let with = |doc: KeysDoc| stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect());
         let (error, warn) = match (self.newest_keys(stored, key, cluster).await, self.inner.older_keys) {
             (Err(e), Some(warn)) if is_unreadable(&e) => (e, warn),
@@ -105,7 +105,7 @@ impl Repository {
     }
 
     /// Returns the number and the content of the newest document.
-    async fn newest_keys(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
+    async fn newest_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
         for _ in 0..ATTEMPTS {
             let (listed, _) = stored.list(ListingScope::Keys).await?;
             let Some(name @ ObjectName::Keys(number)) = listed.last().map(|l| l.name) else { break };
@@ -118,13 +118,7 @@ impl Repository {
         Err(Error::damaged("keys/", "the data keys are missing, and nothing can be read without them"))
     }
 
-    async fn read_keys(
-        &self,
-        stored: &ObjectAccess,
-        name: ObjectName,
-        key: &Key,
-        cluster: ClusterId,
-    ) -> Result<KeysDoc> {
+    async fn read_keys(&self, stored: &Access, name: ObjectName, key: &Key, cluster: ClusterId) -> Result<KeysDoc> {
         let bytes = stored.get(&name, DOCUMENT_BYTES_MAX as u64).await?;
         if let Some(needed) = key_id(&bytes).filter(|id| *id != key.id) {
             return Err(Error::WrongKey { url: self.url().to_owned(), given: key.id(), needed: id_text(needed) });
@@ -139,7 +133,7 @@ impl Repository {
     }
 
     /// Creates the first data key, unless another node was faster.
-    pub(super) async fn create_keys(&self, stored: &ObjectAccess, key: &Key, cluster: ClusterId) -> Result<()> {
+    pub(super) async fn create_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<()> {
         let doc = KeysDoc { format: FORMAT, cluster, keys: vec![self.new_data_key()?] };
         match create_document(&stored.with_keys(vec![key.clone()]), &ObjectName::Keys(1), &doc).await {
             // Another node may have created it, with this key or with another one.

@@ -12,7 +12,7 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore};
 use ulid::Ulid;
 
-use super::access::{ObjectAccess, with_timeout};
+use super::access::{Access, with_timeout};
 use super::documents::EpochDoc;
 use super::spelling::TextForm;
 use super::versions::PastObjectState;
@@ -41,7 +41,7 @@ pub struct ListedObject {
     pub written_us: u64,
 }
 
-impl ObjectAccess {
+impl Access {
     /// Lists a group of objects in order of their names. Also returns the names that are unknown.
     ///
     /// # Errors
@@ -50,7 +50,7 @@ impl ObjectAccess {
         self.list_until(what, None, |_| Some(true), |_| false).await
     }
 
-    /// As [`ObjectAccess::list`], for any number of objects. Each part has later names than the one before.
+    /// As [`Access::list`], for any number of objects. Each part has later names than the one before.
     pub(crate) fn list_in_parts(&self, what: ListingScope) -> BoxStream<'_, Result<(Vec<ListedObject>, UnknownNames)>> {
         // The state is the name after which the next part begins, or `None` after the last part.
         let next = move |after: Option<Option<ObjectName>>| async move {
@@ -103,7 +103,7 @@ impl ObjectAccess {
     /// for the objects found so far, if the store lists the epoch's objects in order. Also returns the names that are unknown.
     ///
     /// # Errors
-    /// As [`ObjectAccess::list`].
+    /// As [`Access::list`].
     pub async fn list_log(
         &self,
         epoch: &EpochDoc,
@@ -379,8 +379,7 @@ mod tests {
     async fn the_timeout_of_a_listing_applies_to_each_name() {
         let store = FaultStore::new(1);
         let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
-        let access =
-            ObjectAccess::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, None);
+        let access = Access::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "memory://test".into(), policy, None);
         for epoch in 0..100 {
             let name = ObjectName::Epoch(TimelineId(1), Epoch(epoch));
             access.create(&name, Bytes::from_static(b"an epoch")).await.unwrap();
@@ -394,7 +393,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_log_that_is_not_sorted_is_listed_from_its_first_records_on() {
-        let access = ObjectAccess::new(FaultStore::new(1), "memory://test".into(), RetryPolicy::default(), None);
+        let access = Access::new(FaultStore::new(1), "memory://test".into(), RetryPolicy::default(), None);
         let name = |n| ObjectName::Wal(WalName::new(TimelineId(1), Epoch(1), Lsn(n), Lsn(n)));
         for n in 1..=3000 {
             access.create(&name(n), Bytes::new()).await.unwrap();

@@ -49,7 +49,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::pace::RateLimiter;
-use access::{CreateResult, ObjectAccess, RetryPolicy};
+use access::{Access, CreateResult, RetryPolicy};
 pub use data_format::NEWEST_DATA_FORMAT;
 use directory::DirectoryStore;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
@@ -96,9 +96,9 @@ struct Inner {
     /// Set for a reader, which may use older data keys. It gets the warning about that.
     older_keys: Option<fn(&str)>,
     /// Access to the objects as they are stored.
-    stored: OnceCell<ObjectAccess>,
+    stored: OnceCell<Access>,
     /// Access that decrypts them, if they are encrypted.
-    access: OnceCell<ObjectAccess>,
+    access: OnceCell<Access>,
     /// Maximum rate of downloads in bytes per second.
     max_rate: Option<u64>,
     retrier: Option<Arc<ReadRetrier>>,
@@ -292,7 +292,7 @@ impl Repository {
     /// # Errors
     /// `NoRepository` if the repository is a directory that does not exist; `NoKey`, `WrongKey` or `NotEncrypted`; or an
     /// error of the store.
-    pub fn access(&self) -> BoxFuture<'_, Result<ObjectAccess>> {
+    pub fn access(&self) -> BoxFuture<'_, Result<Access>> {
         Box::pin(async move {
             if let Some(access) = self.inner.access.get() {
                 return Ok(access.clone());
@@ -312,7 +312,7 @@ impl Repository {
     }
 
     /// Returns access to the objects as they are stored.
-    pub(crate) async fn stored(&self, write: bool) -> Result<ObjectAccess> {
+    pub(crate) async fn stored(&self, write: bool) -> Result<Access> {
         // No upload creates the directory, which may have been removed since it was opened.
         if let (true, Location::Directory(dir)) = (write && self.inner.stored.initialized(), &self.inner.location) {
             self.directory(dir.clone(), write).await?;
@@ -322,7 +322,7 @@ impl Repository {
                 Location::Store(store) => (Arc::clone(store), None),
                 Location::Directory(dir) => (self.directory(dir.clone(), write).await?, Some(dir.as_path().into())),
             };
-            let mut access = ObjectAccess::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
+            let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
             access.env = Arc::new(self.inner.env.clone());
             access.retrier.clone_from(&self.inner.retrier);
             if let Some(past) = &self.inner.past {
@@ -408,7 +408,7 @@ impl Repository {
         Ok(())
     }
 
-    async fn create(&self, stored: &ObjectAccess, cluster: ClusterId) -> Result<()> {
+    async fn create(&self, stored: &Access, cluster: ClusterId) -> Result<()> {
         // The data keys must exist before the document that says that everything is encrypted.
         let (format, cipher) = match &self.inner.key {
             Some(key) => {
@@ -486,16 +486,12 @@ pub fn copy_variables() -> Vec<(String, String)> {
 }
 
 /// Downloads and decodes a document.
-pub(crate) async fn read_document<D: Document>(access: &ObjectAccess, name: &ObjectName) -> Result<D> {
+pub(crate) async fn read_document<D: Document>(access: &Access, name: &ObjectName) -> Result<D> {
     D::decode(name, &access.get(name, DOCUMENT_BYTES_MAX as u64).await?)
 }
 
 /// Creates a document. If a different one exists already under this name, returns that one.
-pub(crate) async fn create_document<D: Document>(
-    access: &ObjectAccess,
-    name: &ObjectName,
-    doc: &D,
-) -> Result<Option<D>> {
+pub(crate) async fn create_document<D: Document>(access: &Access, name: &ObjectName, doc: &D) -> Result<Option<D>> {
     match access.create(name, Bytes::from(doc.encode(name)?)).await? {
         CreateResult::Done => Ok(None),
         CreateResult::Exists(bytes) => D::decode(name, &bytes).map(Some),

@@ -18,7 +18,7 @@ use object_store::{ClientOptions, HeaderValue, MultipartUpload, PutMultipartOpti
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::access::{CreateResult, ObjectAccess, in_time};
+use super::access::{Access, CreateResult, in_time};
 use super::encryption::ObjectEncryptor;
 use super::new_ulid;
 use crate::error::{Error, Result, StoreKind};
@@ -89,7 +89,7 @@ pub(crate) struct CachedSupportTest(tokio::sync::Mutex<Option<(ConditionalMultip
 
 /// An upload in parts. End it with [`MultipartWriter::complete`] or [`MultipartWriter::abort`]: the store charges for parts that remain.
 pub(crate) struct MultipartWriter {
-    access: ObjectAccess,
+    access: Access,
     name: ObjectName,
     upload: Box<dyn MultipartUpload>,
     encryptor: Option<ObjectEncryptor>,
@@ -169,7 +169,7 @@ impl MultipartWriter {
     }
 }
 
-impl ObjectAccess {
+impl Access {
     /// Starts to upload an object that is named after its content. Unless `replace` is true, the upload is conditional
     /// where the store allows that, because a bucket that forbids overwriting denies all others.
     ///
@@ -189,7 +189,7 @@ impl ObjectAccess {
         Ok(MultipartWriter { access: self.clone(), name: *name, upload, encryptor, is_conditional, bytes: 0 })
     }
 
-    /// As [`ObjectAccess::create`], but over several connections if the object is large and the store is known not to
+    /// As [`Access::create`], but over several connections if the object is large and the store is known not to
     /// overwrite objects then.
     pub(crate) async fn create_large(&self, name: &ObjectName, bytes: Bytes) -> Result<CreateResult> {
         let is_large = bytes.len() > SINGLE_PUT_BYTES && !self.is_local();
@@ -210,7 +210,7 @@ impl ObjectAccess {
 
     /// Returns whether an upload in parts can overwrite an object. The first call tests that with an object of its own.
     pub async fn parts_condition(&self) -> ConditionalMultipartSupport {
-        let mut tested = self.transfers().tested.0.lock().await;
+        let mut tested = self.transfers().multipart_support.0.lock().await;
         match *tested {
             Some((found @ (ConditionalMultipartSupport::Enforced | ConditionalMultipartSupport::Ignored), _)) => {
                 return found;

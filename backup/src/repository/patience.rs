@@ -21,7 +21,7 @@ const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Time after which a read starts without a permit. The read that holds it may belong to a stream that nobody polls.
-const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of successful reads after which one more may run at once.
 const WIDEN_AFTER: u64 = 8;
 /// Failures are reported once they have lasted this long, and then at this interval.
@@ -36,7 +36,7 @@ pub(super) struct ReadRetrier {
     report: Report,
     has_answered: AtomicBool,
     /// Limits the number of reads that run at once.
-    turns: Semaphore,
+    permits: Semaphore,
     state: Mutex<State>,
 }
 
@@ -64,7 +64,7 @@ const fn is_refusal(e: &Error) -> bool {
 impl ReadRetrier {
     pub(super) fn new(stop: CancellationToken, report: Report) -> Self {
         let state = Mutex::new(State { width: REQUESTS_MAX, ..State::default() });
-        Self { stop, report, has_answered: AtomicBool::new(false), turns: Semaphore::new(REQUESTS_MAX), state }
+        Self { stop, report, has_answered: AtomicBool::new(false), permits: Semaphore::new(REQUESTS_MAX), state }
     }
 
     /// Whether a read has succeeded.
@@ -87,7 +87,7 @@ impl ReadRetrier {
         let mut first_failure = None;
         let mut has_credentials = false;
         loop {
-            let turn = self.turn().await;
+            let turn = self.acquire_permit().await;
             let error = match attempt().await {
                 Err(e) if e.is_transient() => e,
                 Err(e) if is_refusal(&e) && !has_credentials => {
@@ -116,14 +116,14 @@ impl ReadRetrier {
         }
     }
 
-    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.stop.run_until_cancelled(timeout(TURN_TIMEOUT, self.turns.acquire())).await?.ok()?.ok()
+    async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.stop.run_until_cancelled(timeout(PERMIT_TIMEOUT, self.permits.acquire())).await?.ok()?.ok()
     }
 
     /// Allows one read fewer than are running. Repermits the permit if it is the last one.
     fn narrow<'a>(&self, turn: SemaphorePermit<'a>) -> Option<SemaphorePermit<'a>> {
         let mut state = self.state.lock();
-        state.width -= self.turns.forget_permits(REQUESTS_MAX);
+        state.width -= self.permits.forget_permits(REQUESTS_MAX);
         if state.width == 1 {
             return Some(turn);
         }
@@ -138,7 +138,7 @@ impl ReadRetrier {
         state.successes += 1;
         if state.successes.is_multiple_of(WIDEN_AFTER) && state.width < REQUESTS_MAX {
             state.width += 1;
-            self.turns.add_permits(1);
+            self.permits.add_permits(1);
         }
     }
 

@@ -21,7 +21,7 @@ use ulid::Ulid;
 
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::{DELETE_TIMEOUT, ObjectAccess};
+use crate::repository::access::{Access, DELETE_TIMEOUT};
 use crate::repository::documents::{FORMAT, PinDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::{Repository, create_document, new_ulid, read_document};
@@ -53,7 +53,7 @@ pub struct Pin {
 
 #[derive(Debug)]
 struct PinState {
-    access: ObjectAccess,
+    access: Access,
     env: Env,
     /// The document of the first object.
     doc: PinDoc,
@@ -254,11 +254,7 @@ impl Pin {
 
 /// Deletes objects in a store that has no room for a pin, and returns its first refusal. Backups do not wait for this,
 /// so no backup may reuse the objects. Any pin stops it, unless that had expired at `now_us`.
-pub(crate) async fn delete_without_pin(
-    access: &ObjectAccess,
-    names: &[ObjectName],
-    now_us: u64,
-) -> Result<Option<Error>> {
+pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], now_us: u64) -> Result<Option<Error>> {
     let any = || async {
         let (listed, _) = access.list(ListingScope::Pins).await?;
         find(access, live(&listed, now_us).into_values().collect(), |_| true).await
@@ -268,7 +264,7 @@ pub(crate) async fn delete_without_pin(
 
 /// Deletes objects in batches, until `other` returns a pin.
 async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
-    access: &ObjectAccess,
+    access: &Access,
     names: &[ObjectName],
     other: impl Fn() -> F,
 ) -> Result<Option<Error>> {
@@ -286,11 +282,7 @@ async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
 }
 
 /// Returns the first of `pins` that still exists and `matters`.
-async fn find(
-    access: &ObjectAccess,
-    pins: Vec<ObjectName>,
-    matters: impl Fn(&PinDoc) -> bool,
-) -> Result<Option<PinDoc>> {
+async fn find(access: &Access, pins: Vec<ObjectName>, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
     for name in pins {
         match read_document::<PinDoc>(access, &name).await {
             Ok(doc) if matters(&doc) => return Ok(Some(doc)),
@@ -322,7 +314,7 @@ fn not_ended<'a>(listed: impl Iterator<Item = &'a ListedObject>) -> BTreeMap<u12
 }
 
 /// Whether a prune is running, or has died in the last days.
-pub(crate) async fn has_unfinished_prune(access: &ObjectAccess) -> Result<bool> {
+pub(crate) async fn has_unfinished_prune(access: &Access) -> Result<bool> {
     let listed = access.list_after(ListingScope::Pins, ObjectName::Pin(Ulid::from_parts(PRUNES_FROM - 1, 0))).await?;
     // Older releases name all their pins like those of prunes.
     for name in not_ended(listed.iter()).into_values() {

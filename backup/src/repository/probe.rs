@@ -15,7 +15,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 use ulid::Ulid;
 
-use super::access::{ObjectAccess, in_time};
+use super::access::{Access, in_time};
 use super::directory::missing;
 use super::failure::kind_of;
 use super::parts::ConditionalMultipartSupport;
@@ -110,7 +110,7 @@ impl Repository {
 }
 
 /// Tests that a listing starts after a given name, and is in order.
-async fn test_order(access: &ObjectAccess, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
+async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
     // A store may list in the order of creation.
     for name in [third, first, second] {
         access.create(name, Bytes::from_static(b"order")).await?;
@@ -128,7 +128,7 @@ async fn test_order(access: &ObjectAccess, [first, second, third, _]: &[ObjectNa
 }
 
 /// Uploads an object in the way of a large table.
-async fn test_parts(access: &ObjectAccess, name: &ObjectName) -> Result<()> {
+async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
     let uploaded = async {
         let mut parts = access.put_content_parts(name, false).await?;
         parts.send_all(Bytes::from_static(b"parts")).await?;
@@ -142,7 +142,7 @@ async fn test_parts(access: &ObjectAccess, name: &ObjectName) -> Result<()> {
 }
 
 /// Tries to overwrite and to delete test objects.
-async fn test_rights(access: &ObjectAccess, names: &[ObjectName; 4]) -> Result<StorePermissions> {
+async fn test_rights(access: &Access, names: &[ObjectName; 4]) -> Result<StorePermissions> {
     let is_allowed = |result: Result<()>| match result {
         Err(e) if e.is_transient() => Err(e),
         result => Ok(result.is_ok()),
@@ -156,20 +156,20 @@ async fn test_rights(access: &ObjectAccess, names: &[ObjectName; 4]) -> Result<S
 ///
 /// # Errors
 /// `Probe` if objects can be overwritten, or an error of the store.
-pub(crate) async fn probe(access: &ObjectAccess, env: &Env) -> Result<()> {
+pub(crate) async fn probe(access: &Access, env: &Env) -> Result<()> {
     let id = new_ulid(env);
     let result = run_tests(access, id, &*env.rng).await;
     access.discard(&ObjectName::Probe(id)).await;
     result
 }
 
-async fn create(access: &ObjectAccess, name: &ObjectName, body: Bytes) -> object_store::Result<()> {
+async fn create(access: &Access, name: &ObjectName, body: Bytes) -> object_store::Result<()> {
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     in_time(0, access.store().put_opts(&name.path(), PutPayload::from(body), options)).await.map(drop)
 }
 
 /// Creates a test object several times at once. Returns the content of the only one that succeeded.
-async fn race(access: &ObjectAccess, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
+async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
     let mut pauses = access.policy.pauses();
     for attempt in 1.. {
         let results = join_all(bodies.iter().map(|b| create(access, name, b.clone()))).await;
@@ -203,17 +203,17 @@ async fn race(access: &ObjectAccess, name: &ObjectName, bodies: &[Bytes]) -> Res
 }
 
 /// The proof that objects are not safe in this store.
-fn overwrites(access: &ObjectAccess, what: &str) -> Error {
+fn overwrites(access: &Access, what: &str) -> Error {
     Error::Probe { url: access.url().to_owned(), what: what.to_owned() }
 }
 
 /// Another error of the store. Its operator may correct that.
-fn unfit(access: &ObjectAccess, name: &ObjectName, what: &str) -> Error {
+fn unfit(access: &Access, name: &ObjectName, what: &str) -> Error {
     let remedy = "use another store or another kind of bucket, or bypass a cache in front of it";
     access.error_text("use", name, what, StoreKind::Unsupported).or_remedy(Some(remedy))
 }
 
-async fn run_tests(access: &ObjectAccess, id: Ulid, rng: &dyn Rng) -> Result<()> {
+async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
     let name = &ObjectName::Probe(id);
     let body = |n: u8| Bytes::from(format!("mainstay probe {n} {:016x}", rng.next_u64()));
     let found = race(access, name, &(0..RACERS).map(body).collect::<Vec<_>>()).await?;
@@ -249,7 +249,7 @@ const fn is_permanent(kind: StoreKind) -> bool {
 }
 
 /// Returns the time of a request that transfers nothing. It is the median of three, because one may open a connection.
-pub(crate) async fn latency(access: &ObjectAccess, env: &Env) -> Result<Duration> {
+pub(crate) async fn latency(access: &Access, env: &Env) -> Result<Duration> {
     let mut times = [Duration::ZERO; 3];
     for time in &mut times {
         let started = env.clock.monotonic();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, DOCUMENT_BYTES_MAX, Document};
 use crate::repository::listing::ListedObject;
 use crate::repository::read_document;
@@ -27,7 +27,7 @@ pub struct DocumentCache {
 impl DocumentCache {
     /// Returns a document. Downloads it unless it was read before with the same size and time. Those differ if the
     /// repository was replaced.
-    pub(crate) async fn read<D: Document>(&self, access: &ObjectAccess, listed: ListedObject) -> Result<D> {
+    pub(crate) async fn read<D: Document>(&self, access: &Access, listed: ListedObject) -> Result<D> {
         let known = self.documents.lock().get(&listed).cloned();
         if let Some(bytes) = known {
             return D::decode(&listed.name, &bytes);
@@ -43,7 +43,7 @@ impl DocumentCache {
     }
 
     /// Returns the summary of a base backup. Downloads its document unless that was read with the same size and time.
-    pub(crate) async fn read_summary(&self, access: &ObjectAccess, listed: ListedObject) -> Result<BaseSummary> {
+    pub(crate) async fn read_summary(&self, access: &Access, listed: ListedObject) -> Result<BaseSummary> {
         let known = self.summaries.lock().get(&listed).copied();
         if let Some(summary) = known {
             return Ok(summary);

@@ -9,7 +9,7 @@ use mainstay_tasks::blocking;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
-use super::access::{DELETE_TIMEOUT, ObjectAccess, with_timeout};
+use super::access::{Access, DELETE_TIMEOUT, with_timeout};
 use super::{Location, Repository, new_ulid};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -103,6 +103,6 @@ impl ScratchPrefix {
     }
 }
 
-async fn list(access: &ObjectAccess, prefix: Option<&Path>) -> Result<Vec<ObjectMeta>> {
+async fn list(access: &Access, prefix: Option<&Path>) -> Result<Vec<ObjectMeta>> {
     access.read_small("list", "the prefix", || access.store().list(prefix).try_collect()).await
 }

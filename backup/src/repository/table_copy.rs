@@ -15,7 +15,7 @@ use mainstay_tasks::blocking;
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::ranges;
 
@@ -84,7 +84,7 @@ impl DownloadFile {
 
 /// Downloads the table with this hash and size into the new file `path`, verifies it and syncs it.
 pub(crate) async fn download_table(
-    access: &ObjectAccess,
+    access: &Access,
     fs: Arc<dyn Fs>,
     (path, sync_policy): (&Path, SyncPolicy),
     blake3: ContentHash,
@@ -105,7 +105,7 @@ pub(crate) async fn download_table(
 }
 
 /// Reads a range that a table must have.
-pub(crate) async fn read_range(access: &ObjectAccess, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
+pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
     let name = ObjectName::Table(table.blake3);
     match access.get_range(&name, range.clone()).await {
         Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
@@ -116,7 +116,7 @@ pub(crate) async fn read_range(access: &ObjectAccess, table: &TableRef, range: R
 }
 
 /// Checks that an object exists and has this size.
-pub(crate) async fn check_size(access: &ObjectAccess, name: &ObjectName, bytes: u64) -> Result<()> {
+pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -> Result<()> {
     match access.size(name).await? {
         Some(found) if found == bytes => Ok(()),
         Some(found) => Err(Error::damaged(name, format!("it has {found} bytes instead of {bytes}"))),
@@ -127,7 +127,7 @@ pub(crate) async fn check_size(access: &ObjectAccess, name: &ObjectName, bytes: 
 /// Reads `bytes` of an object, many parts at once, and verifies its hash. Writes it to the file `to`, if there is one.
 /// All calls for one repository share a limit on their memory.
 pub(crate) async fn read_content(
-    access: &ObjectAccess,
+    access: &Access,
     name: &ObjectName,
     blake3: ContentHash,
     bytes: u64,

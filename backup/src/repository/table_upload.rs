@@ -14,14 +14,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
-use crate::repository::access::{CreateResult, ObjectAccess};
+use crate::repository::access::{Access, CreateResult};
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::parts::{MultipartWriter, PART_BYTES, SINGLE_PUT_BYTES};
 
 /// Number of calls of [`upload_table`] to run at the same time. They share a limit on their memory. A local directory gets one
 /// at a time: it may be on the disk of a node, whose writes wait for each sync of another file.
-pub(crate) const fn parallel_tables(access: &ObjectAccess) -> usize {
+pub(crate) const fn parallel_tables(access: &Access) -> usize {
     if access.is_local() { 1 } else { TABLES_MAX }
 }
 
@@ -32,7 +32,7 @@ pub(crate) const fn parallel_tables(access: &ObjectAccess) -> usize {
 /// `Damaged` if the file does not have its hash, or if an object that may not be replaced differs; or an error of the
 /// store or the file.
 pub(crate) async fn upload_table<F: Future<Output = ()>>(
-    access: &ObjectAccess,
+    access: &Access,
     fs: Arc<dyn Fs>,
     files: &CheckpointFiles,
     name: &ObjectName,
@@ -46,19 +46,14 @@ pub(crate) async fn upload_table<F: Future<Output = ()>>(
 }
 
 /// As [`upload_table`], for a table in the repository `from`.
-pub(crate) async fn transfer_table(
-    from: &ObjectAccess,
-    to: &ObjectAccess,
-    table: &TableRef,
-    replace: bool,
-) -> Result<()> {
+pub(crate) async fn transfer_table(from: &Access, to: &Access, table: &TableRef, replace: bool) -> Result<()> {
     let name = ObjectName::Table(table.blake3);
     let open = async { Ok(Source::Object(from.clone(), table.blake3, Box::default())) };
     upload(to, open, &name, table.bytes, replace, |_| async {}).await
 }
 
 async fn upload<F: Future<Output = ()>>(
-    access: &ObjectAccess,
+    access: &Access,
     open: impl Future<Output = Result<Source>>,
     name: &ObjectName,
     bytes: u64,
@@ -91,7 +86,7 @@ async fn upload<F: Future<Output = ()>>(
 }
 
 async fn send_parts<F: Future<Output = ()>>(
-    access: &ObjectAccess,
+    access: &Access,
     reader: &mut TableReader,
     parts: &mut MultipartWriter,
     advance: impl Fn(u64) -> F,
@@ -122,7 +117,7 @@ async fn send_parts<F: Future<Output = ()>>(
 enum Source {
     File(Arc<Mutex<TableCopy>>),
     /// With the hash of the bytes so far.
-    Object(ObjectAccess, ContentHash, Box<blake3::Hasher>),
+    Object(Access, ContentHash, Box<blake3::Hasher>),
 }
 
 /// Reads a table from its start, and verifies it.

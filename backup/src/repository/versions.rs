@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mainstay_engine::CommitTs;
 
-use super::access::{ObjectAccess, in_time, with_timeout};
+use super::access::{Access, in_time, with_timeout};
 use super::{Inner, Location, Repository};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -170,7 +170,7 @@ impl Repository {
     }
 
     /// Returns access that knows the versions up to the time of this repository, unless its store has none. It never waits for the store.
-    pub(crate) async fn versions(&self) -> Option<ObjectAccess> {
+    pub(crate) async fn versions(&self) -> Option<Access> {
         let mut access =
             self.stored(false).await.ok()?.with_past(self.past(self.as_of().unwrap_or(CommitTs(u64::MAX)))?);
         access.retrier = None;
@@ -178,7 +178,7 @@ impl Repository {
     }
 
     /// Fails for a bucket without versions, which would list its current objects instead.
-    pub(super) async fn check_versioning(&self, access: &ObjectAccess) -> Result<()> {
+    pub(super) async fn check_versioning(&self, access: &Access) -> Result<()> {
         let Some(versions) = &self.inner.versions else { return Ok(()) };
         match access.with_retries("read", "the versioning", || in_time(0, versions.versioning())).await? {
             Versioning::Enabled | Versioning::Suspended => Ok(()),

@@ -48,11 +48,11 @@ pub fn plan_seed(repository: &Repository, mut whole: RestorePlan) -> BoxFuture<'
         if whole.base.is_empty() {
             return Err(Error::NoBase { timeline: whole.timeline });
         }
-        let first = whole.pieces.iter().find(|slice| slice.name.timeline == whole.landing_timeline);
+        let first = whole.slices.iter().find(|slice| slice.name.timeline == whole.landing_timeline);
         if let Some(first) = first.filter(|_| whole.base.timeline != whole.landing_timeline) {
             return plan(repository, Target::Lsn(first.from), Some(whole.timeline)).await;
         }
-        whole.pieces = Vec::new();
+        whole.slices = Vec::new();
         whole.records = 0;
         whole.landing_lsn = whole.base.at.lsn;
         whole.landing_ts = whole.base.at.ts;
@@ -172,16 +172,16 @@ impl ArchiveTail {
     /// Lists the log objects after `after`. Returns `None` if there are none.
     async fn list(&mut self, after: Lsn) -> Result<Option<Batch>> {
         self.listed_at = Instant::now();
-        let (pieces, is_all) = match self.poll(after).await? {
+        let (slices, is_all) = match self.poll(after).await? {
             Some(found) => found,
             None => self.list_all(after.next()).await?,
         };
-        let Some(last) = pieces.last() else { return Ok(None) };
+        let Some(last) = slices.last() else { return Ok(None) };
         self.listed_end = if is_all { last.to } else { last.to.max(self.listed_end) };
         self.has_last = true;
         let access = self.repository.access().await?;
         self.repository.check_format(&access).await?;
-        Ok(Some(Batch { objects: fetch_ahead(access, pieces), next: after.next(), is_all }))
+        Ok(Some(Batch { objects: fetch_ahead(access, slices), next: after.next(), is_all }))
     }
 
     /// Looks for new log objects with one listing. Returns `None` if it shows anything unusual.
@@ -203,8 +203,8 @@ impl ArchiveTail {
             return Ok(Some((Vec::new(), true)));
         }
         let archive = TimelineArchive { objects, ..self.load_epochs(next).await? };
-        let (pieces, missing) = archive.cover(self.timeline, next, Lsn::MAX);
-        Ok((missing.is_empty() && !pieces.is_empty()).then_some((pieces, true)))
+        let (slices, missing) = archive.cover(self.timeline, next, Lsn::MAX);
+        Ok((missing.is_empty() && !slices.is_empty()).then_some((slices, true)))
     }
 
     /// Lists the log of each epoch from `next` on. A standby that is far behind gets a part of it.
@@ -215,15 +215,15 @@ impl ArchiveTail {
             let end = archived_lsn_with(&self.repository, self.cluster, self.timeline, Lsn::ZERO, &self.documents);
             self.listed_end = split_object_error(end.await)?.ok().flatten().unwrap_or(listed);
         }
-        let (mut pieces, missing) = archive.cover(self.timeline, next, listed);
+        let (mut slices, missing) = archive.cover(self.timeline, next, listed);
         if let Some(gap) = missing.first() {
-            pieces.retain(|p| p.to < gap.first);
+            slices.retain(|p| p.to < gap.first);
         }
         // Objects with unknown names may contain the next records.
         let is_all = missing.is_empty() && archive.unknown.is_empty();
         if !is_all {
             self.newest = None;
-            if pieces.is_empty() {
+            if slices.is_empty() {
                 return Err(if missing.is_empty() {
                     Error::UnknownNames(archive.unknown)
                 } else {
@@ -231,7 +231,7 @@ impl ArchiveTail {
                 });
             }
         }
-        Ok((pieces, is_all && listed == Lsn::MAX))
+        Ok((slices, is_all && listed == Lsn::MAX))
     }
 
     async fn load_epochs(&mut self, from: Lsn) -> Result<TimelineArchive> {

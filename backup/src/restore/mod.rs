@@ -37,7 +37,7 @@ use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{TableId, TableRef};
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::table_copy::{SyncPolicy, download_table};
@@ -210,7 +210,7 @@ async fn with_pin<T, F: Future<Output = Result<T>>>(
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
-    build: impl FnOnce(ObjectAccess, bool) -> F,
+    build: impl FnOnce(Access, bool) -> F,
 ) -> Result<T> {
     let is_past = repository.as_of().is_some();
     if is_past && (options.instant || options.standby) {
@@ -260,7 +260,7 @@ async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Futu
 
 async fn build(
     repository: &Repository,
-    access: ObjectAccess,
+    access: Access,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
@@ -272,7 +272,7 @@ async fn build(
     let point = (options.instant && !plan.base.is_empty()).then(|| remote::point_name(env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
     let (store_env, start) = unless_stopped(options, dir, prepare).await?;
-    let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();
+    let log_bytes: u64 = start.slices.iter().map(|p| p.bytes).sum();
     let fetched = env.clock.monotonic();
     let (store, records) = restore.replay_all(store_env, start).await?;
     let replayed = env.clock.monotonic();
@@ -320,7 +320,7 @@ async fn keep_tables(repository: &Repository, restore_point: &str, plan: &Restor
 
 struct Restore<'a> {
     repository: &'a Repository,
-    access: &'a ObjectAccess,
+    access: &'a Access,
     env: &'a Env,
     plan: &'a RestorePlan,
     /// The directory that the user has named.
@@ -347,7 +347,7 @@ async fn destination_for(
 impl<'a> Restore<'a> {
     fn new(
         repository: &'a Repository,
-        access: &'a ObjectAccess,
+        access: &'a Access,
         plan: &'a RestorePlan,
         dir: &'a Path,
         destination: &Destination,
@@ -370,7 +370,7 @@ impl<'a> Restore<'a> {
         if has_replay {
             start = self.resume(&env).await?.unwrap_or(start);
         }
-        self.check_space(&start.pieces).await?;
+        self.check_space(&start.slices).await?;
         if restore_point.is_none() {
             self.fetch_tables(&base.tables, &self.fetch_progress(base.tables.iter().copied())).await?;
         }

@@ -140,7 +140,8 @@ pub struct RestorePlan {
     /// The base backup to start from. It [is empty](BaseDoc::is_empty) if the log is replayed from the first record.
     pub base: BaseDoc,
     /// The log objects to replay, in order, without gap or overlap.
-    pub pieces: Vec<LogSlice>,
+    #[serde(rename = "pieces")]
+    pub slices: Vec<LogSlice>,
     /// Number of records to replay.
     pub records: u64,
     /// Epoch of the new timeline's first record. It is higher than any epoch in the repository.
@@ -195,7 +196,7 @@ impl RestorePlan {
     #[must_use]
     pub fn fetch_bytes(&self) -> u64 {
         let base = self.bytes_of(|_| true).saturating_add(self.base.manifest.bytes);
-        self.pieces.iter().map(|p| p.bytes).fold(base, u64::saturating_add)
+        self.slices.iter().map(|p| p.bytes).fold(base, u64::saturating_add)
     }
 
     pub(crate) fn bytes_of(&self, is_chosen: impl Fn(&TableRef) -> bool) -> u64 {
@@ -212,9 +213,9 @@ impl fmt::Display for RestorePlan {
         } else {
             writeln!(f, "  base      {} at LSN {} ({})", self.base.id, self.base.at.lsn, utc(self.base.at.ts))?;
         }
-        let (tables, objects) = (self.base.tables.len(), self.pieces.len());
+        let (tables, objects) = (self.base.tables.len(), self.slices.len());
         if self.prefix.is_some() {
-            let bytes: u64 = self.pieces.iter().map(|p| p.bytes).sum();
+            let bytes: u64 = self.slices.iter().map(|p| p.bytes).sum();
             writeln!(
                 f,
                 "  fetch     keys with the prefix from {}, and {} of {}",
@@ -318,7 +319,7 @@ impl RestorePlan {
             planner.avoid(error);
         }
         let resolved = ResolvedTarget {
-            answer: self.answer,
+            target_match: self.answer,
             target: self.target.clone(),
             warnings: self.problems.clone(),
             notes: self.notes.clone(),

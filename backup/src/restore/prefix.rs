@@ -23,7 +23,7 @@ use super::{Restore, RestoreOptions, unless_stopped, with_fallback, with_pin};
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::{TABLES_MAX, ranges};
 use crate::repository::table_copy::read_range;
@@ -79,7 +79,7 @@ pub fn restore_keys<'a>(
 
 async fn build(
     repository: &Repository,
-    access: ObjectAccess,
+    access: Access,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
@@ -102,7 +102,7 @@ async fn build(
         Ok(excerpt)
     };
     let (excerpt, _) = restore.replay(ReplayStart::at_base(plan, manifest), create).await?;
-    let bytes = read_bytes + bytes + plan.pieces.iter().map(|slice| slice.bytes).sum::<u64>();
+    let bytes = read_bytes + bytes + plan.slices.iter().map(|slice| slice.bytes).sum::<u64>();
     Ok(RestoredKeys { excerpt, destination, fs: Arc::clone(&env.fs), bytes })
 }
 

@@ -54,14 +54,14 @@ impl Restore<'_> {
         start: ReplayStart,
         create: impl FnOnce(Option<&[u8]>) -> Result<S> + Send + 'static,
     ) -> Result<(S, u64)> {
-        let ReplayStart { manifest, position, records, pieces } = start;
+        let ReplayStart { manifest, position, records, slices } = start;
         let (plan, cluster) = (self.plan, self.plan.cluster);
         let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
         let mut working = spawn_blocking(move || {
             let replayer = Replayer { cluster, last, store: create(manifest.as_deref())?, records };
             replayer.check_start(position).map(|()| replayer)
         });
-        let mut objects = fetch_ahead(self.access.clone(), pieces).fuse();
+        let mut objects = fetch_ahead(self.access.clone(), slices).fuse();
         let chunk_bytes = self.options.engine.memtable_bytes / CHUNKS_PER_MEMTABLE;
         loop {
             let report =

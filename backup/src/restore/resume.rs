@@ -27,20 +27,20 @@ pub(super) struct ReplayStart {
     /// Number of the plan's records up to there.
     pub(super) records: u64,
     /// The log after it.
-    pub(super) pieces: Vec<LogSlice>,
+    pub(super) slices: Vec<LogSlice>,
 }
 
 impl ReplayStart {
     pub(super) fn at_base(plan: &RestorePlan, manifest: Option<Vec<u8>>) -> Self {
-        Self { manifest, position: plan.base.at.into(), records: 0, pieces: plan.pieces.clone() }
+        Self { manifest, position: plan.base.at.into(), records: 0, slices: plan.slices.clone() }
     }
 
     fn after(plan: &RestorePlan, position: Position, manifest: Vec<u8>) -> Self {
-        let done = plan.pieces.iter().filter(|p| p.from <= position.lsn);
+        let done = plan.slices.iter().filter(|p| p.from <= position.lsn);
         let records = done.map(|p| p.to.min(position.lsn).0 - p.from.0 + 1).sum();
-        let left = plan.pieces.iter().filter(|p| p.to > position.lsn);
-        let pieces = left.map(|p| LogSlice { from: p.from.max(position.lsn.next()), ..*p }).collect();
-        Self { manifest: Some(manifest), position, records, pieces }
+        let left = plan.slices.iter().filter(|p| p.to > position.lsn);
+        let slices = left.map(|p| LogSlice { from: p.from.max(position.lsn.next()), ..*p }).collect();
+        Self { manifest: Some(manifest), position, records, slices }
     }
 }
 
@@ -76,7 +76,7 @@ impl Restore<'_> {
 
     /// Whether the plan replays a record with this position.
     async fn is_planned(&self, position: Position) -> Result<bool> {
-        let Some(slice) = self.plan.pieces.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
+        let Some(slice) = self.plan.slices.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
             return Ok(false);
         };
         Ok(fetch_positions(self.access, slice).await?.contains(&position))

@@ -13,7 +13,7 @@ use mainstay_engine::table::{Extents, extents_for_prefix};
 use super::remote::{END_BYTES, naming_table};
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::in_flight::TransferLimiter;
 use crate::repository::table_copy::read_range;
@@ -32,7 +32,7 @@ pub(crate) struct BaseSelection {
 }
 
 impl BaseSelection {
-    pub(crate) async fn of(access: &ObjectAccess, base: &BaseDoc, prefix: &str) -> Result<Self> {
+    pub(crate) async fn of(access: &Access, base: &BaseDoc, prefix: &str) -> Result<Self> {
         if base.is_empty() {
             return Ok(Self::default());
         }
@@ -64,7 +64,7 @@ fn length(ranges: &[Range<u64>]) -> u64 {
 }
 
 /// Returns the table, its needed bytes, and the number of bytes that were read.
-async fn needed(access: ObjectAccess, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
+async fn needed(access: Access, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
     let path = table_path(Path::new(""), table.id.0);
     let mut read: Vec<(u64, Bytes)> = Vec::new();
     let mut next = table.bytes.saturating_sub(END_BYTES)..table.bytes;

@@ -16,15 +16,15 @@ fn used_bytes(slice: &LogSlice) -> u64 {
 }
 
 impl Restore<'_> {
-    /// Fails unless the disk has room for the tables that are not there yet, and for the log in `pieces`. The log counts with
+    /// Fails unless the disk has room for the tables that are not there yet, and for the log in `slices`. The log counts with
     /// its compressed size, so the replay can need more.
-    pub(super) async fn check_space(&self, pieces: &[LogSlice]) -> Result<()> {
+    pub(super) async fn check_space(&self, slices: &[LogSlice]) -> Result<()> {
         let tables = self.plan.bytes_of(|t| !self.reused.contains(&t.id));
         // The log begins with a whole segment. After an instant restore, the node keeps its reserve while it fetches the tables.
         let engine = &self.options.engine;
         let node =
             engine.segment_bytes.saturating_add(if self.options.instant { engine.disk_reserve_bytes } else { 0 });
-        let needed = pieces.iter().map(used_bytes).fold(tables.saturating_add(node), u64::saturating_add);
+        let needed = slices.iter().map(used_bytes).fold(tables.saturating_add(node), u64::saturating_add);
         self.check_free(needed, if self.options.instant { " until all tables are fetched" } else { "" }).await
     }
 

@@ -20,7 +20,7 @@ use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::evidence::speed::{ROUND_TRIPS, RestoreSpeed, SAMPLE_BYTES, SAMPLE_OBJECTS};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::probe::latency;
@@ -37,14 +37,14 @@ const TRIAL_SECONDS: f64 = 3.0;
 const TRIAL_SPACE_PART: u64 = 16;
 
 /// Returns the row of at most [`SAMPLE_OBJECTS`] with the most bytes.
-fn densest(pieces: &[LogSlice]) -> &[LogSlice] {
+fn densest(slices: &[LogSlice]) -> &[LogSlice] {
     let (mut sum, mut best) = (0u64, (0, 0));
-    for (at, slice) in pieces.iter().enumerate() {
+    for (at, slice) in slices.iter().enumerate() {
         let first = (at + 1).saturating_sub(SAMPLE_OBJECTS);
-        sum = sum + slice.bytes - first.checked_sub(1).and_then(|left| pieces.get(left)).map_or(0, |left| left.bytes);
+        sum = sum + slice.bytes - first.checked_sub(1).and_then(|left| slices.get(left)).map_or(0, |left| left.bytes);
         best = best.max((sum, first));
     }
-    pieces.get(best.1..pieces.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
+    slices.get(best.1..slices.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
 }
 
 /// Takes elements until their size reaches `enough`.
@@ -90,11 +90,11 @@ pub fn predict<'a>(
         let time = download(&access, env, &chosen, dir).await?;
         let tables = start + scale(time, chosen.iter().map(|t| t.bytes).sum(), plan.bytes_of(|_| true));
 
-        let size = |pieces: &[LogSlice]| pieces.iter().map(|p| p.bytes).sum();
-        let pieces = sample(densest(&plan.pieces).iter().copied(), enough, |p| p.bytes);
-        let (done, started) = (size(&pieces), env.clock.monotonic());
-        let store = replay(&access, env, pieces, &dir.join("log"), &Options::default()).await?;
-        let log = scale(env.clock.monotonic().saturating_sub(started), done, size(&plan.pieces));
+        let size = |slices: &[LogSlice]| slices.iter().map(|p| p.bytes).sum();
+        let slices = sample(densest(&plan.slices).iter().copied(), enough, |p| p.bytes);
+        let (done, started) = (size(&slices), env.clock.monotonic());
+        let store = replay(&access, env, slices, &dir.join("log"), &Options::default()).await?;
+        let log = scale(env.clock.monotonic().saturating_sub(started), done, size(&plan.slices));
         let end = finish(env, store, dir, Identity { cluster: plan.cluster, timeline: plan.timeline }).await?;
         Ok((tables.max(reading.seconds), (tables + log).max(reading.seconds) + end.as_secs_f64()))
     })
@@ -135,17 +135,17 @@ pub fn measure<'a>(
         }
         let tables = download(&access, &env, &chosen, dir).await?;
 
-        let pieces = sample(densest(&plan.pieces).iter().copied(), SAMPLE_BYTES, |p| p.bytes);
-        let (objects, log_bytes) = (pieces.len() as u64, pieces.iter().map(|p| p.bytes).sum());
+        let slices = sample(densest(&plan.slices).iter().copied(), SAMPLE_BYTES, |p| p.bytes);
+        let (objects, log_bytes) = (slices.len() as u64, slices.iter().map(|p| p.bytes).sum());
         let started = env.clock.monotonic();
-        replay(&access, &env, pieces, &dir.join("log"), engine).await?;
+        replay(&access, &env, slices, &dir.join("log"), engine).await?;
         let log = env.clock.monotonic().saturating_sub(started);
         Ok(RestoreSpeed { table_bytes, tables, log_bytes, log, objects, latency })
     })
 }
 
 /// Downloads tables into `dir` and removes them again. Returns the time of the download.
-async fn download(access: &ObjectAccess, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
+async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
     let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
     blocking(move || fs.create_dir_all(&path).map_err(Error::io("create", &path))).await?;
     let started = env.clock.monotonic();
@@ -170,13 +170,13 @@ async fn download(access: &ObjectAccess, env: &Env, tables: &[TableRef], dir: &P
 
 /// Downloads log objects and replays them into a new engine in `dir`.
 async fn replay(
-    access: &ObjectAccess,
+    access: &Access,
     env: &Env,
-    pieces: Vec<LogSlice>,
+    slices: Vec<LogSlice>,
     dir: &Path,
     engine: &Options,
 ) -> Result<Option<Builder>> {
-    let mut objects = fetch_ahead(access.clone(), pieces);
+    let mut objects = fetch_ahead(access.clone(), slices);
     let mut replayed = None;
     while let Some((_, object)) = objects.try_next().await? {
         let before = replayed.take();

@@ -46,7 +46,7 @@ impl<'a> UnfinishedRestore<'a> {
         // Only the download has met the objects that are unusable.
         plan.problems.retain(|problem| !self.plan.problems.contains(problem));
         plan.problems.extend(self.plan.problems);
-        let start = ReplayStart { manifest: None, position: store.position(), records: 0, pieces: plan.pieces.clone() };
+        let start = ReplayStart { manifest: None, position: store.position(), records: 0, slices: plan.slices.clone() };
         let restore = Restore::new(repository, &access, &plan, dir, &destination, options);
         let (store, _) = restore.replay(start, |_| Ok(store)).await?;
         Ok(Self { repository, options, dir, plan, store, destination })

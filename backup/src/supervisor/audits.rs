@@ -74,7 +74,7 @@ pub enum AuditEvent {
 /// Receives the events of audits.
 pub trait AuditListener: std::fmt::Debug + Send + Sync {
     /// Reports an event to the operator. This must not block.
-    fn tell(&self, news: AuditEvent);
+    fn on_event(&self, news: AuditEvent);
 }
 
 /// Schedules and runs the audits of one repository, and keeps their status.
@@ -85,7 +85,7 @@ pub struct AuditScheduler {
     cluster: ClusterId,
     listener: Arc<dyn AuditListener>,
     auditor: tokio::sync::Mutex<Auditor>,
-    checked: Mutex<AuditStatus>,
+    status: Mutex<AuditStatus>,
     schedule: Mutex<Schedule>,
     /// The newest base backup that is known.
     pub(super) base: Mutex<Option<BaseRef>>,
@@ -109,7 +109,7 @@ impl AuditScheduler {
             cluster: writer.cluster,
             listener,
             auditor: Auditor::new(repository.clone(), writer, log).into(),
-            checked: Mutex::default(),
+            status: Mutex::default(),
             schedule: Mutex::default(),
             base: Mutex::default(),
             suspects: Mutex::default(),
@@ -119,14 +119,14 @@ impl AuditScheduler {
 
     /// Returns what the audits have found.
     #[must_use]
-    pub fn checked(&self) -> AuditStatus {
-        self.checked.lock().clone()
+    pub fn status(&self) -> AuditStatus {
+        self.status.lock().clone()
     }
 
     /// Whether there is damage that a new base backup would repair.
     #[must_use]
     pub fn needs_base(&self) -> bool {
-        self.checked.lock().damage.as_ref().is_some_and(|damage| damage.needs_base)
+        self.status.lock().damage.as_ref().is_some_and(|damage| damage.needs_base)
     }
 
     /// Whether it is time for the next audit.
@@ -137,7 +137,7 @@ impl AuditScheduler {
 
     /// Notes when an earlier owner has last found the repository intact.
     pub(super) fn inherit(&self, intact_at: Option<CommitTs>) {
-        self.checked.lock().intact_at = intact_at;
+        self.status.lock().intact_at = intact_at;
     }
 
     /// Lets the first audit wait for this time.
@@ -155,15 +155,15 @@ impl AuditScheduler {
         let (suspects, began) = (self.suspects.lock().clone(), self.repository.env().clock.wall());
         // The audit reports any other error of the keys.
         if let Ok(warning) = self.repository.key_warning(self.cluster).await {
-            self.checked.lock().old_key = warning;
+            self.status.lock().old_key = warning;
         }
         match auditor.run(archived, &suspects).await {
             Ok(audit) => self.report(audit, began),
             // The archiver says that, and another node is the primary.
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
-            Err(e) => self.checked.lock().error = Some(e.to_string()),
+            Err(e) => self.status.lock().error = Some(e.to_string()),
         }
-        let (AuditStatus { error, damage, .. }, now) = (self.checked(), self.repository.env().clock.monotonic());
+        let (AuditStatus { error, damage, .. }, now) = (self.status(), self.repository.env().clock.monotonic());
         let mut schedule = self.schedule.lock();
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
         schedule.next = now
@@ -176,7 +176,7 @@ impl AuditScheduler {
 
     fn report(&self, AuditResult { repaired, damage, size }: AuditResult, began: CommitTs) {
         let (url, now) = (self.repository.url(), self.repository.env().clock.wall());
-        let mut checked = self.checked.lock();
+        let mut checked = self.status.lock();
         let mut losses = Vec::new();
         if !repaired.is_empty() {
             let named = repaired.iter().take(NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
@@ -187,12 +187,13 @@ impl AuditScheduler {
         losses.extend(what(&damage).filter(|new| Some(new) != what(&checked.damage).as_ref()));
         if !losses.is_empty() {
             let text = losses.join("; ");
-            self.listener.tell(AuditEvent::Damaged(format!("repository {url}: {text}")));
+            self.listener.on_event(AuditEvent::Damaged(format!("repository {url}: {text}")));
             checked.last_loss = Some((now, text));
         }
         if damage.is_none() && (checked.damage.is_some() || !repaired.is_empty()) {
-            self.listener
-                .tell(AuditEvent::Repaired(format!("the data is protected again: {url} can restore the newest write")));
+            self.listener.on_event(AuditEvent::Repaired(format!(
+                "the data is protected again: {url} can restore the newest write"
+            )));
             self.repaired.notify_one();
         }
         if checked.damage.is_some() {

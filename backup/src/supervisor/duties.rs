@@ -169,7 +169,7 @@ impl<'a> DutyRunner<'a> {
     }
 
     async fn pause_after(&self, failed: Option<DueReason>) {
-        let damage = || self.owner.audits.checked().damage;
+        let damage = || self.owner.audits.status().damage;
         let before = damage();
         sleep(CHECK_INTERVAL).await;
         // Another base backup hardly helps before the damage changes.

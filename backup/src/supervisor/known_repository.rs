@@ -19,7 +19,7 @@ use crate::repository::Repository;
 use crate::timers::scaled;
 
 /// Time between two polls for whether the repository was created.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after the repository could not be remembered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
@@ -131,7 +131,7 @@ pub async fn recall(store: &Arc<Store>, role: RepositoryRole<'_>) -> bool {
 pub async fn remember(store: &Arc<Store>, epoch: Epoch, role: RepositoryRole<'_>) {
     let repository = role.repository();
     while !repository.exists() {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     loop {
         let is_there = match role.look_up(store).await {

@@ -244,9 +244,9 @@ impl Supervisor {
     pub async fn audit(&self) {
         let (archived, uploaded) = (self.archived.get(), self.status().uploaded);
         if archived > Lsn::ZERO && !matches!(self.fence.check().await, Err(Error::Fenced(_))) {
-            let before = self.audits.checked().at;
+            let before = self.audits.status().at;
             self.audits.run(archived).await;
-            let AuditStatus { at, damage, size, .. } = self.audits.checked();
+            let AuditStatus { at, damage, size, .. } = self.audits.status();
             if at != before {
                 *self.audited_size.lock() = size.map(|size| (size, uploaded));
             }

@@ -24,9 +24,9 @@ use crate::window::Missing;
 /// Asserts that the archive contains the records `1..=last`, and returns the ranges of its objects.
 async fn contiguous(store: &Arc<FaultStore>, last: u64) -> Vec<(u64, u64)> {
     let catalog = whole_catalog(store).await;
-    let (pieces, missing) = catalog.archive(T1).cover(T1, Lsn(1), Lsn(last));
+    let (slices, missing) = catalog.archive(T1).cover(T1, Lsn(1), Lsn(last));
     assert_eq!(missing, []);
-    pieces.iter().map(|p| (p.from.0, p.to.0)).collect()
+    slices.iter().map(|p| (p.from.0, p.to.0)).collect()
 }
 
 /// Returns the last LSN before the first gap.

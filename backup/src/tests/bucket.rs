@@ -17,7 +17,7 @@ use super::{archive_into, base, in_bucket, in_bucket_as, options, restore_latest
 use crate::error::{Error, StoreKind};
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::{ObjectAccess, RetryPolicy};
+use crate::repository::access::{Access, RetryPolicy};
 use crate::restore::plan::{Target, plan_with_versions};
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
 use crate::upkeep::prune::prune;
@@ -166,7 +166,7 @@ async fn a_lock_is_a_refusal_in_the_words_of_each_store() {
     let s3 = in_bucket(&bucket, "p").stored(false).await.unwrap();
     let azure = MicrosoftAzureBuilder::new().with_account("a").with_container_name("c").with_access_key("a2V5");
     let azure = azure.with_endpoint(bucket.endpoint()).with_allow_http(true).build().unwrap();
-    let azure = ObjectAccess::new(Arc::new(azure), "az://c".into(), RetryPolicy::default(), None);
+    let azure = Access::new(Arc::new(azure), "az://c".into(), RetryPolicy::default(), None);
     let of_s3: fn(&str) -> Answer = |code| {
         let name = ObjectName::Keys(1);
         let error = format!("<Error><Key>p/{name}</Key><Code>{code}</Code><Message>No.</Message></Error>");

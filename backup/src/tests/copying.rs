@@ -19,7 +19,7 @@ async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: CopyScope) ->
     copier.copy_log().await?;
     copier.copy_bases().await?;
     copier.check().await?;
-    Ok(progress.copied())
+    Ok(progress.stats())
 }
 
 /// A repository with two epochs and two base backups.

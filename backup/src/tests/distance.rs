@@ -53,13 +53,13 @@ fn megabytes_per_second(bytes: u64, since: Instant) -> f64 {
 /// Adds `count` log objects of this size that are not valid, and returns them.
 async fn junk(store: &FarStore, count: u64, bytes: usize) -> Vec<LogSlice> {
     let content = Bytes::from(vec![0; bytes]);
-    let mut pieces = Vec::new();
+    let mut slices = Vec::new();
     for lsn in (1..=count).map(Lsn) {
         let name = WalName::new(T1, Epoch(1), lsn, lsn);
         store.objects.put(&ObjectName::Wal(name).path(), content.clone().into()).await.unwrap();
-        pieces.push(LogSlice { name, bytes: bytes as u64, from: lsn, to: lsn });
+        slices.push(LogSlice { name, bytes: bytes as u64, from: lsn, to: lsn });
     }
-    pieces
+    slices
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,7 +71,7 @@ async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
     base(&repository, &history, 1, WRITER).await;
     let start = Instant::now();
     let plan = plan(&repository, Target::Latest, None).await.unwrap();
-    let objects = fetch_ahead(repository.access().await.unwrap(), plan.pieces.clone());
+    let objects = fetch_ahead(repository.access().await.unwrap(), plan.slices.clone());
     let fetched: Vec<_> = objects.map_ok(|(_, object)| object.header.name.last.0).try_collect().await.unwrap();
     assert_eq!(fetched, (2..=1001).collect::<Vec<_>>());
     assert_eq!(store.most.load(Ordering::Relaxed), REQUESTS_MAX as u64);
@@ -85,8 +85,8 @@ async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
 #[tokio::test(start_paused = true)]
 async fn a_day_of_log_objects_arrives_within_half_a_minute() {
     let store = FarStore::default();
-    let pieces = junk(&store, 2_880, 100_000).await;
-    let objects = fetch_ahead(store.repository().access().await.unwrap(), pieces);
+    let slices = junk(&store, 2_880, 100_000).await;
+    let objects = fetch_ahead(store.repository().access().await.unwrap(), slices);
     let start = Instant::now();
     assert_eq!(objects.count().await, 2_880, "an error must not end the stream");
     assert!(start.elapsed() < Duration::from_secs(1), "a thirtieth of a day took {:?}", start.elapsed());
@@ -96,9 +96,9 @@ async fn a_day_of_log_objects_arrives_within_half_a_minute() {
 async fn downloads_wait_for_a_slow_object_and_for_a_slow_reader() {
     for bytes in [1 << 20, 9 << 20] {
         let store = FarStore::default();
-        let pieces = junk(&store, 300, bytes).await;
-        *store.stuck.lock() = Some(ObjectName::Wal(pieces[20].name).path());
-        let mut objects = fetch_ahead(store.repository().access().await.unwrap(), pieces);
+        let slices = junk(&store, 300, bytes).await;
+        *store.stuck.lock() = Some(ObjectName::Wal(slices[20].name).path());
+        let mut objects = fetch_ahead(store.repository().access().await.unwrap(), slices);
         let mut read = 0;
         while tokio::time::timeout(Duration::from_secs(5), objects.next()).await.is_ok() {
             read += 1;
@@ -116,9 +116,9 @@ async fn nothing_times_out_on_a_slow_line_and_a_rate_limit_holds() {
     for (line, limit, bytes) in [(300_000, 0, 100_000), (300_000, 0, 1 << 20), (0, 1_000_000, 100_000)] {
         let store = FarStore::default();
         store.line.store(line, Ordering::Relaxed);
-        let pieces = junk(&store, 150, bytes).await;
+        let slices = junk(&store, 150, bytes).await;
         let access = store.repository().with_max_rate(limit).access().await.unwrap();
-        let mut objects = fetch_ahead(access, pieces);
+        let mut objects = fetch_ahead(access, slices);
         let start = Instant::now();
         while let Some(object) = objects.next().await {
             assert!(matches!(object, Err(crate::Error::Damaged { .. })), "{line} {bytes}: {object:?}");
@@ -149,8 +149,8 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
     let list = async |to: Lsn| {
         let mut archive = TimelineArchive { epochs: [(Epoch(1), epoch_doc(T1, 1, 1))].into(), ..<_>::default() };
         archive.list(&access, T1, Lsn(1), to).await.unwrap();
-        let (pieces, missing) = archive.cover(T1, Lsn(1), to);
-        (pieces.iter().map(|p| p.name).collect::<Vec<_>>(), missing.iter().map(|m| m.first).collect::<Vec<_>>())
+        let (slices, missing) = archive.cover(T1, Lsn(1), to);
+        (slices.iter().map(|p| p.name).collect::<Vec<_>>(), missing.iter().map(|m| m.first).collect::<Vec<_>>())
     };
     let start = Instant::now();
     assert!(list(all[7_999].last).await == (all[..8_000].to_vec(), vec![]));
@@ -203,9 +203,9 @@ async fn list_in_parts_and_whole(
     }
     let epochs = (1..5).zip(starts).map(|(epoch, start)| (Epoch(epoch), epoch_doc(T1, epoch, start))).collect();
     let (empty, access) = (TimelineArchive { epochs, ..<_>::default() }, store.repository().access().await.unwrap());
-    let records = |(pieces, missing): (Vec<LogSlice>, Vec<crate::window::Missing>)| {
+    let records = |(slices, missing): (Vec<LogSlice>, Vec<crate::window::Missing>)| {
         let found =
-            pieces.into_iter().flat_map(|slice| (slice.from.0..=slice.to.0).map(move |lsn| (lsn, Some(slice.name))));
+            slices.into_iter().flat_map(|slice| (slice.from.0..=slice.to.0).map(move |lsn| (lsn, Some(slice.name))));
         found.chain(missing.into_iter().flat_map(|gap| (gap.first.0..=gap.last.0).map(|lsn| (lsn, None))))
     };
     let (mut found, mut listed) = (BTreeMap::new(), Lsn::ZERO);

@@ -168,7 +168,7 @@ async fn nodes_that_merge_the_same_objects_with_stale_listings_lose_nothing() {
             b.unwrap_or_else(|e| panic!("{what}: {e}"));
             let left = world.log_objects().await;
             // A restore without a pin has a day to read what it planned to read. There are nine hours between two rounds.
-            for slice in planned.iter().rev().take(3).flat_map(|p| &p.pieces) {
+            for slice in planned.iter().rev().take(3).flat_map(|p| &p.slices) {
                 assert!(left.contains(&slice.name.to_string()), "{what}: {} is gone", slice.name);
             }
             world.check(seed + round, &what).await;
@@ -240,7 +240,7 @@ async fn a_long_archive_of_small_objects_becomes_short_while_the_epoch_continues
     // The objects that were merged still exist, but no new restore relies on them.
     for lsn in [101, 600, 1050, 1499] {
         let plan = plan(&repository(&world.store), Target::Lsn(Lsn(lsn)), None).await.unwrap();
-        assert!(plan.pieces.iter().all(|p| p.name.last.0 % 500 == 0), "{lsn}: {:?}", plan.pieces);
+        assert!(plan.slices.iter().all(|p| p.name.last.0 % 500 == 0), "{lsn}: {:?}", plan.slices);
     }
     world.pass(HOUR * 72);
     let pin = world.repository().pin("a test restores").await.unwrap();

@@ -10,7 +10,7 @@ use tempfile::{TempDir, tempdir};
 
 use crate::names::{ListingScope, ObjectName};
 use crate::owner::fence::is_newest;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::{Backups, Error, Repository};
 
 /// A view of a directory, as another machine has it with NFS.
@@ -35,7 +35,7 @@ fn url(dir: &TempDir) -> String {
     format!("file://{}", dir.path().display())
 }
 
-async fn access(dir: &TempDir) -> ObjectAccess {
+async fn access(dir: &TempDir) -> Access {
     Repository::open(&url(dir)).unwrap().stored(false).await.unwrap()
 }
 

@@ -70,7 +70,7 @@ async fn download(repository: &Repository) -> Result<usize> {
     let table =
         mainstay_engine::table::TableFile { id: first.id.0, bytes: first.bytes, blake3: first.blake3.0, entries: 1 };
     assert!(copy_table(repository, CLUSTER, &table, &dir.path().join("table"), |_| ()).await?);
-    Ok(fetch_ahead(repository.access().await?, plan.pieces).try_collect::<Vec<_>>().await?.len())
+    Ok(fetch_ahead(repository.access().await?, plan.slices).try_collect::<Vec<_>>().await?.len())
 }
 
 #[tokio::test(start_paused = true)]

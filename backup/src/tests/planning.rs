@@ -193,7 +193,7 @@ async fn each_timeline_restores_its_own_history() {
     let (store, histories) = four_timelines().await;
     for (timeline, history) in &histories {
         let p = plan(&repository(&store), Target::Latest, Some(*timeline)).await.unwrap();
-        let lsns: Vec<u64> = p.pieces.iter().flat_map(|p| p.from.0..=p.to.0).collect();
+        let lsns: Vec<u64> = p.slices.iter().flat_map(|p| p.from.0..=p.to.0).collect();
         assert_eq!(lsns, history.lsns()[5..], "timeline {timeline}");
         assert_eq!((p.landing_timeline, p.next_epoch.0), (*timeline, 5));
     }

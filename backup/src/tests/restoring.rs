@@ -108,7 +108,7 @@ async fn a_damaged_or_missing_object_fails_the_restore() {
     let (store, _) = archived().await;
     let root = tempfile::tempdir().unwrap();
     let p = plan(&repository(&store), Target::Latest, None).await.unwrap();
-    let mut objects: Vec<String> = p.pieces.iter().map(|p| p.name.to_string()).collect();
+    let mut objects: Vec<String> = p.slices.iter().map(|p| p.name.to_string()).collect();
     objects.extend(names(&store, "sst").await);
     objects.extend(names(&store, "manifest").await);
     for (i, name) in objects.iter().enumerate() {
@@ -134,7 +134,7 @@ async fn a_restore_that_differs_from_its_plan_fails() {
     let mut other_base = p.clone();
     other_base.base.at = Position { chain: Chain([1; 16]), ..history.position(10) }.into();
     let mut too_short = p.clone();
-    too_short.pieces.pop();
+    too_short.slices.pop();
     for (name, p) in [("other base", other_base), ("too short", too_short)] {
         let error = restore(&repository(&store), &p, &root.path().join(name)).await.unwrap_err();
         assert!(matches!(error, Error::Unverified(_)), "{name}: {error}");

@@ -69,7 +69,7 @@ async fn the_next_restore_continues_the_replay() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("data");
         interrupt(&store, &plan, &dir, instant).await;
-        remove(&store, &plan.pieces[1].name.to_string()).await;
+        remove(&store, &plan.slices[1].name.to_string()).await;
         let restored = execute(&repository(&store), &plan, &dir, &options(instant)).await.unwrap();
         assert_eq!((restored.lsn, restored.records), (Lsn(RECORDS), RECORDS - 10));
         check(&store, &dir, &history, RECORDS);

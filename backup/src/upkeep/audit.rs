@@ -27,7 +27,7 @@ use crate::evidence::speed::RestoreSize;
 use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
-use crate::repository::access::{ObjectAccess, ObjectState};
+use crate::repository::access::{Access, ObjectState};
 use crate::repository::documents::BaseDoc;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::table_copy::read_content;
@@ -187,9 +187,9 @@ impl Auditor {
         self.accept_gaps(&access, base.at.lsn).await?;
         let from = base.at.lsn.next();
         catalog.list_log(&access, timeline, from, archived).await?;
-        let (mut pieces, missing) = catalog.archive(timeline).cover(timeline, from, archived);
+        let (mut slices, missing) = catalog.archive(timeline).cover(timeline, from, archived);
         let of_base = RestoreSize { base_bytes: BaseInfo::from(&base).bytes, ..RestoreSize::default() };
-        *size = Some(pieces.iter().fold(of_base, |size, slice| size.with_log(slice.bytes, 1)));
+        *size = Some(slices.iter().fold(of_base, |size, slice| size.with_log(slice.bytes, 1)));
         let mut lost = Vec::new();
         for range in missing {
             match self.write_again(&access, range).await {
@@ -206,10 +206,10 @@ impl Auditor {
             return Ok(Some(damage));
         }
         let hole = lost.first().map(|m| (m.first, format!("it has lost LSN {}-{}", m.first, m.last)));
-        pieces.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
-        let Some((first, what)) = self.check_log(&access, &pieces, suspects).await?.or(hole) else { return Ok(None) };
+        slices.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
+        let Some((first, what)) = self.check_log(&access, &slices, suspects).await?.or(hole) else { return Ok(None) };
         // The object before may be unreadable, too. Only the base backup is known to be good then.
-        let before = pieces.iter().rfind(|p| p.to < first && p.to == p.name.last);
+        let before = slices.iter().rfind(|p| p.to < first && p.to == p.name.last);
         let end = match before {
             Some(slice) => fetch_header(&access, self.writer.cluster, &slice.name).await.ok().map(|h| h.end()),
             None => None,
@@ -220,7 +220,7 @@ impl Auditor {
     }
 
     /// Records the lost records before a base backup as a gap, so that readers neither wait for them nor report them again.
-    async fn accept_gaps(&mut self, access: &ObjectAccess, base: Lsn) -> Result<()> {
+    async fn accept_gaps(&mut self, access: &Access, base: Lsn) -> Result<()> {
         for missing in self.lost.iter().filter(|missing| missing.last <= base) {
             record_gap(&self.repository, access, &self.writer, *missing).await?;
         }
@@ -229,7 +229,7 @@ impl Auditor {
     }
 
     /// Archives missing records again. Returns false if the log no longer has them.
-    async fn write_again(&self, access: &ObjectAccess, missing: Missing) -> Result<bool> {
+    async fn write_again(&self, access: &Access, missing: Missing) -> Result<bool> {
         let Some(log) = &self.log else { return Ok(false) };
         let source = Arc::clone(log);
         let Some(mut prev) = blocking(move || position_at(&*source, missing.first.prev())).await? else {
@@ -256,7 +256,7 @@ impl Auditor {
     /// Checks the tables and the manifest of a base backup.
     async fn check_tables(
         &self,
-        access: &ObjectAccess,
+        access: &Access,
         base: &BaseDoc,
         suspects: &[ObjectName],
     ) -> Result<Option<RepositoryDamage>> {
@@ -285,18 +285,18 @@ impl Auditor {
     /// Checks some log objects. Returns the first record of one that is unusable, and why it is.
     async fn check_log(
         &self,
-        access: &ObjectAccess,
-        pieces: &[LogSlice],
+        access: &Access,
+        slices: &[LogSlice],
         suspects: &[ObjectName],
     ) -> Result<Option<(Lsn, String)>> {
         let is_suspect = |p: &LogSlice| suspects.contains(&ObjectName::Wal(p.name));
         // Lifecycle rules choose by age and by size.
         let likely =
-            [pieces.first(), pieces.iter().find(|p| p.bytes >= FREEZES_FROM), pieces.iter().max_by_key(|p| p.bytes)];
+            [slices.first(), slices.iter().find(|p| p.bytes >= FREEZES_FROM), slices.iter().max_by_key(|p| p.bytes)];
         let rng = &self.repository.env().rng;
-        let random = (0..SAMPLES).filter_map(|_| pieces.get(rng.next_u64().checked_rem(pieces.len() as u64)? as usize));
+        let random = (0..SAMPLES).filter_map(|_| slices.get(rng.next_u64().checked_rem(slices.len() as u64)? as usize));
         let mut chosen: Vec<_> =
-            likely.into_iter().flatten().chain(random).chain(pieces.iter().filter(|p| is_suspect(p))).collect();
+            likely.into_iter().flatten().chain(random).chain(slices.iter().filter(|p| is_suspect(p))).collect();
         chosen.sort_unstable_by_key(|p| p.from);
         chosen.dedup();
         for slice in chosen {
@@ -314,8 +314,8 @@ impl Auditor {
 }
 
 /// Says why an object of this size cannot be read, as the rest of a sentence.
-async fn problem_of(access: &ObjectAccess, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
-    Ok(match access.look_at(name).await? {
+async fn problem_of(access: &Access, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
+    Ok(match access.probe_state(name).await? {
         ObjectState::Readable(size) if size == bytes => None,
         ObjectState::Readable(_) => Some("has the wrong size"),
         ObjectState::Frozen => Some("is in cold storage (thaw it, or use a new URL)"),

@@ -28,7 +28,7 @@ use crate::catalog::timeline::record_gap;
 use crate::catalog::{Catalog, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseSummary, TimelineDoc};
 use crate::repository::listing::LIST_PAGE;
 use crate::repository::remembered::DocumentCache;
@@ -86,15 +86,15 @@ pub struct CopyProgress(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    copied: CopyStats,
+    stats: CopyStats,
     timelines: BTreeMap<TimelineId, TimelineCopyProgress>,
 }
 
 impl CopyProgress {
     /// Returns what was copied so far.
     #[must_use]
-    pub fn copied(&self) -> CopyStats {
-        self.0.lock().copied.clone()
+    pub fn stats(&self) -> CopyStats {
+        self.0.lock().stats.clone()
     }
 
     /// Returns the last record of a timeline that can be restored from the copy, as far as that is known.
@@ -115,7 +115,7 @@ impl CopyProgress {
     }
 
     fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut TimelineCopyProgress, &mut CopyStats)) {
-        let State { copied, timelines } = &mut *self.0.lock();
+        let State { stats: copied, timelines } = &mut *self.0.lock();
         change(timelines.entry(timeline).or_default(), copied);
     }
 }
@@ -125,8 +125,8 @@ impl CopyProgress {
 pub struct Copier {
     from: Repository,
     to: Repository,
-    source: ObjectAccess,
-    target: ObjectAccess,
+    source: Access,
+    target: Access,
     /// The newest timeline to copy.
     timeline: TimelineDoc,
     scope: CopyScope,
@@ -165,7 +165,7 @@ impl Copier {
             let chosen = choose_timeline(&source, &catalog, timeline).await?;
             check_whole(from, &catalog, timeline).await?;
             let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
-            check_places(from, to)?;
+            check_locations(from, to)?;
             to.prepare_for(catalog.repo.cluster).await?;
             let target = to.access().await?;
             check_distinct(from, to).await?;
@@ -399,7 +399,7 @@ impl Copier {
                 .map_or(true, |end| end == last),
             None => {
                 let is_later = |at: Position| at.lsn > last.lsn || at == last;
-                archive.named().any(|slice| slice.to >= last.lsn)
+                archive.listed_slices().any(|slice| slice.to >= last.lsn)
                     || source.bases_on(timeline).any(|b| is_later(b.at.into()))
             }
         };
@@ -414,7 +414,7 @@ impl Copier {
             Err(_) => return Ok(None),
             Ok(plan) => plan,
         };
-        let fork = match plan.pieces.last() {
+        let fork = match plan.slices.last() {
             Some(slice) => split_object_error(fetch_end(&self.target, doc.cluster, slice).await)?.ok(),
             None => Some(plan.base.at.into()),
         };
@@ -466,7 +466,7 @@ fn is_inside(outer: &Repository, inner: &Repository) -> bool {
 }
 
 /// Fails if the URLs alone show that one repository cannot be a copy of the other.
-fn check_places(from: &Repository, to: &Repository) -> Result<()> {
+fn check_locations(from: &Repository, to: &Repository) -> Result<()> {
     let refuse = |what: &str| Err(Error::NoCopy { url: to.url().to_owned(), what: what.to_owned() });
     if is_inside(from, to) || is_inside(to, from) {
         return refuse("one repository is inside the other");

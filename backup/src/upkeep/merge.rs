@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, WalName};
 use crate::owner::Fence;
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
 use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::pin::Pin;
@@ -34,9 +34,9 @@ use crate::timers::scaled;
 /// Maximum size of a small object in bytes.
 const SMALL_BYTES: u64 = 64 << 10;
 /// Minimum number of neighboring small objects to merge.
-const ROW_MIN: usize = 10;
+const GROUP_MIN: usize = 10;
 /// Maximum number of objects to merge into one. [`TimelineArchive::list`] relies on this limit.
-const ROW_MAX: usize = LIST_PAGE / 2;
+const GROUP_MAX: usize = LIST_PAGE / 2;
 /// Target size of the records in a merged object, in uncompressed bytes.
 const MERGED_BYTES: usize = 8 << 20;
 /// Age of a merged object at which the small ones are deleted. A restore that cannot create a pin has this time.
@@ -85,8 +85,8 @@ struct MergedObject {
 #[derive(Debug, Default)]
 struct Work {
     /// Groups of consecutive small objects that can be merged.
-    rows: Vec<Vec<WalName>>,
-    larges: Vec<MergedObject>,
+    groups: Vec<Vec<WalName>>,
+    merged: Vec<MergedObject>,
     /// First record of the objects that the next run must look at.
     unfinished: Option<Lsn>,
     /// Whether a merger that runs every hour would have done some of this work long ago.
@@ -102,7 +102,7 @@ fn age(now: CommitTs, written_us: u64) -> Duration {
 impl Work {
     /// Lists the objects of `epoch` from the record `from` on. `epochs` are those of the timeline.
     async fn list(
-        access: &ObjectAccess,
+        access: &Access,
         epochs: &TimelineArchive,
         writer: &WriterId,
         (epoch, from): (&EpochDoc, Lsn),
@@ -114,59 +114,59 @@ impl Work {
             listed.iter().filter_map(|l| Some((wal_object(l)?.0, l.written_us))).collect();
         let objects = listed.iter().filter_map(wal_object).collect();
         let archive = TimelineArchive { epochs: epochs.epochs.clone(), objects, ..TimelineArchive::default() };
-        let (mut pieces, _) = archive.cover(writer.timeline, from, Lsn::MAX);
+        let (mut slices, _) = archive.cover(writer.timeline, from, Lsn::MAX);
         // The last objects may be contained in one that was not listed.
         let mut ends: Vec<Lsn> = written.keys().map(|name| name.last).collect();
         ends.sort_unstable();
         let end = if listed.len() < max { None } else { ends.iter().nth_back(LIST_PAGE).copied() };
-        pieces.retain(|p| end.is_none_or(|end| p.to < end));
+        slices.retain(|p| end.is_none_or(|end| p.to < end));
         let mut part = Self::default();
-        part.find_larges(&pieces, &written);
-        let last_row = part.find_rows(&pieces);
+        part.find_merged(&slices, &written);
+        let last_row = part.find_groups(&slices);
         let row_start = last_row.first().map(|name| name.first);
         let recent =
             written.iter().filter(|(_, at)| age(now, **at) < 2 * scaled(COPIES_STAY)).map(|(name, _)| name.first).min();
         part.unfinished = recent;
         if let Some(end) = end {
-            let after = pieces.last().map_or(end, |p| p.to.next());
+            let after = slices.last().map_or(end, |p| p.to.next());
             part.next = Some(row_start.unwrap_or(after).max(from.next()));
         } else if archive.epoch_end(epoch.epoch) < Lsn::MAX {
-            part.rows.push(last_row);
+            part.groups.push(last_row);
         } else {
             // More objects will follow.
             part.unfinished = recent.into_iter().chain(row_start).min();
         }
-        part.rows.retain(|row| row.len() >= ROW_MIN);
-        let names = part.rows.iter().flatten().chain(part.larges.iter().map(|large| &large.name));
+        part.groups.retain(|row| row.len() >= GROUP_MIN);
+        let names = part.groups.iter().flatten().chain(part.merged.iter().map(|large| &large.name));
         part.is_overdue = names.filter_map(|name| written.get(name)).any(|at| age(now, *at) > scaled(OVERDUE));
         Ok(part)
     }
 
-    /// Finds the objects that contain others. `pieces` are those that readers use.
-    fn find_larges(&mut self, pieces: &[LogSlice], written: &BTreeMap<WalName, u64>) {
+    /// Finds the objects that contain others. `slices` are those that readers use.
+    fn find_merged(&mut self, slices: &[LogSlice], written: &BTreeMap<WalName, u64>) {
         let mut larges: BTreeMap<WalName, Vec<WalName>> = BTreeMap::new();
         for name in written.keys() {
-            let used = pieces.get(pieces.partition_point(|p| p.to < name.first)).map(|p| p.name);
+            let used = slices.get(slices.partition_point(|p| p.to < name.first)).map(|p| p.name);
             if let Some(large) = used.filter(|l| l != name && l.first <= name.first && name.last <= l.last) {
                 larges.entry(large).or_default().push(*name);
             }
         }
         let large =
             |(name, small)| MergedObject { name, written_us: written.get(&name).copied().unwrap_or(u64::MAX), small };
-        self.larges = larges.into_iter().map(large).collect();
+        self.merged = larges.into_iter().map(large).collect();
     }
 
-    /// Finds the groups of consecutive small objects. Returns the last group, which may continue after `pieces`.
-    fn find_rows(&mut self, pieces: &[LogSlice]) -> Vec<WalName> {
+    /// Finds the groups of consecutive small objects. Returns the last group, which may continue after `slices`.
+    fn find_groups(&mut self, slices: &[LogSlice]) -> Vec<WalName> {
         let mut row: Vec<WalName> = Vec::new();
-        for p in pieces {
+        for p in slices {
             let is_whole = (p.from, p.to) == (p.name.first, p.name.last);
-            // An object is merged again only when those that it contains are deleted, so that `ROW_MAX` limits their number.
+            // An object is merged again only when those that it contains are deleted, so that `GROUP_MAX` limits their number.
             let is_small =
-                is_whole && p.bytes <= SMALL_BYTES && self.larges.binary_search_by_key(&p.name, |l| l.name).is_err();
+                is_whole && p.bytes <= SMALL_BYTES && self.merged.binary_search_by_key(&p.name, |l| l.name).is_err();
             let continues = row.last().is_none_or(|last| last.last.next() == p.from);
-            if !is_small || !continues || row.len() == ROW_MAX {
-                self.rows.push(std::mem::take(&mut row));
+            if !is_small || !continues || row.len() == GROUP_MAX {
+                self.groups.push(std::mem::take(&mut row));
             }
             if is_small {
                 row.push(p.name);
@@ -234,7 +234,7 @@ impl Merger {
 
     /// Returns the LSN of a base backup before which an earlier merger has finished, or zero if the timeline has none. Such a merger
     /// was running at each base backup, and had deleted the copies from more than a day before.
-    async fn find_start(&self, access: &ObjectAccess) -> Result<Lsn> {
+    async fn find_start(&self, access: &Access) -> Result<Lsn> {
         let time = |listed: &ListedObject| match listed.name {
             ObjectName::Base(id) => CommitTs(id.timestamp_ms().saturating_mul(1000)),
             _ => CommitTs(0),
@@ -248,7 +248,7 @@ impl Merger {
     }
 
     /// Works on the log from the record `start` on. Returns whether it has done something that was overdue.
-    async fn run_from(&mut self, access: &ObjectAccess, start: Lsn, merged: &mut MergeStats) -> Result<bool> {
+    async fn run_from(&mut self, access: &Access, start: Lsn, merged: &mut MergeStats) -> Result<bool> {
         let WriterId { cluster, timeline, .. } = self.writer;
         let epochs = TimelineArchive::load(access, cluster, timeline, start, &self.documents).await?;
         let mut was_overdue = false;
@@ -262,8 +262,8 @@ impl Merger {
             loop {
                 let now = self.repository.env().clock.wall();
                 let part = Work::list(access, &epochs, &self.writer, (doc, from), now).await?;
-                let created = self.merge(access, part.rows).await?;
-                let deleted = self.delete_copies(access, part.larges).await?;
+                let created = self.merge(access, part.groups).await?;
+                let deleted = self.delete_copies(access, part.merged).await?;
                 merged.created += created;
                 merged.deleted += deleted.unwrap_or(0);
                 was_overdue |= part.is_overdue && (created > 0 || deleted > Some(0));
@@ -282,7 +282,7 @@ impl Merger {
     }
 
     /// Creates the large objects. Returns their number.
-    async fn merge(&self, access: &ObjectAccess, rows: Vec<Vec<WalName>>) -> Result<u64> {
+    async fn merge(&self, access: &Access, rows: Vec<Vec<WalName>>) -> Result<u64> {
         if rows.is_empty() {
             return Ok(0);
         }
@@ -291,7 +291,7 @@ impl Merger {
         let merging = async {
             let mut created = 0;
             for row in rows {
-                match self.merge_row(access, &pin, row).await {
+                match self.merge_group(access, &pin, row).await {
                     Ok(n) => created += n,
                     Err(e @ Error::Damaged { .. }) => tracing::warn!(error = %e, "cannot merge small log objects"),
                     // A prune was faster.
@@ -306,7 +306,7 @@ impl Merger {
         created
     }
 
-    async fn merge_row(&self, access: &ObjectAccess, pin: &Pin, row: Vec<WalName>) -> Result<u64> {
+    async fn merge_group(&self, access: &Access, pin: &Pin, row: Vec<WalName>) -> Result<u64> {
         let mut objects = stream::iter(row).map(|name| self.read(access, name)).buffered(PARALLEL);
         let mut next = Vec::new();
         let mut bytes = 0;
@@ -322,7 +322,7 @@ impl Merger {
         Ok(created + self.create(access, pin, next).await?)
     }
 
-    async fn read(&self, access: &ObjectAccess, name: WalName) -> Result<WalObject> {
+    async fn read(&self, access: &Access, name: WalName) -> Result<WalObject> {
         let object = fetch_object(access, &name).await?;
         if object.header.cluster != self.writer.cluster {
             return Err(Error::damaged(name, "it belongs to another cluster"));
@@ -331,7 +331,7 @@ impl Merger {
     }
 
     /// Creates one object with the records of several. Returns the number of created objects.
-    async fn create(&self, access: &ObjectAccess, pin: &Pin, objects: Vec<WalObject>) -> Result<u64> {
+    async fn create(&self, access: &Access, pin: &Pin, objects: Vec<WalObject>) -> Result<u64> {
         if objects.len() < 2 {
             return Ok(0);
         }
@@ -361,7 +361,7 @@ impl Merger {
 
     /// Deletes the small objects whose records have been in a large one for a day. Returns their number, or `None` if a
     /// backup or a restore prevents it.
-    async fn delete_copies(&self, access: &ObjectAccess, larges: Vec<MergedObject>) -> Result<Option<u64>> {
+    async fn delete_copies(&self, access: &Access, larges: Vec<MergedObject>) -> Result<Option<u64>> {
         let wall = self.repository.env().clock.wall();
         let is_due = |large: &MergedObject, now| age(now, large.written_us) >= scaled(COPIES_STAY);
         if !larges.iter().any(|large| is_due(large, wall)) {
@@ -398,7 +398,7 @@ impl Merger {
     }
 
     /// Returns the small objects that can be deleted, because the large one is undamaged and has the same records.
-    async fn copies(&self, access: &ObjectAccess, large: &MergedObject) -> Result<Vec<ObjectName>> {
+    async fn copies(&self, access: &Access, large: &MergedObject) -> Result<Vec<ObjectName>> {
         let object = match self.read(access, large.name).await {
             Err(e @ Error::Damaged { .. }) => {
                 tracing::warn!(error = %e, "the small log objects with the same records stay");

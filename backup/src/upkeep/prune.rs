@@ -30,7 +30,7 @@ use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, split_object_erro
 use crate::error::{Error, Result};
 use crate::evidence::objectives::AGE_MAX_US;
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseSummary, TimelineDoc};
 use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::pin::{BATCH, Pin, delete_without_pin};
@@ -194,7 +194,7 @@ enum Mode<'a> {
 
 /// Deletes objects of one repository.
 struct Sweep<'a> {
-    access: ObjectAccess,
+    access: Access,
     catalog: Catalog,
     /// The timelines that may still have log objects.
     logs: BTreeSet<TimelineId>,
@@ -306,7 +306,7 @@ impl<'a> Sweep<'a> {
         let mut archive = self.catalog.archive(parent).clone();
         archive.list(&self.access, parent, fork_lsn, Lsn::MAX).await?;
         let is_fork = |at: Position| (at.lsn, Some(at.chain)) == (fork_lsn, fork_chain);
-        let last = archive.named().filter(|slice| slice.to >= fork_lsn).max_by_key(|slice| slice.to);
+        let last = archive.listed_slices().filter(|slice| slice.to >= fork_lsn).max_by_key(|slice| slice.to);
         let is_continued = match last {
             _ if !archive.unknown.is_empty() => false,
             Some(slice) => split_object_error(fetch_end(&self.access, cluster, &slice).await)?.is_ok_and(is_fork),
@@ -377,7 +377,7 @@ impl<'a> Sweep<'a> {
         self.sweep(ListingScope::Log(timeline), is_garbage).await
     }
 
-    /// Deletes the objects that `is_garbage` selects. As in [`ObjectAccess::find`], `None` ends the search.
+    /// Deletes the objects that `is_garbage` selects. As in [`Access::find`], `None` ends the search.
     async fn sweep(
         &self,
         what: ListingScope,

@@ -22,7 +22,7 @@ use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::catalog::{NAMES_AHEAD, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName, UnknownNames, WalName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, Document, EpochDoc, GapDoc, TimelineDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::pin::has_unfinished_prune;
@@ -190,7 +190,7 @@ struct Names {
 
 struct Verifier {
     now: CommitTs,
-    access: ObjectAccess,
+    access: Access,
     cluster: ClusterId,
     out: VerifyResult,
     /// The objects that have a finding.
@@ -201,7 +201,7 @@ struct Verifier {
 }
 
 impl Verifier {
-    fn new(repository: &Repository, access: ObjectAccess, share: f64) -> Self {
+    fn new(repository: &Repository, access: Access, share: f64) -> Self {
         Self {
             now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
             access,

@@ -35,7 +35,7 @@ use crate::owner::log_source::RecordSource;
 use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::owner::{Fence, compare};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{TimelineCause, TimelineDoc};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{WalHeader, WriterId};
@@ -196,7 +196,7 @@ pub enum StepResult {
 
 /// State of an archiver that has found the end of the archive.
 struct ArchiveSession {
-    access: ObjectAccess,
+    access: Access,
     end: Position,
     /// Whether the archive of this timeline has no object yet.
     is_empty: bool,
@@ -300,7 +300,7 @@ impl Archiver {
             let is_last = matches!(reached, None | Some(Ok(Err(_))));
             let mut paused_from = Instant::now();
             match self.upload_round(if is_last { Lsn::MAX } else { self.committed.get() }).await {
-                Err(e) if !can_pass(&e) => return Err(e),
+                Err(e) if !is_retryable(&e) => return Err(e),
                 _ if is_last => return Ok(()),
                 Ok(()) => {
                     if !std::mem::take(&mut reported).is_empty() {
@@ -516,7 +516,7 @@ impl Archiver {
     }
 
     /// Records in the repository that a gap was accepted, so that `verify` can tell it from lost objects.
-    async fn record_gap(&self, access: &ObjectAccess, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
+    async fn record_gap(&self, access: &Access, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
         record_gap(&self.repository, access, &self.writer, Missing { timeline, first, last }).await
     }
 
@@ -581,7 +581,7 @@ impl Archiver {
     }
 
     /// Returns the end of the archive, after checking that the log continues it.
-    async fn compare(&self, access: &ObjectAccess) -> Result<Option<Position>> {
+    async fn compare(&self, access: &Access) -> Result<Option<Position>> {
         let fence = self.options.fence.as_deref();
         if let Some(end) = fence.and_then(Fence::take_end) {
             return Ok(Some(end));
@@ -601,7 +601,7 @@ impl Archiver {
     }
 
     /// Returns the timeline's document, and creates it if it does not exist.
-    async fn write_timeline(&self, access: &ObjectAccess) -> Result<Option<TimelineDoc>> {
+    async fn write_timeline(&self, access: &Access) -> Result<Option<TimelineDoc>> {
         match read_timeline(access, self.writer.cluster, self.writer.timeline).await {
             Ok(doc) => return Ok(Some(doc)),
             Err(e) if e.is_not_found() => {}
@@ -626,7 +626,7 @@ impl Archiver {
     /// This comes before the document of the timeline, so that readers find its history whole.
     fn complete_parent<'a>(
         &'a self,
-        access: &'a ObjectAccess,
+        access: &'a Access,
         TimelineOrigin { parent, fork_lsn, .. }: TimelineOrigin,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -666,7 +666,7 @@ impl Archiver {
 
 /// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects. A
 /// failed read of the log may succeed later, or turn out to be a gap.
-fn can_pass(e: &Error) -> bool {
+fn is_retryable(e: &Error) -> bool {
     matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. } | Error::CannotReplace { .. })
         || matches!(e, Error::Engine(e) if e.damaged_file().is_some())
 }

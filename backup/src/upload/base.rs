@@ -141,7 +141,7 @@ pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
     send: impl FnOnce(bool) -> F,
 ) -> Result<bool> {
     let is_damaged = repository.damaged().lock().contains(name);
-    let unusable = match repository.access().await?.look_at(name).await? {
+    let unusable = match repository.access().await?.probe_state(name).await? {
         ObjectState::Readable(size) if size == bytes && !is_damaged => return Ok(false),
         ObjectState::Readable(_) => Some(("is damaged", "delete it")),
         ObjectState::Frozen => Some(("is in cold storage", "thaw it")),

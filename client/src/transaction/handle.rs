@@ -31,7 +31,7 @@ pub struct Transaction {
     pub(super) end: Instant,
     /// Number of earlier attempts, each of which ended in a conflict.
     pub(super) conflicts: u32,
-    run: Arc<Mutex<TransactionAttempt>>,
+    attempt: Arc<Mutex<TransactionAttempt>>,
 }
 
 /// The reads and writes of one run of a transaction's function.
@@ -40,7 +40,7 @@ pub(super) struct TransactionAttempt {
     /// Set by the first read.
     pub(super) view: Option<ReadView>,
     /// Why the view can no longer be read.
-    pub(super) lost: Option<Error>,
+    pub(super) view_error: Option<Error>,
     pub(super) is_finished: bool,
     /// The keys that were read, with their versions.
     versions: BTreeMap<Bytes, Option<u64>>,
@@ -120,25 +120,25 @@ impl TransactionAttempt {
 
 impl Transaction {
     pub(super) fn new(client: Client, end: Instant, conflicts: u32) -> Self {
-        Self { client, end, conflicts, run: Arc::default() }
+        Self { client, end, conflicts, attempt: Arc::default() }
     }
 
-    pub(super) fn run(&self) -> MutexGuard<'_, TransactionAttempt> {
-        self.run.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn attempt(&self) -> MutexGuard<'_, TransactionAttempt> {
+        self.attempt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ends the attempt and returns it. Fails if it has lost its read view.
     pub(super) fn finish(&self) -> Result<TransactionAttempt> {
-        let mut run = self.run();
+        let mut run = self.attempt();
         let finished = TransactionAttempt { is_finished: true, view: run.view, ..TransactionAttempt::default() };
         let mut run = std::mem::replace(&mut *run, finished);
-        run.lost.take().map_or(Ok(run), Err)
+        run.view_error.take().map_or(Ok(run), Err)
     }
 
     /// Returns the LSN of the data that this run reads, or `None` before its first read.
     #[must_use]
     pub fn lsn(&self) -> Option<u64> {
-        self.run().view.map(|view| view.convert(view.lsn))
+        self.attempt().view.map(|view| view.convert(view.lsn))
     }
 
     /// Reads a key.
@@ -163,12 +163,12 @@ impl Transaction {
     /// The same as [`Transaction::get`].
     pub async fn get_many<K: Into<Vec<u8>>>(&self, keys: impl IntoIterator<Item = K>) -> Result<Vec<Entry>> {
         let keys: Vec<Bytes> = keys.into_iter().map(|key| key.into().into()).collect();
-        let own: Vec<_> = keys.iter().map(|key| self.run().changes.get(key)).collect();
+        let own: Vec<_> = keys.iter().map(|key| self.attempt().changes.get(key)).collect();
         let others: Vec<_> =
             keys.iter().zip(&own).filter(|(_, own)| own.is_none()).map(|(key, _)| key.clone()).collect();
         let found = if others.is_empty() { Vec::new() } else { self.read_keys(&others).await? };
         let mut found = found.into_iter().peekable();
-        let mut run = self.run();
+        let mut run = self.attempt();
         let entries = keys.into_iter().zip(own).filter_map(|(key, own)| {
             own.unwrap_or_else(|| {
                 let entry = found.next_if(|entry| entry.key == key);
@@ -181,7 +181,7 @@ impl Transaction {
 
     /// Applies a method of [`Write`] to the commit.
     fn write(&self, change: impl FnOnce(Write) -> Write) {
-        let run = &mut *self.run();
+        let run = &mut *self.attempt();
         assert!(!run.is_finished, "the function of this transaction has already returned");
         run.commit = change(std::mem::take(&mut run.commit));
         run.commit.request.operations.drain(..).filter_map(|operation| operation.op).for_each(|op| run.changes.add(op));

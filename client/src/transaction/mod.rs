@@ -23,10 +23,10 @@ pub(crate) use view::ClusterTimeline;
 
 /// Lower and upper bound for the duration of an attempt, which can also include a failover. The pause after a conflict
 /// is a multiple of that duration.
-const RUN_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+const ATTEMPT_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 /// Maximum pause after a conflict, in durations of an attempt. About this many transactions can take turns with few
 /// conflicts.
-const PAUSE_RUNS_MAX: u32 = 128;
+const PAUSE_ATTEMPTS_MAX: u32 = 128;
 /// Maximum time that is reserved for another attempt. A commit that times out would have an unknown outcome.
 const RESERVE_MAX: Duration = Duration::from_secs(1);
 
@@ -140,8 +140,8 @@ impl Transaction {
 /// Returns the longest pause after this many runs, of which the last one has taken `took`. Returns `None` if it is too late for another.
 fn pause_after(runs: u32, took: Duration, left: Duration) -> Option<Duration> {
     let spare = left.checked_sub(CALL_TIME_MIN + (took * 2).min(RESERVE_MAX))?;
-    let multiple = 4_u32.saturating_pow(runs).min(PAUSE_RUNS_MAX);
-    Some((took.clamp(RUN_TIME.0, RUN_TIME.1) * multiple).min(spare / 4))
+    let multiple = 4_u32.saturating_pow(runs).min(PAUSE_ATTEMPTS_MAX);
+    Some((took.clamp(ATTEMPT_TIME.0, ATTEMPT_TIME.1) * multiple).min(spare / 4))
 }
 
 fn timed_out(conflicts: u32) -> Error {

@@ -55,7 +55,7 @@ impl Transaction {
     pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<Entry>> + Send + Unpin + use<> {
         let Scan { request, options } = scan;
         let (start, end) = (request.start.clone(), request.end.clone());
-        let own = &self.run().changes;
+        let own = &self.attempt().changes;
         let keys = own.keys.range((Bound::Included(start.clone()), Bound::Unbounded));
         let keys =
             keys.take_while(|(key, _)| is_within(key, &start, &end)).map(|(key, put)| (key.clone(), put.clone()));
@@ -129,7 +129,7 @@ impl Cursor {
     fn note_read(&mut self, start: Bytes, end: Bytes) {
         let range = Some(v1::ScannedRange { end, lsn: self.lsn, keys: self.passed });
         let condition = v1::Condition { key: start, expect: None, range };
-        let ranges = &mut self.tx.run().ranges;
+        let ranges = &mut self.tx.attempt().ranges;
         let index = *self.index.get_or_insert(ranges.len());
         match ranges.get_mut(index) {
             Some(earlier) => *earlier = condition,

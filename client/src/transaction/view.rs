@@ -94,11 +94,11 @@ impl Transaction {
             };
             let (mut page, view) = read.inspect_err(|error| {
                 if matches!(error.code(), "HISTORY_GONE" | CLUSTER_CHANGED) {
-                    self.run().lost = Some(error.clone());
+                    self.attempt().view_error = Some(error.clone());
                 }
             })?;
             // Of concurrent first reads, the fastest one counts, and the others are repeated.
-            if *self.run().view.get_or_insert(view) == view {
+            if *self.attempt().view.get_or_insert(view) == view {
                 page.entries.iter_mut().for_each(|entry| entry.version = view.convert(entry.version));
                 return Ok(Page { lsn: view.convert(page.lsn), ..page });
             }
@@ -106,13 +106,13 @@ impl Transaction {
     }
 
     fn readable_view(&self) -> Result<Option<ReadView>> {
-        let run = self.run();
+        let run = self.attempt();
         if run.is_finished {
             let text = "the function of this transaction has already returned";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
         }
         self.check_time()?;
-        run.lost.clone().map_or(Ok(run.view), Err)
+        run.view_error.clone().map_or(Ok(run.view), Err)
     }
 
     async fn read_at<F>(

@@ -32,12 +32,12 @@ pub struct IndexSweep {
     /// The number of writes to the index when the last pass began, and the number of entries that this pass has kept.
     writes: u64,
     kept: u64,
-    pass: Option<Pass>,
+    pass: Option<SweepPass>,
 }
 
 /// The keys that a pass has yet to examine. It skips entries above `lsn`, or it might never catch up with the writers.
 #[derive(Debug)]
-struct Pass {
+struct SweepPass {
     start: Vec<u8>,
     end: Vec<u8>,
     lsn: Lsn,
@@ -76,11 +76,11 @@ impl IndexSweep {
         // A value that has expired looks absent, but its entry must stay: watches and links need the delete that it causes.
         let first = index_key(self.kind, if self.kind == INDEX { view.ts().0.saturating_add(1) } else { 0 }, b"");
         let pass = if let Some(pass) = self.pass.take() {
-            Pass { start: pass.start.max(first), ..pass }
+            SweepPass { start: pass.start.max(first), ..pass }
         } else {
             (self.writes, self.kept) = (writes, 0);
             let Some(last) = view.scan_prefix(Keyspace::SYSTEM, &[self.kind], true).next() else { return Ok(None) };
-            Pass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
+            SweepPass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
         };
         let mut entries = view.scan(Keyspace::SYSTEM, pass.start.as_slice().min(&pass.end), &pass.end, false);
         let (mut stale, mut bytes) = (Vec::new(), 0);
@@ -105,7 +105,7 @@ impl IndexSweep {
         let delete = |newest: &Newest| Ok((delete(newest, &stale, view.lsn())?, ()));
         let written = if stale.is_empty() { None } else { store.transact(WriteId::default(), epoch, delete)?.position };
         if let Some(next) = entries.next() {
-            self.pass = Some(Pass { start: next?.key, writes, ..pass });
+            self.pass = Some(SweepPass { start: next?.key, writes, ..pass });
         }
         Ok(written.map(|position| position.lsn))
     }

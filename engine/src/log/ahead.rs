@@ -60,7 +60,7 @@ struct State {
 
 impl WindowPremapper {
     /// Registers the thread that calls [`WindowPremapper::make`]. Only the first call has an effect.
-    pub(super) fn set_maker(&self, wake: &Wake) {
+    pub(super) fn set_premap_thread(&self, wake: &Wake) {
         let _ = self.maker.set(wake.clone());
     }
 

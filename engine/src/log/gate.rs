@@ -16,7 +16,7 @@ use crate::clock::Clock;
 const GATHER_MIN: Duration = Duration::from_micros(40);
 const GATHER_MAX: Duration = Duration::from_micros(100);
 /// Maximum number of polls while a group gathers. It limits the wait if the clock does not advance, as in simulations.
-const GATHER_LOOKS: usize = 1000;
+const GATHER_POLLS_MAX: usize = 1000;
 
 /// Whether the group leader waits briefly for more threads to join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ impl GroupCommitGate {
 
     /// Waits until the expected number of threads has joined. The lock must not be held, or they could not join.
     fn gather(&self, expected: usize, until: Duration, clock: &dyn Clock) {
-        for _ in 0..GATHER_LOOKS {
+        for _ in 0..GATHER_POLLS_MAX {
             if self.queued() >= expected || self.exclusive() > 0 || clock.monotonic() >= until {
                 break;
             }
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_group_is_gathered_before_a_sync_and_not_before_a_write() {
-        assert_eq!(looks(GatherPolicy::Yes), GATHER_LOOKS + 1);
+        assert_eq!(looks(GatherPolicy::Yes), GATHER_POLLS_MAX + 1);
         assert_eq!(looks(GatherPolicy::No), 0);
     }
 }

@@ -65,11 +65,11 @@ use writer::{LogHead, SegmentPreparation};
 /// The log of one node.
 #[derive(Debug)]
 pub struct Log {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedLog {
     env: Env,
     dir: PathBuf,
     log_dir: PathBuf,
@@ -243,7 +243,7 @@ impl Log {
     /// taken. Only the first call has an effect.
     pub(crate) fn set_preparer(&self, wake: &Wake) {
         let _ = self.shared.taken.set(wake.clone());
-        self.shared.premapper.set_maker(wake);
+        self.shared.premapper.set_premap_thread(wake);
     }
 
     /// Waits until everything up to `lsn` is durable. The calling thread may do the sync, for itself or for a group.
@@ -552,7 +552,7 @@ impl Log {
     }
 }
 
-impl Shared {
+impl SharedLog {
     fn check_stopped(&self) -> Result<()> {
         self.stopped.get().map_or(Ok(()), |why| Err(Error::Stopped(why.clone())))
     }
@@ -562,7 +562,7 @@ impl Shared {
         self.stop(error.to_string())
     }
 
-    /// [`Shared::fatal`] with a text.
+    /// [`SharedLog::fatal`] with a text.
     fn stop(&self, why: String) -> Error {
         if self.stopped.set(why.clone()).is_ok() {
             (self.env.fatal)(&why);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::segment::Segment;
 use super::tail::TailRead;
-use super::{Shared, frame, lock};
+use super::{SharedLog, frame, lock};
 use crate::error::{Error, Result};
 use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{Record, RecordError};
@@ -45,7 +45,7 @@ impl Chunk {
 /// A forward cursor over the log. It does not retain the log; use a [`super::Slot`] for that.
 #[derive(Debug)]
 pub struct Reader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     /// The next record is the first one at or above this LSN.
     next: Lsn,
     cuts_seen: usize,
@@ -57,7 +57,7 @@ impl Reader {
     /// separately, which costs a page fault for every 4 KiB.
     pub const CHUNK_BYTES: usize = 120 << 10;
 
-    pub(super) fn new(shared: &Arc<Shared>, from: Lsn) -> Result<Self> {
+    pub(super) fn new(shared: &Arc<SharedLog>, from: Lsn) -> Result<Self> {
         let next = from.max(Lsn(1));
         let oldest = shared.oldest();
         if next < oldest {
@@ -168,7 +168,7 @@ impl Reader {
 /// A cursor over the frames in the segment files.
 #[derive(Debug)]
 pub(super) struct FrameCursor {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     segment: Arc<Segment>,
     /// Offset of `buf` in the file.
     buf_at: u64,
@@ -190,7 +190,7 @@ struct PeekedRecord {
 
 impl FrameCursor {
     /// Creates a cursor at or before the first record at or above `lsn`.
-    pub(super) fn seek(shared: &Arc<Shared>, lsn: Lsn) -> Result<Self> {
+    pub(super) fn seek(shared: &Arc<SharedLog>, lsn: Lsn) -> Result<Self> {
         let gone = || Error::LogGone { asked: lsn, oldest: shared.oldest() };
         let segment = shared.segment_for(lsn).ok_or_else(gone)?;
         let offset = segment.seek(lsn);
@@ -302,7 +302,7 @@ impl FrameCursor {
     }
 }
 
-impl Shared {
+impl SharedLog {
     pub(super) fn position_at(self: &Arc<Self>, lsn: Lsn) -> Result<Option<Position>> {
         self.check_stopped()?;
         let base = lock(&self.segments).front().map(|s| s.base);

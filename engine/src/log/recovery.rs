@@ -23,7 +23,7 @@ use super::slots::SlotRegistry;
 use super::tail::TailCache;
 use super::truncate::{self, INTENT, TruncationIntent};
 use super::writer::{LogHead, SegmentPreparation, new_salt};
-use super::{Log, Shared, frame};
+use super::{Log, SharedLog, frame};
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::fault::{Bug, planted};
@@ -505,7 +505,7 @@ impl<'a> LogScan<'a> {
         let next_seq = newest.seq + 1;
         newest.forget_above(end);
         let premapper = Arc::new(WindowPremapper::default());
-        let shared = Shared {
+        let shared = SharedLog {
             env: self.env.clone(),
             dir: dir.to_owned(),
             log_dir: self.log_dir.to_owned(),

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::inspect::SegmentWalk;
-use super::{Log, Segment, Shared, lock};
+use super::{Log, Segment, SharedLog, lock};
 use crate::error::{Error, Result};
 use crate::finding::{Finding, ScrubStep};
 use crate::lsn::{Lsn, Position};
@@ -26,7 +26,7 @@ enum End {
 /// The check of one segment.
 #[derive(Debug)]
 pub(crate) struct SegmentScrub {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     segment: Weak<Segment>,
     path: PathBuf,
     seq: u64,
@@ -36,7 +36,7 @@ pub(crate) struct SegmentScrub {
 }
 
 impl SegmentScrub {
-    fn new(shared: &Arc<Shared>, segment: &Arc<Segment>, end: End) -> Self {
+    fn new(shared: &Arc<SharedLog>, segment: &Arc<Segment>, end: End) -> Self {
         let (path, seq, bytes) = (segment.path.clone(), segment.seq, segment.bytes);
         Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, seq, bytes, end, walk: None }
     }

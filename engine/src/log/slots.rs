@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use super::{Shared, lock, segment};
+use super::{SharedLog, lock, segment};
 use crate::error::{Error, Result};
 use crate::lsn::Lsn;
 
@@ -114,7 +114,7 @@ impl SlotRegistry {
     }
 }
 
-impl Shared {
+impl SharedLog {
     /// Whether a slot retains more log than it could without its allowance.
     pub(super) fn uses_allowance(&self) -> bool {
         let slots = lock(&self.slots.0);

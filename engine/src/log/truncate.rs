@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::reader::FrameCursor;
 use super::segment::{self, FRAMES_AT, Segment};
 use super::writer::{GroupCommitGuard, LogHead, SegmentPreparation};
-use super::{Shared, lock};
+use super::{SharedLog, lock};
 use crate::codec::{Cursor, Malformed};
 use crate::env::Env;
 use crate::error::{Error, Result};
@@ -85,7 +85,7 @@ impl TruncationIntent {
 }
 
 /// Wraps the error of a failed sync, which is always final. `Error::io` would report a lack of space as `DiskFull`.
-fn unsynced(path: &Path, source: std::io::Error) -> Error {
+fn sync_error(path: &Path, source: std::io::Error) -> Error {
     Error::Io { action: "sync", path: path.to_owned(), source }
 }
 
@@ -103,15 +103,15 @@ pub(super) fn finish(
             env.fs.remove_file(&p).map_err(|e| Error::io("remove", &p, e))?;
         }
     }
-    env.fs.sync_dir(log_dir).map_err(|e| unsynced(log_dir, e))?;
+    env.fs.sync_dir(log_dir).map_err(|e| sync_error(log_dir, e))?;
     if !planted(Bug::SkipZeroAfterCut) {
         segment::write_zeros(file, from, to).map_err(|e| Error::io("write", path, e))?;
     }
-    file.sync_data().map_err(|e| unsynced(path, e))?;
+    file.sync_data().map_err(|e| sync_error(path, e))?;
     let intent = log_dir.join(INTENT);
     if env.fs.exists(&intent).map_err(|e| Error::io("look for", &intent, e))? {
         env.fs.remove_file(&intent).map_err(|e| Error::io("remove", &intent, e))?;
-        env.fs.sync_dir(log_dir).map_err(|e| unsynced(log_dir, e))?;
+        env.fs.sync_dir(log_dir).map_err(|e| sync_error(log_dir, e))?;
     }
     Ok(())
 }
@@ -123,7 +123,7 @@ pub(super) fn cut_tail_name(epoch: u64, from: u64, to: u64, committed: bool) -> 
     format!("{epoch:016x}-{from:016x}-{to:016x}{mark}.records")
 }
 
-impl Shared {
+impl SharedLog {
     pub(super) fn truncate_above(
         self: &Arc<Self>,
         lsn: Lsn,
@@ -135,7 +135,7 @@ impl Shared {
             return Err(Error::BelowCommit { asked: lsn, committed });
         }
         let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
-        self.cut_alone(lsn, committed, acknowledged)
+        self.truncate_exclusively(lsn, committed, acknowledged)
     }
 
     pub(super) fn save_above(self: &Arc<Self>, lsn: Lsn, committed: bool) -> Result<Option<CutTail>> {
@@ -149,7 +149,7 @@ impl Shared {
         self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
     }
 
-    fn cut_alone(self: &Arc<Self>, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
+    fn truncate_exclusively(self: &Arc<Self>, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
         // The whole log must be on disk first, so that a crash leaves either the old log or the truncated one.
         let mut head = loop {
             self.write_group(true)?;

@@ -13,7 +13,7 @@ use super::gate::{GatherPolicy, SyncPermit};
 use super::segment::{self, BlankSegment, FRAMES_AT, Segment};
 use super::sink::WriteSlice;
 use super::sizes::{self, FilledSegment, SegmentSizer};
-use super::{Progress, Shared, frame, lock};
+use super::{Progress, SharedLog, frame, lock};
 use crate::batch::LimitError;
 use crate::codec::Malformed;
 use crate::error::{Error, Result};
@@ -135,14 +135,14 @@ impl SegmentPreparation {
 /// Ends the current group commit when dropped. If the thread panics meanwhile, the log is stopped first, since it is
 /// unknown what was written and other threads are waiting for it.
 pub(super) struct GroupCommitGuard<'a> {
-    log: &'a Shared,
+    log: &'a SharedLog,
     permit: SyncPermit,
     /// Whether the thread was already panicking, so that this panic has nothing to do with the log.
     panicked_before: bool,
 }
 
 impl<'a> GroupCommitGuard<'a> {
-    pub(super) fn new(log: &'a Shared, permit: SyncPermit) -> Self {
+    pub(super) fn new(log: &'a SharedLog, permit: SyncPermit) -> Self {
         Self { log, permit, panicked_before: std::thread::panicking() }
     }
 }
@@ -157,7 +157,7 @@ impl Drop for GroupCommitGuard<'_> {
     }
 }
 
-impl Shared {
+impl SharedLog {
     pub(super) fn append(
         &self,
         kind: Kind,
@@ -466,7 +466,7 @@ impl Shared {
             self.discard_blank(preparation)?;
         }
         while !preparation.ready {
-            self.prepare_piece(preparation, needed)?;
+            self.advance_preparation(preparation, needed)?;
         }
         Ok(())
     }
@@ -480,7 +480,7 @@ impl Shared {
         if preparation.ready {
             return Ok(Progress::Idle);
         }
-        self.prepare_piece(&mut preparation, 0)?;
+        self.advance_preparation(&mut preparation, 0)?;
         Ok(Progress::Worked)
     }
 
@@ -493,7 +493,7 @@ impl Shared {
     }
 
     /// Does one step of preparing the next segment. A newly created segment gets at least `needed` bytes.
-    fn prepare_piece(&self, preparation: &mut SegmentPreparation, needed: u64) -> Result<()> {
+    fn advance_preparation(&self, preparation: &mut SegmentPreparation, needed: u64) -> Result<()> {
         let mut blank = match preparation.blank.take() {
             Some(blank) => blank,
             None => {
@@ -561,7 +561,7 @@ impl Shared {
     }
 }
 
-impl Shared {
+impl SharedLog {
     /// Releases the disk space that was reserved for a segment whose preparation was abandoned.
     pub(super) fn cancel_preparation(&self) {
         if let Some(space) = self.space.get() {

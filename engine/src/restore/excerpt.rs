@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Builder, Start};
+use super::{Builder, InitialContent};
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::env::Env;
 use crate::error::Result;
@@ -48,7 +48,7 @@ impl Excerpt {
         tables: &[u128],
         prefix: &[u8],
     ) -> Result<Self> {
-        let builder = Builder::begin(env, dir, options, Start::Excerpt(manifest, tables))?;
+        let builder = Builder::begin(env, dir, options, InitialContent::Excerpt(manifest, tables))?;
         let position = builder.position();
         Ok(Self { builder, prefix: prefix.to_vec(), base: position.lsn, position, shrunk: (position.lsn, 0) })
     }

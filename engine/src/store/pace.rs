@@ -131,7 +131,7 @@ pub(super) struct WriteThrottle {
     /// Whether writers are throttled. False without background threads, since a delay would not help then.
     on: AtomicBool,
     debts: Mutex<Debts>,
-    accounts: [StallCounters; 4],
+    stall_counters: [StallCounters; 4],
 }
 
 impl WriteThrottle {
@@ -140,12 +140,12 @@ impl WriteThrottle {
     }
 
     pub(super) fn stopped(&self, wait: Duration) {
-        let [.., stopped] = &self.accounts;
+        let [.., stopped] = &self.stall_counters;
         stopped.add(wait);
     }
 
     pub(super) fn stats(&self) -> StallStats {
-        let [flush, level0, levels, stopped] = &self.accounts;
+        let [flush, level0, levels, stopped] = &self.stall_counters;
         StallStats {
             flush: flush.stalls(),
             level0: level0.stalls(),
@@ -194,7 +194,7 @@ impl Store {
         if wait.is_zero() {
             return wait;
         }
-        let [flush, level0, levels, _] = &self.throttle.accounts;
+        let [flush, level0, levels, _] = &self.throttle.stall_counters;
         match slowdown.cause {
             Cause::Flush => flush.add(wait),
             Cause::Level0 => level0.add(wait),

@@ -26,7 +26,7 @@ struct PendingTail {
     pending: UnappliedRecords,
     reader: Reader,
     /// Number of truncations when the reader was created.
-    cuts: u64,
+    truncations: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,12 +65,12 @@ impl Store {
             let cuts = self.log.cuts();
             let applied = self.tree.applied().lsn;
             // After an error, the index is incomplete and must not be used again.
-            let current = tail.take().filter(|f| f.cuts == cuts && f.pending.last() >= applied);
+            let current = tail.take().filter(|f| f.truncations == cuts && f.pending.last() >= applied);
             let read = match current {
                 Some(current) => Ok(current),
                 None => self.log.reader(applied.next()).map(|reader| {
                     let pending = self.tree.pending_after(applied);
-                    PendingTail { pending, reader, cuts }
+                    PendingTail { pending, reader, truncations: cuts }
                 }),
             };
             match read.and_then(|tail| self.read_on(tail, wait)) {

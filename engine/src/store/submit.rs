@@ -154,7 +154,7 @@ impl Drop for Permit {
 pub(super) struct PendingWrite {
     position: Position,
     /// Number of truncations before the record was appended.
-    cuts: u64,
+    truncations: u64,
     durability: Durability,
     bytes: usize,
     /// Delay requested by the write pacing, for a buffered write. The writes behind it wait as well.
@@ -269,7 +269,8 @@ impl Store {
         let completion = Completion { position, slot: Arc::clone(&slot) };
         let bytes = batch.encoded_len();
         let delay = Duration::ZERO;
-        let mut pending = PendingWrite { position, cuts, durability, bytes, delay, slot, permit: Some(permit) };
+        let mut pending =
+            PendingWrite { position, truncations: cuts, durability, bytes, delay, slot, permit: Some(permit) };
         if durability == Durability::Buffered {
             // The write already has the requested durability; only its delay remains.
             let done = if self.should_write_buffered() { self.log.write_to(position.lsn) } else { Ok(()) };
@@ -300,12 +301,14 @@ impl Store {
             complete_all(written, |_| done.as_ref().err().map(ToString::to_string));
         }
         if let Some(last) = synced.last() {
-            let done = self.sync_and_apply(&last.position, last.cuts);
+            let done = self.sync_and_apply(&last.position, last.truncations);
             let durable = self.log.durable().get();
             let applied = self.applied.get();
             complete_all(synced, |p| match &done {
                 // A truncation removed some records, and maybe not this one: check each write by itself.
-                _ if self.log.cuts() != p.cuts => self.sync_and_apply(&p.position, p.cuts).err().map(|e| e.to_string()),
+                _ if self.log.cuts() != p.truncations => {
+                    self.sync_and_apply(&p.position, p.truncations).err().map(|e| e.to_string())
+                }
                 Err(e) if durable < p.position.lsn || applied < p.position.lsn => Some(e.to_string()),
                 Ok(()) | Err(_) => None,
             });

@@ -41,15 +41,15 @@ pub struct ReadBudget {
 
 thread_local! {
     /// The remaining read budget of this thread, or how it was exceeded.
-    static LEFT: Cell<Result<ReadBudget, Overrun>> = const { Cell::new(Ok(ReadBudget::UNLIMITED)) };
+    static REMAINING_BUDGET: Cell<Result<ReadBudget, Overrun>> = const { Cell::new(Ok(ReadBudget::UNLIMITED)) };
 }
 
-/// Restores the earlier value of [`LEFT`], even after a panic.
+/// Restores the earlier value of [`REMAINING_BUDGET`], even after a panic.
 struct BudgetGuard(Result<ReadBudget, Overrun>);
 
 impl Drop for BudgetGuard {
     fn drop(&mut self) {
-        LEFT.set(self.0);
+        REMAINING_BUDGET.set(self.0);
     }
 }
 
@@ -74,9 +74,9 @@ impl ReadBudget {
     /// # Errors
     /// It has exceeded the budget. It got an error then, and its result is discarded.
     pub fn run<T>(self, read: impl FnOnce() -> T) -> Result<T, Overrun> {
-        let _restore = BudgetGuard(LEFT.replace(Ok(self)));
+        let _restore = BudgetGuard(REMAINING_BUDGET.replace(Ok(self)));
         let result = read();
-        LEFT.get().map(|_| result)
+        REMAINING_BUDGET.get().map(|_| result)
     }
 }
 
@@ -95,11 +95,11 @@ pub fn from_memory<T>(read: impl FnOnce() -> T) -> Result<T, NotInMemory> {
 ///
 /// Returns `None` if it needs more than `steps`. The function got an error then, but the thread can go on within its budget.
 pub fn within_steps<T>(steps: &mut u64, read: impl FnOnce() -> T) -> Option<T> {
-    let Ok(outer) = LEFT.get() else { return Some(read()) };
+    let Ok(outer) = REMAINING_BUDGET.get() else { return Some(read()) };
     let allowed = outer.steps.min(*steps);
-    let mut restore = BudgetGuard(LEFT.replace(Ok(ReadBudget { steps: allowed, ..outer })));
+    let mut restore = BudgetGuard(REMAINING_BUDGET.replace(Ok(ReadBudget { steps: allowed, ..outer })));
     let result = read();
-    let (used, result) = match LEFT.get() {
+    let (used, result) = match REMAINING_BUDGET.get() {
         Ok(left) => (allowed - left.steps, Some(result)),
         Err(Overrun::Steps) if allowed == *steps => (allowed, None),
         overrun => {
@@ -114,7 +114,7 @@ pub fn within_steps<T>(steps: &mut u64, read: impl FnOnce() -> T) -> Option<T> {
 
 /// Runs work that does not count for the budget of this thread.
 pub(crate) fn exempt<T>(work: impl FnOnce() -> T) -> T {
-    let _restore = BudgetGuard(LEFT.replace(Ok(ReadBudget::UNLIMITED)));
+    let _restore = BudgetGuard(REMAINING_BUDGET.replace(Ok(ReadBudget::UNLIMITED)));
     work()
 }
 
@@ -122,17 +122,17 @@ pub(crate) fn exempt<T>(work: impl FnOnce() -> T) -> T {
 pub(crate) fn spend(steps: u64) -> Result<(), Error> {
     let take =
         |left: ReadBudget| Ok(ReadBudget { steps: left.steps.checked_sub(steps).ok_or(Overrun::Steps)?, ..left });
-    let left = LEFT.get().and_then(take);
-    LEFT.set(left);
+    let left = REMAINING_BUDGET.get().and_then(take);
+    REMAINING_BUDGET.set(left);
     left.map(drop).map_err(|_| Error::io("read", Path::new(""), io::ErrorKind::WouldBlock.into()))
 }
 
 /// Fills `out` from a file, unless that needs the disk and this thread must not wait.
 pub(super) fn read(file: &dyn File, out: &mut [u8], offset: u64) -> io::Result<()> {
-    match LEFT.get() {
+    match REMAINING_BUDGET.get() {
         Ok(left) if left.may_wait => return read_exact_at(file, out, offset),
         Ok(_) if file.read_cached_at(out, offset) => return Ok(()),
-        Ok(_) => LEFT.set(Err(Overrun::Disk(NotInMemory { bytes: out.len() }))),
+        Ok(_) => REMAINING_BUDGET.set(Err(Overrun::Disk(NotInMemory { bytes: out.len() }))),
         Err(_) => {}
     }
     Err(io::ErrorKind::WouldBlock.into())

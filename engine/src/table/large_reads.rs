@@ -32,9 +32,9 @@ thread_local! {
 }
 
 /// Releases the permit of this thread when dropped, even after a panic.
-struct Scope;
+struct PermitScope;
 
-impl Drop for Scope {
+impl Drop for PermitScope {
     fn drop(&mut self) {
         CURRENT.take();
     }
@@ -53,7 +53,7 @@ impl LargeReads {
         let is_outermost = CURRENT.with_borrow(Option::is_none);
         let _scope = is_outermost.then(|| {
             CURRENT.set(Some((self.clone(), None)));
-            Scope
+            PermitScope
         });
         read()
     }

@@ -123,7 +123,7 @@ impl Tree {
         let rate = |n: &AtomicU64| if load(n) == 0 { RATE } else { load(n) };
         // While only one memtable is being flushed, there is no reason to slow down.
         let frozen = load(&p.frozen);
-        let flush = if frozen >= 2 { self.unflushed_part(frozen) } else { 0 };
+        let flush = if frozen >= 2 { self.flush_pressure(frozen) } else { 0 };
         let (mut level0, mut levels) = (load(&p.level0), load(&p.levels));
         if level0.max(levels) > 0 && self.cannot_merge() {
             // Waiting would not help.
@@ -158,7 +158,7 @@ impl Tree {
     }
 
     /// Returns 0 if half of the possible memtables are full, and 1000 if all are.
-    fn unflushed_part(&self, frozen: u64) -> u64 {
+    fn flush_pressure(&self, frozen: u64) -> u64 {
         let active = self.published.with(|v| v.active.bytes()) as f64 / self.options.memtable_bytes.max(1) as f64;
         let all = (self.options.frozen_memtables_max + 1) as f64;
         part((frozen as f64 + active.min(1.0)) / all, 0.5, 1.0)

@@ -23,7 +23,7 @@ use super::merge::{HistoryCursor, LevelCursor, MergeCursor, MergeSource};
 use super::waste::FlushTrigger;
 
 /// Number of filters of level 0 to check at once.
-const TOGETHER: usize = 8;
+const FILTER_GROUP_SIZE: usize = 8;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TreeVersion {
@@ -347,7 +347,7 @@ fn find_overlapping(
         return Ok(None);
     }
     let probe = FilterProbe::of(hash);
-    for group in tables.chunks(TOGETHER) {
+    for group in tables.chunks(FILTER_GROUP_SIZE) {
         let passed = group.iter().rev().fold(0_u32, |passed, t| passed << 1 | u32::from(t.may_hold(&probe)));
         counts.excluded += group.len() as u64 - u64::from(passed.count_ones());
         for (n, table) in group.iter().enumerate() {

@@ -199,7 +199,7 @@ impl Core {
     /// meant to replace that cluster, which a promotion would undo.
     pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool, restored: Option<NodeId>) {
         let timeouts = self.timeouts();
-        let part = if self.start.part == Part::Voter { Part::Joining } else { self.start.part };
+        let part = if self.options.part == Part::Voter { Part::Joining } else { self.options.part };
         for (addr, disk) in members {
             self.send(addr, Some(disk), Message::Join { part });
         }
@@ -286,7 +286,7 @@ impl Core {
 
     /// Gives a vote to new members that have caught up (R14), and updates the in-sync set (R12, R13).
     pub(super) fn adjust_members(&mut self) {
-        self.note_who_keeps_up();
+        self.update_kept_up_since();
         let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else { return };
         let rule = &configuration.rule;
         let may_change = configuration.confirmed && state.hand_over.is_none();
@@ -304,7 +304,7 @@ impl Core {
     }
 
     /// Records which nodes have kept up with the commit LSN, and since when.
-    fn note_who_keeps_up(&mut self) {
+    fn update_kept_up_since(&mut self) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
         let Role::Primary(state) = &mut self.role else { return };

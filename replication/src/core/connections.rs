@@ -81,7 +81,7 @@ impl Core {
             // Older releases answer probes, but send none. Between two of them, a warning would block a rolling upgrade.
             Some(None) => reply(to).is_some_and(Option::is_none),
         };
-        let running: Vec<_> = configuration.everybody().filter(|m| self.has_caught_up(m)).collect();
+        let running: Vec<_> = configuration.all_members().filter(|m| self.has_caught_up(m)).collect();
         let pairs = running.iter().enumerate().flat_map(|(i, a)| running[i + 1..].iter().map(|b| [*a, *b]));
         pairs.filter(|[a, b]| !proves(a, b) && !proves(b, a)).collect()
     }

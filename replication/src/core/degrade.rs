@@ -14,7 +14,7 @@ impl Core {
     pub(super) fn is_in_other_zone(&self, member: &Member) -> bool {
         // A primary stores a zone only while its configuration is confirmed.
         let reported = if let Role::Primary(state) = &self.role { state.zones.get(&member.disk) } else { None };
-        member.disk != self.me.disk && are_apart(&self.start.zone, reported.unwrap_or(&member.zone))
+        member.disk != self.me.disk && are_apart(&self.options.zone, reported.unwrap_or(&member.zone))
     }
 
     /// Returns for how much longer this node must not change `old` to `new` without an operator. `None` if it may now.
@@ -25,7 +25,7 @@ impl Core {
             return None;
         }
         let waited = old.members.iter().filter(protects).map(|m| self.stalled_for(m)).min()?;
-        self.start.degrade_after.checked_sub(waited).filter(|left| !left.is_zero())
+        self.options.degrade_after.checked_sub(waited).filter(|left| !left.is_zero())
     }
 
     /// Whether this change of the present rule may be proposed now, without waiting for a member in another zone (R39).
@@ -45,7 +45,7 @@ impl Core {
     }
 
     /// The member that stays in the in-sync set only because it is in another zone (R39), and for how much longer.
-    pub(super) fn awaited(&self) -> Option<(NodeId, Duration)> {
+    pub(super) fn awaited_member(&self) -> Option<(NodeId, Duration)> {
         let rule = self.rule().filter(|rule| rule.commit_mode() == Mode::Sync)?;
         let delay = |m: &Member| self.degrade_delay(rule, &rule.with(|rule| rule.set_in_sync(m.disk, false)));
         rule.members.iter().filter(|m| self.holds_up_writes(m)).find_map(|m| Some((m.node, delay(m)?)))

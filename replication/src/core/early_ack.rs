@@ -18,11 +18,11 @@ use crate::rule::{CommitRule, DiskId, Mode};
 /// other write gets the version of a lost one. It is a part of the protocol: all nodes must use the same number.
 pub const UNCOMMITTED_MAX: u64 = if cfg!(test) { 40 } else { 10_000 };
 /// Maximum number of tracked log ends. With fewer marks than records, the primary only acknowledges less.
-const MARKS_MAX: usize = 4096;
+const SAMPLES_MAX: usize = 4096;
 
 /// The end of the log at some moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark {
+struct LogEndSample {
     lsn: Lsn,
     /// The value of [`LocalFacts::log_bytes`] when the log ended at `lsn`.
     bytes: u64,
@@ -57,7 +57,7 @@ pub(super) struct EarlyAckTracker {
     /// End of the LSNs that this primary has left unused.
     pub(super) skipped_to: Lsn,
     /// Recent ends of the log, ascending. Only the first one can be committed.
-    marks: VecDeque<Mark>,
+    marks: VecDeque<LogEndSample>,
     pub(super) failover: Option<UnplannedFailover>,
 }
 
@@ -71,10 +71,10 @@ impl EarlyAckTracker {
         while self.marks.get(1).is_some_and(|m| m.lsn <= commit) {
             self.marks.pop_front();
         }
-        if self.marks.len() >= MARKS_MAX || self.marks.back().is_some_and(|m| m.lsn == facts.last.lsn) {
+        if self.marks.len() >= SAMPLES_MAX || self.marks.back().is_some_and(|m| m.lsn == facts.last.lsn) {
             self.marks.pop_back();
         }
-        self.marks.push_back(Mark { lsn: facts.last.lsn, bytes: facts.log_bytes, time: facts.now });
+        self.marks.push_back(LogEndSample { lsn: facts.last.lsn, bytes: facts.log_bytes, time: facts.now });
     }
 
     /// Returns the last LSN within the bound, if all records after `commit` were lost.

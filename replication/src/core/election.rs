@@ -63,7 +63,7 @@ pub(super) struct PreVoteState {
     since: Option<Duration>,
     replies: BTreeMap<PeerId, (Duration, NodeReport)>,
     /// The newest format that each node reads, by its last answer to a probe.
-    reads: BTreeMap<PeerId, u32>,
+    max_formats: BTreeMap<PeerId, u32>,
 }
 
 impl PreVoteState {
@@ -147,7 +147,7 @@ impl Core {
 
         // Only a voter with data leads. A learner may if an operator declares all of those destroyed, and accepts the loss (R5).
         let is_lost = |m: &Member| force.destroyed.contains(&m.node) && !votes.contains_key(&m.disk);
-        let no_voter_is_left = configuration.everybody().all(|m| m.part != Part::Voter || is_lost(m));
+        let no_voter_is_left = configuration.all_members().all(|m| m.part != Part::Voter || is_lost(m));
         let learners_lead = no_voter_is_left && force.accept_loss;
         let can_lead = |disk| {
             let part = configuration.rule.member(disk).map(|m| m.part);
@@ -243,7 +243,7 @@ impl Core {
         }
         let replies = self.pre_vote.recent_replies(now, timeouts);
         let is_removed =
-            self.newest_configuration(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
+            self.newest_configuration(&replies).is_some_and(|c| !c.all_members().any(|m| m.disk == self.me.disk));
         let others = self.other_members(&replies, |_| true);
         for (addr, disk) in others.clone() {
             self.send(addr, Some(disk), Message::Probe);
@@ -269,7 +269,7 @@ impl Core {
         // A voter that is becoming a spare has both parts until that is confirmed.
         let had_part = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.part));
         let has_part = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.part) } else { had_part(m.disk) };
-        let others = configuration.everybody().filter(|m| m.disk != self.me.disk && has_part(m));
+        let others = configuration.all_members().filter(|m| m.disk != self.me.disk && has_part(m));
         others.map(|m| (m.addr.clone(), m.disk)).collect()
     }
 
@@ -277,12 +277,12 @@ impl Core {
         self.note_answer(from.disk);
         if self.pre_vote.replies.len() >= REPLIES_MAX {
             self.pre_vote.replies.clear();
-            self.pre_vote.reads.clear();
+            self.pre_vote.max_formats.clear();
         }
-        self.pre_vote.reads.insert(from, reads);
+        self.pre_vote.max_formats.insert(from, reads);
         if let (Some(old), Some(new)) = (&self.promise.configuration, &report.configuration) {
             let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none() && !self.is_being_added();
-            if is_removed && new.stored() > old.stored() && old.everybody().any(|m| m.disk == from.disk) {
+            if is_removed && new.stored() > old.stored() && old.all_members().any(|m| m.disk == from.disk) {
                 // No primary sends heartbeats to a removed node, so it has to learn here that it was removed.
                 self.promise.configuration = Some(new.clone());
                 self.save();
@@ -383,7 +383,7 @@ impl Core {
         if let Some(why) = self.claim.refusal().filter(|_| !force.accept_loss) {
             return refuse(self, why.clone());
         }
-        if self.survival().is_some_and(|survival| survival.outage().is_some()) {
+        if self.survival().is_some_and(|survival| survival.commit_blocker().is_some()) {
             return refuse(
                 self,
                 "this node is the primary, but cannot commit; `mainstay status` says how to go on".into(),
@@ -393,7 +393,7 @@ impl Core {
             return refuse(self, "there is a primary; `mainstay cluster switchover` hands over without a loss".into());
         }
         let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
-        let members = self.configuration().into_iter().flat_map(Configuration::everybody);
+        let members = self.configuration().into_iter().flat_map(Configuration::all_members);
         let answering = members.filter(|m| m.disk == self.me.disk || replies.contains_key(&m.disk));
         if let Some(node) = answering.map(|m| m.node).filter(|node| force.destroyed.contains(node)).min() {
             return refuse(self, format!("node {node} answers, so it is not destroyed; remove it from --destroyed"));
@@ -424,7 +424,7 @@ impl Core {
     /// Explains to the operator why this node cannot lead; `None` if it can.
     fn refusal_reason(&self, result: &VoteResult) -> Option<String> {
         let replies = self.pre_vote.recent_replies(self.facts.now, self.timeouts());
-        let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::everybody);
+        let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::all_members);
         let voters = || members().filter(|m| m.disk != self.me.disk && matches!(m.part, Part::Voter | Part::Witness));
         let names = |proves: &dyn Fn(&NodeReport) -> bool| {
             let missing = voters().filter(|m| !replies.get(&m.disk).is_some_and(|r| proves(r)));
@@ -596,7 +596,7 @@ impl Core {
         }
         for m in &mut rule.members {
             if m.disk == me {
-                (m.addr, m.client_addr) = (self.start.addr.clone(), self.start.client_addr.clone());
+                (m.addr, m.client_addr) = (self.options.addr.clone(), self.options.client_addr.clone());
             } else if let Some(moved) = self.moved.get(&m.disk) {
                 (m.addr, m.client_addr) = moved.clone();
             }
@@ -604,7 +604,7 @@ impl Core {
         // A learner that leads is the first voter of the new timeline.
         rule.members.iter_mut().filter(|m| m.disk == me).for_each(|m| (m.part, m.in_sync) = (Part::Voter, true));
         let is_destroyed = |m: &Member| candidate.force.destroyed.contains(&m.node);
-        let destroyed: BTreeSet<DiskId> = newest.everybody().filter(|m| is_destroyed(m)).map(|m| m.disk).collect();
+        let destroyed: BTreeSet<DiskId> = newest.all_members().filter(|m| is_destroyed(m)).map(|m| m.disk).collect();
         if !destroyed.is_empty() {
             rule.members.retain(|m| !destroyed.contains(&m.disk));
             reduce_to_members(&mut rule);
@@ -636,8 +636,8 @@ impl Core {
 
     /// Probes the addresses that this node was started with.
     fn probe_known_nodes(&mut self) {
-        for (_, addr) in self.start.contacts.clone() {
-            if addr != self.start.addr {
+        for (_, addr) in self.options.contacts.clone() {
+            if addr != self.options.addr {
                 self.send(addr, None, Message::Probe);
             }
         }
@@ -654,23 +654,23 @@ impl Core {
         if let Some(configuration) = known {
             // Joining would discard the data, and with it the rollback that the operator wants.
             let is_restored = self.facts.has_data && self.promise.epoch == Epoch(0);
-            if is_restored && !self.start.join && configuration.everybody().all(|m| m.disk != self.me.disk) {
+            if is_restored && !self.options.join && configuration.all_members().all(|m| m.disk != self.me.disk) {
                 return self.refuse(
                     "this node has restored data, but another node in --peers still belongs to the old cluster. To replace that \
                      cluster, stop its nodes and move their data away. To join it instead, start this node with an empty directory",
                 );
             }
-            let members = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
+            let members = configuration.all_members().map(|m| (m.addr.clone(), m.disk)).collect();
             let has_primary = replies().any(|(_, r)| r.primary_alive);
             let restored = replies().find(|(_, r)| r.has_data && r.epoch == Epoch(0) && r.configuration.is_none());
             return self.ask_to_join(members, has_primary, restored.map(|(peer, _)| peer.node));
         }
-        if self.start.join {
+        if self.options.join {
             return;
         }
-        let mut founders = self.start.contacts.clone();
+        let mut founders = self.options.contacts.clone();
         if founders.is_empty() {
-            founders.push((self.me.node, self.start.addr.clone()));
+            founders.push((self.me.node, self.options.addr.clone()));
         }
         let found = |node: NodeId| replies().find(|(peer, _)| peer.node == node);
         let disk = |node| if node == self.me.node { Some(self.me.disk) } else { found(node).map(|(p, _)| p.disk) };
@@ -692,7 +692,7 @@ impl Core {
         }
         let member = |(node, addr): &(NodeId, String)| {
             let (part, client_addr) = if *node == self.me.node {
-                (self.start.part, self.start.client_addr.clone())
+                (self.options.part, self.options.client_addr.clone())
             } else {
                 let report = found(*node)?.1;
                 (report.part?, report.client_addr.clone())
@@ -713,11 +713,11 @@ impl Core {
 
     /// Stores the first configuration of a new cluster, and requests its log.
     fn create_cluster(&mut self, members: Vec<Member>) {
-        let mode = self.start.mode.unwrap_or(Mode::Quorum);
-        let min_in_sync = self.start.min_in_sync;
+        let mode = self.options.mode.unwrap_or(Mode::Quorum);
+        let min_in_sync = self.options.min_in_sync;
         let mut rule =
-            CommitRule { mode, min_in_sync, primary: self.me.disk, members, policy: self.start.policy.clone() };
-        if self.start.mode.is_none() && (rule.data().len(), rule.voters().len()) == (2, 3) {
+            CommitRule { mode, min_in_sync, primary: self.me.disk, members, policy: self.options.policy.clone() };
+        if self.options.mode.is_none() && (rule.data().len(), rule.voters().len()) == (2, 3) {
             // With two copies and a witness, writes go on with one copy while the other node is away.
             rule.mode = Mode::Sync;
         }
@@ -727,8 +727,8 @@ impl Core {
         // With the format that all founders read, nothing has to wait for it to be raised.
         let others = rule.members.iter().filter(|m| m.disk != self.me.disk);
         let reads =
-            others.map(|m| self.pre_vote.reads.get(&PeerId { node: m.node, disk: m.disk }).copied().unwrap_or(0));
-        let format = reads.fold(self.reads, u32::min).max(rule.needed_format());
+            others.map(|m| self.pre_vote.max_formats.get(&PeerId { node: m.node, disk: m.disk }).copied().unwrap_or(0));
+        let format = reads.fold(self.max_format, u32::min).max(rule.needed_format());
         let first = Configuration { format, ..Configuration::first(rule) };
         self.promise = Promise { configuration: Some(first), ..self.promise.clone() };
         self.save();

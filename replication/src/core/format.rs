@@ -51,10 +51,13 @@ impl Core {
             };
             if peer.last_heard_at.is_some_and(is_sure) { peer.max_format.max(FIRST) } else { FIRST }
         };
-        let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
-        let all =
-            if omits!(self, Format) { self.reads } else { others.map(|m| reads(m.disk)).min().unwrap_or(self.reads) };
-        all.min(self.reads)
+        let others = configuration.all_members().filter(|m| m.disk != self.me.disk);
+        let all = if omits!(self, Format) {
+            self.max_format
+        } else {
+            others.map(|m| reads(m.disk)).min().unwrap_or(self.max_format)
+        };
+        all.min(self.max_format)
     }
 
     /// Raises the format when every member reads a newer one.

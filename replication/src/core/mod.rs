@@ -107,7 +107,7 @@ pub enum Event {
         /// The message with its sender and its addressee.
         envelope: Box<Envelope>,
         /// The newest format that the sender reads; 0 if it does not say.
-        reads: u32,
+        max_format: u32,
     },
     /// Answers [`Effect::SyncLog`].
     LogSynced {
@@ -259,7 +259,7 @@ pub struct CoreOptions {
 /// The state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Core {
-    start: CoreOptions,
+    options: CoreOptions,
     me: PeerId,
     promise: Promise,
     role: Role,
@@ -273,7 +273,7 @@ pub struct Core {
     /// Members that were moved: where they are now, and where they answer clients.
     moved: BTreeMap<DiskId, (String, String)>,
     /// When this node tried to hand over to a preferred zone (R33).
-    returns: Vec<Duration>,
+    preferred_zone_attempts: Vec<Duration>,
     /// A vote that waits for the read lease to end.
     deferred_vote: Option<voter::VoteRequest>,
     /// A vote that is stored, and waits for the log to be synced.
@@ -291,7 +291,7 @@ pub struct Core {
     primary_durable: Option<(PeerId, Lsn)>,
     random: u64,
     /// The newest format that this node reads.
-    reads: u32,
+    max_format: u32,
     #[cfg(any(test, feature = "sim"))]
     omitted: Option<OmittedRule>,
 }
@@ -401,7 +401,7 @@ impl Core {
             may_vote_from: now + Timeouts::of(promise.configuration.as_ref()).read_lease,
             primary_heard_at: None,
             moved: BTreeMap::new(),
-            returns: Vec::new(),
+            preferred_zone_attempts: Vec::new(),
             deferred_vote: None,
             voting_for: None,
             pre_vote: election::PreVoteState::default(),
@@ -412,8 +412,8 @@ impl Core {
             committed: LogEnd::default(),
             primary_durable: None,
             random,
-            reads: NEWEST_FORMAT,
-            start,
+            max_format: NEWEST_FORMAT,
+            options: start,
             promise,
             #[cfg(any(test, feature = "sim"))]
             omitted: None,
@@ -434,7 +434,7 @@ impl Core {
     /// Makes this node act like a release that reads formats only up to `format`.
     #[cfg(test)]
     const fn read_up_to(&mut self, format: u32) {
-        self.reads = format;
+        self.max_format = format;
     }
 
     /// This node and its disk.
@@ -494,7 +494,7 @@ impl Core {
     #[must_use]
     pub fn follows(&self) -> Option<(PeerId, &Member)> {
         let primary = self.promise.primary.filter(|p| *p != self.me && matches!(self.role, Role::Following))?;
-        let everybody = self.configuration()?.everybody();
+        let everybody = self.configuration()?.all_members();
         everybody.into_iter().find(|m| m.disk == primary.disk).map(|m| (primary, m))
     }
 
@@ -506,10 +506,10 @@ impl Core {
 
     /// Reverts to `stored` after the newest promise could not be written. This node continues as after a crash just
     /// before: without the votes and the role that relied on the newer promise.
-    pub fn go_back_to(&mut self, stored: Promise) {
+    pub fn revert_promise(&mut self, stored: Promise) {
         let now = self.facts.now;
-        let mut core = Self::new(self.start.clone(), stored, now);
-        (core.random, core.reads) = (self.random, self.reads);
+        let mut core = Self::new(self.options.clone(), stored, now);
+        (core.random, core.max_format) = (self.random, self.max_format);
         core.claim = self.claim.clone();
         (core.has_seen_primary, core.committed) = (self.has_seen_primary, self.committed);
         // The next attempt may fail as well.
@@ -525,7 +525,7 @@ impl Core {
         self.facts = LocalFacts { now: facts.now.max(self.facts.now), ..facts };
         match event {
             Event::Tick => self.on_tick(),
-            Event::Received { envelope, reads } => self.on_envelope(*envelope, reads),
+            Event::Received { envelope, max_format: reads } => self.on_envelope(*envelope, reads),
             Event::LogSynced { epoch, last } => self.on_log_synced(epoch, last),
             Event::EpochStarted { epoch, start } => self.on_epoch_started(epoch, start),
             Event::Durable(lsn) => self.on_own_durable(lsn),
@@ -571,7 +571,7 @@ impl Core {
         self.note_zone(from.disk, zone);
         self.note_format(from.disk, reads);
         // The configuration may have an old address. Without a primary, nothing can change that.
-        let known = self.configuration().and_then(|c| c.everybody().find(|m| m.disk == from.disk));
+        let known = self.configuration().and_then(|c| c.all_members().find(|m| m.disk == from.disk));
         if known.is_none_or(|m| (&m.addr, &m.client_addr) == (&from_addr, &client_addr)) {
             self.moved.remove(&from.disk);
         } else {
@@ -625,9 +625,9 @@ impl Core {
     /// Sends a message to a disk, or to any node at `addr`.
     fn send(&mut self, addr: String, to: Option<DiskId>, message: Message) {
         let addr = to.and_then(|disk| self.moved.get(&disk)).map_or(addr, |(moved, _)| moved.clone());
-        let from_addr = self.start.addr.clone();
-        let client_addr = self.start.client_addr.clone();
-        let envelope = Envelope { from: self.me, from_addr, client_addr, zone: self.start.zone.clone(), to, message };
+        let from_addr = self.options.addr.clone();
+        let client_addr = self.options.client_addr.clone();
+        let envelope = Envelope { from: self.me, from_addr, client_addr, zone: self.options.zone.clone(), to, message };
         self.effects.push(Effect::Send { addr, envelope });
     }
 
@@ -645,8 +645,8 @@ impl Core {
             is_unfit: self.is_unfit(),
             has_data: self.facts.has_data,
             primary_alive: self.primary_is_alive(),
-            part: Some(self.start.part),
-            client_addr: self.start.client_addr.clone(),
+            part: Some(self.options.part),
+            client_addr: self.options.client_addr.clone(),
             configuration: self.promise.configuration.clone(),
         }
     }

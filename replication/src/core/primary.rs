@@ -296,7 +296,7 @@ impl Core {
             return;
         }
         let epoch = self.promise.epoch;
-        let members = self.promise.configuration.iter().flat_map(Configuration::everybody);
+        let members = self.promise.configuration.iter().flat_map(Configuration::all_members);
         let others: Vec<_> = members.filter(|m| m.disk != self.me.disk).map(|m| (m.addr.clone(), m.disk)).collect();
         for (addr, disk) in others {
             self.send(addr, Some(disk), Message::SteppedDown { epoch });
@@ -321,7 +321,7 @@ impl Core {
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return None };
         let those = |which: &dyn Fn(&Member, &PeerState) -> bool| {
             let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
-            configuration.everybody().filter(is_one).map(|m| m.disk).collect()
+            configuration.all_members().filter(is_one).map(|m| m.disk).collect()
         };
         let slow = state.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(disk, _)| *disk);
         Some(SurvivalFacts {
@@ -335,8 +335,8 @@ impl Core {
             slow: slow.chain(self.is_slow().then_some(self.me.disk)).collect(),
             unproven_connections: self.unproven_connections().iter().map(|pair| pair.map(|m| m.disk)).collect(),
             broken_connections: self.broken_connections(),
-            degrade_after: self.start.degrade_after,
-            awaited: self.awaited(),
+            degrade_after: self.options.degrade_after,
+            awaited: self.awaited_member(),
         })
     }
 
@@ -352,7 +352,7 @@ impl Core {
             let configuration = (stored != Some(configuration.stored())).then(|| configuration.clone());
             Message::Heartbeat { epoch, sent, configuration, sync_age, progress }
         };
-        let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
+        let others = configuration.all_members().filter(|m| m.disk != self.me.disk);
         let messages: Vec<_> = others.map(|m| (m.addr.clone(), m.disk, heartbeat(m.disk))).collect();
         for (addr, disk, message) in messages {
             self.send(addr, Some(disk), message);
@@ -369,7 +369,7 @@ impl Core {
         sync_age: Duration,
     ) {
         let now = self.facts.now;
-        let is_member = self.promise.configuration.as_ref().is_some_and(|c| c.everybody().any(|m| m.disk == disk));
+        let is_member = self.promise.configuration.as_ref().is_some_and(|c| c.all_members().any(|m| m.disk == disk));
         let omits_held_times = omits!(self, HeldTimes);
         let Role::Primary(state) = &mut self.role else { return };
         if state.epoch != epoch || !is_member {

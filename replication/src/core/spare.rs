@@ -155,7 +155,7 @@ impl Core {
     /// started and is set to rejoin. Its votes and its log are intact, so it keeps them. If another disk has taken its
     /// place, the primary waits until that one is silent (R14).
     pub(super) fn rejoin_or_advise(&mut self, members: Vec<(String, DiskId)>) {
-        if self.start.rejoin || self.is_being_added() {
+        if self.options.rejoin || self.is_being_added() {
             return self.ask_to_join(members, true, None);
         }
         let is_replaced =

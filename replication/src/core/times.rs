@@ -72,7 +72,7 @@ impl Core {
                     && !self.acknowledges_early()
                     && self.facts.sync_age < read_lease =>
             {
-                let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
+                let others = configuration.all_members().filter(|m| m.disk != self.me.disk);
                 let heard = others.map(|m| state.peers.get(&m.disk).and_then(|peer| peer.last_heard_at));
                 heard.map(late_at).fold(state.heartbeat_at, Duration::min)
             }

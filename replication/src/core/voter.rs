@@ -63,7 +63,7 @@ impl Core {
         }
         if self.configuration().is_some_and(|c| c.confirmed) && self.myself().is_some() {
             // A node that is removed while it runs stays out.
-            self.start.rejoin = false;
+            self.options.rejoin = false;
         }
         if sync_age < STALL {
             self.primary_heard_at = Some(now);

@@ -32,7 +32,7 @@ impl Core {
     /// Stores the zones that the members report.
     pub(super) fn adjust_zones(&mut self) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
-        let reported = |disk| if disk == self.me.disk { Some(&self.start.zone) } else { state.zones.get(&disk) };
+        let reported = |disk| if disk == self.me.disk { Some(&self.options.zone) } else { state.zones.get(&disk) };
         let moved = |m: &Member| reported(m.disk).filter(|zone| **zone != m.zone).cloned();
         if rule.members.iter().any(|m| moved(m).is_some()) {
             let zones: Vec<_> = rule.members.iter().map(|m| moved(m).unwrap_or_else(|| m.zone.clone())).collect();
@@ -70,17 +70,17 @@ impl Core {
     /// Hands over to a node in a preferred zone that has kept up for long enough, unless this node is in one.
     pub(super) fn maybe_return_to_preferred_zone(&mut self) {
         let now = self.facts.now;
-        self.returns.retain(|at| now.saturating_sub(*at) < ATTEMPTS_COUNT_FOR);
+        self.preferred_zone_attempts.retain(|at| now.saturating_sub(*at) < ATTEMPTS_COUNT_FOR);
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
         let preferred = &rule.policy.preferred_zones;
-        if preferred.is_empty() || preferred.contains(&self.start.zone) {
+        if preferred.is_empty() || preferred.contains(&self.options.zone) {
             return;
         }
-        let attempts = if omits!(self, ReturnSlowly) { 0 } else { self.returns.len().min(10) };
+        let attempts = if omits!(self, ReturnSlowly) { 0 } else { self.preferred_zone_attempts.len().min(10) };
         let wait = (RETURN_AFTER * (1 << attempts)).min(RETURN_AFTER_MAX);
         // A hand-over that has failed is not repeated at once. And only a primary can tell the operator that a new preference
         // is stored.
-        let earliest = self.returns.last().copied().unwrap_or_default().max(state.preferred_at);
+        let earliest = self.preferred_zone_attempts.last().copied().unwrap_or_default().max(state.preferred_at);
         let is_steady = |m: &Member| {
             let since = state.peers.get(&m.disk).and_then(|p| p.kept_up_since);
             since.is_some_and(|since| now.saturating_sub(since.max(earliest)) >= wait)
@@ -88,7 +88,7 @@ impl Core {
         let is_able = |m: &Member| m.part == Part::Voter && self.successor(Some(m.node)).is_some();
         let next = rule.members.iter().find(|m| preferred.contains(&m.zone) && is_steady(m) && is_able(m));
         if let Some(node) = next.map(|m| m.node) {
-            self.returns.push(now);
+            self.preferred_zone_attempts.push(now);
             // A preference is not worth a long pause.
             self.on_hand_over(Some(node), Duration::ZERO);
         }
@@ -98,7 +98,10 @@ impl Core {
     #[must_use]
     pub fn returns_to(&self) -> Option<NodeId> {
         let Role::Primary(state) = &self.role else { return None };
-        let asked = state.hand_over.as_ref().filter(|h| h.sent.is_some() && self.returns.last() == Some(&h.since))?;
+        let asked = state
+            .hand_over
+            .as_ref()
+            .filter(|h| h.sent.is_some() && self.preferred_zone_attempts.last() == Some(&h.since))?;
         Some(self.rule()?.member(asked.to)?.node)
     }
 }

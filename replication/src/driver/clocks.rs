@@ -23,7 +23,7 @@ const AGREE_US: i64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SenderInfo {
     /// The newest format that the sender reads; 0 if its release does not say.
-    pub reads: u32,
+    pub max_format: u32,
     /// The sender's wall clock; 0 if its release does not say.
     pub wall: CommitTs,
     /// The time of the cluster; 0 if the sender does not know it.
@@ -117,20 +117,20 @@ fn minus(a: CommitTs, b: CommitTs) -> i64 {
 
 impl Driver {
     /// Returns the format and the clocks that this node sends with each message.
-    pub(super) fn sender(&self) -> SenderInfo {
+    pub(super) fn sender_info(&self) -> SenderInfo {
         let learned = self.clocks.lock().learned;
         let time = learned.map_or(CommitTs(0), |(time, at)| match self.store() {
             Some(store) => store.time(),
             None => later(time, self.now().saturating_sub(at)),
         });
         let is_slowed = self.store().is_some_and(|store| store.is_time_slowed());
-        SenderInfo { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
+        SenderInfo { max_format: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
     }
 
     /// Compares the clock of another node with the local one, and lets the clock of the cluster follow.
     pub(super) fn compare_clocks(self: &Arc<Self>, from: PeerId, sender: SenderInfo) {
         let cluster = self.cluster();
-        let is_member = cluster.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk == from.disk);
+        let is_member = cluster.configuration.iter().flat_map(|c| c.all_members()).any(|m| m.disk == from.disk);
         if sender.wall == CommitTs(0) || !is_member {
             return;
         }
@@ -217,7 +217,7 @@ impl Driver {
 
     /// Learns the time of the cluster from a primary whose release does not name it. Such a primary gives records the time of
     /// its wall clock, which also comes with the records.
-    pub(super) fn follow_silent_clock(&self, store: &Store, primary: PeerId, sent_at_us: u64) {
+    pub(super) fn learn_time_from_old_release(&self, store: &Store, primary: PeerId, sent_at_us: u64) {
         let mut clocks = self.clocks.lock();
         if !clocks.others.contains_key(&primary.node) && sent_at_us > 0 {
             let time = CommitTs(sent_at_us).max(store.log().last().ts);

@@ -24,7 +24,7 @@ pub fn readable_promise(env: &Env, dir: &Path) -> Option<Promise> {
 /// one, and create a second cluster. Without its log, it would vote as if it had never acknowledged those records.
 pub(super) fn check_complete(env: &Env, dir: &Path) -> Result<()> {
     let Some(promise) = readable_promise(env, dir) else { return Ok(()) };
-    let has_others = promise.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk != promise.disk);
+    let has_others = promise.configuration.iter().flat_map(|c| c.all_members()).any(|m| m.disk != promise.disk);
     let exists = |name: &str| env.fs.exists(&dir.join(name)).map_err(|e| Error::io("look for", &dir.join(name), e));
     // A node without an identity gets a new disk id anyway. Parts are also missing while a transfer is installed.
     if !has_others || !exists("IDENTITY")? || StagedTransfer::find(env, dir)?.is_some() {

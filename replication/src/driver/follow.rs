@@ -153,7 +153,7 @@ impl Driver {
                         Some(last) => matched = last,
                         None => return Ok(StreamEnd::TryAgain),
                     }
-                    self.follow_silent_clock(store, primary, sent_at_us);
+                    self.learn_time_from_old_release(store, primary, sent_at_us);
                     if let Some(time) = current_at {
                         self.freshness(|f| f.learn(time, commit, store.applied().get()));
                     }

@@ -83,7 +83,7 @@ const RETRY: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub struct DriverSettings {
     /// Who this node is, and how it finds its cluster.
-    pub start: CoreOptions,
+    pub core_options: CoreOptions,
     /// Data directory.
     pub dir: PathBuf,
     /// Inode number of the data directory; 0: not known.
@@ -104,7 +104,7 @@ pub struct DriverSettings {
 
 /// The state under the driver's main lock: the core, its promise file, and when the local disk last made progress.
 #[derive(Debug)]
-struct Inner {
+struct DriverState {
     core: Core,
     failover_causes: FailoverCauseTracker,
     file: PromiseFile,
@@ -127,7 +127,7 @@ pub struct Driver {
     settings: DriverSettings,
     transport: Arc<dyn Transport>,
     /// Lock 3. Held while the effects of an event are carried out, which can include a sync.
-    inner: Mutex<Inner>,
+    inner: Mutex<DriverState>,
     /// Ends a pause of the ticks early.
     needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
@@ -162,7 +162,7 @@ pub struct Driver {
     log_connects: AtomicBool,
     /// Lock 1. Held while a transfer of the primary's data is being received.
     receiving: Arc<tokio::sync::Mutex<IncomingTables>>,
-    long_step: Mutex<Option<SlowPhase>>,
+    slow_phase: Mutex<Option<SlowPhase>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
     /// Whether the data is damaged or cannot be fetched, or the disk is too full for writes.
@@ -188,10 +188,10 @@ impl Driver {
     pub fn new(env: Env, mut settings: DriverSettings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
         let file = prepare_directory(&env, &settings)?;
         // The part that a node asks for counts only when it joins.
-        settings.start.part = file.promise.part().unwrap_or(settings.start.part);
-        let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
+        settings.core_options.part = file.promise.part().unwrap_or(settings.core_options.part);
+        let core = Core::new(settings.core_options.clone(), file.promise.clone(), env.clock.monotonic());
         let starts = file.starts;
-        let inner = Inner {
+        let inner = DriverState {
             core,
             failover_causes: FailoverCauseTracker::new(env.clock.monotonic()),
             file,
@@ -224,7 +224,7 @@ impl Driver {
             freshness: Mutex::default(),
             failed_transfers: AtomicU32::new(0),
             log_connects: AtomicBool::new(false),
-            long_step: Mutex::default(),
+            slow_phase: Mutex::default(),
             is_open: AtomicBool::new(false),
             is_unfit: AtomicBool::new(false),
             has_remote_tables: settings.table_source.as_ref().is_some_and(|s| s.state() != TableState::Local).into(),
@@ -239,7 +239,7 @@ impl Driver {
         Ok(Arc::new(driver))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, DriverState> {
         // A panic inside the core aborts the release binary; in tests the state is still whole.
         self.inner.lock()
     }
@@ -258,14 +258,14 @@ impl Driver {
 
     /// What the node is doing to get its data, if anything.
     #[must_use]
-    pub fn long_step(&self) -> Option<SlowPhase> {
-        *self.long_step.lock()
+    pub fn slow_phase(&self) -> Option<SlowPhase> {
+        *self.slow_phase.lock()
     }
 
     /// The ID of this node.
     #[must_use]
     pub const fn me(&self) -> NodeId {
-        self.settings.start.node
+        self.settings.core_options.node
     }
 
     /// What this node promised as a voter.

@@ -54,7 +54,7 @@ impl Driver {
         if cluster != ClusterId(0) && self.table_state() != TableState::Local {
             return Err(format!("node {} has not fetched all of its own tables yet", self.me()));
         }
-        let (out, peer) = outgoing();
+        let (out, peer) = part_channel();
         if accepts_offer && let Some(base) = self.base_to_offer(&store).await {
             let sent = out.send(vec![CheckpointPart::Offer(BaseOffer { cluster: own, base })]).await;
             out.end(sent);
@@ -94,7 +94,7 @@ impl Driver {
         let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, end, epochs, total_bytes, manifest }];
         let known = BTreeSet::from_iter(known);
         tables.retain(|table| !known.contains(&table.blake3));
-        let mut reader = Reader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };
+        let mut reader = CheckpointReader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };
         while !chunk.is_empty() {
             // The receiver could not continue from this checkpoint. Of a newer one, it lacks only the tables that have changed.
             if store.log().oldest() > position.lsn.next() {
@@ -119,14 +119,14 @@ fn make_checkpoint(store: &Store, dir: &Path) -> Result<(Vec<(Epoch, Lsn)>, Chec
     Ok((epochs, store.checkpoint(dir)?))
 }
 
-struct Reader {
+struct CheckpointReader {
     store: Arc<Store>,
     files: CheckpointFiles,
     tables: std::vec::IntoIter<TableFile>,
     table: Option<TableCopy>,
 }
 
-impl Reader {
+impl CheckpointReader {
     /// Returns the next parts, or none at the end. Blocks.
     fn next_chunk(&mut self) -> Result<Vec<CheckpointPart>, Error> {
         std::iter::from_fn(|| self.next_part().transpose()).take(CHUNK_PARTS).collect()
@@ -150,7 +150,7 @@ struct PartSender<T> {
     ended: Result<(), String>,
 }
 
-fn outgoing<T>() -> (PartSender<T>, PartReceiver<T>) {
+fn part_channel<T>() -> (PartSender<T>, PartReceiver<T>) {
     let (parts, receiver) = mpsc::channel(WINDOW + 1);
     let last = parts.clone().try_reserve_owned().ok();
     (PartSender { parts, last, ended: Err("the transfer broke off at the sender".into()) }, receiver)
@@ -187,7 +187,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_receiver_that_accepts_nothing_is_given_up_and_sees_that_the_transfer_is_not_complete() {
-        let (out, mut peer) = outgoing();
+        let (out, mut peer) = part_channel();
         let sent = out.send((0..100).collect()).await;
         out.end(sent);
         for n in 0..WINDOW {
@@ -200,15 +200,15 @@ mod tests {
     #[tokio::test]
     async fn a_transfer_ends_without_an_error_only_when_everything_was_sent() {
         for (ended, heard) in [(Ok(()), None), (Err("damaged".to_owned()), Some(Err("damaged".to_owned())))] {
-            let (out, mut peer) = outgoing();
+            let (out, mut peer) = part_channel();
             out.send(vec![7]).await.unwrap();
             out.end(ended);
             assert_eq!((peer.recv().await, peer.recv().await), (Some(Ok(7)), heard));
         }
-        let (out, mut peer) = outgoing::<u64>();
+        let (out, mut peer) = part_channel::<u64>();
         drop(out);
         assert!(peer.recv().await.unwrap().unwrap_err().contains("broke off"));
-        let (out, peer) = outgoing();
+        let (out, peer) = part_channel();
         drop(peer);
         assert!(out.send(vec![7]).await.unwrap_err().contains("closed"));
     }

@@ -56,7 +56,7 @@ pub(super) struct TransferReceiver {
 
 impl Drop for TransferReceiver {
     fn drop(&mut self) {
-        *self.driver.long_step.lock() = None;
+        *self.driver.slow_phase.lock() = None;
     }
 }
 
@@ -74,7 +74,7 @@ impl TransferReceiver {
         let this = Arc::clone(self);
         let unverified = blocking(move || this.tables.prepare()).await?;
         for (done, &id) in unverified.iter().enumerate() {
-            *self.driver.long_step.lock() = Some(SlowPhase::Verifying { done, total: unverified.len() });
+            *self.driver.slow_phase.lock() = Some(SlowPhase::Verifying { done, total: unverified.len() });
             let this = Arc::clone(self);
             blocking(move || this.tables.verify(id)).await?;
         }
@@ -117,7 +117,7 @@ impl TransferReceiver {
             let again = format!("fetching the data of the primary again; the last attempt failed: {why}");
             self.driver.replace_trouble(trouble.as_deref(), Some(&again));
         }
-        *self.driver.long_step.lock() = Some(SlowPhase::Transfer { done, total });
+        *self.driver.slow_phase.lock() = Some(SlowPhase::Transfer { done, total });
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl TransferReceiver {
                 (CheckpointPart::Data(_), CurrentTable::Known) => CurrentTable::Known,
                 (CheckpointPart::Data(data), CurrentTable::New(mut writer)) => {
                     requests.extend(writer.write(&data)?);
-                    if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.long_step.lock() {
+                    if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.slow_phase.lock() {
                         *done += data.len() as u64;
                     }
                     if writer.left() > 0 {

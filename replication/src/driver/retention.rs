@@ -100,7 +100,7 @@ impl Driver {
     pub(super) fn release_unneeded_log(&self, configuration: Option<&Configuration>) {
         let now = self.now();
         let mut retention = self.retention.lock();
-        retention.replicas.retain(|disk, _| configuration.is_some_and(|c| c.everybody().any(|m| m.disk == *disk)));
+        retention.replicas.retain(|disk, _| configuration.is_some_and(|c| c.all_members().any(|m| m.disk == *disk)));
         retention.transfers.retain(|(.., until)| now < *until);
     }
 }

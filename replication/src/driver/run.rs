@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::ReceivedTransfer;
 use super::fitness::until_damaged;
-use super::{Driver, Inner, SCRATCH_DIR, spawn_owned};
+use super::{Driver, DriverState, SCRATCH_DIR, spawn_owned};
 use crate::core::{ChangeRefusal, Event, Timeouts};
 use crate::rule::Part;
 
@@ -80,7 +80,7 @@ impl Driver {
                 watcher = Some([durable, fitness, clock]);
             }
             let follows = self.inner().core.follows().map(|(primary, m)| (primary, m.addr.clone()));
-            let is_witness = self.settings.start.part == Part::Witness;
+            let is_witness = self.settings.core_options.part == Part::Witness;
             match (self.store().cloned(), follows) {
                 (None, _) if *wants_log.borrow_and_update() => self.open_store(Self::create_new).await?,
                 (Some(store), Some((primary, addr))) => {
@@ -137,7 +137,7 @@ impl Driver {
     }
 
     /// Ends that wait if the core now needs a tick earlier.
-    pub(super) fn resume_ticks(&self, inner: &mut Inner) {
+    pub(super) fn resume_ticks(&self, inner: &mut DriverState) {
         if inner.core.quiet_until() < inner.quiet_until {
             inner.quiet_until = Duration::ZERO;
             self.needs_tick.notify_one();
@@ -146,7 +146,7 @@ impl Driver {
 
     /// Gives the node its data: opened, created, or received.
     async fn open_store(self: &Arc<Self>, open: impl FnOnce(&Self) -> Result<Store> + Send + 'static) -> Result<()> {
-        *self.long_step.lock() = Some(super::SlowPhase::Opening);
+        *self.slow_phase.lock() = Some(super::SlowPhase::Opening);
         let this = Arc::clone(self);
         let store = blocking(move || {
             let store = open(&this)?;
@@ -175,7 +175,7 @@ impl Driver {
         self.retain_history(&store);
         self.pass_time_to(&store);
         let _ = self.store.set(store);
-        *self.long_step.lock() = None;
+        *self.slow_phase.lock() = None;
         self.recall_commit();
         self.set_trouble(None);
         self.publish(&self.inner());

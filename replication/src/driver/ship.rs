@@ -314,7 +314,7 @@ impl Driver {
             if tx.send(PrimaryMessage::Append { records, commit, sent_at_us, current_at }).await.is_err() {
                 return Ok(());
             }
-            let news = until_news((store.appended(), sent), (store.committed(), sent_commit), quiet.as_mut());
+            let news = until_message_due((store.appended(), sent), (store.committed(), sent_commit), quiet.as_mut());
             news.await.map_err(|Closed| Error::Stopped("the store has stopped".into()))?;
         }
     }
@@ -339,7 +339,7 @@ impl NewestAck {
 ///
 /// Records go at once. A commit waits for records that could carry it, but only briefly, for fresh reads on the replica. While
 /// records follow each other, this waits for nothing else, and `quiet` only moves, which takes no lock.
-async fn until_news(
+async fn until_message_due(
     (appended, sent): (&Watermark, Lsn),
     (committed, sent_commit): (&Watermark, Lsn),
     mut quiet: Pin<&mut Sleep>,
@@ -384,7 +384,7 @@ mod tests {
                 std::future::pending().await
             };
             tokio::select! {
-                news = until_news((&appended, Lsn(7)), (&committed, Lsn(6)), quiet.as_mut()) => news.unwrap(),
+                news = until_message_due((&appended, Lsn(7)), (&committed, Lsn(6)), quiet.as_mut()) => news.unwrap(),
                 () = raise => {}
             }
             assert_eq!(began.elapsed(), ms(due), "a record: {is_record}, after {after} ms");

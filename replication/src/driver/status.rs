@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::freshness::FreshnessTracker;
 use super::planted::{Bug, planted};
-use super::{Driver, Inner};
+use super::{Driver, DriverState};
 use crate::configuration::Configuration;
 use crate::core::{Role, Timeouts};
 use crate::rule::{CommitRule, NodeId, Part};
@@ -173,7 +173,7 @@ impl Driver {
         peers.iter().map(|(node, streams)| (*node, streams.progress.clone())).collect()
     }
 
-    pub(super) fn publish_leadership(&self, inner: &Inner) {
+    pub(super) fn publish_leadership(&self, inner: &DriverState) {
         let leadership = inner.core.leadership();
         if *self.leadership.borrow() != leadership {
             self.led_until_us.store(u64::try_from(self.led_until().as_micros()).unwrap_or(0), Ordering::Relaxed);
@@ -182,7 +182,7 @@ impl Driver {
     }
 
     /// Publishes the role and how long it is certain, where they changed.
-    pub(super) fn publish(&self, inner: &Inner) {
+    pub(super) fn publish(&self, inner: &DriverState) {
         let core = &inner.core;
         if let Some(store) = self.store() {
             store.set_full_replica(core.needed_full_replica().map(|node| node.0));
@@ -224,7 +224,9 @@ impl Driver {
                 (RoleName::Primary, state.epoch_start(), state.is_handing_over())
             }
             Role::Primary(_) | Role::Candidate(_) => (RoleName::Candidate, Lsn::ZERO, false),
-            Role::Following if self.settings.start.part == Part::Witness => (RoleName::Witness, Lsn::ZERO, false),
+            Role::Following if self.settings.core_options.part == Part::Witness => {
+                (RoleName::Witness, Lsn::ZERO, false)
+            }
             Role::Following if self.store().is_some() => (RoleName::Replica, Lsn::ZERO, false),
             Role::Following => (RoleName::Joining, Lsn::ZERO, false),
         };

@@ -14,7 +14,7 @@ use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::{block_in_place, spawn_blocking};
 
 use super::planted::{Bug, planted};
-use super::{Driver, FailoverCause, Inner, SenderInfo};
+use super::{Driver, DriverState, FailoverCause, SenderInfo};
 use crate::core::{ChangeRefusal, Core, Effect, Envelope, Event, LocalFacts, LogEnd, Promise};
 use crate::rule::DiskId;
 
@@ -28,7 +28,7 @@ impl Driver {
             return;
         }
         self.compare_clocks(envelope.from, sender);
-        let event = Event::Received { envelope: Box::new(envelope), reads: sender.reads };
+        let event = Event::Received { envelope: Box::new(envelope), max_format: sender.max_format };
         if let Err(ChangeRefusal(why)) = self.step(event) {
             self.set_trouble(Some(why));
         }
@@ -48,7 +48,7 @@ impl Driver {
                 *at = self.store().map_or(Lsn::ZERO, |s| s.durable().get());
             }
             let facts = self.facts(&mut inner);
-            let Inner { core, failover_causes, .. } = &mut *inner;
+            let DriverState { core, failover_causes, .. } = &mut *inner;
             let cause = failover_causes.before(core, &facts, &event);
             let effects = core.step(facts, event);
             failover_causes.after(core, cause);
@@ -68,7 +68,7 @@ impl Driver {
                         }
                     }
                     Effect::CreateLog => _ = self.wants_log.send_replace(true),
-                    Effect::Send { addr, envelope } => self.transport.send(&addr, envelope, self.sender()),
+                    Effect::Send { addr, envelope } => self.transport.send(&addr, envelope, self.sender_info()),
                     Effect::SyncLog { epoch } => {
                         let this = Arc::clone(self);
                         spawn_blocking(move || this.sync_log(epoch));
@@ -113,7 +113,7 @@ impl Driver {
     }
 
     /// Stores what the core has promised. If the disk is full, the core goes back to what is stored, and the node goes on.
-    fn save(&self, inner: &mut Inner, promise: Promise) -> Result<()> {
+    fn save(&self, inner: &mut DriverState, promise: Promise) -> Result<()> {
         assert!(
             promise.epoch >= inner.file.promise.epoch,
             "a vote in epoch {} replaces a newer one [I5]",
@@ -129,11 +129,11 @@ impl Driver {
                 (self.env.fatal)(&format!("cannot store a vote: {e}"));
             }
             inner.file.promise = stored;
-            inner.core.go_back_to(inner.file.promise.clone());
+            inner.core.revert_promise(inner.file.promise.clone());
         })
     }
 
-    pub(super) fn facts(&self, inner: &mut Inner) -> LocalFacts {
+    pub(super) fn facts(&self, inner: &mut DriverState) -> LocalFacts {
         let now = self.env.clock.monotonic();
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let disk = *self.disk.lock();

@@ -92,7 +92,7 @@ fn node_with(peers: &[u64], set: impl Fn(&mut DriverSettings)) -> Running {
     // More than the log keeps in memory.
     let options = Options { retained_log_bytes: 128 << 10, ..Options::tiny() };
     let mut settings = DriverSettings {
-        start,
+        core_options: start,
         dir: DIR.into(),
         directory: 7,
         moved: false,

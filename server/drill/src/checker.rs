@@ -345,7 +345,7 @@ impl std::fmt::Display for MeasuredLoss {
 }
 
 /// Measures the loss that a check has found. `faults_us` are the times of the faults.
-pub(super) fn rpo(attempts: &[Attempt], c: &CheckResult, faults_us: &[u64]) -> MeasuredLoss {
+pub(super) fn measure_loss(attempts: &[Attempt], c: &CheckResult, faults_us: &[u64]) -> MeasuredLoss {
     let lost = || attempts.iter().filter(|a| c.lost.contains(&a.id));
     let first_us = lost().map(|a| a.replied_us).min();
     let next = faults_us.iter().find(|f| first_us.is_none_or(|first| first <= **f)).or(faults_us.last());

@@ -15,7 +15,7 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process, kill_process_group};
 
 /// Time between two polls of the process. The drill's figures for starts and stops are as exact as this.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time for a dropped process to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of lines of the log that an error quotes.
@@ -139,7 +139,7 @@ async fn wait<T>(timeout: Duration, mut look: impl FnMut() -> Option<T>) -> Opti
     let end = Instant::now() + timeout;
     loop {
         match look() {
-            None if Instant::now() < end => tokio::time::sleep(LOOK_EVERY).await,
+            None if Instant::now() < end => tokio::time::sleep(POLL_INTERVAL).await,
             found => return found,
         }
     }
@@ -149,7 +149,7 @@ fn blocking_wait<T>(timeout: Duration, mut look: impl FnMut() -> Option<T>) -> O
     let end = Instant::now() + timeout;
     loop {
         match look() {
-            None if Instant::now() < end => std::thread::sleep(LOOK_EVERY),
+            None if Instant::now() < end => std::thread::sleep(POLL_INTERVAL),
             found => return found,
         }
     }

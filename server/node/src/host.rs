@@ -113,7 +113,7 @@ impl PeerIdentity {
             cluster: identity.cluster,
             is_self: false,
             timeline: identity.timeline,
-            disks: driver.cluster().configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk).collect(),
+            disks: driver.cluster().configuration.iter().flat_map(|c| c.all_members()).map(|m| m.disk).collect(),
             leads: is_primary && driver.was_followed_within(2 * Timeouts::SITE.read_lease),
         }
     }

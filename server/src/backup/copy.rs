@@ -80,7 +80,7 @@ pub(super) async fn run(global: &GlobalArgs, args: CopyArgs) -> anyhow::Result<E
     let timeline = loop {
         match tokio::time::timeout(Duration::from_millis(200), &mut copying).await {
             Ok(done) => break done,
-            Err(_) => progress.update(state.copied().bytes, 0, String::new),
+            Err(_) => progress.update(state.stats().bytes, 0, String::new),
         }
     };
     progress.clear();
@@ -89,7 +89,7 @@ pub(super) async fn run(global: &GlobalArgs, args: CopyArgs) -> anyhow::Result<E
         .await?;
     let lsn = state.end(timeline).map_or(0, |end| end.lsn.0);
     let (repository, to) = (from.url().to_owned(), to.url().to_owned());
-    let report = Report { repository, to, copied: state.copied(), lsn, seconds: progress.seconds() };
+    let report = Report { repository, to, copied: state.stats(), lsn, seconds: progress.seconds() };
     output::print(global.output, &report, || text(&report))?;
     Ok(Exit::Ok)
 }

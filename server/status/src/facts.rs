@@ -51,8 +51,8 @@ pub struct NodeFacts {
     /// Set only in mode `sync`, and only if the node's release reports it.
     pub(crate) min_in_sync: Option<u64>,
     /// `None` on a node without data.
-    pub(crate) history: Option<DataIdentity>,
-    pub(crate) lsns: Watermarks,
+    pub(crate) identity: Option<DataIdentity>,
+    pub(crate) watermarks: Watermarks,
     /// The ID and the address of the primary, if it is alive as far as this node can tell.
     pub(crate) live_primary: Option<(u64, String)>,
     /// The node's most serious problem.
@@ -353,9 +353,9 @@ fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
         .into_iter()
         .find(|writes| writes.as_str() == c.writes);
     let impact = FailureImpact {
-        data: data.unwrap_or(DurabilityImpact::AtRisk),
+        durability: data.unwrap_or(DurabilityImpact::AtRisk),
         relies_on: number(c.relies_on).map(NodeId),
-        writes: writes.unwrap_or(AvailabilityImpact::Stop),
+        availability: writes.unwrap_or(AvailabilityImpact::Stop),
         wait: Duration::from_millis(c.wait_ms),
     };
     (text(&c.zone).map_or(FailureDomain::Node(c.node_id), FailureDomain::Zone), impact)
@@ -446,8 +446,8 @@ impl NodeFacts {
             newest_format: s.newest_format.max(1),
             mode: s.mode.clone(),
             min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode() == typed::Mode::Sync),
-            history: text(&s.cluster_id).map(|cluster| DataIdentity { cluster, timeline: s.timeline.clone() }),
-            lsns: Watermarks {
+            identity: text(&s.cluster_id).map(|cluster| DataIdentity { cluster, timeline: s.timeline.clone() }),
+            watermarks: Watermarks {
                 durable: s.durable_lsn,
                 commit: s.commit_lsn,
                 applied: s.applied_lsn,

@@ -34,8 +34,8 @@ impl fmt::Display for FailureDomain {
 pub(super) fn entries(p: &PrimaryFacts) -> Vec<ImpactEntry> {
     let entry = |(lost, impact): &(FailureDomain, FailureImpact)| ImpactEntry {
         lost: lost.clone(),
-        data: impact.data.as_str(),
-        writes: impact.writes.as_str(),
+        data: impact.durability.as_str(),
+        writes: impact.availability.as_str(),
         relies_on: impact.relies_on.map(|node| node.0),
         wait_ms: u64::try_from(impact.wait.as_millis()).unwrap_or(u64::MAX),
     };
@@ -51,7 +51,7 @@ pub(super) fn table(p: &PrimaryFacts) -> Vec<[String; 3]> {
 }
 
 fn data(p: &PrimaryFacts, impact: FailureImpact) -> String {
-    let verdict = match (impact.data, p.bound) {
+    let verdict = match (impact.durability, p.bound) {
         (DurabilityImpact::Safe, _) => "safe".to_owned(),
         (DurabilityImpact::Bounded, Some(bound)) => format!("at most {} at risk", amount(bound.max_lag)),
         _ => "at risk".to_owned(),
@@ -60,7 +60,7 @@ fn data(p: &PrimaryFacts, impact: FailureImpact) -> String {
 }
 
 fn writes(impact: FailureImpact) -> String {
-    match impact.writes {
+    match impact.availability {
         AvailabilityImpact::Continue => "continue".to_owned(),
         AvailabilityImpact::Resume if impact.wait.is_zero() => "resume by themselves".to_owned(),
         AvailabilityImpact::Resume => format!("resume by themselves after {}", time::duration(impact.wait)),
@@ -96,11 +96,11 @@ pub fn worse(before: &PrimaryFacts, now: &PrimaryFacts) -> Vec<String> {
     let mut changes: Vec<(String, Vec<String>)> = Vec::new();
     for (lost, new) in &now.if_lost {
         let Some((_, old)) = before.if_lost.iter().find(|(other, _)| other == lost) else { continue };
-        let of_data =
-            (new.data > old.data).then(|| format!("data: {} (before: {})", data(now, *new), data(before, *old)));
+        let of_data = (new.durability > old.durability)
+            .then(|| format!("data: {} (before: {})", data(now, *new), data(before, *old)));
         // Only zones have a row in the table, and the short pause for a single node is what mode `sync` is chosen for.
-        let counts = matches!(lost, FailureDomain::Zone(_)) || new.writes == AvailabilityImpact::Stop;
-        let is_slower = counts && (new.writes, new.wait) > (old.writes, old.wait);
+        let counts = matches!(lost, FailureDomain::Zone(_)) || new.availability == AvailabilityImpact::Stop;
+        let is_slower = counts && (new.availability, new.wait) > (old.availability, old.wait);
         let of_writes = is_slower.then(|| format!("writes: {} (before: {})", writes(*new), writes(*old)));
         let change = of_data.into_iter().chain(of_writes).collect::<Vec<_>>().join("; ");
         match changes.iter_mut().find(|(known, _)| *known == change) {

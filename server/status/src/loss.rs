@@ -53,7 +53,7 @@ impl PrimaryFacts {
         let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
         let Some(newest) = by_progress else { return self.site_loss() };
         let is_safe = match self.if_lost.iter().find(|(lost, _)| *lost == FailureDomain::Node(self.id)) {
-            Some((_, cost)) => cost.data == DurabilityImpact::Safe,
+            Some((_, cost)) => cost.durability == DurabilityImpact::Safe,
             // An older release does not say so. A learner has a copy, but a commit does not wait for it.
             None => {
                 let has_two_copies = self.members_that_are(Part::Voter).count() > 1 && !self.is_degraded;

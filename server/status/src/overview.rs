@@ -139,7 +139,7 @@ impl ClusterOverview {
         let archive = primary.and_then(|p| p.archive.as_ref());
         let test = archive.and_then(|a| a.repository.test.as_ref());
         let best = facts.primary_node().map(|(_, node)| node).or_else(|| facts.nodes().next());
-        let history = best.and_then(|node| node.history.clone()).unwrap_or_default();
+        let history = best.and_then(|node| node.identity.clone()).unwrap_or_default();
         Self {
             verdict: Verdict::of(&findings),
             survives_node_failures: primary.map(|p| p.tolerated_failures),
@@ -212,7 +212,7 @@ fn rows(facts: &ClusterFacts) -> Vec<NodeRow> {
         let is_it = |r: &&ReplicaFacts| node.as_ref().map_or(r.addr == *addr, |node| r.id == node.id);
         unlisted.retain(|r| !is_it(r));
         // The lag of a replica is unknown without its primary.
-        let lag_unknown = node.as_ref().ok().is_none_or(|node| node.history.is_some() && node.primary().is_none());
+        let lag_unknown = node.as_ref().ok().is_none_or(|node| node.identity.is_some() && node.primary().is_none());
         let seen =
             all.iter().copied().find(is_it).map_or(NodeRow { lag_unknown, ..NodeRow::default() }, NodeRow::of_replica);
         let seen = NodeRow { addr: addr.clone(), ..seen };
@@ -249,10 +249,10 @@ impl NodeRow {
             role: node.role.name().to_owned(),
             version: Some(node.version.clone()),
             epoch: node.epoch,
-            durable_lsn: node.lsns.durable,
-            commit_lsn: node.lsns.commit,
-            applied_lsn: node.lsns.applied,
-            archived_lsn: node.lsns.archived,
+            durable_lsn: node.watermarks.durable,
+            commit_lsn: node.watermarks.commit,
+            applied_lsn: node.watermarks.applied,
+            archived_lsn: node.watermarks.archived,
             damaged_files: node.damaged_files,
             trouble: node.trouble.clone().unwrap_or_default(),
             ..seen

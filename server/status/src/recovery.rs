@@ -31,7 +31,7 @@ pub fn collect<'a>(
 ) -> Vec<RecoverySummary> {
     let known = nodes.into_iter().flat_map(|node| &node.recoveries);
     known.filter_map(|json| serde_json::from_str::<Recovery>(json).ok()).for_each(|r| r.merge_into(&mut all));
-    let is_try = |record: &&Recovery| all.iter().any(|later| later.has_try(record));
+    let is_try = |record: &&Recovery| all.iter().any(|later| later.has_attempt(record));
     all.iter().filter(|record| !is_try(record)).cloned().map(RecoverySummary::new).collect()
 }
 

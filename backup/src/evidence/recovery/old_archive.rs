@@ -12,7 +12,7 @@ use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::{Catalog, LogSlice, split_object_error};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 
 /// Maximum number of log objects to search. A restore can go back by months, and the count is only a lower bound.
 const OBJECTS_MAX: usize = 10_000;
@@ -39,27 +39,27 @@ impl Recovery {
             let Some(record) = records.iter().find(|r| r.timeline == old && self.may_repeat(r, continues)) else {
                 break old;
             };
-            if !self.has_try(record) {
+            if !self.has_attempt(record) {
                 // Its record may have been lost before it learned of a write.
                 let own = history(&catalog, old)?.pop().map(|range| (range.timeline, range.from, range.to));
                 if count(access.clone(), slices(&mut catalog, &access, own).await?, is_write).await?.is_some() {
                     break old;
                 }
-                self.add_try(record);
+                self.add_attempt(record);
             }
         };
         if let Ok(Some((end, written_us))) = split_object_error(last_upload(&access, self.cluster, old).await)? {
             let ahead_us = end.ts.0.saturating_sub(written_us);
             self.ahead_us = self.ahead_us.max(if is_wrong_time(ahead_us.cast_signed()) { ahead_us } else { 0 });
-            self.add_sign(end.ts.0);
+            self.note_old_activity(end.ts.0);
             self.old_end = self.old_end.max(Some(OldArchiveEnd { lsn: end.lsn, timeline: old }));
         }
         let not_kept = history(&catalog, old)?.into_iter().map(|range| {
             let shared = kept.iter().find(|own| own.timeline == range.timeline).map(|own| own.to.min(self.kept_lsn));
             (range.timeline, shared.map_or(range.from, |last| last.next().max(range.from)), range.to)
         });
-        let pieces = slices(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
-        self.lost = self.lost.max(count(access, pieces, is_write).await?);
+        let slices = slices(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
+        self.lost = self.lost.max(count(access, slices, is_write).await?);
         Ok(())
     }
 
@@ -78,31 +78,27 @@ impl Recovery {
 
 async fn slices(
     catalog: &mut Catalog,
-    access: &ObjectAccess,
+    access: &Access,
     ranges: impl IntoIterator<Item = (TimelineId, Lsn, Lsn)>,
 ) -> Result<Vec<LogSlice>> {
-    let mut pieces = Vec::new();
+    let mut slices = Vec::new();
     for (timeline, from, to) in ranges {
-        if from <= to && pieces.len() < OBJECTS_MAX {
+        if from <= to && slices.len() < OBJECTS_MAX {
             let archive = catalog.archives.entry(timeline).or_default();
             let listed = archive.list_ahead(access, timeline, from..=to, OBJECTS_MAX).await?;
-            pieces.extend(archive.cover(timeline, from, listed).0);
+            slices.extend(archive.cover(timeline, from, listed).0);
         }
     }
-    Ok(pieces)
+    Ok(slices)
 }
 
-async fn count(
-    access: ObjectAccess,
-    pieces: Vec<LogSlice>,
-    is_write: fn(&Record<'_>) -> bool,
-) -> Result<Option<LostWrites>> {
+async fn count(access: Access, slices: Vec<LogSlice>, is_write: fn(&Record<'_>) -> bool) -> Result<Option<LostWrites>> {
     let mut bytes = 0;
     let has_room = |slice: &LogSlice| {
         bytes += slice.bytes;
         bytes <= BYTES_MAX
     };
-    let mut objects = fetch_ahead(access, pieces.into_iter().take(OBJECTS_MAX).take_while(has_room).collect());
+    let mut objects = fetch_ahead(access, slices.into_iter().take(OBJECTS_MAX).take_while(has_room).collect());
     let mut lost = None;
     while let Some(fetched) = objects.next().await {
         let Ok((slice, object)) = split_object_error(fetched)? else { continue };

@@ -32,7 +32,7 @@ use crate::sim::{OmittedRule, omits};
 use crate::window::utc_seconds;
 
 /// Maximum number of names whose versions are remembered. That is more than a week of log objects, in about 250 MB.
-const REMEMBERED_MAX: usize = 1_000_000;
+const LOOKUPS_MAX: usize = 1_000_000;
 /// The usual size of a full page, which sets its timeout.
 const PAGE_BYTES: u64 = 512 << 10;
 
@@ -110,7 +110,7 @@ pub(crate) struct PastBucket {
     versions: Arc<dyn VersionApi>,
     time: CommitTs,
     policy: RetryPolicy,
-    remembered: Arc<Mutex<HashMap<Path, Lookup>>>,
+    lookups: Arc<Mutex<HashMap<Path, Lookup>>>,
 }
 
 impl PastBucket {
@@ -120,7 +120,7 @@ impl PastBucket {
         time: CommitTs,
         policy: RetryPolicy,
     ) -> Self {
-        Self { present, versions, time, policy, remembered: Arc::default() }
+        Self { present, versions, time, policy, lookups: Arc::default() }
     }
 
     pub(super) const fn present(&self) -> &Arc<dyn ObjectStore> {
@@ -182,8 +182,8 @@ impl PastBucket {
     }
 
     fn lookup(&self, path: &Path) -> Lookup {
-        let mut remembered = self.remembered.lock();
-        if remembered.len() >= REMEMBERED_MAX {
+        let mut remembered = self.lookups.lock();
+        if remembered.len() >= LOOKUPS_MAX {
             remembered.clear();
         }
         Arc::clone(remembered.entry(path.clone()).or_default())

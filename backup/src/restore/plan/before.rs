@@ -8,7 +8,7 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use super::change::{ChangeKind, ChangeSearch, KeyChange};
 use super::planner::{LogCoverage, Planner, ResolvedTarget, TimelineHistory};
 use super::removals::{Removal, RemovalSearch};
-use super::target::answered;
+use super::target::split_target_error;
 use crate::author::Author;
 use crate::catalog::LogSlice;
 use crate::catalog::inference::choices;
@@ -16,7 +16,7 @@ use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::repository::documents::BaseSummary;
 use crate::repository::wal_object::WalObject;
-use crate::restore::remote::look_into;
+use crate::restore::remote::read_base;
 use crate::window::utc;
 
 /// How much older log a search that has its answer may still read, and the least that one object counts for.
@@ -134,7 +134,7 @@ impl Planner {
             // Its ancestors are searched separately.
             let after = other.ranges.last().map_or(parted, |own| parted.max(own.from));
             if chosen.is_none_or(|lsn| lsn <= parted)
-                && let Ok(Some(_)) = answered(self.last_change(&other, key, after).await)?
+                && let Ok(Some(_)) = split_target_error(self.last_change(&other, key, after).await)?
             {
                 found.push(timeline);
             }
@@ -153,8 +153,8 @@ impl Planner {
         while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             self.forget_log();
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
-            let LogCoverage { mut pieces, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
-            let after_gap = pieces.split_off(pieces.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
+            let LogCoverage { mut slices, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
+            let after_gap = slices.split_off(slices.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
             let mut objects = fetch_ahead(self.access.clone(), after_gap.into_iter().rev().collect());
             while !search.has_ended()
                 && let Some((slice, object)) = objects.try_next().await?
@@ -164,7 +164,7 @@ impl Planner {
             if !missing.is_empty() {
                 let error = self.missing_records_error(missing);
                 // A prune leaves no log before its gap.
-                if !pieces.is_empty() || matches!(error, Error::Lost { .. }) {
+                if !slices.is_empty() || matches!(error, Error::Lost { .. }) {
                     doubt = Some(format!("{key} is taken as a prefix, but it may have been a key earlier: {error}"));
                 }
                 unread = Some(error);
@@ -173,7 +173,7 @@ impl Planner {
             if search.needs_state() {
                 search = self.see_base(history, &base, search, ChangeSearch::see_base).await?;
             }
-            (upto, unread) = (base.at.lsn, self.lost_with(&base).filter(|_| search.needs_state()));
+            (upto, unread) = (base.at.lsn, self.lost_base_error(&base).filter(|_| search.needs_state()));
             if is_prefix && !search.needs_state() && search.removals().is_some_and(|r| r.of_client().is_some()) {
                 is_complete = self.look_further(history, &mut search.prefix, &base).await?;
                 break;
@@ -202,7 +202,7 @@ impl Planner {
         // Of two base backups with the same data, one may be usable.
         match self.usable_base(history, |other| other.at.lsn == base.at.lsn).await? {
             Some(base) => {
-                look_into(&self.repository, &base, move |data| see(&mut search, Some(data)).map(|()| search)).await
+                read_base(&self.repository, &base, move |data| see(&mut search, Some(data)).map(|()| search)).await
             }
             None if base.id.is_nil() => Ok(see(&mut search, None).map(|()| search)?),
             None => Ok(search),
@@ -224,27 +224,27 @@ impl Planner {
         let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
         while upto > Lsn::ZERO && is_open(removals, at) {
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
-            let LogCoverage { mut pieces, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
-            pieces.retain(|slice| missing.iter().all(|gap| slice.to >= gap.first));
-            while !pieces.is_empty() && is_open(removals, at) {
+            let LogCoverage { mut slices, missing } = self.log_coverage(history, base.at.lsn, upto).await?;
+            slices.retain(|slice| missing.iter().all(|gap| slice.to >= gap.first));
+            while !slices.is_empty() && is_open(removals, at) {
                 let fits = |slice: &&LogSlice| {
                     budget = budget.saturating_sub(slice.bytes.max(OBJECT_BYTES_MIN));
                     budget > 0
                 };
                 // A series that is known to be one is followed to its beginning.
                 let must_continue = is_series_open(removals, at) && removals.series(&chosen).first.lsn < chosen.lsn;
-                let count = pieces.iter().rev().take_while(fits).count().max(usize::from(must_continue));
+                let count = slices.iter().rev().take_while(fits).count().max(usize::from(must_continue));
                 if count == 0 {
                     return Ok(false);
                 }
-                let next = pieces.split_off(pieces.len() - count).into_iter().rev().collect();
+                let next = slices.split_off(slices.len() - count).into_iter().rev().collect();
                 let mut objects = fetch_ahead(self.access.clone(), next);
                 while let Some((slice, object)) = objects.try_next().await? {
                     each_write(&slice, &object, |lsn, ts, author, ops| removals.see_write(lsn, ts, author, ops))?;
                     at = object.header.min_ts;
                 }
             }
-            if !missing.is_empty() || !pieces.is_empty() {
+            if !missing.is_empty() || !slices.is_empty() {
                 break;
             }
             if removals.needs_state() {

@@ -34,7 +34,7 @@ impl Planner {
                 return Ok(Some(offset(next_ts, written_us)));
             }
         }
-        let epoch = plan.pieces.last().map_or(base.at.epoch, |slice| slice.name.epoch);
+        let epoch = plan.slices.last().map_or(base.at.epoch, |slice| slice.name.epoch);
         let own = self.first_upload(timeline, plan.landing_lsn).await?.map(|(_, us)| offset(plan.landing_ts, us));
         let written = |name| self.catalog.written.get(&name).copied();
         let of_base =

@@ -161,11 +161,11 @@ impl Planner {
             if from > to {
                 continue;
             }
-            let Some(left) = NAMES_AHEAD.checked_sub(coverage.pieces.len()) else { return Ok((coverage, from.prev())) };
+            let Some(left) = NAMES_AHEAD.checked_sub(coverage.slices.len()) else { return Ok((coverage, from.prev())) };
             let archive = self.catalog.archives.entry(timeline).or_default();
             let listed = archive.list_ahead(&self.access, timeline, from..=to, left.max(1)).await?;
-            let (pieces, missing) = archive.cover(timeline, from, listed);
-            coverage.pieces.extend(pieces);
+            let (slices, missing) = archive.cover(timeline, from, listed);
+            coverage.slices.extend(slices);
             coverage.missing.extend(missing);
             if listed < to {
                 return Ok((coverage, listed));
@@ -198,7 +198,7 @@ impl Planner {
                 (last.last, last.to) = (last.last.max(missing.last), last.to.max(next.at.ts));
                 continue;
             }
-            let from = match coverage.pieces.iter().rfind(|slice| slice.to < missing.first) {
+            let from = match coverage.slices.iter().rfind(|slice| slice.to < missing.first) {
                 Some(slice) => self.end_of(slice).await?.ts,
                 None => start,
             };

@@ -84,7 +84,7 @@ impl RestorePlan {
             let table_bytes = tables.iter().map(|t| t.bytes).fold(0, u64::saturating_add);
             // A table needs two requests, and half as many tables are in progress as log objects.
             let tables = time(table_bytes, (4 * tables.len()).max(self.base.tables.len()));
-            let log = time(self.fetch_bytes().saturating_sub(self.bytes_of(|_| true)), self.pieces.len());
+            let log = time(self.fetch_bytes().saturating_sub(self.bytes_of(|_| true)), self.slices.len());
             Ok(DownloadEstimate {
                 seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log,
                 download_rate,
@@ -96,7 +96,7 @@ impl RestorePlan {
     /// Returns ranges of the largest objects.
     fn sample(&self, tables: &[TableRef], bytes_max: u64, requests_max: usize) -> Vec<(ObjectName, Range<u64>)> {
         let tables = tables.iter().map(|t| (t.bytes, ObjectName::Table(t.blake3)));
-        let log = self.pieces.iter().map(|p| (p.bytes, ObjectName::Wal(p.name)));
+        let log = self.slices.iter().map(|p| (p.bytes, ObjectName::Wal(p.name)));
         let manifest = (self.base.manifest.bytes, ObjectName::Manifest(self.base.manifest.blake3));
         let mut objects: Vec<_> = tables.chain(log).chain([manifest]).collect();
         objects.sort_unstable_by(|a, b| b.cmp(a));

@@ -50,7 +50,7 @@ impl Planner {
         if known.any(|(lsn, chain)| lsn >= record.lsn && own(lsn).is_some_and(|own| own.chain == chain)) {
             return Ok(true);
         }
-        match self.log_coverage(&history, record.lsn.prev(), record.lsn).await?.pieces.last() {
+        match self.log_coverage(&history, record.lsn.prev(), record.lsn).await?.slices.last() {
             Some(slice) => Ok(self.end_of(slice).await?.chain == record.chain),
             None => Ok(false),
         }
@@ -65,8 +65,8 @@ impl Planner {
             let what = format!("timeline {} has taken over with other data", plan.timeline);
             return Err(Error::Diverged { timeline: landing_timeline, after: landing_lsn, what });
         }
-        plan.pieces = self.slices(&history, landing_lsn, plan.landing_lsn).await?;
-        plan.records = plan.pieces.iter().map(|slice| slice.to.0 - slice.from.0 + 1).sum();
+        plan.slices = self.slices(&history, landing_lsn, plan.landing_lsn).await?;
+        plan.records = plan.slices.iter().map(|slice| slice.to.0 - slice.from.0 + 1).sum();
         Ok(())
     }
 }

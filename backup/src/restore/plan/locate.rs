@@ -21,7 +21,7 @@ impl Planner {
     /// Returns the last record that a usable object has, even if others are missing before it.
     pub(super) async fn last_usable(&mut self, history: &TimelineHistory) -> Result<(Lsn, CommitTs)> {
         let base = self.last_base(history).await?.at;
-        let end = match self.log_coverage(history, base.lsn, Lsn::MAX).await?.pieces.last() {
+        let end = match self.log_coverage(history, base.lsn, Lsn::MAX).await?.slices.last() {
             Some(slice) => self.end_of(slice).await?,
             None => base.into(),
         };
@@ -30,7 +30,7 @@ impl Planner {
 
     /// Returns the oldest record that can be restored: the first one of the cluster, or that of the oldest base backup.
     pub(super) async fn first_usable(&mut self, history: &TimelineHistory) -> Result<Option<(Lsn, CommitTs)>> {
-        Ok(match self.log_coverage(history, Lsn::ZERO, Lsn(1)).await?.pieces.first() {
+        Ok(match self.log_coverage(history, Lsn::ZERO, Lsn(1)).await?.slices.first() {
             Some(first) => {
                 Some((Lsn(1), fetch_header(&self.access, self.catalog.repo.cluster, &first.name).await?.min_ts))
             }
@@ -77,7 +77,11 @@ impl Planner {
             format!("the archive ends at LSN {lsn}, but the cluster had written at least up to LSN {written}")
         };
         let warnings = lacking.map(warning).into_iter().collect();
-        Ok(ResolvedTarget { answer: TargetMatch::EndOfArchive, warnings, ..ResolvedTarget::exact(timeline, lsn, ts) })
+        Ok(ResolvedTarget {
+            target_match: TargetMatch::EndOfArchive,
+            warnings,
+            ..ResolvedTarget::exact(timeline, lsn, ts)
+        })
     }
 
     pub(super) async fn find_lsn(&mut self, history: &TimelineHistory, lsn: Lsn) -> Result<ResolvedTarget> {
@@ -88,7 +92,7 @@ impl Planner {
         let base = self.newest_base(history, |base| base.at.lsn <= lsn).await?;
         let Some(base) = base.filter(|_| lsn > Lsn::ZERO) else { return self.too_early(history, target).await };
         let coverage = self.log_coverage(history, base.at.lsn, lsn).await?;
-        let ts = match (coverage.pieces.last(), coverage.missing.last()) {
+        let ts = match (coverage.slices.last(), coverage.missing.last()) {
             (None, None) => base.at.ts,
             (Some(slice), None) => self.end_of(slice).await?.ts,
             (_, Some(&last)) => {
@@ -111,15 +115,15 @@ impl Planner {
         let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
         let coverage = self.log_coverage(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
         // Timestamps increase along a history, so a binary search finds the first slice that ends after `ts`.
-        let (mut low, mut high, mut last) = (0, coverage.pieces.len(), base.at.into());
-        while let Some(slice) = coverage.pieces.get(low + (high - low) / 2).filter(|_| low < high) {
+        let (mut low, mut high, mut last) = (0, coverage.slices.len(), base.at.into());
+        while let Some(slice) = coverage.slices.get(low + (high - low) / 2).filter(|_| low < high) {
             match self.end_of(slice).await? {
                 end if end.ts <= ts => (low, last) = (low + (high - low) / 2 + 1, end),
                 _ => high = low + (high - low) / 2,
             }
         }
         let mut next = next_base.map(Into::into);
-        if let Some(slice) = coverage.pieces.get(low).filter(|_| last.ts < ts) {
+        if let Some(slice) = coverage.slices.get(low).filter(|_| last.ts < ts) {
             let positions = fetch_positions(&self.access, slice).await?;
             last = positions.iter().rfind(|at| at.ts <= ts).copied().unwrap_or(last);
             next = positions.into_iter().find(|at| at.ts > ts);
@@ -132,7 +136,7 @@ impl Planner {
             None if unproved.iter().all(|gap| gap.last < last.lsn) => self.too_late(history, target).await,
             Some(_) if unproved.is_empty() && last.lsn == Lsn::ZERO => self.too_early(history, target).await,
             Some(next) if unproved.is_empty() => {
-                Ok(ResolvedTarget { answer: TargetMatch::Idle { next_ts: next.ts }, ..resolved })
+                Ok(ResolvedTarget { target_match: TargetMatch::Idle { next_ts: next.ts }, ..resolved })
             }
             _ => self.fail_for(history, target, unproved).await,
         }
@@ -154,7 +158,7 @@ impl Planner {
 
     /// Whether a timeline has no log object with this record or a later one.
     pub(super) async fn ends_before(&mut self, timeline: TimelineId, lsn: Lsn) -> Result<bool> {
-        let has_later = |this: &Self| this.catalog.archive(timeline).named().any(|slice| slice.to >= lsn);
+        let has_later = |this: &Self| this.catalog.archive(timeline).listed_slices().any(|slice| slice.to >= lsn);
         // After a gap, months of log may follow.
         if !has_later(self) {
             self.list(TimelineRange { timeline, from: lsn, to: Lsn::MAX }).await?;

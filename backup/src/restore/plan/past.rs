@@ -17,7 +17,7 @@ use crate::catalog::{Catalog, PARALLEL_READS};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, WalName};
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::versions::{HINT_TIMEOUT, PastObjectState};
 use crate::sim::{OmittedRule, omits};
 use crate::window::utc_seconds;
@@ -78,7 +78,7 @@ impl Planner {
     /// Returns a log object that follows a plan, on its timeline or a newer one. `versions` is a store of an earlier time.
     async fn beyond(
         &self,
-        versions: &ObjectAccess,
+        versions: &Access,
         plan: &RestorePlan,
         is_named: bool,
     ) -> Result<Option<(WalName, PastObjectState)>> {
@@ -101,12 +101,12 @@ impl Planner {
     /// Returns the first log object of a timeline that follows a plan, and may have been written before the time of the repository.
     async fn first_beyond(
         &self,
-        versions: &ObjectAccess,
+        versions: &Access,
         plan: &RestorePlan,
         timeline: TimelineId,
     ) -> Result<Option<(WalName, PastObjectState)>> {
         // A new timeline has higher epochs than all that were before it.
-        let epoch = plan.pieces.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
+        let epoch = plan.slices.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
         let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
         // Objects are written in order, so those of the time come first. Weeks of later ones may follow.
         let states = versions.states(ListingScope::Log(timeline), Some(end)).await?;
@@ -183,7 +183,7 @@ pub fn last_intact<'a>(
             }
             // The accident may have begun before that second, with objects that this plan does not need.
             let (time, plan) = found.as_ref().filter(|_| target == Target::Latest)?;
-            let last = plan.pieces.last().map_or(ObjectName::Base(plan.base.id), |slice| ObjectName::Wal(slice.name));
+            let last = plan.slices.last().map_or(ObjectName::Base(plan.base.id), |slice| ObjectName::Wal(slice.name));
             let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()??;
             let past = repository.at(CommitTs(written.0 + SECOND_US)).ok()?;
             let earlier = plan_intact(&past, target, timeline).await.ok()?;

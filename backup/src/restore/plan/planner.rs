@@ -12,7 +12,7 @@ use crate::catalog::{Catalog, LogSlice};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary};
 use crate::repository::remembered::DocumentCache;
 use crate::window::Missing;
@@ -32,7 +32,7 @@ pub(super) struct TimelineHistory {
 /// The log objects of a history in order, and the gaps between them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogCoverage {
-    pub(super) pieces: Vec<LogSlice>,
+    pub(super) slices: Vec<LogSlice>,
     pub(super) missing: Vec<Missing>,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct ResolvedTarget {
     pub(super) timeline: TimelineId,
     pub(super) lsn: Lsn,
     pub(super) ts: CommitTs,
-    pub(super) answer: TargetMatch,
+    pub(super) target_match: TargetMatch,
     /// The target, written for users.
     pub(super) target: String,
     pub(super) warnings: Vec<String>,
@@ -56,7 +56,7 @@ impl ResolvedTarget {
             timeline,
             lsn,
             ts,
-            answer: TargetMatch::Exact,
+            target_match: TargetMatch::Exact,
             target: String::new(),
             warnings: Vec::new(),
             notes: Vec::new(),
@@ -67,7 +67,7 @@ impl ResolvedTarget {
 /// What is known about a repository while a restore is planned.
 pub(super) struct Planner {
     pub(super) repository: Repository,
-    pub(super) access: ObjectAccess,
+    pub(super) access: Access,
     pub(super) catalog: Catalog,
     /// The prefix of the keys to restore, if not all are wanted.
     pub(super) prefix: Option<String>,
@@ -171,9 +171,9 @@ impl Planner {
             let range = TimelineRange { from: range.from.max(after.next()), to: range.to.min(upto), ..*range };
             if range.from <= range.to {
                 self.list(range).await?;
-                let (pieces, missing) =
+                let (slices, missing) =
                     self.catalog.archive(range.timeline).cover(range.timeline, range.from, range.to);
-                coverage.pieces.extend(pieces);
+                coverage.slices.extend(slices);
                 coverage.missing.extend(missing);
             }
         }
@@ -183,7 +183,7 @@ impl Planner {
     /// Returns the error for records that no usable object has: `Lost` if an unusable one has them, or else `Gap`.
     pub(super) fn missing_records_error(&self, missing: Vec<Missing>) -> Error {
         let lost = missing.iter().find_map(|&gap| {
-            let mut named = self.catalog.archive(gap.timeline).named();
+            let mut named = self.catalog.archive(gap.timeline).listed_slices();
             let LogSlice { name, bytes, .. } = named.find(|slice| slice.from <= gap.last && gap.first <= slice.to)?;
             let wrong_size = || format!("{name} is damaged: no log object has {bytes} bytes");
             let object = ObjectName::Wal(name);
@@ -195,8 +195,8 @@ impl Planner {
 
     /// Returns the usable log of a history with records in `after.next()..=upto`, and fails if any record is missing.
     pub(super) async fn slices(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<Vec<LogSlice>> {
-        let LogCoverage { pieces, missing } = self.log_coverage(history, after, upto).await?;
-        if missing.is_empty() { Ok(pieces) } else { Err(self.missing_records_error(missing)) }
+        let LogCoverage { slices, missing } = self.log_coverage(history, after, upto).await?;
+        if missing.is_empty() { Ok(slices) } else { Err(self.missing_records_error(missing)) }
     }
 
     /// Returns the empty state before a history, if the archive still begins with the first record of the cluster. A base backup
@@ -207,7 +207,7 @@ impl Planner {
             return Ok(None);
         };
         self.list(TimelineRange { to: Lsn(1), ..*first }).await?;
-        let has_first = self.catalog.archive(first.timeline).named().any(|slice| slice.from == Lsn(1));
+        let has_first = self.catalog.archive(first.timeline).listed_slices().any(|slice| slice.from == Lsn(1));
         Ok(has_first.then(|| BaseDoc::empty(self.catalog.repo.cluster, first.timeline)))
     }
 
@@ -231,8 +231,8 @@ impl Planner {
     pub(super) async fn route(&mut self, resolved: &ResolvedTarget) -> Result<RestorePlan> {
         let ResolvedTarget { timeline, lsn, .. } = *resolved;
         let history = self.history(timeline)?;
-        let (base, pieces) = self.objects_for(&history, lsn).await?;
-        self.check_forks(&history.ranges, &base, &pieces).await?;
+        let (base, slices) = self.objects_for(&history, lsn).await?;
+        self.check_forks(&history.ranges, &base, &slices).await?;
         let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
         let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
         let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
@@ -250,13 +250,13 @@ impl Planner {
             target: resolved.target.clone(),
             target_kind: Default::default(),
             timeline,
-            landing_timeline: pieces.last().map_or(base.timeline, |p| p.name.timeline),
+            landing_timeline: slices.last().map_or(base.timeline, |p| p.name.timeline),
             landing_lsn: lsn,
             landing_ts: resolved.ts,
-            answer: resolved.answer,
+            answer: resolved.target_match,
             base,
-            records: pieces.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
-            pieces,
+            records: slices.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
+            slices,
             next_epoch: self.catalog.highest_epoch().next(),
             used_lsn: self.catalog.highest_lsn(),
             newer_timeline: self.catalog.newest_timelines().pop().filter(|newest| *newest != timeline),
@@ -280,17 +280,17 @@ impl Planner {
             base => base,
         };
         let found = match base {
-            Some(base) => self.slices(history, base.at.lsn, lsn).await.map(|pieces| (base, pieces)),
+            Some(base) => self.slices(history, base.at.lsn, lsn).await.map(|slices| (base, slices)),
             None => Err(Error::NoBase { timeline: history.timeline }),
         };
-        match (found, newest.and_then(|base| self.lost_with(base))) {
+        match (found, newest.and_then(|base| self.lost_base_error(base))) {
             (Err(Error::NoBase { .. } | Error::Gap { .. }), Some(lost)) => Err(lost),
             (found, _) => found,
         }
     }
 
     /// Returns the error for a base backup that nothing can replace, if [`Planner::usable_base`] has rejected it.
-    pub(super) fn lost_with(&self, base: &BaseSummary) -> Option<Error> {
+    pub(super) fn lost_base_error(&self, base: &BaseSummary) -> Option<Error> {
         let missing = Missing { timeline: base.timeline, first: base.at.lsn, last: base.at.lsn };
         let (&object, why) = self.unusable.get_key_value(self.faults.get(&base.id)?)?;
         Some(Error::Lost { object, why: format!("base backup {} is unusable, because {why}", base.id), missing })
@@ -298,12 +298,12 @@ impl Planner {
 
     /// Checks that each timeline continues the records that the archive has at its fork. After a forced failover, the
     /// archive may have others: those of a primary whose data was given up.
-    async fn check_forks(&self, ranges: &[TimelineRange], base: &BaseDoc, pieces: &[LogSlice]) -> Result<()> {
+    async fn check_forks(&self, ranges: &[TimelineRange], base: &BaseDoc, slices: &[LogSlice]) -> Result<()> {
         for pair in ranges.windows(2) {
             let [older, younger] = pair else { continue };
             let doc = self.catalog.timelines.get(&younger.timeline).filter(|doc| doc.fork_lsn == older.to);
             let Some(expected) = doc.and_then(|doc| doc.fork_chain) else { continue };
-            let found = match pieces.iter().find(|p| p.name.timeline == older.timeline && p.to == older.to) {
+            let found = match slices.iter().find(|p| p.name.timeline == older.timeline && p.to == older.to) {
                 Some(slice) => self.end_of(slice).await?.chain,
                 None if base.at.lsn == older.to => base.at.chain,
                 // The plan starts after the fork, or ends before it.

@@ -66,7 +66,7 @@ impl Planner {
             resolved.target = format!("{} (in the repository as of {})", resolved.target, utc_seconds(time));
         }
         let mut plan = self.route(&resolved).await?;
-        if resolved.answer == TargetMatch::EndOfArchive {
+        if resolved.target_match == TargetMatch::EndOfArchive {
             Box::pin(self.check_end(&plan, wanted.is_some() || target != Target::Latest)).await?;
         }
         match target {
@@ -102,7 +102,7 @@ impl Planner {
             Moment::Time(ts) => self.find_time(history, ts).await,
             Moment::Lsn(lsn) => self.find_lsn(history, lsn).await,
         };
-        answered(found)
+        split_target_error(found)
     }
 
     /// Looks for a moment in the newest history, and in that of the timeline which was last written before it.
@@ -115,7 +115,7 @@ impl Planner {
         let in_other = match self.find(&other, moment).await? {
             // Only a later record of the newest history shows that no cluster was running then.
             Err(Error::AfterArchive { .. }) if in_newest.is_err() => return in_newest,
-            Err(Error::AfterArchive { .. }) if span.has_log => answered(self.find_latest(&other).await)?,
+            Err(Error::AfterArchive { .. }) if span.has_log => split_target_error(self.find_latest(&other).await)?,
             found => found,
         };
         match (in_newest, in_other) {
@@ -177,7 +177,7 @@ impl Planner {
         let has_log = !self.ends_before(timeline, from).await?;
         let archive = self.catalog.archive(timeline);
         if !is_time {
-            let last = archive.named().map(|slice| slice.to).fold(from, Lsn::max).0;
+            let last = archive.listed_slices().map(|slice| slice.to).fold(from, Lsn::max).0;
             return Ok(Some(Span { timeline, first: doc.start_lsn.0, last, has_log }));
         }
         let mut times: Vec<_> = known.iter().map(|at| at.ts).collect();
@@ -197,7 +197,7 @@ impl Planner {
 }
 
 /// Splits errors: the inner one says that a history lacks the target, and the outer one leaves that open.
-pub(super) fn answered<T>(found: Result<T>) -> Result<Result<T>> {
+pub(super) fn split_target_error<T>(found: Result<T>) -> Result<Result<T>> {
     match found {
         Err(e) if e.is_unusable() || matches!(e, Error::Store { .. }) => Err(e),
         found => Ok(found),

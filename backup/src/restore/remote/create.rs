@@ -17,7 +17,7 @@ use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::in_flight::TransferLimiter;
 use crate::repository::table_copy::read_range;
@@ -29,7 +29,7 @@ const OPENED: [&str; 3] = ["ranges", "properties", "footer"];
 /// Stands for the directory of tables that are only read in the repository.
 const NOWHERE: &str = "base backup";
 /// Memory limit of the engine while it reads a base backup in the repository, in bytes.
-const LOOK_MEMORY: u64 = 64 << 20;
+const READ_MEMORY: u64 = 64 << 20;
 
 /// Lists `tables` as remote tables of the directory `dir`, and returns the file system for it. `restore_point` is the name of
 /// the restore point that will keep the tables in the repository.
@@ -74,7 +74,7 @@ pub(super) async fn write_list(
 ///
 /// # Errors
 /// `Damaged`, or an error of the store or the engine.
-pub(crate) async fn look_into<T: Send + 'static>(
+pub(crate) async fn read_base<T: Send + 'static>(
     repository: &Repository,
     base: &BaseDoc,
     read: impl FnOnce(&View) -> mainstay_engine::Result<T> + Send + 'static,
@@ -85,7 +85,7 @@ pub(crate) async fn look_into<T: Send + 'static>(
     let found = blocking(move || {
         let (env, dir) = (repository.env().clone(), Path::new(NOWHERE));
         let env = Env { fs: Arc::new(RemoteTables::new(&env, dir, repository, entries)?), ..env };
-        let view = ReadOnly::view_of(&env, dir, &Options::with_memory_limit(LOOK_MEMORY), &manifest)?;
+        let view = ReadOnly::view_of(&env, dir, &Options::with_memory_limit(READ_MEMORY), &manifest)?;
         Ok(read(&view.with_expired())?)
     });
     found.await.map_err(|e| naming_table(e, &base.tables))
@@ -102,12 +102,12 @@ pub(crate) fn naming_table(error: Error, tables: &[TableRef]) -> Error {
     }
 }
 
-pub(super) fn read_ends(access: &ObjectAccess, tables: &[TableRef]) -> BoxStream<'static, Result<RemoteTableEntry>> {
+pub(super) fn read_ends(access: &Access, tables: &[TableRef]) -> BoxStream<'static, Result<RemoteTableEntry>> {
     let ends: Vec<_> = tables.iter().map(|t| (END_BYTES, read_end(access.clone(), *t))).collect();
     TransferLimiter::new(access).in_order(ends.into_iter()).boxed()
 }
 
-async fn read_end(access: ObjectAccess, table: TableRef) -> Result<RemoteTableEntry> {
+async fn read_end(access: Access, table: TableRef) -> Result<RemoteTableEntry> {
     let end = read_range(&access, &table, table.bytes.saturating_sub(END_BYTES)..table.bytes).await?;
     Ok(RemoteTableEntry { table, end: TableEnd(end.to_vec()) })
 }

@@ -14,7 +14,7 @@ use super::list::{NAME, RemoteTableList};
 use super::table::RemoteTable;
 use super::{NodeRestorePoint, RemoteTables, UNFINISHED, final_if_not_synced};
 use crate::error::{Error, Result};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::table_copy::{SyncPolicy, download_table};
 
@@ -42,7 +42,7 @@ impl RemoteTables {
     pub fn fetch(&self) -> FetchTask {
         let this = self.clone();
         self.inner.progress.lock().started = self.inner.env.clock.monotonic();
-        FetchTask(self.inner.requests.spawn(async move {
+        FetchTask(self.inner.reader.spawn(async move {
             tokio::select! {
                 () = this.fetch_tables() => {}
                 never = this.probe() => match never {},
@@ -51,7 +51,7 @@ impl RemoteTables {
                 Ok(point) => {
                     tracing::info!("fetched all tables; this node no longer needs the repository for its data");
                     if let Some(name) = point {
-                        NodeRestorePoint { repository: this.inner.requests.repository.clone(), name }.remove().await;
+                        NodeRestorePoint { repository: this.inner.reader.repository.clone(), name }.remove().await;
                     }
                 }
                 // The next start repeats this.
@@ -66,7 +66,7 @@ impl RemoteTables {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let object = self.inner.tables.lock().values().next().map(|table| table.object());
             if let Some(object) = object.filter(|_| self.is_waiting()) {
-                let requests = Arc::clone(&self.inner.requests);
+                let requests = Arc::clone(&self.inner.reader);
                 // It remembers whether the repository has answered.
                 let _ = spawn_blocking(move || requests.read(object, 0..1)).await;
             }
@@ -90,7 +90,7 @@ impl RemoteTables {
 
     /// Fetches many tables at once. After an error, it only waits for those that have started.
     async fn fetch_until_error(&self) -> Result<()> {
-        let access = &self.inner.requests.repository.access().await?;
+        let access = &self.inner.reader.repository.access().await?;
         let has_failed = &AtomicBool::new(false);
         // Each table is chosen as late as possible, because reads change the order.
         let next = stream::unfold((), |()| async move {
@@ -128,7 +128,7 @@ impl RemoteTables {
         Some((path.clone(), Arc::clone(table)))
     }
 
-    async fn fetch_table(&self, access: &ObjectAccess, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
+    async fn fetch_table(&self, access: &Access, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
         let env = &self.inner.env;
         let temporary = path.with_extension(UNFINISHED);
         let advance = |bytes| {

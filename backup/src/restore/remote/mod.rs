@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::{Key, Repository};
-pub(crate) use create::{END_BYTES, create, look_into, naming_table};
+pub(crate) use create::{END_BYTES, create, naming_table, read_base};
 pub use fetch::FetchTask;
 use list::{RemoteTableEntry, RemoteTableList};
 pub use offered::OfferedBase;
@@ -70,7 +70,7 @@ pub struct RemoteTables {
 struct Inner {
     env: Env,
     dir: PathBuf,
-    requests: Arc<BlockingReader>,
+    reader: Arc<BlockingReader>,
     /// The tables that are not local, and their links in checkpoints.
     tables: Mutex<BTreeMap<PathBuf, Arc<RemoteTable>>>,
     progress: Mutex<Progress>,
@@ -124,7 +124,7 @@ impl RemoteTables {
         let dir = dir.join("tables");
         let tables = Mutex::new(tables);
         let progress = Mutex::new(Progress { advanced: env.clock.monotonic(), ..Progress::default() });
-        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, requests, tables, progress }) })
+        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, reader: requests, tables, progress }) })
     }
 
     /// Returns what is not fetched yet, or `None` if all tables are local.
@@ -140,7 +140,7 @@ impl RemoteTables {
         let seconds = bytes as f64 * elapsed / progress.bytes as f64;
         let is_known = progress.bytes >= bytes.clamp(1, ESTIMATE_BYTES) && error.is_none();
         Some(RemainingFetch {
-            repository: self.inner.requests.repository.url().to_owned(),
+            repository: self.inner.reader.repository.url().to_owned(),
             tables,
             bytes,
             time: Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known),
@@ -167,7 +167,7 @@ impl RemoteTables {
 
     fn error(&self) -> Option<String> {
         let error = self.inner.progress.lock().error.clone();
-        error.or_else(|| self.inner.requests.silence().filter(|_| self.is_waiting()))
+        error.or_else(|| self.inner.reader.silence().filter(|_| self.is_waiting()))
     }
 
     /// Returns the number of tables that are not local, and the bytes to fetch.

@@ -16,7 +16,7 @@ use crate::repository::documents::TableRef;
 pub(super) struct RemoteTable {
     pub(super) table: TableRef,
     end: Vec<u8>,
-    requests: Arc<BlockingReader>,
+    reader: Arc<BlockingReader>,
     /// The complete and verified file.
     local: OnceLock<Arc<dyn File>>,
     /// Number of reads from the repository. Tables that are read often are fetched first.
@@ -32,7 +32,7 @@ impl RemoteTable {
         Self {
             table: entry.table,
             end: entry.end.0,
-            requests: Arc::clone(requests),
+            reader: Arc::clone(requests),
             local: OnceLock::new(),
             reads: AtomicU64::new(0),
             is_taken: AtomicBool::new(false),
@@ -75,7 +75,7 @@ impl File for RemoteTable {
             None => {
                 self.reads.fetch_add(1, Ordering::Relaxed);
                 // This has the requested length.
-                buf.copy_from_slice(&self.requests.read(self.object(), offset..offset + len as u64)?);
+                buf.copy_from_slice(&self.reader.read(self.object(), offset..offset + len as u64)?);
             }
         }
         Ok(len)

@@ -157,7 +157,7 @@ async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(
         let copier =
             Copier::start(repository, &to, Some(id.timeline), CopyScope::Continue, progress.clone()).await.unwrap();
         copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await).unwrap();
-        assert_eq!((progress.end(id.timeline), progress.copied().bytes), (Some(end), 0));
+        assert_eq!((progress.end(id.timeline), progress.stats().bytes), (Some(end), 0));
     };
     let from_copy = async { assert_eq!(plan(&copy.open(), Target::Latest, None).await.unwrap().records, TAIL) };
     let (since, documents) = (CommitTs(end.ts.0 - DAY_US), DocumentCache::default());

@@ -120,7 +120,7 @@ impl World {
     async fn read(&self, timeline: Option<TimelineId>) -> Result<(RestorePlan, History)> {
         let (plan, access) = (plan(&self.direct, Target::Latest, timeline).await?, self.direct.access().await?);
         let mut history = self.ledger.lock().bases.get(&plan.base.id).cloned().unwrap_or_default();
-        for slice in &plan.pieces {
+        for slice in &plan.slices {
             fetch_object(&access, &slice.name).await?.each(|record| {
                 let fits = !(slice.from..=slice.to).contains(&record.header.lsn) || history.replay(record);
                 fits.then_some(()).ok_or_else(|| Error::damaged(slice.name, "it belongs to another history"))
@@ -133,7 +133,7 @@ impl World {
     async fn restore(&mut self, decision: OperatorDecision, keeps: ExpectedWrites) -> Option<usize> {
         let (plan, mut history) = self.read(None).await.ok()?;
         if keeps == ExpectedWrites::Target {
-            history = history.cut(plan.pieces.last()?.from.0);
+            history = history.cut(plan.slices.last()?.from.0);
         }
         let (parent, lsn, timeline) =
             (plan.landing_timeline, history.end().lsn, TimelineId(self.network.rng.next_u64()));

@@ -9,7 +9,7 @@ use mainstay_engine::{Epoch, Lsn};
 
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::documents::DOCUMENT_BYTES_MAX;
 use crate::repository::listing::{LIST_PAGE, ListedObject};
 use crate::repository::wal_object::WriterId;
@@ -86,7 +86,7 @@ impl RawDocuments {
 
 /// Returns the names of the documents that exist, except `repo.json`. The epochs of other timelines are left out: written again, they
 /// would look as if those timelines were still in use.
-async fn list(stored: &ObjectAccess, writer: &WriterId) -> Result<Vec<ObjectName>> {
+async fn list(stored: &Access, writer: &WriterId) -> Result<Vec<ObjectName>> {
     let mut names = Vec::new();
     for what in [ListingScope::Keys, ListingScope::Timelines, ListingScope::EpochsOf(writer.timeline)] {
         names.extend(stored.list(what).await?.0.iter().map(|listed| listed.name));
@@ -98,7 +98,7 @@ async fn list(stored: &ObjectAccess, writer: &WriterId) -> Result<Vec<ObjectName
 }
 
 /// Whether the store has records that count as archived. The archiver counts them only if they went into the repository.
-async fn has_log(stored: &ObjectAccess, writer: &WriterId, archived: Lsn) -> Result<bool> {
+async fn has_log(stored: &Access, writer: &WriterId, archived: Lsn) -> Result<bool> {
     let is_counted = |l: &ListedObject| Some(matches!(l.name, ObjectName::Wal(name) if name.last <= archived));
     Ok(!stored.find(ListingScope::Log(writer.timeline), LIST_PAGE, is_counted).await?.is_empty())
 }

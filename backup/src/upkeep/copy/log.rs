@@ -57,9 +57,9 @@ impl Copier {
             let after = self.progress.of(timeline).log.ok_or(Error::NoBase { timeline })?;
             let mut archive = self.source_epochs(timeline, after.lsn.next()).await?;
             let listed = archive.list_ahead(&self.source, timeline, after.lsn.next()..=Lsn::MAX, NAMES_AHEAD).await?;
-            let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), listed);
-            pieces.retain(|slice| missing.first().is_none_or(|gap| slice.to < gap.first));
-            let (beyond, error) = match (self.copy_slices(doc, &archive, after, pieces).await, missing.first()) {
+            let (mut slices, missing) = archive.cover(timeline, after.lsn.next(), listed);
+            slices.retain(|slice| missing.first().is_none_or(|gap| slice.to < gap.first));
+            let (beyond, error) = match (self.copy_slices(doc, &archive, after, slices).await, missing.first()) {
                 (Err(e), _) if e.is_unusable() => {
                     let what = format!("cannot copy the log from {} to {}", self.from.url(), self.to.url());
                     (
@@ -84,14 +84,14 @@ impl Copier {
         doc: &TimelineDoc,
         archive: &TimelineArchive,
         after: Position,
-        pieces: Vec<LogSlice>,
+        slices: Vec<LogSlice>,
     ) -> Result<()> {
-        if pieces.is_empty() {
+        if slices.is_empty() {
             return Ok(());
         }
         self.to.state_format_of(&self.from).await?;
         let mut packer = Packer { after, next: None, full: Vec::new() };
-        let mut objects = fetch_ahead(self.source.clone(), pieces);
+        let mut objects = fetch_ahead(self.source.clone(), slices);
         let read = loop {
             let (slice, object) = match objects.try_next().await {
                 Ok(Some((slice, object))) if object.header.cluster == doc.cluster => (slice, object),

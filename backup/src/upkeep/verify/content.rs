@@ -98,7 +98,7 @@ impl Verifier {
         let look_up = |c: BlobToVerify| {
             let access = &access;
             async move {
-                let result = match access.look_at(&c.name).await {
+                let result = match access.probe_state(&c.name).await {
                     Ok(ObjectState::Readable(size)) if size == c.bytes => Ok(false),
                     Ok(ObjectState::Frozen) => Ok(true),
                     _ => check_size(access, &c.name, c.bytes).await.map(|()| false),

@@ -83,7 +83,7 @@ impl Verifier {
         }
         self.out.bases = u64::from(!plan.base.is_empty());
         let contents: Vec<_> = contents(&plan.base, &mut HashSet::new()).filter(|_| !plan.base.is_empty()).collect();
-        let mut log: Vec<_> = plan.pieces.iter().map(|slice| (slice.name, slice.bytes)).collect();
+        let mut log: Vec<_> = plan.slices.iter().map(|slice| (slice.name, slice.bytes)).collect();
         let all = log.iter().map(|&(name, bytes)| (ObjectName::Wal(name), bytes));
         let all: Vec<_> = all.chain(contents.iter().map(|content| (content.name, content.bytes))).collect();
         let chosen = self.sample.choose(all.clone());

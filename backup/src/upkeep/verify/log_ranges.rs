@@ -8,7 +8,7 @@ use rangemap::RangeInclusiveSet;
 use crate::catalog::{LogSlice, TimelineArchive, wal_object};
 use crate::error::Result;
 use crate::names::ObjectName;
-use crate::repository::access::ObjectAccess;
+use crate::repository::access::Access;
 use crate::repository::listing::ListedObject;
 use crate::repository::wal_object::is_possible_size;
 
@@ -21,7 +21,7 @@ const DOUBTFUL_GAPS: usize = 100;
 #[derive(Default)]
 pub(super) struct LogRanges {
     records: RangeInclusiveSet<u64>,
-    /// The longest piece with the first of them.
+    /// The longest slice with the first of them.
     first: Option<LogSlice>,
     /// The last record in the names of each epoch, also without its document.
     named: BTreeMap<Epoch, Lsn>,
@@ -55,7 +55,7 @@ impl LogRanges {
         self.named.values().max().copied()
     }
 
-    /// Returns the first piece and the last record.
+    /// Returns the first slice and the last record.
     pub(super) fn ends(&self) -> Option<(LogSlice, Lsn)> {
         self.first.zip(self.records.last().map(|range| Lsn(*range.end())))
     }
@@ -69,7 +69,7 @@ impl LogRanges {
     /// Adds and returns the objects that the listing has missed. A listing is not atomic, so a gap counts only if a second one confirms it.
     pub(super) async fn list_gaps_again(
         &mut self,
-        access: &ObjectAccess,
+        access: &Access,
         archive: &TimelineArchive,
     ) -> Result<Vec<ListedObject>> {
         let mut doubtful = Vec::new();

@@ -30,7 +30,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The thresholds that decide how often a sweep runs and which tables it rewrites.
 #[derive(Clone, Copy, Debug)]
-struct Effort {
+struct SweepThresholds {
     /// A table is rewritten if this fraction of it is useless.
     useless_part: u64,
     /// The minimum pause between sweeps, as a fraction of the history window.
@@ -39,9 +39,9 @@ struct Effort {
     pause_factor: u32,
 }
 
-const RELAXED: Effort = Effort { useless_part: 4, window_part: 4, pause_factor: 100 };
+const RELAXED: SweepThresholds = SweepThresholds { useless_part: 4, window_part: 4, pause_factor: 100 };
 /// The effort of a sweep when the disk is nearly full, or history is being dropped.
-const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor: 1 };
+const URGENT: SweepThresholds = SweepThresholds { useless_part: 16, window_part: 64, pause_factor: 1 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SweepStep {

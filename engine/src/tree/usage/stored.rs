@@ -30,14 +30,14 @@ const NAMES_BYTES_MAX: usize = 1 << 20;
 
 /// Consecutive blocks of a table whose bytes belong to no child yet. Runs are ordered by their size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Run {
+struct BlockRun {
     bytes: u64,
     table: usize,
     start: usize,
     end: usize,
 }
 
-struct Search<'a> {
+struct UsageSearch<'a> {
     query: UsageQuery<'a>,
     bounds: Arc<KeyBounds>,
     tables: Vec<&'a Table>,
@@ -51,7 +51,8 @@ struct Search<'a> {
 pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() -> bool) -> Result<Usage> {
     let bounds = Arc::new(bounds_of_prefix(query.prefix));
     let tables = view.version().all_tables().map(|table| &**table).filter(|table| overlaps(table, &bounds)).collect();
-    let mut search = Search { query, bounds, tables, sizes: ChildSizes::default(), bytes_left: PASS_BYTES, is_late };
+    let mut search =
+        UsageSearch { query, bounds, tables, sizes: ChildSizes::default(), bytes_left: PASS_BYTES, is_late };
     for memtable in view.version().memtables() {
         search.add_memtable(MemtableCursor::new(
             Arc::clone(memtable),
@@ -88,7 +89,7 @@ fn bounds_of_prefix(prefix: &[u8]) -> KeyBounds {
     KeyBounds { low: internal_key(Keyspace::USER, prefix), high: internal_prefix_end(Keyspace::USER, prefix) }
 }
 
-impl Search<'_> {
+impl UsageSearch<'_> {
     /// Returns the child that a stored key belongs to, or `None` if the key does not have the prefix.
     fn child_of<'k>(&self, internal_key: &'k [u8]) -> Option<&'k [u8]> {
         let key = internal_key.get(1..).filter(|_| internal_key.starts_with(&self.bounds.low))?;
@@ -129,18 +130,18 @@ impl Search<'_> {
     }
 
     /// Divides the largest runs. Returns those that are left.
-    fn find_children(&mut self) -> Result<Vec<Run>> {
+    fn find_children(&mut self) -> Result<Vec<BlockRun>> {
         let mut runs = BinaryHeap::new();
         for (n, table) in self.tables.iter().enumerate() {
             let properties = table.properties();
-            let all = Run { bytes: table.data_bytes(), table: n, start: 0, end: properties.data_blocks as usize };
+            let all = BlockRun { bytes: table.data_bytes(), table: n, start: 0, end: properties.data_blocks as usize };
             match [&properties.min_key, &properties.max_key].map(|key| self.child_of(key)) {
                 [Some(first), Some(last)] if first == last => self.sizes.add(first, all.bytes),
                 [Some(_), Some(_)] => runs.push(all),
                 _ => {
                     let blocks = table.data_blocks()?;
                     let Range { start, end } = blocks.within(&self.bounds);
-                    runs.push(Run { bytes: blocks.bytes(start..end), start, end: end.min(all.end), ..all });
+                    runs.push(BlockRun { bytes: blocks.bytes(start..end), start, end: end.min(all.end), ..all });
                 }
             }
         }
@@ -153,8 +154,8 @@ impl Search<'_> {
     }
 
     /// Looks for the largest children in the runs, because they can have smaller parts in many tables. Returns the runs that are left.
-    fn complete_largest(&mut self, runs: Vec<Run>) -> Result<Vec<Run>> {
-        let mut by_table = BTreeMap::<usize, Vec<Run>>::new();
+    fn complete_largest(&mut self, runs: Vec<BlockRun>) -> Result<Vec<BlockRun>> {
+        let mut by_table = BTreeMap::<usize, Vec<BlockRun>>::new();
         runs.into_iter().for_each(|run| by_table.entry(run.table).or_default().push(run));
         for (name, _) in self.sizes.largest(self.query.limit) {
             let bounds = self.bounds_of(&name);
@@ -175,7 +176,7 @@ impl Search<'_> {
     }
 
     /// Reads a block of a run, by default the middle one. Adds what that shows, and returns the rest of the run.
-    fn divide(&mut self, run: Run, block: Option<usize>) -> Result<impl Iterator<Item = Run> + use<>> {
+    fn divide(&mut self, run: BlockRun, block: Option<usize>) -> Result<impl Iterator<Item = BlockRun> + use<>> {
         let blocks = self.tables[run.table].data_blocks()?;
         let block = block.unwrap_or_else(|| blocks.middle(run.start..run.end));
         // The children in the block with their uncompressed bytes. `None` stands for keys outside of the prefix.
@@ -209,7 +210,7 @@ impl Search<'_> {
             self.sizes.add(last, blocks.bytes(block + 1..known.end));
         }
         let rest = [(run.start, known.start), (known.end, run.end)];
-        let rest = rest.map(|(start, end)| Run { bytes: blocks.bytes(start..end), start, end, ..run });
+        let rest = rest.map(|(start, end)| BlockRun { bytes: blocks.bytes(start..end), start, end, ..run });
         Ok(rest.into_iter().filter(|run| run.start < run.end))
     }
 }

@@ -82,7 +82,8 @@ fn compare(w: &mut World, survival: &SurvivalFacts, lost: &[NodeId], impact: Fai
     let kept = |disk: &super::world::Disk| {
         if disk.promise.disk == survival.rule().primary { disk.records().len() } else { disk.synced }
     };
-    if impact.data != DurabilityImpact::AtRisk && !rest.any(|disk| w.ledger.is_in(&disk.records()[..kept(disk)])) {
+    if impact.durability != DurabilityImpact::AtRisk && !rest.any(|disk| w.ledger.is_in(&disk.records()[..kept(disk)]))
+    {
         return Err("a committed record is lost".into());
     }
     w.is_healing = true;
@@ -99,7 +100,7 @@ fn compare(w: &mut World, survival: &SurvivalFacts, lost: &[NodeId], impact: Fai
     let is_settled = survival.configuration.confirmed
         && !survival.rule().members.iter().any(may_return)
         && survival.caught_up.iter().all(|d| survival.informed.contains(d));
-    match impact.writes {
+    match impact.availability {
         AvailabilityImpact::Continue if !commits_within(w, ms(700))? => Err("writes pause".into()),
         AvailabilityImpact::Resume if !commits_within(w, impact.wait + ms(4000))? => Err("writes do not resume".into()),
         // During a change, the outcome depends on the messages that are on their way.
@@ -113,7 +114,7 @@ fn a_loss_costs_what_the_primary_has_said() {
     let mut seen = BTreeMap::new();
     for seed in seeds::chosen(0..400) {
         let impact = seeds::passed(seed, lose_one(seed));
-        *seen.entry(impact.map(|impact| (impact.data, impact.writes))).or_insert(0) += 1;
+        *seen.entry(impact.map(|impact| (impact.durability, impact.availability))).or_insert(0) += 1;
     }
     println!("{seen:?}");
     assert!(seeds::is_given() || seen.len() >= 6, "too few kinds of promises were checked");

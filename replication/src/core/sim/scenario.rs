@@ -469,11 +469,11 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
 /// new addresses in `--peers`. That takes a restart, so this ends the node.
 fn introduce_moved_nodes(w: &mut World, i: usize) {
     let Some(core) = w.core(i) else { return };
-    let members = || core.configuration().into_iter().flat_map(Configuration::everybody);
+    let members = || core.configuration().into_iter().flat_map(Configuration::all_members);
     let has_moved = |start: &&CoreOptions| members().any(|m| m.node == start.node && m.addr != start.addr);
     let moved = w.nodes.iter().map(|n| &n.start).filter(has_moved).map(|s| (s.node, s.addr.clone()));
     let (itself, mut others): (Vec<_>, Vec<_>) = moved.partition(|(node, _)| *node == core.me().node);
-    others.retain(|other| !core.start.contacts.contains(other));
+    others.retain(|other| !core.options.contacts.contains(other));
     if !itself.is_empty() && !others.is_empty() {
         w.crash(i);
         let contacts = &mut w.nodes[i].start.contacts;

@@ -96,7 +96,7 @@ fn a_member_is_also_replaced_before_the_first_commit_of_an_epoch() {
     destroy(&mut w, &[0, 1]);
     assert_eq!(pause(&mut w), None);
     let primary = super::timing::primary(&w);
-    assert_eq!(w.core(primary).unwrap().survival().unwrap().outage(), Some(CommitBlocker::TooFewCopies(2)));
+    assert_eq!(w.core(primary).unwrap().survival().unwrap().commit_blocker(), Some(CommitBlocker::TooFewCopies(2)));
     destroy(&mut w, &[5 - primary]);
     (0..2).for_each(|i| w.start(i));
     assert!(matches!(pause(&mut w), Some(..=2)));
@@ -169,9 +169,9 @@ fn an_empty_disk_is_no_copy_but_ends_the_wait_when_it_has_caught_up() {
     w.nodes[1].disk.stream_gap = 3 * WAIT;
     w.start(1);
     wait(&mut w, ms(12_000));
-    assert_eq!(cost_of_first_zone(&w).data, DurabilityImpact::AtRisk);
+    assert_eq!(cost_of_first_zone(&w).durability, DurabilityImpact::AtRisk);
     w.nodes[1].disk.stream_gap = Duration::ZERO;
-    assert_eq!((pause(&mut w), cost_of_first_zone(&w).data), (Some(0), DurabilityImpact::Safe));
+    assert_eq!((pause(&mut w), cost_of_first_zone(&w).durability), (Some(0), DurabilityImpact::Safe));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn nothing_waits_if_another_zone_keeps_a_copy_or_an_operator_decides() {
         ("aabbC", 2, |w| {
             destroy(w, &[2, 3]);
             wait(w, ms(5000));
-            let outage = w.core(0).unwrap().survival().unwrap().outage();
+            let outage = w.core(0).unwrap().survival().unwrap().commit_blocker();
             let Some(CommitBlocker::WaitsFor(node @ NodeId(3 | 4), left)) = outage else { panic!("{outage:?}") };
             assert!(left.abs_diff(ms(15_000)) < ms(500), "{left:?}");
             assert_eq!(cost_of_first_zone(w).relies_on, Some(node));

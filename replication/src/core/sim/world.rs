@@ -402,7 +402,7 @@ impl World {
             return;
         }
         let reads = self.nodes[from].reads;
-        self.send(from, to, Input::Event(Event::Received { envelope: Box::new(envelope), reads }));
+        self.send(from, to, Input::Event(Event::Received { envelope: Box::new(envelope), max_format: reads }));
     }
 
     /// Carries out effects and takes what arrived, one after the other. A node waits while it saves its promise.
@@ -578,7 +578,7 @@ impl World {
         let SimNode { disk, process, .. } = &mut self.nodes[i];
         if now < disk.full_until {
             let process = process.as_mut().unwrap();
-            process.core.go_back_to(disk.promise.clone());
+            process.core.revert_promise(disk.promise.clone());
             return process.effects.clear();
         }
         let stored = |p: &Promise| (p.epoch, p.configuration.as_ref().map(|c| c.stored()));

@@ -98,7 +98,7 @@ pub(super) fn some_node(w: &World) -> u64 {
 async fn target(w: &World) -> u64 {
     let is_changing = |driver: Arc<Driver>| {
         let is_pending = driver.cluster().configuration.as_ref().is_some_and(|c| !c.confirmed);
-        is_pending || driver.long_step().is_some() || driver.role.borrow().role == RoleName::Candidate
+        is_pending || driver.slow_phase().is_some() || driver.role.borrow().role == RoleName::Candidate
     };
     for _ in 0..one_of(&[0, 1000]) {
         sleep(ms(3)).await;
@@ -195,7 +195,7 @@ async fn mount_late(w: &Arc<World>, n: u64, disk: Arc<SimFs>) {
         w.lose_disk(n);
         tracing::info!("node {n} has its earlier disk again");
         w.machine(n).fs = disk;
-        w.machine(n).settings.start.rejoin = true;
+        w.machine(n).settings.core_options.rejoin = true;
         w.start(n);
     }
 }

@@ -76,7 +76,7 @@ fn failed(addr: &str, what: impl Into<String>) -> TransportError {
 
 impl SimTransport {
     fn resolve(&self, addr: &str) -> Option<u64> {
-        self.world.nodes().find(|n| self.world.machine(*n).settings.start.addr == addr)
+        self.world.nodes().find(|n| self.world.machine(*n).settings.core_options.addr == addr)
     }
 
     async fn connect(&self, addr: &str) -> Result<u64, TransportError> {

@@ -121,7 +121,7 @@ fn add_lasting_faults(w: &World) {
 async fn demand_promised_failover(w: &Arc<World>) {
     let Some((primary, survival)) = w.primary().and_then(|n| Some((n, w.driver(n)?.survival()?))) else { return };
     let lost = [primary, if chance(25) { some_node(w) } else { primary }];
-    if survival.if_lost(|m| lost.contains(&m.node.0)).writes == AvailabilityImpact::Stop {
+    if survival.if_lost(|m| lost.contains(&m.node.0)).availability == AvailabilityImpact::Stop {
         return;
     }
     // Some replicas get this write, so that the logs differ.
@@ -137,7 +137,7 @@ fn needed_lost_disks(w: &World) -> Option<Vec<NodeId>> {
     let promises: Vec<_> = w.nodes().filter_map(|n| Some(w.driver(n)?.promise())).collect();
     let newest = promises.iter().filter_map(|p| p.configuration.as_ref()).max_by_key(|c| c.stored())?;
     let is_lost = |m: &&Member| w.machine(m.node.0).has_lost_disk && promises.iter().all(|p| p.disk != m.disk);
-    let lost: Vec<_> = newest.everybody().filter(is_lost).collect();
+    let lost: Vec<_> = newest.all_members().filter(is_lost).collect();
     let is_left = |disk| lost.iter().all(|m| m.disk != disk);
     let can_elect = |rule: &CommitRule| {
         let needs_primary = rule.max_lag().is_some() && !rule.policy.accepts_loss;

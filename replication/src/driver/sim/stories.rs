@@ -183,7 +183,7 @@ fn nodes_start_in_any_order_and_continue_after_all_were_moved() {
             w.settle().await;
             for n in w.nodes() {
                 w.kill(n);
-                w.machine(n).settings.start.addr += "-moved";
+                w.machine(n).settings.core_options.addr += "-moved";
             }
         }
     });
@@ -246,7 +246,7 @@ async fn write_during_a_repair(retained_log_bytes: u64, writes: u32) -> (Arc<Wor
     w.writes(100).await;
     w.network.lock().holds_transfers = true;
     w.damage_tables(damaged).await;
-    w.until("the transfer", || w.driver(damaged)?.long_step()).await;
+    w.until("the transfer", || w.driver(damaged)?.slow_phase()).await;
     w.writes(writes).await;
     w.network.lock().holds_transfers = false;
     (w, [primary, damaged, behind])
@@ -370,7 +370,7 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         let advice = w.until("advice", || w.driver(late)?.role.borrow().trouble.clone()).await;
         assert!(advice.contains("another data directory") && advice.contains("--rejoin"), "{advice}");
         w.kill(late);
-        w.machine(late).settings.start.rejoin = true;
+        w.machine(late).settings.core_options.rejoin = true;
         w.start(late);
         let (trouble, before) = (|| w.driver(late)?.role.borrow().trouble.clone(), w.ledger.lock().end().lsn);
         assert!(w.until("a refusal", trouble).await.contains("wait 10 s"));

@@ -134,7 +134,7 @@ fn a_resumed_transfer_needs_space_only_for_the_rest() {
             fs.set_capacity(fs.allocated() + all + w.machine(learner).settings.options.segment_bytes - 1);
             w.network.lock().sends_all_tables = sends_all_tables;
             w.start(learner);
-            let step = || w.driver(learner)?.long_step().filter(|step| matches!(step, SlowPhase::Transfer { .. }));
+            let step = || w.driver(learner)?.slow_phase().filter(|step| matches!(step, SlowPhase::Transfer { .. }));
             let step = w.until("the transfer", step).await;
             assert!(matches!(step, SlowPhase::Transfer { done, total } if done > 0 && total == all), "{step:?}");
             fs.set_capacity(u64::MAX);

@@ -70,7 +70,7 @@ impl World {
         let (machines, network, ledger, repository) = Default::default();
         let world = Arc::new(Self { machines, network, ledger, repository, outside: Process::new("outside", || ()) });
         for part in parts {
-            let start = &mut world.machine(world.add(*part)).settings.start;
+            let start = &mut world.machine(world.add(*part)).settings.core_options;
             (start.join, start.mode, start.min_in_sync) = (false, Some(mode), min_in_sync);
         }
         world
@@ -98,7 +98,7 @@ impl World {
         let retained_log_bytes = 4 << (10 + 2 * sim::below(3));
         let options = Options { retained_log_bytes, memtable_bytes: 8 << 10, table_bytes: 8 << 10, ..Options::tiny() };
         let settings = DriverSettings {
-            start,
+            core_options: start,
             dir: DIR.into(),
             directory: n,
             moved: false,
@@ -197,8 +197,8 @@ impl World {
     /// Does what the server does with a driver.
     async fn run(self: &Arc<Self>, n: u64) -> Result<ExitReason> {
         let mut settings = self.machine(n).settings.clone();
-        settings.start.contacts =
-            self.nodes().map(|n| (NodeId(n), self.machine(n).settings.start.addr.clone())).collect();
+        settings.core_options.contacts =
+            self.nodes().map(|n| (NodeId(n), self.machine(n).settings.core_options.addr.clone())).collect();
         let transport = Arc::new(SimTransport { world: Arc::clone(self), from: n });
         let (env, source) = (self.boot(n), Source(Arc::downgrade(self), n));
         source.start(&env)?;

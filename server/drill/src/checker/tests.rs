@@ -68,7 +68,7 @@ fn complete_data_has_no_findings() {
     let c = evaluate(&attempts, &after(&attempts));
     assert_eq!(c.counts, Counts { present: 9, ..Counts::default() });
     assert!(c.prefix_rule_holds() && c.findings.is_empty());
-    assert_eq!(rpo(&attempts, &c, &[100_000]), MeasuredLoss::default());
+    assert_eq!(measure_loss(&attempts, &c, &[100_000]), MeasuredLoss::default());
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn only_a_loss_in_the_middle_breaks_the_prefix_rule() {
     let attempts = nine();
     let c = evaluate(&attempts, &after(&attempts[..7]));
     assert!(c.prefix_rule_holds());
-    let r = rpo(&attempts, &c, &[20_000]);
+    let r = measure_loss(&attempts, &c, &[20_000]);
     assert_eq!((r.writes, r.seconds, r.first_lost_lsn, r.last_lost_lsn), (2, 0.0115, Some(8), Some(9)));
     assert_eq!((r.bytes, r.after_fault), (attempts[7].bytes() + attempts[8].bytes(), 0));
     let c = evaluate(&attempts, &after(attempts[..7].iter().filter(|a| a.id != 3)));
@@ -98,9 +98,9 @@ fn writes_after_the_fault_are_counted_separately() {
     attempts.extend([20, 21].map(|id| attempt(id, vec![put(id, "n")], ack(2, id))));
     let without = |ids: &[u64]| after(attempts.iter().filter(|a| !ids.contains(&a.id)));
     let c = evaluate(&attempts, &without(&[9]));
-    assert_eq!((c.counts.lost, c.holes, rpo(&attempts, &c, &[15_000]).after_fault), (1, 0, 0));
+    assert_eq!((c.counts.lost, c.holes, measure_loss(&attempts, &c, &[15_000]).after_fault), (1, 0, 0));
     let c = evaluate(&attempts, &without(&[9, 20]));
-    assert_eq!((c.counts.lost, c.holes, rpo(&attempts, &c, &[15_000]).after_fault), (2, 1, 1));
+    assert_eq!((c.counts.lost, c.holes, measure_loss(&attempts, &c, &[15_000]).after_fault), (2, 1, 1));
     let c = compare(&attempts, &[], &without(&[9]), ExpectedState { upto: None, epoch_before: 2 });
     assert_eq!(c.holes, 2, "an epoch before the fault must not lose its end");
 }

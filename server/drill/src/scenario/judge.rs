@@ -2,7 +2,7 @@
 
 use super::{ReadBackData, ScenarioRun, bounded_loss};
 use crate::Scenario;
-use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare, has_lost_all, rpo};
+use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare, has_lost_all, measure_loss};
 use crate::ledger::{self, LedgerContents, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, RecoveryTimes, RunReport, steps};
@@ -53,7 +53,7 @@ impl ScenarioRun<'_> {
         self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
         let ends_us = if self.destroyed_us.is_empty() { &self.faults_us } else { &self.destroyed_us };
-        let mut rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, ends_us));
+        let mut rpo = bounded.unwrap_or_else(|| measure_loss(&recorded.attempts, &compared, ends_us));
         let samples = self.work.samples();
         let load_us = samples.iter().map(|s| s.sent_us).min().unwrap_or(0);
         rpo.is_lower_bound = has_lost_all(&recorded.attempts, &compared, load_us..fault_us);

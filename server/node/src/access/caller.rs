@@ -237,7 +237,7 @@ impl Caller {
 
     /// Names the caller for the busiest keys and the slow requests, as the metrics do, and with its address.
     #[must_use]
-    pub fn origin(&self) -> RequestSender {
+    pub fn request_sender(&self) -> RequestSender {
         let user = match (self.notes.user.get(), &self.identity) {
             (Some((user, _)), _) => user.label(),
             (None, Identity::Certificate(c)) => CallerId::Admin(c.name.clone()).label(),

@@ -50,22 +50,22 @@ impl CallerId {
 
 #[derive(Debug)]
 struct Meter {
-    usage: Arc<CallerCounters>,
+    counters: Arc<CallerCounters>,
     is_limited: AtomicBool,
-    allowance: Mutex<QuotaUsage>,
+    quota_usage: Mutex<QuotaUsage>,
     /// The number of requests at the last removal of unused meters.
     requests_before: AtomicU64,
 }
 
 impl Meter {
-    fn allowance(&self) -> MutexGuard<'_, QuotaUsage> {
-        self.allowance.lock()
+    fn quota_usage(&self) -> MutexGuard<'_, QuotaUsage> {
+        self.quota_usage.lock()
     }
 
     fn is_in_use(self: &Arc<Self>) -> bool {
-        let requests = self.usage.requests.load(Relaxed);
+        let requests = self.counters.requests.load(Relaxed);
         let had_requests = self.requests_before.swap(requests, Relaxed) != requests;
-        had_requests || Arc::strong_count(self) > 1 || !self.allowance().charge(Instant::now(), 0).is_zero()
+        had_requests || Arc::strong_count(self) > 1 || !self.quota_usage().charge(Instant::now(), 0).is_zero()
     }
 }
 
@@ -83,7 +83,7 @@ impl CallerMeters {
 
     pub(super) fn open(&self, caller_id: &CallerId) -> MeterHandle {
         let known = self.all.read().0.get(caller_id).cloned();
-        MeterHandle { meter: known.unwrap_or_else(|| self.add(caller_id)), places: 0 }
+        MeterHandle { meter: known.unwrap_or_else(|| self.add(caller_id)), slots: 0 }
     }
 
     fn add(&self, caller_id: &CallerId) -> Arc<Meter> {
@@ -99,9 +99,9 @@ impl CallerMeters {
             matches!(caller_id, CallerId::User(_)) || meters.len() < METERS_MAX || meters.contains_key(caller_id);
         let caller_id = if has_room { caller_id } else { &CallerId::Others };
         let new = || Meter {
-            usage: self.metrics.usage(caller_id.label()),
+            counters: self.metrics.usage(caller_id.label()),
             is_limited: AtomicBool::new(false),
-            allowance: Mutex::new(QuotaUsage::new(now)),
+            quota_usage: Mutex::new(QuotaUsage::new(now)),
             requests_before: AtomicU64::new(0),
         };
         Arc::clone(meters.entry(caller_id.clone()).or_insert_with(|| Arc::new(new())))
@@ -112,12 +112,12 @@ impl CallerMeters {
 #[derive(Debug)]
 pub(super) struct MeterHandle {
     meter: Arc<Meter>,
-    places: u64,
+    slots: u64,
 }
 
 impl Clone for MeterHandle {
     fn clone(&self) -> Self {
-        Self { meter: Arc::clone(&self.meter), places: 0 }
+        Self { meter: Arc::clone(&self.meter), slots: 0 }
     }
 }
 
@@ -131,7 +131,7 @@ impl MeterHandle {
     pub(super) fn set_quota(&self, quota: Quota) {
         let is_limited = quota != Quota::default();
         if is_limited || self.is_limited() {
-            let mut allowance = self.meter.allowance();
+            let mut allowance = self.meter.quota_usage();
             allowance.set(quota);
             self.meter.is_limited.store(is_limited, Relaxed);
         }
@@ -142,17 +142,17 @@ impl MeterHandle {
     /// # Errors
     /// `QuotaExceeded`. The request must not be executed.
     pub(super) fn admit(&mut self, bytes: usize, is_in_flight: bool, patience: Duration) -> Result<Duration, Failure> {
-        let usage = &self.meter.usage;
+        let usage = &self.meter.counters;
         let mut wait = Duration::ZERO;
         if self.is_limited() {
             let places = u64::from(is_in_flight);
-            let admitted = self.meter.allowance().admit(Instant::now(), bytes as u64, places, patience);
+            let admitted = self.meter.quota_usage().admit(Instant::now(), bytes as u64, places, patience);
             wait = admitted.map_err(|quota| {
                 usage.refused.fetch_add(1, Relaxed);
                 let text = format!("the user {:?} has used up its quota of {quota}; try again shortly", usage.name);
                 Failure::new(Code::QuotaExceeded, RetryClass::NotExecuted, text)
             })?;
-            self.places += places;
+            self.slots += places;
             usage.delayed.fetch_add(u64::from(!wait.is_zero()), Relaxed);
         }
         self.count(bytes);
@@ -161,29 +161,29 @@ impl MeterHandle {
 
     /// Counts a request without asking the quota.
     pub(super) fn count(&self, bytes: usize) {
-        self.meter.usage.requests.fetch_add(1, Relaxed);
-        self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
+        self.meter.counters.requests.fetch_add(1, Relaxed);
+        self.meter.counters.bytes.fetch_add(bytes as u64, Relaxed);
     }
 
     /// Counts bytes of admitted requests or of their answers. Returns the time until the caller is within its quota again.
     pub(super) fn charge(&self, bytes: usize) -> Duration {
-        self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
-        if self.is_limited() { self.meter.allowance().charge(Instant::now(), bytes as u64) } else { Duration::ZERO }
+        self.meter.counters.bytes.fetch_add(bytes as u64, Relaxed);
+        if self.is_limited() { self.meter.quota_usage().charge(Instant::now(), bytes as u64) } else { Duration::ZERO }
     }
 
     /// Releases the in-flight slots of finished requests. `in_flight` is the number of unfinished ones.
-    pub(super) fn keep(&mut self, in_flight: usize) {
-        let finished = self.places.saturating_sub(in_flight as u64);
+    pub(super) fn release_finished(&mut self, in_flight: usize) {
+        let finished = self.slots.saturating_sub(in_flight as u64);
         if finished > 0 {
-            self.places -= finished;
-            self.meter.allowance().release(finished);
+            self.slots -= finished;
+            self.meter.quota_usage().release(finished);
         }
     }
 }
 
 impl Drop for MeterHandle {
     fn drop(&mut self) {
-        self.keep(0);
+        self.release_finished(0);
     }
 }
 
@@ -198,14 +198,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn many_addresses_share_a_meter_until_unused_ones_are_removed() {
         let meters = CallerMeters::new(CallerRegistry::default());
-        let name = |caller_id: &CallerId| meters.open(caller_id).meter.usage.name.clone();
+        let name = |caller_id: &CallerId| meters.open(caller_id).meter.counters.name.clone();
         (0..METERS_MAX).for_each(|n| drop(meters.open(&address(n))));
         assert_eq!(name(&address(1000)), "(others)");
         assert_eq!(name(&CallerId::User("billing".into())), "billing");
         meters.open(&address(7)).count(0);
         tokio::time::advance(IDLE).await;
         assert_eq!(name(&address(1000)), "0.0.3.232");
-        assert_eq!(meters.open(&address(7)).meter.usage.requests.load(Relaxed), 1);
+        assert_eq!(meters.open(&address(7)).meter.counters.requests.load(Relaxed), 1);
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl CallPermit {
 
     /// Notes that the call is no longer in flight.
     pub fn finish(&mut self) {
-        self.meter.keep(0);
+        self.meter.release_finished(0);
     }
 }
 
@@ -158,6 +158,6 @@ impl PipelinePermit {
 
     /// Notes how many of the admitted requests have no reply yet.
     pub fn set_in_flight(&mut self, requests: usize) {
-        self.meter.keep(requests);
+        self.meter.release_finished(requests);
     }
 }

@@ -47,13 +47,13 @@ pub(super) struct PasswordVerifier {
     queues: [(Semaphore, Arc<Turn<()>>); QUEUES],
     computing: Turn<()>,
     /// By user: a fast hash of the salt and the last right password, and its token. HTTP sends a password with each request.
-    known: Mutex<HashMap<String, (blake3::Hash, String)>>,
+    verified: Mutex<HashMap<String, (blake3::Hash, String)>>,
 }
 
 impl Default for PasswordVerifier {
     fn default() -> Self {
         let queues = std::array::from_fn(|_| (Semaphore::new(WAITING_MAX), Arc::default()));
-        Self { queues, computing: Turn::default(), known: Mutex::default() }
+        Self { queues, computing: Turn::default(), verified: Mutex::default() }
     }
 }
 
@@ -65,8 +65,8 @@ impl std::fmt::Debug for PasswordVerifier {
 }
 
 impl PasswordVerifier {
-    fn known(&self, user: &str, fast: blake3::Hash) -> Option<Vec<u8>> {
-        self.known.lock().get(user).filter(|(known, _)| *known == fast).map(|(_, token)| token.clone().into())
+    fn verified(&self, user: &str, fast: blake3::Hash) -> Option<Vec<u8>> {
+        self.verified.lock().get(user).filter(|(known, _)| *known == fast).map(|(_, token)| token.clone().into())
     }
 }
 
@@ -88,7 +88,7 @@ impl AccessGate {
         let salt = self.0.accounts.salt(user)?.unwrap_or_default();
         let fast = blake3::Hasher::new().update(&salt).update(password).finalize();
         let passwords = &self.0.passwords;
-        if let Some(token) = passwords.known(user, fast) {
+        if let Some(token) = passwords.verified(user, fast) {
             return Ok(token);
         }
         let address = from.map_or(IpAddr::from([0; 4]), |from| from.remote.ip());
@@ -97,7 +97,7 @@ impl AccessGate {
         let _place = places.try_acquire().map_err(full)?;
         let turn = Arc::clone(turn).lock_owned().await;
         // A program may log in on many connections at once.
-        if let Some(token) = passwords.known(user, fast) {
+        if let Some(token) = passwords.verified(user, fast) {
             return Ok(token);
         }
         let (gate, user, password) = (self.clone(), user.to_owned(), password.to_vec());
@@ -108,7 +108,7 @@ impl AccessGate {
             let token = derive(password, salt).await?;
             drop(computing);
             if gate.0.accounts.token(&hash(token.as_bytes()))?.is_some() {
-                gate.0.passwords.known.lock().insert(user, (fast, token.clone()));
+                gate.0.passwords.verified.lock().insert(user, (fast, token.clone()));
             } else {
                 tokio::time::sleep(PAUSE).await;
             }

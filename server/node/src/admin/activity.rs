@@ -14,7 +14,7 @@ impl Node {
     /// Returns what the node is doing and how far it is, or `None` during normal operation.
     #[must_use]
     pub fn activity(&self) -> Option<String> {
-        match self.driver.long_step() {
+        match self.driver.slow_phase() {
             Some(SlowPhase::Opening) => {
                 let read = bytes_read().map(|n| format!(": {} read", bytes(n))).unwrap_or_default();
                 return Some(format!("opening the data and replaying the log{read}"));

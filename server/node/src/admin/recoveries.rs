@@ -36,7 +36,7 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause after the repository has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first event waits for the number of lost writes.
-const COUNT_PATIENCE: Duration = Duration::from_secs(2);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The old archive is read again after this fraction of the time since the recovery, up to `RECOUNT_PAUSE_MAX`.
 const RECOUNT_PART: u64 = 10;
 const RECOUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -45,7 +45,7 @@ const ASK_INTERVAL: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that a promotion waits until the record of an earlier recovery is stored.
-const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A write is taken to be acknowledged at most this long after its commit timestamp.
 const COMMIT_TIME: Duration = Duration::from_secs(1);
 
@@ -173,7 +173,7 @@ impl Node {
                 sleep(SHORT_INTERVAL).await;
             }
         };
-        let _ = timeout(BEGIN_PATIENCE, waiting).await;
+        let _ = timeout(BEGIN_TIMEOUT, waiting).await;
     }
 
     /// Polls the stored records, and adds the lost writes that this node keeps aside. Runs on every node.
@@ -222,12 +222,12 @@ impl Node {
                 self.recoveries.store_changes(&store, epoch, stored, &self.host.events),
             );
             let counting = async { tokio::join!(self.record_left_behind(), self.count_again(), self.ask_members()) };
-            tokio::join!(first, storing, self.succeed(&store), counting, self.upload_recoveries());
+            tokio::join!(first, storing, self.record_succession(&store), counting, self.upload_recoveries());
         }
     }
 
     /// Notes when the data replaces the old cluster, what that had archived by then, and when the outage ends.
-    async fn succeed(&self, store: &Arc<Store>) {
+    async fn record_succession(&self, store: &Arc<Store>) {
         let is_open = |r: &Recovery| r.timeline == store.identity().timeline && r.notes_ready && r.ready_us.is_none();
         for recovery in
             self.recoveries.all().into_iter().filter(|r| r.successor_us.is_none() || !r.is_archive_read || is_open(r))
@@ -241,7 +241,7 @@ impl Node {
             }
             let counting = async {
                 let mut reading = pin!(self.read_old_archive(decided.clone()));
-                let is_read = timeout(COUNT_PATIENCE, &mut reading).await.is_ok();
+                let is_read = timeout(COUNT_TIMEOUT, &mut reading).await.is_ok();
                 self.recoveries.learn(decided.clone());
                 if !is_read {
                     reading.await;

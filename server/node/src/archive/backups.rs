@@ -115,7 +115,7 @@ impl supervisor::SupervisorHost for NodeSupervisorHost<'_> {
 }
 
 impl AuditListener for EventLog {
-    fn tell(&self, event: AuditEvent) {
+    fn on_event(&self, event: AuditEvent) {
         match event {
             AuditEvent::Damaged(text) => self.emit(Kind::RepositoryDamaged, text),
             AuditEvent::Repaired(text) => self.emit(Kind::RepositoryRepaired, text),

@@ -47,7 +47,7 @@ pub struct CopyStatus {
     /// The last range of records that the copy has missed.
     pub gap: Option<(Lsn, Lsn)>,
     /// What the audits of the copy have found.
-    pub checked: AuditStatus,
+    pub audit_status: AuditStatus,
     /// The last test restore from the copy.
     pub test_result: Option<TestRestoreResult>,
 }
@@ -95,7 +95,7 @@ impl CopyState {
     }
 
     fn gap(&self) -> Option<(Lsn, Lsn)> {
-        self.progress.copied().gaps.last().map(|gap| (gap.first_lsn, gap.last_lsn))
+        self.progress.stats().gaps.last().map(|gap| (gap.first_lsn, gap.last_lsn))
     }
 
     fn note(&self, lane: usize, error: Option<&Error>) {
@@ -108,7 +108,7 @@ impl CopyState {
         let (error, is_gone) = self.errors.lock().iter().flatten().next().cloned().unzip();
         let (is_gone, test_result) = (is_gone == Some(true), self.test_result.lock().clone());
         let end = self.progress.end(self.writer.timeline);
-        CopyStatus { url, end, error, is_gone, gap: self.gap(), checked: self.audits.checked(), test_result }
+        CopyStatus { url, end, error, is_gone, gap: self.gap(), audit_status: self.audits.status(), test_result }
     }
 }
 
@@ -228,14 +228,14 @@ impl CopyTask {
         let mut prune_fails = false;
         loop {
             let newest = self.session.bases().newest().cloned();
-            let before = copy_state.progress.copied().bases;
+            let before = copy_state.progress.stats().bases;
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
                 copy_state.note(1, result.as_ref().err());
                 next_look = Instant::now() + scaled(if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE });
                 copied.clone_from(&newest);
             }
-            let is_new = copy_state.progress.copied().bases > before;
+            let is_new = copy_state.progress.stats().bases > before;
             if is_new || audits.is_due() {
                 audits.run(copy_state.end()).await;
             }

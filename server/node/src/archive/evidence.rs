@@ -72,20 +72,20 @@ struct OldRecord {
 pub struct EvidenceCollector {
     sessions: Arc<OwnerSessions>,
     events: EventLog,
-    recorded: Mutex<RecorderState>,
+    state: Mutex<RecorderState>,
 }
 
 impl EvidenceCollector {
     pub(super) fn new(sessions: Arc<OwnerSessions>, events: EventLog) -> Self {
-        Self { sessions, events, recorded: Mutex::default() }
+        Self { sessions, events, state: Mutex::default() }
     }
 
     pub(super) fn speed(&self) -> Option<RestoreSpeed> {
-        self.recorded.lock().speed
+        self.state.lock().speed
     }
 
     pub(super) fn set_speed(&self, speed: RestoreSpeed) {
-        self.recorded.lock().speed = Some(speed);
+        self.state.lock().speed = Some(speed);
         self.recorder().set_speed(speed);
     }
 
@@ -126,13 +126,13 @@ impl EvidenceCollector {
     }
 
     fn recorder(&self) -> MappedMutexGuard<'_, Recorder> {
-        MutexGuard::map(self.recorded.lock(), |evidence| &mut evidence.recorder)
+        MutexGuard::map(self.state.lock(), |evidence| &mut evidence.recorder)
     }
 
     /// Prepares the recorder for the active settings.
     pub(super) fn begin_records(&self, store: &Store, repository: &Repository, (rpo_ms, rto_ms): (u64, u64)) {
         let address = repository.address().to_owned();
-        let mut evidence = self.recorded.lock();
+        let mut evidence = self.state.lock();
         if evidence.address != address {
             *evidence = RecorderState { address, recorder: Recorder::new(store.time().0), ..RecorderState::default() };
         }
@@ -197,11 +197,12 @@ impl EvidenceCollector {
         let exposed_us =
             if let Some(OldestUnarchivedWrite::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
         let led_us = cluster_us(store, driver.led_until());
-        let seen = Observation { backups, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
+        let seen =
+            Observation { restorability: backups, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
-        let RecorderState { recorder, events_from_us, loss, .. } = &mut *self.recorded.lock();
+        let RecorderState { recorder, events_from_us, loss, .. } = &mut *self.state.lock();
         recorder.observe(seen, now_us);
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {

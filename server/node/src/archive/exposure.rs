@@ -6,9 +6,9 @@ use mainstay_engine::{CommitTs, Lsn, Position};
 use super::term::OwnerSession;
 use crate::service::is_client_write;
 
-/// Maximum number of log chunks of `PART_BYTES` that one search reads. The next search continues from there.
-const PARTS_MAX: usize = 64;
-const PART_BYTES: usize = 64 << 10;
+/// Maximum number of chunks of `CHUNK_BYTES` that one search reads. The next search continues from there.
+const CHUNKS_MAX: usize = 64;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The oldest write that a restore would lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +50,8 @@ impl OwnerSession {
             return Some(OldestUnarchivedWrite::Nothing);
         }
         let (mut reader, mut after) = (may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?, None);
-        for _ in 0..PARTS_MAX {
-            let chunk = reader.next(acknowledged, PART_BYTES).ok()??;
+        for _ in 0..CHUNKS_MAX {
+            let chunk = reader.next(acknowledged, CHUNK_BYTES).ok()??;
             let found = chunk.records().flatten().find(is_client_write);
             let header =
                 found.as_ref().map(|record| record.header).or(chunk.records().flatten().last().map(|r| r.header))?;

@@ -157,10 +157,10 @@ impl Archive {
     /// # Errors
     /// This node is not the primary, has a repository of its own, or cannot store the change.
     pub async fn turn_off(&self, driver: &Driver, service: &Service) -> Result<(), Failure> {
-        self.following(driver, service).turn_off().await
+        self.settings_task(driver, service).turn_off().await
     }
 
-    fn following<'a>(&'a self, driver: &'a Driver, service: &'a Service) -> SettingsTask<'a> {
+    fn settings_task<'a>(&'a self, driver: &'a Driver, service: &'a Service) -> SettingsTask<'a> {
         SettingsTask {
             settings: &self.settings,
             ownership: &self.ownership,

@@ -48,7 +48,7 @@ use crate::service::system_keys::SystemKey;
 use crate::service::{Code, Failure, RetryClass, Service};
 
 /// Time between two checks for new records in the archive.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time between two checks while they fail. Such checks need more requests, and may fail for weeks.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -102,7 +102,7 @@ struct Progress {
     /// For how long the archive had not grown at `current_at`.
     silent: Option<Duration>,
     /// Whether the release of the cluster writes to the archive while it is idle.
-    shows_life: bool,
+    writes_while_idle: bool,
     error: Option<String>,
     /// The settings of the cluster at the promotion.
     settings: Option<StoredSettings>,
@@ -217,7 +217,7 @@ impl Standby {
         }
         service.refuse_stale_reads(is_new);
         let mut tail = self.tail(store);
-        let mut pause = LOOK_INTERVAL;
+        let mut pause = POLL_INTERVAL;
         while !*self.inner.promoted.borrow() {
             let before = store.log().last().lsn;
             let followed = async {
@@ -239,8 +239,8 @@ impl Standby {
             }
             let is_stuck = error.is_some() && store.log().last().lsn == before;
             self.progress().error = error;
-            tokio::time::sleep(if is_stuck { pause } else { LOOK_INTERVAL }).await;
-            pause = if is_stuck { (pause * 2).min(RETRY_PAUSE_MAX) } else { LOOK_INTERVAL };
+            tokio::time::sleep(if is_stuck { pause } else { POLL_INTERVAL }).await;
+            pause = if is_stuck { (pause * 2).min(RETRY_PAUSE_MAX) } else { POLL_INTERVAL };
         }
     }
 
@@ -272,7 +272,7 @@ impl Standby {
             // Only this compares the clocks of two machines, and the next record corrects it.
             None => Duration::from_micros(self.inner.env.clock.wall().0.saturating_sub(store.log().last().ts.0)),
         });
-        (progress.current_at, progress.shows_life) = (Some(listed_at), shows_life);
+        (progress.current_at, progress.writes_while_idle) = (Some(listed_at), shows_life);
     }
 
     fn tail(&self, store: &Store) -> ArchiveTail {
@@ -506,7 +506,7 @@ impl Standby {
             repository: self.inner.repository.url().to_owned(),
             lag_ms: progress.current_at.map(|at| ms(at.elapsed())),
             silent_ms: progress.silent.map(ms),
-            silent_max_ms: progress.shows_life.then(|| ms(self.inner.silent_max)),
+            silent_max_ms: progress.writes_while_idle.then(|| ms(self.inner.silent_max)),
             last_error: progress.error.unwrap_or_default(),
             can_exercise: true,
         }

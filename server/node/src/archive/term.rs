@@ -32,7 +32,7 @@ pub(super) struct OwnerSession {
     pub(super) pruned: Notify,
     pub(super) search: Mutex<SearchProgress>,
     /// The last test restore from the first repository.
-    pub(super) test_results: Mutex<Option<TestRestoreResult>>,
+    pub(super) last_test_restore: Mutex<Option<TestRestoreResult>>,
     /// Restore points of nodes that remain although no member has said that it needs one.
     pub(super) unused_points: Mutex<Vec<String>>,
     pub(super) copy_state: Option<Arc<CopyState>>,
@@ -71,7 +71,7 @@ impl OwnerSessions {
             oldest,
             pruned,
             search,
-            test_results: test_result,
+            last_test_restore: test_result,
             unused_points,
             copy_state,
         };
@@ -115,7 +115,7 @@ impl OwnerSessions {
     /// What the audits of the repository have found. `None` unless this node archives.
     #[must_use]
     pub fn audit_status(&self) -> Option<AuditStatus> {
-        Some(self.current()?.supervisor.audits().checked())
+        Some(self.current()?.supervisor.audits().status())
     }
 
     /// Returns a sentence for each background duty that keeps failing.
@@ -142,7 +142,7 @@ impl OwnerSessions {
     /// The last test restore from the first repository.
     #[must_use]
     pub fn test_results(&self) -> Option<TestRestoreResult> {
-        self.current()?.test_results.lock().clone()
+        self.current()?.last_test_restore.lock().clone()
     }
 
     /// Returns the oldest exposed write. Without `may_read`, this does not use the disk. `None` if it is not known.

@@ -209,7 +209,7 @@ impl RepositoryTester {
     }
 
     fn result(&self) -> &Mutex<Option<TestRestoreResult>> {
-        self.copy_state.as_ref().map_or(&self.session.test_results, |copy_state| &copy_state.test_result)
+        self.copy_state.as_ref().map_or(&self.session.last_test_restore, |copy_state| &copy_state.test_result)
     }
 
     fn set_result(&self, test_result: Option<TestRestoreResult>) {
@@ -300,7 +300,7 @@ impl RepositoryTester {
         let timeline = self.store.identity().timeline;
         // A restore cannot notice that the newest objects are missing.
         self.audits.run(self.end()).await;
-        if let Some(damage) = self.audits.checked().damage {
+        if let Some(damage) = self.audits.status().damage {
             bail!("{}", damage.what);
         }
         let bytes = plan(&self.audits.repository, Target::Latest, Some(timeline)).await?.fetch_bytes();

@@ -25,7 +25,7 @@ pub(super) async fn repeat(session: Arc<OwnerSession>, driver: Arc<Driver>, repo
             (listed, pause, due) = (Vec::new(), PAUSE_MIN, Some(Instant::now()));
             continue;
         }
-        let last_audit = session.supervisor.audits().checked().at;
+        let last_audit = session.supervisor.audits().status().at;
         if std::mem::replace(&mut audited, last_audit) == last_audit && due.is_none_or(|at| Instant::now() < at) {
             continue;
         }

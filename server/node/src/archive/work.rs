@@ -45,7 +45,7 @@ pub(crate) async fn run(
         standby.follow_archive(&driver, &service, stop).await;
         return Ok(());
     }
-    let task = archive.following(&driver, &service);
+    let task = archive.settings_task(&driver, &service);
     let started = async {
         archive.retention.until_retained().await;
         let store = driver.store()?;
@@ -103,7 +103,7 @@ impl ArchiveTasks<'_> {
                     end.run_until_cancelled(evidence.keep_records(driver, store, &service.acks, repository));
                 let copy = CopyTimelines::new(active.copy.clone());
                 let mut claim_task = ClaimTask::new(ownership, &copy, driver, store, repository);
-                let archiving = self.supervise(repository, claim_task.permits(), &end);
+                let archiving = self.supervise(repository, claim_task.permissions(), &end);
                 let comparing = end.run_until_cancelled(claim_task.repeat());
                 let releasing =
                     end.run_until_cancelled(retention.release_log(driver, store, repository, sessions.archived()));
@@ -177,7 +177,7 @@ impl ArchiveTasks<'_> {
         let members = Arc::clone(driver);
         let is_only_copy = move || {
             let cluster = members.cluster();
-            cluster.configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.part.has_data()).count() == 1
+            cluster.configuration.iter().flat_map(|c| c.all_members()).filter(|m| m.part.has_data()).count() == 1
         };
         ArchiveSource {
             store: Arc::clone(store),

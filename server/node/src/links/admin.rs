@@ -15,7 +15,7 @@ use mainstay_tasks::blocking;
 use super::seen::{RangeEnd, RangeVectors};
 use super::stored::{self, STATE};
 use super::{Link, LinkManager, StoredLinks};
-use crate::service::stamps::encoding::OLD;
+use crate::service::stamps::encoding::PRE_LINK_TIME;
 use crate::service::stamps::item::OriginId;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
@@ -147,7 +147,7 @@ fn fresh(store: &Store, earlier: Option<&LinkState>, cluster: LinkedCluster, gro
 /// Makes the values without a stamp a part of the group's data.
 fn adopt_old_data(state: &mut LinkState) {
     let mut seen = stored::seen(state);
-    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.old_origin, OLD));
+    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.old_origin, PRE_LINK_TIME));
     stored::set_seen(state, &seen);
 }
 
@@ -230,7 +230,7 @@ impl LinkManager {
     /// The addresses at which the members that can become the primary serve clients.
     pub(super) fn member_addresses(&self) -> Vec<String> {
         let cluster = self.driver.cluster();
-        let members = cluster.configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.part.has_data());
+        let members = cluster.configuration.iter().flat_map(|c| c.all_members()).filter(|m| m.part.has_data());
         let mut addresses: Vec<_> = members.map(|m| m.client_addr.clone()).filter(|a| !a.is_empty()).collect();
         addresses.sort();
         addresses.dedup();
@@ -314,7 +314,7 @@ impl LinkManager {
         }
         let mut linked = before.linked;
         for link in &known.links {
-            let newest = self.live(link.id, |live| live.position.as_ref().and_then(|at| at.state.clone()));
+            let newest = self.progress(link.id, |live| live.position.as_ref().and_then(|at| at.state.clone()));
             for other in newest.or_else(|| link.position.state.clone()).into_iter().flat_map(|state| state.linked) {
                 if !before.cluster.iter().chain(&linked).any(|c| c.cluster_id == other.cluster_id) {
                     linked.push(other);
@@ -427,7 +427,7 @@ impl LinkManager {
             Ok(state)
         })
         .await?;
-        self.live(id, |live| live.readers.clear());
+        self.progress(id, |live| live.readers.clear());
         Ok(())
     }
 
@@ -437,7 +437,7 @@ impl LinkManager {
     /// There is no such link, or this node is not the primary.
     pub async fn compare_link(&self, name: &str) -> Result<(), Failure> {
         let id = find(&self.current_links().await?.2, name)?.id;
-        self.live(id, |live| (live.wants_comparison, live.comparison) = (true, Some(LinkComparison::default())));
+        self.progress(id, |live| (live.wants_comparison, live.comparison) = (true, Some(LinkComparison::default())));
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use mainstay_proto::v1::{KeyDigest, KeyDigests, LinkItem, LinkPage};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::message::to_message;
-use super::stored::until;
+use super::stored::range_end;
 use crate::service::stamps::encoding::{Item, ItemReader};
 
 /// Maximum number of keys in a group, and of groups in a request.
@@ -128,7 +128,8 @@ impl PendingPage {
         theirs: &mut BTreeMap<Bytes, Option<Item>>,
     ) -> Result<u64> {
         let then = self.view.with_expired();
-        let mut groups = (0..).zip(&self.digests.groups).map(|(number, group)| (number, until(&group.end))).peekable();
+        let mut groups =
+            (0..).zip(&self.digests.groups).map(|(number, group)| (number, range_end(&group.end))).peekable();
         let mut equal = 0;
         for next in items.scan(now, &self.digests.start, &page.end) {
             let (key, local) = next?;

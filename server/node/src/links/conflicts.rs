@@ -130,7 +130,9 @@ impl<'a> ConflictAdditions<'a> {
                 is_increment,
                 lost_from: name(stamp.1),
                 winner_from: winner.map(|winner| name(winner.stamp.1)).unwrap_or_default(),
-                winner: winner.filter(|w| !w.is_tombstone()).map(|w| start_of(&encoding::shown(w), WINNER_BYTES)),
+                winner: winner
+                    .filter(|w| !w.is_tombstone())
+                    .map(|w| start_of(&encoding::visible_value(w), WINNER_BYTES)),
                 winner_time: winner.map_or(0, Item::newest),
                 expiry_us: loser.expiry.filter(|_| !is_increment),
                 fields: if fields.len() <= FIELDS_BYTES { fields } else { Bytes::new() },
@@ -145,7 +147,7 @@ impl<'a> ConflictAdditions<'a> {
     }
 
     /// Adds an entry of another cluster.
-    pub(super) fn take_over(&mut self, entry: &LinkEntry) -> Result<(), Error> {
+    pub(super) fn add_pulled(&mut self, entry: &LinkEntry) -> Result<(), Error> {
         let value = Value::decode(&entry.envelope)?;
         // A linked cluster must not write other system keys.
         if !is_key(&entry.key) || value.expiry.is_none() {
@@ -160,7 +162,7 @@ impl<'a> ConflictAdditions<'a> {
     }
 
     /// Notes which of the increments in an entry the put or delete knew.
-    pub(super) fn clarify(&mut self, entry: &[u8], known: CounterPart) -> Result<(), Error> {
+    pub(super) fn set_known_sum(&mut self, entry: &[u8], known: CounterPart) -> Result<(), Error> {
         let Some(mut listed) = self.get(entry)?.filter(|l| l.conflict.last_increment >= known.last) else {
             return Ok(());
         };

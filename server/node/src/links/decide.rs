@@ -37,7 +37,7 @@ pub(super) struct MergeDecision<V> {
     pub losers: Vec<StampedItem<V>>,
     pub action: MergeAction,
     /// The other cluster needs the result, even if that is the state which it has sent.
-    pub goes_back: bool,
+    pub must_send_back: bool,
 }
 
 /// Decides what another cluster's state of a key does to this one. `now` is a commit timestamp. Returns `None` if the change
@@ -70,7 +70,7 @@ pub(super) fn decide<V: Payload>(
     } else {
         MergeAction::Keep
     };
-    Some(MergeDecision { merged, losers, action, goes_back })
+    Some(MergeDecision { merged, losers, action, must_send_back: goes_back })
 }
 
 /// Merges two states of a key, and handles what depends on the content of values.
@@ -135,7 +135,7 @@ mod tests {
             [(Some(&older), MergeAction::Store), (None, MergeAction::Store), (Some(&newer), MergeAction::Keep)]
         {
             let sides = [Some(&newer), theirs].map(|item| KeyState { item, seen: &seen, removed: &seen });
-            let expected = MergeDecision { merged: theirs.cloned(), losers: Vec::new(), action, goes_back: false };
+            let expected = MergeDecision { merged: theirs.cloned(), losers: Vec::new(), action, must_send_back: false };
             assert_eq!(decide(10, &sides[0], &sides[1], facts), Some(expected));
         }
     }

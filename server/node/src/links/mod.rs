@@ -59,7 +59,7 @@ pub struct LinkManager {
     /// The number of calls that other clusters have made.
     calls: AtomicU64,
     /// The progress of each link, by its ID.
-    live: Mutex<BTreeMap<u64, LinkProgress>>,
+    progress: Mutex<BTreeMap<u64, LinkProgress>>,
     /// The slots that retain the log which the other clusters have not read, by the ID of the link.
     slots: Mutex<BTreeMap<u64, Slot>>,
 }
@@ -106,15 +106,15 @@ impl LinkManager {
             changed: Notify::new(),
             tombstones: AtomicU64::new(0),
             calls: AtomicU64::new(0),
-            live: Mutex::default(),
+            progress: Mutex::default(),
         }
     }
 
-    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, LinkProgress>) -> T) -> T {
-        with(&mut self.live.lock())
+    fn with_all_progress<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, LinkProgress>) -> T) -> T {
+        with(&mut self.progress.lock())
     }
 
-    fn live<T>(&self, link: u64, with: impl FnOnce(&mut LinkProgress) -> T) -> T {
-        self.all_live(|all| with(all.entry(link).or_default()))
+    fn progress<T>(&self, link: u64, with: impl FnOnce(&mut LinkProgress) -> T) -> T {
+        self.with_all_progress(|all| with(all.entry(link).or_default()))
     }
 }

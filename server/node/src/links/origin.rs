@@ -48,7 +48,7 @@ const ORIGINS_MAX: usize = 128;
 pub(super) struct UptimeTracker(Option<(Epoch, Instant)>);
 
 impl UptimeTracker {
-    pub(super) fn look(&mut self, links: &LinkManager) {
+    pub(super) fn poll(&mut self, links: &LinkManager) {
         let role = links.driver.role().borrow().clone();
         if role.role == RoleName::Primary || role.primary.is_none() || links.driver.data_age().is_none() {
             self.0 = None;
@@ -106,10 +106,11 @@ impl LinkManager {
 
     /// Waits a moment for the calls of the linked clusters. Returns whether each has confirmed the log.
     async fn is_confirmed(&self, links: &[Link], start: Lsn) -> bool {
-        links.iter().for_each(|link| self.live(link.id, |live| live.doubted_from = Some(start)));
+        links.iter().for_each(|link| self.progress(link.id, |live| live.doubted_from = Some(start)));
         let end = Instant::now() + CONFIRM_TIME;
         loop {
-            let answer = |link: &Link| self.live(link.id, |live| live.reader(link).map(|reader| reader.confirms_log));
+            let answer =
+                |link: &Link| self.progress(link.id, |live| live.reader(link).map(|reader| reader.confirms_log));
             let answers: Vec<_> = links.iter().map(answer).collect();
             if answers.contains(&Some(false)) || !answers.contains(&None) || Instant::now() >= end {
                 return answers.iter().all(|answer| *answer == Some(true));

@@ -95,7 +95,7 @@ impl LinkManager {
 
     /// Notes why this cluster cannot pull from another one. Returns whether this failure begins an outage.
     pub fn note_link_down(&self, id: u64, why: String) -> bool {
-        self.live(id, |live| {
+        self.progress(id, |live| {
             let before = live.down.take();
             live.down = Some((before.as_ref().map_or_else(Instant::now, |(since, _)| *since), why));
             before.is_none_or(|(_, why)| why.is_empty())
@@ -164,7 +164,7 @@ impl Puller {
             wants_conflicts: position.compare_from.as_ref().is_some_and(Bytes::is_empty),
             chain: position.chain.clone(),
             origins: origins.copied().collect(),
-            seen: stored::times(&self.seen().writes.of_all(&RangeEnd::START)),
+            seen: stored::version_vector_to_message(&self.seen().writes.of_all(&RangeEnd::START)),
             own_timeline: self.own.timeline,
         })
     }
@@ -181,7 +181,7 @@ impl Puller {
         let compare_from = at.compare_from.clone();
         // Release 0.3.0 refuses a value that it has seen and lacks, so the clusters may differ after their upgrade.
         let is_due = !at.is_checked && keeps_removed(at) && self.check_from.is_none();
-        self.links.live(self.link.id, |live| {
+        self.links.progress(self.link.id, |live| {
             if compare_from.is_none() && (std::mem::take(&mut live.wants_comparison) || is_due) {
                 (self.check_from, live.comparison) = (Some(Bytes::new()), Some(LinkComparison::default()));
             }
@@ -232,7 +232,7 @@ impl Puller {
             self.has_missed_tombstones = true;
             return Ok(false);
         }
-        self.note_news(&mut message, &at);
+        self.note_metadata_changes(&mut message, &at);
         let (changes, compared) = self.changes_of(&mut message, &mut at, &their_seen)?;
         let (is_quiet, was_held) = (changes.is_empty(), self.held.is_some());
         let effects = self.apply(&message, changes, &at, bytes).await?;
@@ -243,7 +243,7 @@ impl Puller {
         }
         let lsn = if at.compare_from.is_none() { at.lsn } else { 0 };
         self.uncommitted.push_back((self.appended, bytes, FollowReport { lsn, stored_lsn: self.stored.0 }));
-        self.links.live(self.link.id, |live| {
+        self.links.progress(self.link.id, |live| {
             live.down = None;
             live.pulled += effects.pulled;
             live.conflicts += effects.conflicts;
@@ -290,7 +290,7 @@ impl Puller {
             // A cluster with a new origin may also have forgotten what it has confirmed.
             if at.state.as_ref().is_some_and(|before| before.origin != state.origin) {
                 at.report.iter_mut().for_each(|report| report.lsn = 0);
-                self.links.live(self.link.id, |live| live.readers.doubt_other_origins(state.origin));
+                self.links.progress(self.link.id, |live| live.readers.doubt_other_origins(state.origin));
             }
             at.state = Some(state);
         }
@@ -302,14 +302,14 @@ impl Puller {
             (at.lsn, at.commit_ts_us, at.chain) = (message.lsn, message.commit_ts_us, message.chain.to_vec().into());
         }
         let report = |live: &mut LinkProgress| live.readers.linked(at.state.as_ref()).map(|reader| reader.report);
-        if let Some(report) = self.links.live(self.link.id, report) {
+        if let Some(report) = self.links.progress(self.link.id, report) {
             (at.report, at.report_timeline) = (Some(report), self.own.timeline);
         }
         Ok(at)
     }
 
     /// Notes what has to be stored soon, even if no key changes.
-    fn note_news(&mut self, message: &mut FollowResponse, at: &LinkPosition) {
+    fn note_metadata_changes(&mut self, message: &mut FollowResponse, at: &LinkPosition) {
         let moved = !self.link.contact.fixed_addresses && !message.addresses.is_empty();
         if moved && message.addresses != self.link.contact.addresses {
             self.link.contact.addresses = std::mem::take(&mut message.addresses);
@@ -425,7 +425,7 @@ impl Puller {
             let known: Vec<_> = entries.iter().map(Vec::as_slice).filter_map(find).collect();
             let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
                 let (mut batch, mut additions) = (Batch::new(), ConflictAdditions::new(newest));
-                known.iter().try_for_each(|(entry, part)| additions.clarify(entry, *part))?;
+                known.iter().try_for_each(|(entry, part)| additions.set_known_sum(entry, *part))?;
                 additions.write(&mut batch)?;
                 Ok(((!batch.is_empty()).then_some(batch), ()))
             });

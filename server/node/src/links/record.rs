@@ -111,7 +111,9 @@ impl RecordBuilder<'_> {
             let mine =
                 KeyState { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
             let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
-            let Some(MergeDecision { merged, losers, action, goes_back }) = decide(now.0, &mine, &theirs, facts) else {
+            let Some(MergeDecision { merged, losers, action, must_send_back: goes_back }) =
+                decide(now.0, &mine, &theirs, facts)
+            else {
                 continue;
             };
             state.ahead_us = state.ahead_us.max(item.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
@@ -134,7 +136,7 @@ impl RecordBuilder<'_> {
             }
             unchanged &= !goes_back;
         }
-        content.conflicts.iter().try_for_each(|entry| conflicts.take_over(entry))?;
+        content.conflicts.iter().try_for_each(|entry| conflicts.add_pulled(entry))?;
         // The conflicts that a joining cluster gets are not new.
         effects.conflicts = if state.joining { 0 } else { conflicts.new };
         effects.unclear = conflicts.write(&mut batch)?;
@@ -167,7 +169,7 @@ impl RecordBuilder<'_> {
         };
         let of_others = || {
             let find = |live: &super::LinkProgress| name(live.position.as_ref()?.state.as_ref()?);
-            self.links.all_live(|all| all.values().find_map(find))
+            self.links.with_all_progress(|all| all.values().find_map(find))
         };
         name(own).or_else(|| name(at.state.as_ref()?)).or_else(of_others).unwrap_or_default()
     }

@@ -203,7 +203,7 @@ impl LinkManager {
     fn add_reader(&self, store: &Store, link: &Link, start: &FollowStart, confirms_log: bool) -> u64 {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
         let (mut reader, before) = (LinkReader::new(start, number, confirms_log), self.report_of(store, link));
-        self.live(link.id, |live| {
+        self.progress(link.id, |live| {
             let linked = live.linked(link).cloned();
             if reader.is_linked(linked.as_ref()) {
                 // The reader may have forgotten what it has confirmed.
@@ -226,7 +226,7 @@ impl LinkManager {
     ) {
         loop {
             match requests.next().await {
-                Some(Request::Report(report)) => self.live(link.id, |live| {
+                Some(Request::Report(report)) => self.progress(link.id, |live| {
                     live.readers.of_call(call).into_iter().for_each(|reader| reader.report = report);
                     if live.reader(link).is_some_and(|reader| reader.report == report) {
                         live.doubted_from = None;
@@ -248,7 +248,7 @@ impl Drop for Call<'_> {
 impl Call<'_> {
     /// Applies `change` to the reader of this call. Returns false if the call has to end.
     fn change_reader(&self, change: impl FnOnce(&mut LinkReader)) -> bool {
-        self.links.live(self.start.link_id, |live| live.readers.of_call(self.number).map(change).is_some())
+        self.links.progress(self.start.link_id, |live| live.readers.of_call(self.number).map(change).is_some())
     }
 
     /// Sends the first message and, before a comparison, the list of conflicts.
@@ -258,7 +258,7 @@ impl Call<'_> {
             self.links.leave_origins(&self.start.origins).await?;
         }
         let (view, _, known) = self.links.current_links().await?;
-        let doubted_from = self.links.live(self.start.link_id, |live| live.doubted_from);
+        let doubted_from = self.links.progress(self.start.link_id, |live| live.doubted_from);
         let restart = match position {
             ReaderPosition::InLog => false,
             ReaderPosition::Unproven => doubted_from.is_some_and(|from| self.sent >= from),

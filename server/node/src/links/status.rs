@@ -100,7 +100,7 @@ impl LinkManager {
         let mut missing: Vec<LinkedCluster> = Vec::new();
         let mut links = Vec::new();
         for mut link in known.links {
-            let live = self.live(link.id, |live| live.clone());
+            let live = self.progress(link.id, |live| live.clone());
             // The end of a comparison only counts when it is committed.
             if link.position.compare_from.is_none() {
                 link.position = live.position.clone().unwrap_or(link.position);
@@ -142,7 +142,7 @@ impl LinkManager {
             cluster_id: cluster.cluster_id.clone(),
             cluster_number: cluster.number,
             linked_clusters: known.links.iter().map(|link| link.cluster().cluster_id).collect(),
-            links_caught_up: known.links.iter().all(|link| self.live(link.id, has_all)),
+            links_caught_up: known.links.iter().all(|link| self.progress(link.id, has_all)),
             ..FindPrimaryResponse::default()
         }
     }

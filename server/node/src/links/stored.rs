@@ -82,19 +82,20 @@ pub(super) fn put(batch: &mut Batch, key: &[u8], message: &impl Message) -> Resu
 }
 
 /// Converts the end of a range of keys, which is empty if the range has no end.
-pub(super) fn until(end: &[u8]) -> RangeEnd {
+pub(super) fn range_end(end: &[u8]) -> RangeEnd {
     if end.is_empty() { RangeEnd::End } else { RangeEnd::Key(end.to_vec()) }
 }
 
 /// What a cluster has seen of other origins.
 pub(super) fn seen(state: &LinkState) -> CausalContext {
     let times = |entry: &LinkSeen| VersionVector(entry.times.iter().map(|t| (t.origin, t.time)).collect());
-    let ranges =
-        |entries: &[LinkSeen]| RangeVectors(entries.iter().map(|entry| (until(&entry.end), times(entry))).collect());
+    let ranges = |entries: &[LinkSeen]| {
+        RangeVectors(entries.iter().map(|entry| (range_end(&entry.end), times(entry))).collect())
+    };
     CausalContext { writes: ranges(&state.seen), removed: ranges(&state.removed) }
 }
 
-pub(super) fn times(times: &VersionVector) -> Vec<LinkTime> {
+pub(super) fn version_vector_to_message(times: &VersionVector) -> Vec<LinkTime> {
     times.0.iter().map(|(origin, time)| LinkTime { origin: *origin, time: *time }).collect()
 }
 
@@ -104,7 +105,7 @@ pub(super) fn set_seen(state: &mut LinkState, seen: &CausalContext) {
             RangeEnd::Key(end) => end.clone().into(),
             RangeEnd::End => bytes::Bytes::new(),
         },
-        times: times(of_range),
+        times: version_vector_to_message(of_range),
     };
     state.seen = seen.writes.0.iter().map(entry).collect();
     state.removed = seen.removed.0.iter().map(entry).collect();

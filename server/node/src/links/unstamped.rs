@@ -16,7 +16,7 @@ use super::LinkManager;
 use super::record::store_item;
 use super::stored::{self, STATE};
 use crate::service::Failure;
-use crate::service::stamps::encoding::{Item, ItemReader, OLD};
+use crate::service::stamps::encoding::{Item, ItemReader, PRE_LINK_TIME};
 use crate::service::stamps::item::Stamp;
 
 /// One step reads at most this many keys. It ends earlier when its record has this many keys or bytes.
@@ -79,7 +79,8 @@ fn stamp_some(
             next = Some(key);
             break;
         }
-        let is_unstamped = local.item.stamp == Stamp(OLD, state.old_origin) && local.lsn.0 > state.unstamped_after;
+        let is_unstamped =
+            local.item.stamp == Stamp(PRE_LINK_TIME, state.old_origin) && local.lsn.0 > state.unstamped_after;
         if let Some(value) = local.item.value.as_ref().filter(|_| is_unstamped) {
             bytes += key.len() + value.data.len();
             found.push((key, local));

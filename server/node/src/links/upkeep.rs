@@ -46,7 +46,7 @@ impl LinkManager {
             role.mark_unchanged();
             if let Ok((_, epoch, _)) = self.driver.require_primary() {
                 // A puller of an earlier epoch may have finished a message after that epoch had ended.
-                self.all_live(|all| all.values_mut().for_each(|live| live.position = None));
+                self.with_all_progress(|all| all.values_mut().for_each(|live| live.position = None));
                 tokio::select! {
                     () = self.driver.until_role_ends(epoch) => {}
                     () = self.lead_links(epoch) => {}
@@ -56,7 +56,7 @@ impl LinkManager {
                 let restart = |live: &mut LinkProgress| {
                     *live = LinkProgress { pulled: live.pulled, conflicts: live.conflicts, ..LinkProgress::default() };
                 };
-                self.all_live(|all| all.values_mut().for_each(restart));
+                self.with_all_progress(|all| all.values_mut().for_each(restart));
             } else if role.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -69,7 +69,7 @@ impl LinkManager {
         let mut uptime = UptimeTracker::default();
         let mut read_at = None;
         loop {
-            uptime.look(self);
+            uptime.poll(self);
             if let Ok(store) = self.driver.require_store()
                 // The first link needs a write.
                 && (read_at != Some(store.applied().get()) || self.known.borrow().state.is_some())
@@ -101,7 +101,7 @@ impl LinkManager {
             let reported = live.reader(link).map(|reader| reader.report);
             reported.or_else(|| stored(live.position.as_ref().unwrap_or(&link.position)))
         };
-        self.live(link.id, report).unwrap_or_default()
+        self.progress(link.id, report).unwrap_or_default()
     }
 
     /// Retains the log for the stored links, before [`Self::watch_links`] has read them.
@@ -176,7 +176,7 @@ impl LinkManager {
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
         for link in blocking(move || Ok::<_, Failure>(StoredLinks::read(&view)?.links)).await? {
-            let position = self.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
+            let position = self.progress(link.id, |live| live.position.clone()).unwrap_or(link.position);
             links.push((stored::reached(&position), stored::seen_at(&position).writes));
         }
         let links = Arc::new(links);

@@ -45,19 +45,19 @@ impl Connection {
 
 /// Receives the future that serves a framed call, so that the connection's own task can run it.
 #[derive(Clone, Default)]
-struct Work(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+struct CallFutureSlot(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
 /// Runs the future that produces the response of a call, even while the client reads nothing of it. The future must end
 /// when the response is dropped.
 pub fn spawn_for_call(call: &Extensions, work: impl Future<Output = ()> + Send + 'static) {
-    match call.get::<Work>() {
-        Some(Work(of_connection)) => *of_connection.lock() = Some(work.boxed()),
+    match call.get::<CallFutureSlot>() {
+        Some(CallFutureSlot(of_connection)) => *of_connection.lock() = Some(work.boxed()),
         None => drop(tokio::spawn(work)),
     }
 }
 
 /// A connection, which the body of the request shares with the writer of the response.
-struct Wire {
+struct SharedSocket {
     stream: AcceptedStream,
     arrived: BytesMut,
     /// How long the node has been waiting for bytes, if it is. Counted in heartbeats, so that the node's own pauses do
@@ -65,7 +65,7 @@ struct Wire {
     silence: Option<Duration>,
 }
 
-impl Wire {
+impl SharedSocket {
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if self.arrived.is_empty() {
             self.arrived.reserve(READ_BYTES);
@@ -85,7 +85,7 @@ pub(super) async fn serve(router: Router, mut stream: AcceptedStream, patience: 
     let mut arrived = BytesMut::new();
     let greeted = end.run_until_cancelled(timeout(OPEN_TIMEOUT, greet(&mut stream, &mut arrived))).await;
     let Some(Ok(Ok(hello))) = greeted else { return };
-    let wire = Arc::new(Mutex::new(Wire { stream, arrived, silence: None }));
+    let wire = Arc::new(Mutex::new(SharedSocket { stream, arrived, silence: None }));
     tokio::select! {
         biased;
         served = call(router, from.clone(), hello, &wire, patience) => {
@@ -116,10 +116,10 @@ async fn call(
     mut router: Router,
     from: Connection,
     hello: Hello,
-    wire: &Arc<Mutex<Wire>>,
+    wire: &Arc<Mutex<SharedSocket>>,
     patience: Duration,
 ) -> anyhow::Result<()> {
-    let work = Work::default();
+    let work = CallFutureSlot::default();
     let mut request = Request::post("/mainstay.v1.Kv/Pipeline").version(Version::HTTP_2);
     for (name, value) in [(AUTHORIZATION.as_str(), hello.authorization), ("mainstay-cluster", hello.cluster)] {
         if !value.is_empty() {
@@ -147,7 +147,7 @@ async fn call(
 }
 
 /// Writes replies and heartbeats until the response ends.
-async fn reply(wire: &Mutex<Wire>, replies: Body, patience: Duration) -> anyhow::Result<()> {
+async fn reply(wire: &Mutex<SharedSocket>, replies: Body, patience: Duration) -> anyhow::Result<()> {
     let mut replies = replies.into_data_stream();
     // Halfway between those of the client, so that each of them gets its answer.
     let mut heartbeats = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT);

@@ -173,11 +173,11 @@ impl Drop for CallGuard {
 
 impl ConnectionPermit {
     /// Records that bytes have arrived.
-    pub(super) fn heard(&self) {
+    pub(super) fn record_read(&self) {
         self.activity.last.store(self.limiter.tick(), Relaxed);
     }
 
-    pub(super) fn wrote(&self, bytes: usize) {
+    pub(super) fn record_write(&self, bytes: usize) {
         self.activity.written.fetch_add(bytes as u64, Relaxed);
     }
 
@@ -212,7 +212,7 @@ mod tests {
         let limiter = ConnectionLimiter::new(2, Limit::Connections);
         let first = limiter.take().await;
         let second = limiter.take().await;
-        first.heard();
+        first.record_read();
         let third = tokio::spawn({
             let limiter = Arc::clone(&limiter);
             async move { limiter.take().await }

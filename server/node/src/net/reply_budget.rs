@@ -281,7 +281,7 @@ mod tests {
         let (late, client) = connection(&limiter).await;
         let chunk = answers.send(vec![7; 1 << 20].into(), &client);
         let before = answers.written();
-        steady.wrote(256 << 10);
+        steady.record_write(256 << 10);
         answers.close_late(&before);
         poll_fn(|cx| late.poll_closed(cx)).await;
         for permit in [&slow, &steady] {

@@ -49,7 +49,7 @@ impl AsyncRead for Socket {
         let before = buf.filled().len();
         let read = Pin::new(&mut this.tcp).poll_read(cx, buf);
         if buf.filled().len() > before {
-            this.permit.heard();
+            this.permit.record_read();
         }
         read
     }
@@ -62,7 +62,7 @@ impl AsyncWrite for Socket {
         let this = self.get_mut();
         let written = Pin::new(&mut this.tcp).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = written {
-            this.permit.wrote(bytes);
+            this.permit.record_write(bytes);
         }
         written
     }
@@ -76,7 +76,7 @@ impl AsyncWrite for Socket {
         let this = self.get_mut();
         let written = Pin::new(&mut this.tcp).poll_write_vectored(cx, bufs);
         if let Poll::Ready(Ok(bytes)) = written {
-            this.permit.wrote(bytes);
+            this.permit.record_write(bytes);
         }
         written
     }

@@ -157,7 +157,7 @@ impl DataDirectoryCheck<'_> {
         let identity = self.driver.store()?.identity();
         let disk = self.driver.promise().disk;
         let configuration = self.driver.cluster().configuration.clone()?;
-        let others = configuration.everybody().filter(|m| m.disk != disk);
+        let others = configuration.all_members().filter(|m| m.disk != disk);
         let asked = others.map(|m| async { Some((&m.addr, self.peers.identify(&m.addr, ASK_TIMEOUT).await.ok()?)) });
         let answers = futures::future::join_all(asked).await.into_iter().flatten();
         let mut strangers = answers.filter(|(_, s)| {
@@ -190,7 +190,7 @@ impl DataDirectoryCheck<'_> {
         };
         let restored = answers.iter().find(|answer| is_restored(answer))?;
         let configuration = self.driver.cluster().configuration.clone();
-        let members = configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.disk != disk);
+        let members = configuration.iter().flat_map(|c| c.all_members()).filter(|m| m.disk != disk);
         let asked = members.map(|m| self.peers.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
         let members = futures::future::join_all(asked).await;
         let is_old = |s: &PeerIdentity| !s.is_self && s.timeline == identity.timeline;
@@ -203,10 +203,10 @@ impl DataDirectoryCheck<'_> {
         let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(Part::Witness)) else {
             return Ok(PeerVerdict::Agree);
         };
-        let named = config.peers.values().chain(&config.join).chain(old.everybody().map(|m| &m.addr));
+        let named = config.peers.values().chain(&config.join).chain(old.all_members().map(|m| &m.addr));
         let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
         let ask = |addr, timeout| async move { Some((addr, self.peers.identify(addr, timeout).await.ok()?)) };
-        let is_old = |s: &PeerIdentity| old.everybody().any(|m| s.disks.contains(&m.disk));
+        let is_old = |s: &PeerIdentity| old.all_members().any(|m| s.disks.contains(&m.disk));
         let mut stranger = None;
         // A member that is only slow gets a second chance.
         for timeout in [ASK_TIMEOUT, ASK_MEMBERS_TIMEOUT] {

@@ -137,7 +137,7 @@ impl<'a> RunningNode<'a> {
         // Its cluster has just sent the data. Nodes that restart together would wait for each other's answers.
         let needs_check = !(tables.is_replaced && launch.restart.is_some());
         let settings = DriverSettings {
-            start: replication_start(config, &launch, &env, archive.standby().is_some()),
+            core_options: replication_start(config, &launch, &env, archive.standby().is_some()),
             dir: config.data.clone(),
             directory: launch.directory,
             moved: config.moved,
@@ -147,7 +147,7 @@ impl<'a> RunningNode<'a> {
             with_epoch: mainstay_backup::supervisor::of_store::decision_record,
             table_source: Some(tables),
         };
-        let own_addr = settings.start.addr.clone();
+        let own_addr = settings.core_options.addr.clone();
         let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;
         let (identity, peers) = (Identity::read(&env, &config.data)?, &*host.peers);
         let data_check = DataDirectoryCheck {

@@ -135,10 +135,10 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
     }
 }
 
-type Events = Vec<(Kind, String)>;
+type NewEvents = Vec<(Kind, String)>;
 
 impl Observer {
-    fn compare(&mut self, s: StatusResponse, disk: Option<DiskUsage>, now: Duration) -> Events {
+    fn compare(&mut self, s: StatusResponse, disk: Option<DiskUsage>, now: Duration) -> NewEvents {
         let mut out = Vec::new();
         self.compare_role(&s, now, &mut out);
         match self.trouble.update(!s.trouble.is_empty(), now, MISSING_AFTER) {
@@ -175,7 +175,7 @@ impl Observer {
         out
     }
 
-    fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+    fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         let is_settled = s.primary_id != 0 && s.role() != Role::Candidate;
         match self.no_primary.update(!is_settled && s.role() != Role::Standby, now, MISSING_AFTER) {
             Some(true) => out.push((Kind::PrimaryLost, "no primary is known, so writes wait".to_owned())),
@@ -200,7 +200,7 @@ impl Observer {
         }
     }
 
-    fn compare_disk(&mut self, disk: DiskUsage, now: Duration, out: &mut Events) {
+    fn compare_disk(&mut self, disk: DiskUsage, now: Duration, out: &mut NewEvents) {
         let used = disk.size.saturating_sub(disk.free).saturating_mul(100).checked_div(disk.size).unwrap_or(0);
         let steps = DISK_STEPS.iter().filter(|step| used >= **step).count();
         if steps > self.disk_steps {
@@ -221,7 +221,7 @@ impl Observer {
         }
     }
 
-    fn compare_findings(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+    fn compare_findings(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         let findings = judge_node(&facts::NodeFacts::new(s));
         let is_lag_unknown = s.archive.as_ref().is_some_and(|archive| archive.lag_unknown);
         for (alarm, (kind, patience, began, (ended, text))) in self.findings.iter_mut().zip(FINDINGS) {
@@ -237,7 +237,7 @@ impl Observer {
         }
     }
 
-    fn compare_cluster(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+    fn compare_cluster(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         for PeerStatus { node_id, connected, .. } in &s.peers {
             let missing = self.missing.entry(*node_id).or_default().update(!connected, now, MISSING_AFTER);
             match missing {
@@ -327,7 +327,7 @@ mod tests {
         }
     }
 
-    fn kinds(events: &Events) -> Vec<Kind> {
+    fn kinds(events: &NewEvents) -> Vec<Kind> {
         events.iter().map(|(kind, _)| *kind).collect()
     }
 

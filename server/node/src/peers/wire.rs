@@ -194,7 +194,7 @@ pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Lett
         zone: letter.zone.clone(),
         to_disk: letter.to.map_or(0, |d| d.0),
         message: Some(message),
-        reads: sender.reads,
+        reads: sender.max_format,
         wall_us: sender.wall.0,
         time_us: sender.time.0,
         time_slowed: sender.is_slowed,
@@ -243,7 +243,7 @@ pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, Sen
         Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
     };
     let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
-    let sender = SenderInfo { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
+    let sender = SenderInfo { max_format: letter.reads, wall, time, is_slowed: letter.time_slowed };
     let envelope = Envelope {
         from: decode_peer(letter.from)?,
         from_addr: decode_address(letter.from_addr)?,

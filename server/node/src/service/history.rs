@@ -77,7 +77,7 @@ impl Service {
         let _timer = trace.timer();
         let result = async {
             let (view, _) = self.view(ReadOptions::default()).await?;
-            self.answers.until_few().await;
+            self.reply_budget.until_few().await;
             let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, query, &trace)));
             found.map_err(|e| self.read_failed(e))
         };

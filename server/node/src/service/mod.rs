@@ -91,12 +91,12 @@ pub struct ServiceParts {
     range_deletes: Mutex<write::RangeDeleteReporter>,
     leases: Arc<lease::LeaseTimers>,
     scans: Arc<Semaphore>,
-    readers: read::ReadThreadPermits,
+    read_threads: read::ReadThreadPermits,
     /// Every long read runs within these permits.
     pub(crate) large_reads: LargeReads,
-    fetchers: write::FetchPool,
+    fetch_pool: write::FetchPool,
     arrivals: IncompleteRequests,
-    answers: ReplyBudget,
+    reply_budget: ReplyBudget,
     streams: ReplyBudget,
     feed: Arc<watch::WatchFeed>,
     /// Retains the log for watches that start in the past.
@@ -124,11 +124,11 @@ impl Service {
             range_deletes: Mutex::default(),
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            readers: read::ReadThreadPermits::new(LONG_READS_MAX),
+            read_threads: read::ReadThreadPermits::new(LONG_READS_MAX),
             large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),
-            fetchers: write::FetchPool::default(),
+            fetch_pool: write::FetchPool::default(),
             arrivals: IncompleteRequests::new(memory_limit),
-            answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
+            reply_budget: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
             feed: Arc::default(),
@@ -174,7 +174,7 @@ impl Service {
     /// The answers that clients have not taken yet, without those in [`Self::streams`].
     #[must_use]
     pub fn answers(&self) -> &ReplyBudget {
-        &self.answers
+        &self.reply_budget
     }
 
     /// The results of scans and watches that clients have not taken yet.

@@ -132,7 +132,7 @@ impl TestService {
         };
         let options = Options { segment_bytes: 1 << 20, block_bytes: 256, ..Options::with_memory_limit(16 << 20) };
         let settings = DriverSettings {
-            start,
+            core_options: start,
             dir: "/data".into(),
             directory: 0,
             moved: false,

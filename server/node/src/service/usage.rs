@@ -86,7 +86,7 @@ impl Service {
             ("replica", disk) => {
                 let cluster = self.cluster();
                 let member =
-                    cluster.configuration.iter().flat_map(|c| c.everybody()).find(|m| m.disk.to_string() == disk);
+                    cluster.configuration.iter().flat_map(|c| c.all_members()).find(|m| m.disk.to_string() == disk);
                 ("replica", member.map_or_else(|| "a replica".to_owned(), |member| format!("node {}", member.node)))
             }
             _ => ("other", name.to_owned()),

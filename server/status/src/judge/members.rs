@@ -101,7 +101,7 @@ fn redundancy(node: &NodeFacts, p: &PrimaryFacts) -> Option<Finding> {
     if voters().count() == 1 {
         return None;
     }
-    let possible = p.rule().map(|rule| SurvivalFacts::at_best(rule).tolerated_failures());
+    let possible = p.rule().map(|rule| SurvivalFacts::healthy(rule).tolerated_failures());
     let Some(possible) = possible.filter(|_| voters().all(|m| m.caught_up.is_some())) else {
         return Some(super::older_release(node, "how many failures the cluster should survive"));
     };

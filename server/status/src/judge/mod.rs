@@ -123,10 +123,10 @@ fn older_release(node: &NodeFacts, what: &str) -> Finding {
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.
 fn two_clusters(facts: &ClusterFacts) -> Option<Finding> {
-    let (first, node) = facts.primary_node().or_else(|| facts.answering().find(|(_, node)| node.history.is_some()))?;
-    let a = node.history.as_ref()?;
+    let (first, node) = facts.primary_node().or_else(|| facts.answering().find(|(_, node)| node.identity.is_some()))?;
+    let a = node.identity.as_ref()?;
     let (second, b) = facts.answering().find_map(|(addr, other)| {
-        let b = other.history.as_ref()?;
+        let b = other.identity.as_ref()?;
         (b.cluster != a.cluster || other.primary().is_some() && b.timeline != a.timeline).then_some((addr, b))
     })?;
     let text = format!(

@@ -114,7 +114,7 @@ pub(crate) fn in_zones<'a>(
         (m.zone, m.part) = (Some(zone.to_lowercase().to_string()), Some(part));
     }
     (p.mode, p.min_in_sync) = (Some(mode), Some(min_in_sync));
-    let survival = SurvivalFacts::at_best(p.rule().unwrap());
+    let survival = SurvivalFacts::healthy(p.rule().unwrap());
     p.if_lost = survival.zones().map(|(zone, cost)| (FailureDomain::Zone(zone.into()), cost)).collect();
     p
 }
@@ -216,7 +216,7 @@ const TABLE: &[Row] = &[
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
     (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),
     (2, |f| _ = f.endpoints.remove(0), &[(Kind::NoPrimary, "no primary")]),
-    (2, |f| node(f, 2).history.as_mut().unwrap().cluster = "d".into(), &[(Kind::TwoClusters, "n2 to d")]),
+    (2, |f| node(f, 2).identity.as_mut().unwrap().cluster = "d".into(), &[(Kind::TwoClusters, "n2 to d")]),
     (1, |f| node(f, 1).other_cluster = Some("a rival".into()), &[(Kind::TwoClusters, "a rival")]),
     (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("expired; a rival".into())), &[(Kind::NodeInTrouble, "a rival")]),
     (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("full".into())), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),

@@ -23,9 +23,9 @@ pub(super) fn findings(p: &PrimaryFacts) -> Option<Finding> {
 
 /// Returns, for the loss of each zone, what happens to the data and whether writes stop.
 fn costs(rule: &CommitRule) -> Vec<(DurabilityImpact, bool)> {
-    SurvivalFacts::at_best(rule.clone())
+    SurvivalFacts::healthy(rule.clone())
         .zones()
-        .map(|(_, cost)| (cost.data, cost.writes == AvailabilityImpact::Stop))
+        .map(|(_, cost)| (cost.durability, cost.availability == AvailabilityImpact::Stop))
         .collect()
 }
 
@@ -36,7 +36,7 @@ fn worst(rule: &CommitRule) -> (DurabilityImpact, bool) {
 /// Whether one zone alone can commit. If so, a stall before the loss of that zone can cost data that the table calls
 /// safe now.
 fn commits_in_one_zone(rule: &CommitRule) -> bool {
-    SurvivalFacts::at_best(rule.clone()).can_commit_in_one_zone()
+    SurvivalFacts::healthy(rule.clone()).can_commit_in_one_zone()
 }
 
 fn is_better(new: &[(DurabilityImpact, bool)], old: &[(DurabilityImpact, bool)]) -> bool {

@@ -125,7 +125,7 @@ pub struct PeriodReport {
 }
 
 /// Selects the figures of one objective, RPO or RTO, from events and recoveries.
-struct Figures {
+struct ObjectiveAccessors {
     drilled: fn(&ReportEvent) -> Option<u64>,
     achieved: fn(&RecoverySummary) -> AchievedObjective,
     /// Since when a recovery that has met the objective proves it.
@@ -134,13 +134,13 @@ struct Figures {
     miss: &'static str,
 }
 
-const RPO: Figures = Figures {
+const RPO: ObjectiveAccessors = ObjectiveAccessors {
     drilled: |entry| entry.rpo_ms,
     achieved: |r| r.rpo,
     proved_from_us: |r| r.record.kept_until_us,
     miss: "writes reached the repository too late",
 };
-const RTO: Figures = Figures {
+const RTO: ObjectiveAccessors = ObjectiveAccessors {
     drilled: |entry| entry.rto_ms,
     achieved: |r| r.rto,
     proved_from_us: |r| r.record.last_sign_us,
@@ -157,7 +157,7 @@ impl PeriodReport {
         let [rpo, rto] = history.proved();
         let rto = flatten(ends.iter().filter_map(|end_us| first_prediction(&rto, *end_us)).chain(rto.iter().copied()));
         let from_us = start_us(request, [&rpo, &rto]);
-        let with_outages = |figures: &Figures, proved: &[Interval]| {
+        let with_outages = |figures: &ObjectiveAccessors, proved: &[Interval]| {
             flatten(proved.iter().copied().chain(recoveries.iter().zip(&ends).map(|(r, end)| figures.outage(r, *end))))
         };
         let whole = [with_outages(&RPO, &rpo), with_outages(&RTO, &rto)];
@@ -177,7 +177,7 @@ impl PeriodReport {
         let mut failovers = of(&FAILOVERS);
         failovers.retain(|e| !is(e, &[Kind::RoleChanged]) || e.epoch.is_none_or(|epoch| !explained.contains(&epoch)));
         let tests = of(&TESTS);
-        let judge = |figures: &Figures, proved: &[Interval], whole: &[Interval], set_ms: Option<u64>| {
+        let judge = |figures: &ObjectiveAccessors, proved: &[Interval], whole: &[Interval], set_ms: Option<u64>| {
             let [proved, whole] = [proved, whole].map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
             let outcome = figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries);
             // An objective without any evidence is still set.
@@ -270,7 +270,7 @@ fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[Achieved
     values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max()
 }
 
-impl Figures {
+impl ObjectiveAccessors {
     /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
     fn outage(&self, recovery: &RecoverySummary, to_us: u64) -> Interval {
         let AchievedObjective { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);

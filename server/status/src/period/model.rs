@@ -265,7 +265,7 @@ impl World {
         };
         let seen = Observation {
             led_us: u64::MAX,
-            backups,
+            restorability: backups,
             is_failing: !self.is_bucket_up,
             exposed_us: self.oldest_exposed(),
             predicted_ms: Some(480),
@@ -323,9 +323,9 @@ impl World {
                 if !recovery.may_repeat(earlier, earlier.timeline == recovery.parent) {
                     break;
                 }
-                recovery.add_try(earlier);
+                recovery.add_attempt(earlier);
             }
-            recovery.add_sign(log[archived - 1].0);
+            recovery.note_old_activity(log[archived - 1].0);
             log[kept..archived]
                 .iter()
                 .filter(|(_, is_write)| *is_write)

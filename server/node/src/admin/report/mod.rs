@@ -207,7 +207,7 @@ fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
 }
 
 fn transfer(driver: &Driver) -> Option<v1::TransferProgress> {
-    let SlowPhase::Transfer { done, total } = driver.long_step()? else { return None };
+    let SlowPhase::Transfer { done, total } = driver.slow_phase()? else { return None };
     Some(v1::TransferProgress { done_bytes: done, total_bytes: total })
 }
 

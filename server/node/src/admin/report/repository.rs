@@ -40,7 +40,7 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
 /// Says what endangers the backups of this node, although they work now.
 pub(super) async fn warnings(node: &Node) -> Vec<String> {
     let archive = &node.archive;
-    let audits = [archive.sessions.audit_status(), archive.copy_status().map(|copy| copy.checked)];
+    let audits = [archive.sessions.audit_status(), archive.copy_status().map(|copy| copy.audit_status)];
     let mut out: Vec<_> = audits.into_iter().filter_map(|checked| checked?.old_key).collect();
     let directories: Vec<_> = [archive.settings.repository(), archive.settings.copy()]
         .into_iter()
@@ -97,7 +97,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
         gone: copy.is_gone,
         gap_first: gap_first.0,
         gap_last: gap_last.0,
-        check: Some(check(store, copy.checked)),
+        check: Some(check(store, copy.audit_status)),
         test_restore: copy.test_result.map(test_restore),
     });
 }

@@ -21,7 +21,7 @@ pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
     let pair = |[first, second]: &[NodeId; 2]| v1::NodePair { first_id: first.0, second_id: second.0 };
     out.broken_connections = survival.broken_connections.iter().map(pair).collect();
     out.degrade_after_ms = Some(millis(survival.degrade_after));
-    out.outage = survival.outage().map(|outage| match outage {
+    out.outage = survival.commit_blocker().map(|outage| match outage {
         CommitBlocker::TooFewCopies(copies) => {
             v1::Outage { copies: u32::try_from(copies).unwrap_or(1), ..Default::default() }
         }
@@ -31,8 +31,8 @@ pub(super) fn add(driver: &Driver, out: &mut v1::StatusResponse) {
 
 fn message(impact: FailureImpact) -> v1::LossCost {
     v1::LossCost {
-        data: impact.data.as_str().to_owned(),
-        writes: impact.writes.as_str().to_owned(),
+        data: impact.durability.as_str().to_owned(),
+        writes: impact.availability.as_str().to_owned(),
         relies_on: impact.relies_on.map_or(0, |node| node.0),
         wait_ms: millis(impact.wait),
         ..Default::default()

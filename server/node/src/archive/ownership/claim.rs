@@ -29,7 +29,7 @@ use crate::service::{RoleChecks, is_client_write};
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two checks whether this node has another timeline, or has lost its fence.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
                         right one, so that restores use it";
@@ -75,7 +75,7 @@ pub(in crate::archive) struct ClaimTask<'a> {
     ownership: &'a Ownership,
     copy: &'a CopyTimelines,
     /// What this node may upload, once it has compared its log with the repository.
-    permit: watch::Sender<Option<(Epoch, UploadPermission)>>,
+    permission: watch::Sender<Option<(Epoch, UploadPermission)>>,
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     repository: &'a Repository,
@@ -98,7 +98,7 @@ impl<'a> ClaimTask<'a> {
         Self {
             ownership,
             copy,
-            permit: watch::Sender::default(),
+            permission: watch::Sender::default(),
             driver,
             store,
             repository,
@@ -109,8 +109,8 @@ impl<'a> ClaimTask<'a> {
         }
     }
 
-    pub(in crate::archive) fn permits(&self) -> watch::Receiver<Option<(Epoch, UploadPermission)>> {
-        self.permit.subscribe()
+    pub(in crate::archive) fn permissions(&self) -> watch::Receiver<Option<(Epoch, UploadPermission)>> {
+        self.permission.subscribe()
     }
 
     /// Polls for a verdict until the future is dropped. Runs on every node with data.
@@ -148,7 +148,7 @@ impl<'a> ClaimTask<'a> {
                 || store.identity().timeline == own && copy.newer_than(own) == in_copy && self.claimant.fence() == held;
             while driver.now() < next && is_same() {
                 let has_changed = |now: &RoleView| (now.role, now.epoch) != (view.role, view.epoch);
-                if timeout(LOOK_INTERVAL, roles.wait_for(has_changed)).await.is_ok() {
+                if timeout(POLL_INTERVAL, roles.wait_for(has_changed)).await.is_ok() {
                     break;
                 }
             }
@@ -341,7 +341,7 @@ impl<'a> ClaimTask<'a> {
             (s.verdict, s.obstacle) = (Some(verdict), obstacle.or(error));
         });
         self.driver.set_claim(claim);
-        self.permit.send_replace(permit.filter(|_| leads).map(|permit| (view.epoch, permit)));
+        self.permission.send_replace(permit.filter(|_| leads).map(|permit| (view.epoch, permit)));
     }
 
     /// Reports that the repository has failed. Returns the time until the next attempt.

@@ -96,7 +96,9 @@ impl World {
     /// Merges a change, and notes what the next record needs of it.
     fn take(&mut self, d: usize, change: &Change, seen: &CausalContext, is_replaced: bool, received: &mut Received) {
         let (key, theirs, _) = change;
-        let Some(MergeDecision { merged, losers, action, goes_back }) = self.merge(d, change, seen, is_replaced) else {
+        let Some(MergeDecision { merged, losers, action, must_send_back: goes_back }) =
+            self.merge(d, change, seen, is_replaced)
+        else {
             return;
         };
         if action == MergeAction::Store {

@@ -120,7 +120,7 @@ impl Rules {
         let facts = KeyFacts { is_leased: facts.is_leased && self.has(Rule::LeaseOutlastsDelete), ..facts };
         let Some(mut decision) = decide(now, &mine, &theirs, facts) else {
             let unleased = decide(now, &mine, &theirs, KeyFacts::default())?;
-            let action = if unleased.goes_back { MergeAction::Resend } else { MergeAction::Keep };
+            let action = if unleased.must_send_back { MergeAction::Resend } else { MergeAction::Keep };
             return (!self.has(Rule::KnownTombstoneIsIgnored)).then_some(MergeDecision { action, ..unleased });
         };
         if !self.has(Rule::AbsentIsListed) {
@@ -128,8 +128,8 @@ impl Rules {
             decision.losers.retain(|loser| loser.stamp <= winner);
         }
         if !self.has(Rule::ForgottenIsSentAgain) {
-            decision.goes_back = !decision.losers.is_empty() && self.has(Rule::WinnerIsSent);
-            if decision.action == MergeAction::Resend && !decision.goes_back {
+            decision.must_send_back = !decision.losers.is_empty() && self.has(Rule::WinnerIsSent);
+            if decision.action == MergeAction::Resend && !decision.must_send_back {
                 decision.action = MergeAction::Keep;
             }
         }

@@ -8,7 +8,7 @@ use mainstay_proto::v1::{LinkStatus, StatusResponse};
 use mainstay_status::format::plural::counted;
 use mainstay_status::links::{compared_keys, name};
 
-use super::{Alarm, Events, MISSING_AFTER};
+use super::{Alarm, MISSING_AFTER, NewEvents};
 use crate::events::Kind;
 
 /// Minimum time between two events about the conflicts of a link.
@@ -24,7 +24,7 @@ pub(super) struct LinkAlarms {
 }
 
 impl LinkAlarms {
-    pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+    pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         if s.role() != Role::Primary {
             self.alarms.clear();
         }

@@ -145,7 +145,7 @@ impl EtcdApi {
     pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<RequestTrace> {
         let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
         let target = KeySpan::new(&request.key, &request.range_end).target();
-        Arc::new(self.service().trace(kind, caller.origin(), target.into_iter().collect()))
+        Arc::new(self.service().trace(kind, caller.request_sender(), target.into_iter().collect()))
     }
 
     /// Checks a request, and chooses its view. Also returns the newest LSN.
@@ -169,7 +169,7 @@ impl EtcdApi {
         if request.revision > 0 {
             view = self.read_small(&request.revision, |etcd, revision| etcd.view_at(*revision)).await?;
         } else if let KeySpan::Between(start, end) = span {
-            self.service().check_whole_range(&view, at, start, end)?;
+            self.service().check_range_not_torn(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
         Ok((PreparedRange { request, view, known_count, trace: Arc::clone(trace) }, newest))

@@ -36,9 +36,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How much longer than the primary itself this node waits for the outcome of a write.
 const ANSWER_MARGIN: Duration = Duration::from_secs(2);
 /// Maximum number of forwarded requests in progress. The primary allows as many on one connection.
-const PLACES: u32 = 1024;
+const PERMITS: u32 = 1024;
 /// A request takes one more permit for each this many bytes.
-const PLACE_BYTES: usize = 64 << 10;
+const PERMIT_BYTES: usize = 64 << 10;
 /// Number of bytes of an answer that can arrive before this node has memory for all of it.
 const WINDOW: u32 = 128 << 10;
 const REFUSAL_BYTES_MAX: usize = 4 << 10;
@@ -67,8 +67,8 @@ enum AttemptError {
 pub(crate) struct Forwarder {
     node: Node,
     channels: ChannelPool,
-    places: Semaphore,
-    /// Requests of several MiB take turns, so that they neither exceed `places` nor use them up.
+    permits: Semaphore,
+    /// Requests of several MiB take turns, so that they neither exceed `permits` nor use them up.
     huge: Semaphore,
     /// Requests that wait get only half of the permits, because other requests must end their wait.
     waiting: Semaphore,
@@ -83,13 +83,13 @@ pub(crate) struct Forwarder {
 impl Forwarder {
     pub(crate) fn new(node: Node) -> Self {
         // Answers that wait for memory must never fill the window of the connection, or the others could not finish.
-        let channels = node.channels().with_windows(WINDOW, 2 * PLACES * WINDOW);
+        let channels = node.channels().with_windows(WINDOW, 2 * PERMITS * WINDOW);
         Self {
             node,
             channels,
-            huge: Semaphore::new(PLACES as usize * PLACE_BYTES / MESSAGE_BYTES_MAX),
-            places: Semaphore::new(PLACES as usize),
-            waiting: Semaphore::new(PLACES as usize / 2),
+            huge: Semaphore::new(PERMITS as usize * PERMIT_BYTES / MESSAGE_BYTES_MAX),
+            permits: Semaphore::new(PERMITS as usize),
+            waiting: Semaphore::new(PERMITS as usize / 2),
             answered: AtomicU64::new(0),
             old_epoch: AtomicU64::new(0),
             is_refused: AtomicBool::new(false),
@@ -138,10 +138,10 @@ impl Forwarder {
             None => None,
         };
         let envelope = Envelope::new(cluster(service), protocol, from, head, body.clone()).seal();
-        let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
+        let places = u32::try_from(1 + envelope.len() / PERMIT_BYTES).unwrap_or(u32::MAX);
         let waiting = if effect == RequestEffect::WriteAndWait { places } else { 0 };
         let _waiting = self.waiting.try_acquire_many(waiting).map_err(|_| overloaded())?;
-        let _places = self.places.try_acquire_many(places).map_err(|_| overloaded())?;
+        let _places = self.permits.try_acquire_many(places).map_err(|_| overloaded())?;
         let end = Instant::now() + PRIMARY_TIMEOUT;
         let mut roles = service.role();
         loop {
@@ -279,7 +279,7 @@ impl Forwarder {
 }
 
 fn overloaded() -> Failure {
-    let mib = (PLACES as usize * PLACE_BYTES) >> 20;
-    let text = format!("this node forwards at most {PLACES} requests or {mib} MiB at a time; try again shortly");
+    let mib = (PERMITS as usize * PERMIT_BYTES) >> 20;
+    let text = format!("this node forwards at most {PERMITS} requests or {mib} MiB at a time; try again shortly");
     Failure::at_limit(Limit::Forwarding, text)
 }

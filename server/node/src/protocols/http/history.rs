@@ -39,8 +39,10 @@ pub(super) async fn history(
         ));
     }
     caller.authorize(Action::Read, [KeyScope::Range(start, &end)])?;
-    let found =
-        node.service.history(caller.origin(), start, &end, HistoryQuery { limit, ..HistoryQuery::default() }).await?;
+    let found = node
+        .service
+        .history(caller.request_sender(), start, &end, HistoryQuery { limit, ..HistoryQuery::default() })
+        .await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();
     let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];

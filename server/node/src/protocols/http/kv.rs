@@ -48,7 +48,7 @@ pub(super) async fn read(
     let at = QueryParameters::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
     caller.authorize(Action::Read, [KeyScope::Prefix(&key)])?;
-    let (found, lsn, _) = node.service.get_for(caller.origin(), &[key], at).await?;
+    let (found, lsn, _) = node.service.get_for(caller.request_sender(), &[key], at).await?;
     let Some(entry) = found.into_iter().next() else {
         let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");
         return Ok(([(LSN, number(lsn.0))], refused).into_response());

@@ -84,7 +84,7 @@ fn range(query: &QueryParameters) -> Result<ScanRange, Failure> {
 async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) -> Result<Page, Failure> {
     // One more entry shows whether there is another page.
     let (mut parts, lsn) =
-        node.service.scan(caller.origin(), ScanRange { limit: range.limit + 1, ..range.clone() }, at).await?;
+        node.service.scan(caller.request_sender(), ScanRange { limit: range.limit + 1, ..range.clone() }, at).await?;
     let mut page = Page { lsn, ..Page::default() };
     while let Some(part) = parts.recv().await {
         for mut entry in part? {

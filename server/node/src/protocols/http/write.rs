@@ -46,7 +46,7 @@ pub(super) async fn execute(
     if replicated {
         write.wait_for_replicas();
     }
-    let (now, origin) = (node.service.now(), caller.origin());
+    let (now, origin) = (node.service.now(), caller.request_sender());
     for (_, operation) in operations {
         write.add(*operation, now)?;
         node.service.traffic().write(&origin, *operation);

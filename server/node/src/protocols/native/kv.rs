@@ -228,7 +228,7 @@ impl Kv for KvApi {
         let caller = caller(&request)?;
         let request = request.into_inner();
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
-        let (origin, mut keys) = (caller.origin(), KeySummary::default());
+        let (origin, mut keys) = (caller.request_sender(), KeySummary::default());
         let write = write(&self.service, request, (&caller, &origin), deadline, self.service.now(), &mut keys)
             .map_err(status)?;
         let done = self.service.write_for(origin, keys, write).await.map_err(status)?;
@@ -280,14 +280,14 @@ impl Kv for KvApi {
         caller.authorize(Action::Read, read_keys(&r)).map_err(status)?;
         let at = get_at(&r).map_err(status)?;
         let age = age(&self.service, at);
-        let (entries, lsn, epoch) = self.service.get_for(caller.origin(), &r.keys, at).await.map_err(status)?;
+        let (entries, lsn, epoch) = self.service.get_for(caller.request_sender(), &r.keys, at).await.map_err(status)?;
         Ok(Response::new(found(entries, lsn, epoch, age)))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
         let caller = caller(&request)?;
         let r = request.into_inner();
-        let origin = caller.origin();
+        let origin = caller.request_sender();
         let start = r.start.clone();
         let end = r.end.clone();
         let check = move || caller.authorize(Action::Read, [KeyScope::Range(&start, &end)]).map_err(status);
@@ -314,7 +314,7 @@ impl Kv for KvApi {
         let r = request.into_inner();
         caller.authorize(Action::Read, [KeyScope::Range(&r.start, &r.end)]).map_err(status)?;
         let query = HistoryQuery { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
-        let found = self.service.history(caller.origin(), &r.start, &r.end, query).await.map_err(status)?;
+        let found = self.service.history(caller.request_sender(), &r.start, &r.end, query).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
             lsn: c.lsn.0,

@@ -21,7 +21,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
-use super::parts::{self, Fields, MessagePartCounter};
+use super::parts::{self, FieldSchemas, MessagePartCounter};
 use super::status;
 use crate::access::Caller;
 use crate::limits::Limit;
@@ -31,11 +31,11 @@ use crate::service::{Code, Failure, RetryClass};
 
 /// Maximum size of a message from an unauthenticated caller, in bytes, so that such callers cannot crowd out the
 /// large messages of others.
-const STRANGER_BYTES_MAX: usize = 4 << 10;
+const ANONYMOUS_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of unauthenticated calls in progress, and separately of open unauthenticated streams.
-const STRANGERS_MAX: usize = 1024;
+const ANONYMOUS_CALLS_MAX: usize = 1024;
 /// Maximum time for an unauthenticated call. A stream must only have started by then.
-const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
+const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The only stream that everybody may open.
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// The calls whose results programs may process slowly.
@@ -101,7 +101,7 @@ impl AnonymousLimiter {
         let (call, registration) = AbortHandle::new_pair();
         let mut calls = self.calls.lock();
         calls.push_back(call);
-        if calls.len() > STRANGERS_MAX
+        if calls.len() > ANONYMOUS_CALLS_MAX
             && let Some(oldest) = calls.pop_front()
         {
             oldest.abort();
@@ -128,7 +128,10 @@ impl ClientLimits {
                 answers: answers.clone(),
                 streams: streams.clone(),
             },
-            anonymous: AnonymousLimiter { calls: Arc::default(), streams: Arc::new(Semaphore::new(STRANGERS_MAX)) },
+            anonymous: AnonymousLimiter {
+                calls: Arc::default(),
+                streams: Arc::new(Semaphore::new(ANONYMOUS_CALLS_MAX)),
+            },
         }
     }
 
@@ -198,7 +201,7 @@ where
             bytes_max: match request.uri().path() {
                 _ if is_known => usize::MAX,
                 links::ACCEPT => links::ACCEPT_BYTES_MAX,
-                _ => STRANGER_BYTES_MAX,
+                _ => ANONYMOUS_BYTES_MAX,
             },
             fields: parts::fields_of(request.uri().path()),
             uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
@@ -209,13 +212,13 @@ where
         let response = self.service.call(streaming::without_encoded_body(request));
         let response = response
             .map_ok(streaming::with_encoded_body)
-            .map_ok(|response| response.map(|body| Body::new(ResponseBody { body, answers, _place: slot })));
+            .map_ok(|response| response.map(|body| Body::new(ResponseBody { body, answers, _slot: slot })));
         if is_known {
             return response.boxed();
         }
         let call = if is_stream { AbortHandle::new_pair().1 } else { self.limits.anonymous.call() };
         async move {
-            match tokio::time::timeout(STRANGER_TIMEOUT, Abortable::new(response, call)).await {
+            match tokio::time::timeout(ANONYMOUS_TIMEOUT, Abortable::new(response, call)).await {
                 Ok(Ok(response)) => response,
                 _ => {
                     Ok(status(Failure::at_limit(Limit::Strangers, "the request took too long; send it again"))
@@ -232,7 +235,7 @@ struct ResponseBody {
     body: Body,
     /// Counts the parts of the response until this connection has taken them.
     answers: Option<(ReplyBudget, Connection)>,
-    _place: CallSlot,
+    _slot: CallSlot,
 }
 
 impl hyper::body::Body for ResponseBody {
@@ -309,7 +312,7 @@ struct Framing {
     /// Maximum length of a message.
     bytes_max: usize,
     /// The fields of the messages, if they can have many parts.
-    fields: Option<&'static Fields>,
+    fields: Option<&'static FieldSchemas>,
     /// Length up to which the parts of a message are not counted.
     uncounted_bytes: usize,
     /// The parts of the current message, if it is large.
@@ -404,7 +407,7 @@ mod tests {
         let limits = limits();
         let places = limits.data.requests.available_permits();
         let mut stuck = limits.data(Fake { answers: false });
-        let mut waiting: Vec<_> = (0..STRANGERS_MAX).map(|_| stuck.call(Request::new(Body::empty()))).collect();
+        let mut waiting: Vec<_> = (0..ANONYMOUS_CALLS_MAX).map(|_| stuck.call(Request::new(Body::empty()))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
         assert_eq!(limits.data.requests.available_permits(), places);
 
@@ -463,7 +466,7 @@ mod tests {
             let request = Request::builder().uri(HEALTH_WATCH).body(Body::empty()).unwrap();
             health.call(request).now_or_never().expect("an answer")
         };
-        let open: Vec<_> = (0..STRANGERS_MAX).map(|_| watch().unwrap()).collect();
+        let open: Vec<_> = (0..ANONYMOUS_CALLS_MAX).map(|_| watch().unwrap()).collect();
         assert!(is_rejected(watch()));
         drop(open);
         assert!(watch().unwrap().headers().is_empty());

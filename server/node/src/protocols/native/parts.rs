@@ -32,7 +32,7 @@ pub(super) fn uncounted_bytes(path: &str) -> usize {
 }
 
 /// The fields of a message that can have parts, by their number.
-pub(super) type Fields = HashMap<u64, Field>;
+pub(super) type FieldSchemas = HashMap<u64, Field>;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Field {
@@ -49,7 +49,7 @@ static FILES: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
 });
 
 /// The fields of each message.
-static MESSAGES: LazyLock<HashMap<String, Fields>> = LazyLock::new(|| {
+static MESSAGES: LazyLock<HashMap<String, FieldSchemas>> = LazyLock::new(|| {
     let messages = FILES.file.iter().flat_map(|f| f.message_type.iter().map(|m| (f.package(), m)));
     messages
         .map(|(package, message)| {
@@ -67,7 +67,7 @@ static MESSAGES: LazyLock<HashMap<String, Fields>> = LazyLock::new(|| {
 });
 
 /// The fields of the message that each call takes, by the path of the call.
-static CALLS: LazyLock<HashMap<String, &'static Fields>> = LazyLock::new(|| {
+static CALLS: LazyLock<HashMap<String, &'static FieldSchemas>> = LazyLock::new(|| {
     let services = FILES.file.iter().flat_map(|f| f.service.iter().map(|s| (f.package(), s)));
     let calls = services.flat_map(|(package, service)| {
         service.method.iter().filter_map(move |m| {
@@ -78,7 +78,7 @@ static CALLS: LazyLock<HashMap<String, &'static Fields>> = LazyLock::new(|| {
 });
 
 /// Returns the fields of the message that a call takes. Other services have no field with many parts.
-pub(super) fn fields_of(path: &str) -> Option<&'static Fields> {
+pub(super) fn fields_of(path: &str) -> Option<&'static FieldSchemas> {
     CALLS.get(path).copied()
 }
 
@@ -96,7 +96,7 @@ enum NextToken {
 #[derive(Debug)]
 pub(super) struct MessagePartCounter {
     /// The messages that contain the next byte, and where each ends.
-    around: Vec<(&'static Fields, usize)>,
+    around: Vec<(&'static FieldSchemas, usize)>,
     at: usize,
     next: NextToken,
     /// The number that is being read, and how many bits are known.
@@ -105,7 +105,7 @@ pub(super) struct MessagePartCounter {
 }
 
 impl MessagePartCounter {
-    pub(super) fn new(fields: &'static Fields) -> Self {
+    pub(super) fn new(fields: &'static FieldSchemas) -> Self {
         Self { around: vec![(fields, usize::MAX)], at: 0, next: NextToken::Tag, number: (0, 0), memory: 0 }
     }
 

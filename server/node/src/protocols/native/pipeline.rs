@@ -118,7 +118,7 @@ impl ReadyReplies {
         for (ticket, failure) in self.tickets.drain(..) {
             let keys = || ticket.keys.map(|number| self.write_keys.get(number).clone()).unwrap_or_default();
             ticket.count(now, service, failure, || SlowRequest {
-                origin: origin.clone(),
+                sender: origin.clone(),
                 keys: keys(),
                 ..SlowRequest::default()
             });
@@ -142,7 +142,7 @@ struct GroupResults {
 
 struct Pipeline {
     service: Service,
-    pass: PipelinePermit,
+    permit: PipelinePermit,
     origin: RequestSender,
     replies: Replies,
     /// Requests that were not replied to.
@@ -160,10 +160,10 @@ impl Pipeline {
     fn new(service: Service, caller: Caller, replies: Replies) -> Self {
         let writes = UnacknowledgedWrites::new(service.clone(), Ack::Committed);
         Self {
-            reads: PendingGets::new(service.clone(), caller.origin()),
+            reads: PendingGets::new(service.clone(), caller.request_sender()),
             service,
-            origin: caller.origin(),
-            pass: caller.into_pipeline(),
+            origin: caller.request_sender(),
+            permit: caller.into_pipeline(),
             replies,
             open: 0,
             bytes: 0,
@@ -182,7 +182,7 @@ impl Pipeline {
         // A message can have more requests than may be in progress.
         let mut requests_left = Vec::new().into_iter();
         while !has_ended || self.open > 0 || requests_left.len() > 0 {
-            self.pass.set_in_flight(self.open - self.ready.replies.len());
+            self.permit.set_in_flight(self.open - self.ready.replies.len());
             let has_room = self.open < REQUESTS_MAX && self.bytes + self.reads.bytes < BYTES_MAX;
             if has_room && requests_left.len() > 0 {
                 self.admit(arrived, requests_left.by_ref().take(REQUESTS_MAX).collect());
@@ -235,11 +235,11 @@ impl Pipeline {
     /// Starts, delays or refuses requests that have arrived together, as the caller's permissions and quota decide.
     fn admit(&mut self, arrived: Instant, requests: Vec<v1::Request>) {
         self.open += requests.len();
-        self.pass.refresh();
+        self.permit.refresh();
         let mut admitted = Vec::with_capacity(requests.len());
         for request in requests {
             let bytes = request.encoded_len();
-            match self.pass.admit(action(&request), keys(&request), bytes, timeout(&request)) {
+            match self.permit.admit(action(&request), keys(&request), bytes, timeout(&request)) {
                 Ok(Duration::ZERO) => admitted.push((request, bytes)),
                 Ok(wait) => {
                     let due = move |()| GroupResults { due: Some((arrived, request)), ..GroupResults::default() };
@@ -257,9 +257,9 @@ impl Pipeline {
 
     /// Starts a request that has waited for the quota, unless its caller has lost the permission meanwhile.
     fn resume(&mut self, arrived: Instant, request: v1::Request) {
-        self.pass.refresh();
+        self.permit.refresh();
         let bytes = request.encoded_len();
-        match self.pass.authorize(action(&request), keys(&request)) {
+        match self.permit.authorize(action(&request), keys(&request)) {
             Ok(()) => self.execute(arrived, vec![(request, bytes)]),
             Err(f) => self.ready.push(Ticket::new(&request, arrived), Err(f)),
         }
@@ -278,11 +278,13 @@ impl Pipeline {
                 Some(Kind::Write(w)) => {
                     let (number, keys) = self.ready.write_keys.add();
                     ticket.keys = Some(number);
-                    kv::write(&self.service, w, (self.pass.caller(), &self.origin), deadline, now, keys).map(|write| {
-                        tickets.push(ticket);
-                        writes.push(write);
-                        write_bytes += bytes;
-                    })
+                    kv::write(&self.service, w, (self.permit.caller(), &self.origin), deadline, now, keys).map(
+                        |write| {
+                            tickets.push(ticket);
+                            writes.push(write);
+                            write_bytes += bytes;
+                        },
+                    )
                 }
                 Some(Kind::Get(g)) => kv::get_at(&g).map(|at| {
                     let read = PendingGet { ticket, deadline, bytes, keys: g.keys };

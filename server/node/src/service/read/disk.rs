@@ -71,7 +71,7 @@ impl Service {
         mut read: impl Fn(&Self) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         loop {
-            let ((permit, budget), service) = (self.readers.after(overrun).await, self.clone());
+            let ((permit, budget), service) = (self.read_threads.after(overrun).await, self.clone());
             let attempt = blocking(move || {
                 // The read continues if the client cancels the call.
                 let _permit = permit;

@@ -305,7 +305,7 @@ impl Service {
                     let view = view.clone();
                     let keys: Vec<_> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
                     // Other requests may take the memory while this one waits for its thread.
-                    let read = move |service: &Self| match is_large && service.answers.are_too_many() {
+                    let read = move |service: &Self| match is_large && service.reply_budget.are_too_many() {
                         true => Ok(None),
                         false => service.read(&view, at, &keys, &mut EntryArena::default()),
                     };
@@ -316,7 +316,7 @@ impl Service {
                 return Ok(found);
             }
             is_large = true;
-            self.answers.until_few().await;
+            self.reply_budget.until_few().await;
         }
     }
 
@@ -339,7 +339,7 @@ impl Service {
         keys: &[impl AsRef<[u8]>],
         memory: &mut EntryArena,
     ) -> Result<Option<Vec<Entry>>, Failure> {
-        self.check_whole(view, at, keys)?;
+        self.check_keys_not_torn(view, at, keys)?;
         let mut found = Vec::new();
         let mut bytes = 0;
         for key in keys {
@@ -354,10 +354,10 @@ impl Service {
                     return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
                 }
                 // For each value, because many threads may build their answers at the same time.
-                if bytes > ReplyBudget::SMALL && self.answers.are_too_many_without(own) {
+                if bytes > ReplyBudget::SMALL && self.reply_budget.are_too_many_without(own) {
                     return Ok(None);
                 }
-                entry(&self.answers, memory, key, lsn, envelope, false).map(Some)
+                entry(&self.reply_budget, memory, key, lsn, envelope, false).map(Some)
             };
             match view.get_with(Keyspace::USER, key, read).map_err(|e| self.read_failed(e))?.transpose()? {
                 Some(Some(entry)) => found.push(entry),
@@ -385,7 +385,7 @@ impl Service {
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
             let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
             let (view, _) = self.view(at).await?;
-            self.check_whole_range(&view, at, &range.start, &range.end).map(|()| (place, view))
+            self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| (place, view))
         };
         let (place, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
         let lsn = view.lsn();

@@ -38,7 +38,7 @@ struct PageReader<'a> {
     keys_only: bool,
     /// Number of entries that the limit still allows.
     left: u64,
-    memory: EntryArena,
+    arena: EntryArena,
 }
 
 impl PageReader<'_> {
@@ -53,7 +53,7 @@ impl PageReader<'_> {
             if is_large && streams.are_too_many() {
                 return Ok(PageEnd::Memory(found.key.to_vec(), size));
             }
-            page.push(entry(streams, &mut self.memory, found.key, found.lsn, found.envelope, self.keys_only)?);
+            page.push(entry(streams, &mut self.arena, found.key, found.lsn, found.envelope, self.keys_only)?);
             bytes += size;
             if bytes >= PAGE_BYTES && self.left > 0 {
                 return Ok(if is_large { PageEnd::LargeEntry } else { PageEnd::Size });
@@ -74,7 +74,7 @@ pub(super) fn scan_into(
     let limit = if range.limit == 0 { u64::MAX } else { range.limit };
     let scan = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
     let mut reader =
-        PageReader { service, scan, keys_only: range.keys_only, left: limit, memory: EntryArena::default() };
+        PageReader { service, scan, keys_only: range.keys_only, left: limit, arena: EntryArena::default() };
     let send = |page| wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))));
     let mut end = PageEnd::Size;
     while end != PageEnd::EndOfScan && !pages.is_closed() {

@@ -14,7 +14,7 @@ impl Service {
     ///
     /// # Errors
     /// A comparison is in the middle of the range, or reading failed.
-    pub fn check_whole_range(&self, view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    pub fn check_range_not_torn(&self, view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
         if at.stale || at.lsn.is_some() || at.time.is_some() {
             return Ok(());
         }
@@ -30,10 +30,10 @@ impl Service {
     ///
     /// # Errors
     /// As [`Self::check_whole_range`].
-    pub fn check_whole(&self, view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
+    pub fn check_keys_not_torn(&self, view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let keys = || keys.iter().map(AsRef::as_ref);
         match keys().min().zip(keys().max()) {
-            Some((first, last)) if first < last => self.check_whole_range(view, at, first, &[last, &[0]].concat()),
+            Some((first, last)) if first < last => self.check_range_not_torn(view, at, first, &[last, &[0]].concat()),
             _ => Ok(()),
         }
     }

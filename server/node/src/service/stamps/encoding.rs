@@ -24,7 +24,7 @@ pub(crate) const TOMBSTONES: Keyspace = Keyspace(2);
 /// Values that are sent again without being changed. The record that puts one also deletes it, so they exist only in the log.
 pub(crate) const RESENT: Keyspace = Keyspace(3);
 /// The time in the stamp of all values from before the first link.
-pub(crate) const OLD: LinkTime = 1;
+pub(crate) const PRE_LINK_TIME: LinkTime = 1;
 
 /// Tags of the fields in the metadata.
 const STAMP: u8 = 1;
@@ -93,7 +93,7 @@ pub(crate) fn number(data: &[u8]) -> Option<i64> {
 }
 
 /// Returns the bytes that a client reads.
-pub(crate) fn shown(item: &Item) -> Bytes {
+pub(crate) fn visible_value(item: &Item) -> Bytes {
     let data = item.value.as_ref().map(|value| value.data.clone()).unwrap_or_default();
     if item.parts.is_empty() {
         return data;
@@ -118,7 +118,7 @@ pub(crate) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
         put_slice(&mut metadata, &content);
     }
     metadata.extend(item.value.iter().flat_map(|value| &value.fields));
-    with(Value { expiry: item.expiry.map(CommitTs), metadata: &metadata, data: &shown(item) })
+    with(Value { expiry: item.expiry.map(CommitTs), metadata: &metadata, data: &visible_value(item) })
 }
 
 /// Returns the number that the parts are added to, if a put has set one, and the parts.
@@ -160,7 +160,7 @@ impl ItemReader {
         let mut is_leased = stamp.is_none() && self.old_leased.contains(key);
         let content =
             PutContent { data: envelope.slice_ref(data), fields: PortableMetadata::of(metadata)?.fields.into() };
-        let stamp = stamp.unwrap_or(Stamp(OLD, self.old_origin));
+        let stamp = stamp.unwrap_or(Stamp(PRE_LINK_TIME, self.old_origin));
         let mut item = Item { stamp, value: Some(content), expiry: expiry.map(|e| e.0), parts: BTreeMap::new() };
         let mut fields = Cursor::new(metadata);
         while let Some((tag, content)) = next_field(&mut fields)? {

@@ -45,7 +45,7 @@ impl StampClock {
 
 /// Whether the writes of clients are stamped, appended unchanged, or refused.
 #[derive(Clone, Copy, Debug)]
-enum Mode {
+enum StampMode {
     Unchanged,
     Stamped(StampClock),
     Joining,
@@ -54,10 +54,10 @@ enum Mode {
     Starting,
 }
 
-/// The [`Mode`] of the newest state, so that writes need not read it.
+/// The [`StampMode`] of the newest state, so that writes need not read it.
 #[derive(Debug, Default)]
 struct CachedMode {
-    mode: Option<(Epoch, Mode)>,
+    mode: Option<(Epoch, StampMode)>,
     /// The last record that changes the mode. A transaction that runs without the lock may have read an older state.
     valid_from: Lsn,
 }
@@ -86,7 +86,7 @@ impl StampState {
         self.cached.lock()
     }
 
-    fn cached_mode(&self, epoch: Epoch) -> Option<Mode> {
+    fn cached_mode(&self, epoch: Epoch) -> Option<StampMode> {
         self.cached().mode.filter(|(of, _)| *of == epoch).map(|(_, mode)| mode)
     }
 
@@ -96,17 +96,17 @@ impl StampState {
         *cached = CachedMode { mode: None, valid_from: cached.valid_from.max(newest.view().lsn().next()) };
     }
 
-    fn mode(&self, store: &Store, epoch: Epoch, newest: &Newest) -> Result<Mode> {
+    fn mode(&self, store: &Store, epoch: Epoch, newest: &Newest) -> Result<StampMode> {
         if let Some(mode) = self.cached_mode(epoch) {
             return Ok(mode);
         }
         let mode = match state::get::<LinkState>(newest.view(), &STATE)? {
-            None => Mode::Unchanged,
-            Some(state) if state::is_restored(&state, store.identity()) => Mode::Restored,
-            Some(state) if state.joining => Mode::Joining,
-            Some(state) if !state.linked.is_empty() && !self.is_trusted() => return Ok(Mode::Starting),
+            None => StampMode::Unchanged,
+            Some(state) if state::is_restored(&state, store.identity()) => StampMode::Restored,
+            Some(state) if state.joining => StampMode::Joining,
+            Some(state) if !state.linked.is_empty() && !self.is_trusted() => return Ok(StampMode::Starting),
             Some(LinkState { origin, ahead_us, old_origin, linked, .. }) => {
-                Mode::Stamped(StampClock { origin, ahead: ahead_us, old_origin, has_links: !linked.is_empty() })
+                StampMode::Stamped(StampClock { origin, ahead: ahead_us, old_origin, has_links: !linked.is_empty() })
             }
         };
         let mut cached = self.cached();
@@ -118,15 +118,15 @@ impl StampState {
 
     /// Returns a batch as it goes into the log at the time `now`, without reading anything. Returns `None` if that takes a
     /// transaction.
-    pub(super) fn stamp_blindly<'a>(
+    pub(super) fn stamp_without_reading<'a>(
         &self,
         epoch: Epoch,
         batch: &'a Batch,
         now: CommitTs,
     ) -> Result<Option<Cow<'a, Batch>>> {
         match self.cached_mode(epoch) {
-            Some(Mode::Unchanged) => Ok(Some(Cow::Borrowed(batch))),
-            Some(Mode::Stamped(clock)) => Ok(stamped(batch, clock, now, None)?.map(Cow::Owned)),
+            Some(StampMode::Unchanged) => Ok(Some(Cow::Borrowed(batch))),
+            Some(StampMode::Stamped(clock)) => Ok(stamped(batch, clock, now, None)?.map(Cow::Owned)),
             _ => Ok(None),
         }
     }
@@ -139,9 +139,9 @@ impl StampState {
         newest: &Newest,
     ) -> std::result::Result<Option<StampClock>, AbortReason> {
         match self.mode(store, epoch, newest)? {
-            Mode::Stamped(clock) => Ok(Some(clock)),
+            StampMode::Stamped(clock) => Ok(Some(clock)),
             // The mode may change before the batch gets its stamps.
-            Mode::Starting => Err(AbortReason::Refused(just_started())),
+            StampMode::Starting => Err(AbortReason::Refused(just_started())),
             _ => Ok(None),
         }
     }
@@ -155,12 +155,12 @@ impl StampState {
         batch: Batch,
     ) -> std::result::Result<Batch, AbortReason> {
         match self.mode(store, epoch, newest)? {
-            Mode::Unchanged => Ok(batch),
+            StampMode::Unchanged => Ok(batch),
             _ if !batch.iter().any(|op| keyspace(&op) == Keyspace::USER) => Ok(batch),
-            Mode::Joining => Err(AbortReason::Refused(still_joining())),
-            Mode::Restored => Err(AbortReason::Refused(just_restored())),
-            Mode::Starting => Err(AbortReason::Refused(just_started())),
-            Mode::Stamped(clock) => stamped(&batch, clock, newest.time(), Some(newest.view()))?.ok_or_else(|| {
+            StampMode::Joining => Err(AbortReason::Refused(still_joining())),
+            StampMode::Restored => Err(AbortReason::Refused(just_restored())),
+            StampMode::Starting => Err(AbortReason::Refused(just_started())),
+            StampMode::Stamped(clock) => stamped(&batch, clock, newest.time(), Some(newest.view()))?.ok_or_else(|| {
                 let text = format!(
                     "in a linked cluster, one write can delete at most {RANGE_KEYS_MAX} keys by range or prefix; delete \
                      smaller ranges"

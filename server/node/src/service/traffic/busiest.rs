@@ -62,7 +62,7 @@ pub(super) fn find(reads: &SampleWindow, writes: &SampleWindow, separator: &[u8]
         };
         if (0..4).any(is_notable) {
             listed.extend(samples.into_iter().map(
-                |(Sample { origin, .. }, [reads, writes, read_bytes, written_bytes])| {
+                |(Sample { sender: origin, .. }, [reads, writes, read_bytes, written_bytes])| {
                     let rates = Some(v1::Rates { reads, writes, read_bytes, written_bytes });
                     let callers =
                         vec![v1::BusyCaller { user: origin.user.clone(), address: origin.address_text(), rates }];

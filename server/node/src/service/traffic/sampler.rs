@@ -30,7 +30,7 @@ const CERTAIN: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     at: Instant,
-    pub(super) origin: RequestSender,
+    pub(super) sender: RequestSender,
     name: [u8; KEY_BYTES_MAX],
     name_len: usize,
     /// Whether the name is the start of a long key, or what the keys of a range have in common.
@@ -114,7 +114,8 @@ impl Sampler {
             OperationKeys::Range(start, end) => (common_prefix(start, end), true),
         };
         let (at, origin, name_len) = (Instant::now(), origin.clone(), shortened(name).len());
-        let mut sample = Sample { at, origin, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
+        let mut sample =
+            Sample { at, sender: origin, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
         sample.name[..name_len].copy_from_slice(shortened(name));
         let mut state = self.state.lock();
         if state.samples.len() == SAMPLES_MAX {

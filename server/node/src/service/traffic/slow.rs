@@ -38,7 +38,7 @@ const NAMES: [&str; 4] = ["get", "write", "scan", "history"];
 #[derive(Debug, Default)]
 pub struct SlowRequest {
     /// The sender of the request.
-    pub origin: RequestSender,
+    pub sender: RequestSender,
     /// The first key or range of the request, and how many it had.
     pub keys: KeySummary,
     /// The number of entries that the request read, whether it returned them or not.
@@ -106,8 +106,8 @@ impl SlowLog {
                     node_id,
                     time_us: now_us.saturating_sub((now - *ended).as_micros() as u64),
                     age_ms: (now - *ended).as_millis() as u64,
-                    user: request.origin.user.clone(),
-                    address: request.origin.address_text(),
+                    user: request.sender.user.clone(),
+                    address: request.sender.address_text(),
                     operation: operation.to_owned(),
                     key: key.to_vec().into(),
                     end,

@@ -18,7 +18,7 @@ use crate::service::{Code, Entry, Failure, ReadOptions, Service, Write, WriteOut
 pub struct RequestTrace {
     service: Service,
     kind: Kind,
-    origin: RequestSender,
+    sender: RequestSender,
     keys: KeySummary,
     progress: Mutex<Progress>,
 }
@@ -68,13 +68,13 @@ impl RequestTrace {
 
     /// Counts a page of results, also for the busiest keys. The request must have a single key or range.
     pub fn returned_page(&self, entries: usize, bytes: usize) {
-        self.service.traffic.reads.offer(&self.origin, self.keys.first(), self.returned(entries).into(), bytes);
+        self.service.traffic.reads.offer(&self.sender, self.keys.first(), self.returned(entries).into(), bytes);
     }
 
     /// The sender of the request.
     #[must_use]
-    pub fn origin(&self) -> &RequestSender {
-        &self.origin
+    pub fn sender(&self) -> &RequestSender {
+        &self.sender
     }
 }
 
@@ -97,7 +97,7 @@ impl Drop for RequestTrace {
             self.service.metrics.finished(request, took, result.err());
         }
         self.service.traffic.finished(self.kind, Instant::now(), took, || SlowRequest {
-            origin: std::mem::take(&mut self.origin),
+            sender: std::mem::take(&mut self.sender),
             keys: std::mem::take(&mut self.keys),
             examined,
             returned: returned.unwrap_or(0),
@@ -110,7 +110,7 @@ impl Service {
     /// Starts the trace of a request.
     #[must_use]
     pub fn trace(&self, kind: Kind, origin: RequestSender, keys: KeySummary) -> RequestTrace {
-        RequestTrace { service: self.clone(), kind, origin, keys, progress: Mutex::default() }
+        RequestTrace { service: self.clone(), kind, sender: origin, keys, progress: Mutex::default() }
     }
 
     /// [`Service::get`] for a request of a client, which is counted and timed.
@@ -129,7 +129,7 @@ impl Service {
         trace.end(result.as_ref().err().map(|f| f.code));
         if let Ok((found, ..)) = &result {
             trace.returned(found.len());
-            self.traffic.get(trace.origin(), keys, found.iter().map(|entry| (&*entry.key, entry.value.len())));
+            self.traffic.get(trace.sender(), keys, found.iter().map(|entry| (&*entry.key, entry.value.len())));
         }
         result
     }

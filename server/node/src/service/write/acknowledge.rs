@@ -149,13 +149,13 @@ impl<T> UnacknowledgedWrites<T> {
                     continue;
                 }
             };
-            decided.push((tag, Err(unknown(&write.position, why))));
+            decided.push((tag, Err(indeterminate_failure(&write.position, why))));
         }
         decided
     }
 }
 
-pub(super) fn unknown(position: &Position, why: &str) -> Failure {
+pub(super) fn indeterminate_failure(position: &Position, why: &str) -> Failure {
     let text = format!(
         "the outcome of the write at epoch {}, LSN {} is unknown: {why}; read the keys before you write them again",
         position.epoch, position.lsn
@@ -185,7 +185,7 @@ impl Service {
             },
             () = tokio::time::sleep_until(write.deadline) => "too few replicas have stored it in time",
         };
-        Err(unknown(&write.position, why))
+        Err(indeterminate_failure(&write.position, why))
     }
 
     /// Waits until a restore could return a record. That takes a base backup, too. Returns the end of the archive.
@@ -197,7 +197,7 @@ impl Service {
 
     /// Says why a restore could not return a record, unless the archive is only behind.
     fn archive_obstacle(&self, lsn: Lsn) -> Option<&'static str> {
-        if let Some(why) = self.limits.archiving().obstacle() {
+        if let Some(why) = self.limits.archive_state().obstacle() {
             return Some(why);
         }
         (self.archived.get() >= lsn).then_some("no restore is possible until the first base backup is complete")
@@ -229,7 +229,7 @@ impl Service {
             () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
             why = too_late => why,
         };
-        Err(unknown(position, why))
+        Err(indeterminate_failure(position, why))
     }
 
     /// Waits until a restore could return everything that is acknowledged now.
@@ -237,7 +237,7 @@ impl Service {
     /// # Errors
     /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
     pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
-        if self.limits.archiving() == ArchiveState::Off {
+        if self.limits.archive_state() == ArchiveState::Off {
             return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, "no repository is configured"));
         }
         let (store, _, _) = self.driver.require_primary()?;
@@ -273,10 +273,10 @@ impl Service {
     fn acknowledged(&self, write: AppendedWrite, ack: Ack) -> WriteOutcome {
         let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {
-            return Err(unknown(&write.position, "another node became the primary"));
+            return Err(indeterminate_failure(&write.position, "another node became the primary"));
         }
         if commit < write.position.lsn && !self.acks.allow_early(write.epoch, write.position.lsn) {
-            return Err(unknown(&write.position, "the node is stopping"));
+            return Err(indeterminate_failure(&write.position, "the node is stopping"));
         }
         let degraded = self.driver.cluster().is_degraded;
         let OperationResults { incremented, skipped } = write.results;

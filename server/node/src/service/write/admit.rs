@@ -151,7 +151,7 @@ pub(in crate::service) struct WriteLimits {
     archive_waits: Arc<Semaphore>,
     /// The writes that wait for compaction, in the order of their arrival.
     queues: [tokio::sync::Mutex<()>; SizeClass::COUNT],
-    archiving: Mutex<ArchiveState>,
+    archive_state: Mutex<ArchiveState>,
     /// Whether the repository has a base backup from which a restore reaches what this node archives.
     pub(super) has_base: watch::Sender<bool>,
     /// Set if writes wait for an archive that is behind.
@@ -168,15 +168,15 @@ impl WriteLimits {
             memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
             archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
             queues: Default::default(),
-            archiving: Mutex::new(ArchiveState::Off),
+            archive_state: Mutex::new(ArchiveState::Off),
             has_base: watch::Sender::new(false),
             backlog: Mutex::default(),
             has_backlog: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn archiving(&self) -> ArchiveState {
-        *self.archiving.lock()
+    pub(super) fn archive_state(&self) -> ArchiveState {
+        *self.archive_state.lock()
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
@@ -196,7 +196,7 @@ impl WriteLimits {
     }
 
     fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        if self.archiving() == ArchiveState::Off {
+        if self.archive_state() == ArchiveState::Off {
             let text = "the server has no repository of its own, so it cannot acknowledge a write as archived; use another level";
             return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, text));
         }
@@ -222,7 +222,7 @@ impl Service {
             *backlog = enforced_rpo.map(ArchiveBacklog::new);
         }
         self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
-        *self.limits.archiving.lock() = archiving;
+        *self.limits.archive_state.lock() = archiving;
     }
 
     /// Sets whether the repository has a base backup from which a restore reaches what this node archives.
@@ -377,7 +377,7 @@ impl Service {
                 }
             };
             if !matches!(progress, Ok(Ok(_))) {
-                if let Some(why) = self.limits.archiving().obstacle() {
+                if let Some(why) = self.limits.archive_state().obstacle() {
                     let text = format!("recovery.enforce_rpo holds back writes, and {why}");
                     return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
                 }

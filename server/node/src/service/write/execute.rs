@@ -9,7 +9,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
 use super::RejectedWrite;
-use super::acknowledge::unknown;
+use super::acknowledge::indeterminate_failure;
 use super::ranges::RangeChecker;
 use super::request::{OperationResults, Precondition};
 use super::session::{self, AttemptKind};
@@ -135,7 +135,7 @@ fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Resul
         if write.increments.is_empty() {
             return Ok(OperationResults::default());
         }
-        return Err(AbortReason::Refused(unknown(position, "its results are not available")));
+        return Err(AbortReason::Refused(indeterminate_failure(position, "its results are not available")));
     };
     let mut numbers = Value::decode(&status.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
     let incremented = numbers.by_ref().take(write.increments.len()).collect();

@@ -105,7 +105,7 @@ impl Service {
             Err(overrun) => overrun,
         };
         loop {
-            let thread = timeout_at(ticket.admission.deadline, self.fetchers.threads.after(overrun));
+            let thread = timeout_at(ticket.admission.deadline, self.fetch_pool.threads.after(overrun));
             let (_thread, budget) = thread.await.map_err(|_| timed_out())?;
             self.confirm(ticket).await?;
             match block_in_place(|| run(budget)) {
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(node.fs.class_count(OpClass::Read) - reads, 74);
         let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
         assert_eq!(found.iter().filter(|entry| entry.value == "new").count(), 74);
-        assert_eq!(node.service.fetchers.memory.available_permits(), BYTES_MAX);
+        assert_eq!(node.service.fetch_pool.memory.available_permits(), BYTES_MAX);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

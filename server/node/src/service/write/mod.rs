@@ -137,7 +137,7 @@ impl Service {
                 deadline = deadline.max(ticket.admission.deadline);
             }
         }
-        let mut blocks = self.fetchers.fetch(view, keys, deadline).await;
+        let mut blocks = self.fetch_pool.fetch(view, keys, deadline).await;
         let mut results = Vec::with_capacity(writes.len());
         for (write, ticket) in writes {
             let append = async {
@@ -161,7 +161,7 @@ impl Service {
         self.sessions.append(epoch, write.id, |attempt| {
             // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
             if attempt == AttemptKind::First && write.conditions.is_empty() && !write.has_results() {
-                let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
+                let stamped = |now| self.stamps.stamp_without_reading(epoch, &write.batch, now);
                 let appended = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))?;
                 if let Some(position) = appended {
                     return Ok((position, OperationResults::default()));

@@ -117,7 +117,7 @@ impl Service {
         let done = if let Ok(done) = attempt_within(ON_WORKER, &mut attempt) {
             done?
         } else {
-            let mut blocks = Box::pin(self.fetchers.fetch(store.view(), keys(), deadline)).await;
+            let mut blocks = Box::pin(self.fetch_pool.fetch(store.view(), keys(), deadline)).await;
             Box::pin(self.attempt_with(&ticket, &mut blocks, attempt)).await?
         };
         let AdmissionTicket { epoch, permits, .. } = ticket;

@@ -71,7 +71,7 @@ impl EtcdApi {
             )?;
         }
         let (kind, keys) = used.summary();
-        let trace = self.service().trace(kind, caller.origin(), keys);
+        let trace = self.service().trace(kind, caller.request_sender(), keys);
         // The metrics count whole calls, and a lock runs several transactions.
         trace.skip_metrics();
         let _timer = trace.timer();
@@ -86,7 +86,7 @@ impl EtcdApi {
 
     /// Counts the operations of the branch that has run for the busiest keys. Without a response, that is the first branch.
     fn count_operations(&self, trace: &RequestTrace, txn: &TxnRequest, response: Option<&TxnResponse>) {
-        let (traffic, origin) = (self.service().traffic(), trace.origin());
+        let (traffic, origin) = (self.service().traffic(), trace.sender());
         let operations = if response.is_none_or(|r| r.succeeded) { &txn.success } else { &txn.failure };
         for (n, operation) in operations.iter().enumerate() {
             match (&operation.request, response.and_then(|r| r.responses.get(n)?.response.as_ref())) {
@@ -173,7 +173,7 @@ impl EtcdApi {
     ) -> Result<TxnResponse, Error> {
         let (view, _) = self.service().view(ReadOptions::default()).await?;
         if let Some((start, end)) = KeySpan::around(&used.reads) {
-            self.service().check_whole_range(&view, ReadOptions::default(), start, &end)?;
+            self.service().check_range_not_torn(&view, ReadOptions::default(), start, &end)?;
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };

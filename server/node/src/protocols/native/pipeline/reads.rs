@@ -178,7 +178,7 @@ impl PendingGets {
         let found = answer.as_ref().map_or(&[][..], |answer| &answer.found);
         self.service.traffic().get(&self.origin, &read.keys, found.iter().map(|kv| (&*kv.key, kv.value.len())));
         read.ticket.count(now, &self.service, answer.as_ref().err().map(|f| f.code), || SlowRequest {
-            origin: self.origin.clone(),
+            sender: self.origin.clone(),
             keys: KeySummary::of_keys(&read.keys),
             returned: found.len() as u64,
             ..SlowRequest::default()
