@@ -143,7 +143,7 @@ impl Watermark {
     }
 }
 
-/// See [`Watermark::reached`].
+/// The future that [`Watermark::reached`] returns.
 #[derive(Debug)]
 pub struct Reached {
     mark: Watermark,

@@ -27,9 +27,9 @@ pub struct Policy {
 /// A limit for the records that a failover can lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaxLag {
-    /// The age of the oldest one.
+    /// The age of the oldest record that may be lost.
     Time(Duration),
-    /// Their size in bytes.
+    /// The size of the records that may be lost, in bytes.
     Bytes(u64),
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for MaxLag {
     }
 }
 
-/// Chooses the times of heartbeats, leases and timeouts.
+/// How far apart the voters are. It determines the heartbeat interval, the leases and the timeouts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
     /// One site.

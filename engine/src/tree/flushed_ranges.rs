@@ -27,7 +27,7 @@ struct Tier {
 /// An index of range deletes that versions of the tree can share in parts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FlushedRangeDeletes {
-    /// From old to new.
+    /// Oldest first.
     tiers: Vec<Tier>,
 }
 

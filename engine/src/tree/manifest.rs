@@ -41,7 +41,6 @@ const TAG_EPOCH: u8 = 4;
 const TAG_TIMELINE: u8 = 5;
 const TAG_FLOOR: u8 = 6;
 
-/// The first record of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EpochStart {
     pub(crate) epoch: Epoch,
@@ -66,7 +65,7 @@ pub(crate) struct LeveledTable {
 /// The tables of a tree, in the order in which they were added.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TableList {
-    /// By a number that grows with each added table.
+    /// Keyed by a number that grows with each added table.
     tables: BTreeMap<u64, LeveledTable>,
     numbers: BTreeMap<u128, u64>,
 }
@@ -110,7 +109,6 @@ impl PartialEq for TableList {
 
 impl Eq for TableList {}
 
-/// The state of the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ManifestState {
     pub(crate) tables: TableList,
@@ -120,7 +118,7 @@ pub(crate) struct ManifestState {
     pub(crate) floor: (Lsn, CommitTs),
 }
 
-/// A change of the state.
+/// A change to the manifest state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
     pub(crate) removed: Vec<u128>,
@@ -131,7 +129,6 @@ pub(crate) struct Edit {
 }
 
 impl ManifestState {
-    /// Applies an edit.
     pub(crate) fn apply(&mut self, edit: &Edit) -> std::result::Result<(), Malformed> {
         edit.removed.iter().try_for_each(|id| self.tables.remove(*id))?;
         edit.added.iter().try_for_each(|table| self.tables.add(*table))?;
@@ -259,7 +256,6 @@ fn checksum(hash: u128, chain: Chain) -> u64 {
     xxh3_64(&input)
 }
 
-/// Appends the header of a manifest file.
 pub(crate) fn put_header(out: &mut Vec<u8>) {
     let mut covered = MAGIC.to_le_bytes().to_vec();
     covered.extend_from_slice(&VERSION.to_le_bytes());
@@ -301,7 +297,6 @@ fn take_edit<'a>(c: &mut Cursor<'a>) -> std::result::Result<(&'a [u8], u128, Cha
     Ok((body, hash, chain))
 }
 
-/// The content of a manifest file.
 #[derive(Debug, Default)]
 pub(crate) struct ManifestContent {
     /// Format version from the header.
@@ -324,7 +319,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<ManifestContent> {
     Ok(out)
 }
 
-/// As [`replay`], but calls `see` for each edit. After an error, `out` has the state before it.
+/// Reads a manifest like [`replay`], and calls `see` for each edit. After an error, `out` has the state before it.
 pub(super) fn replay_into(
     out: &mut ManifestContent,
     path: &Path,

@@ -42,7 +42,7 @@ pub(crate) struct Manifest {
     state_bytes: u64,
     chain: Chain,
     state: ManifestState,
-    /// See [`Options::manifest_bytes`](crate::Options::manifest_bytes).
+    /// Size above which the next edit starts a new file: [`Options::manifest_bytes`](crate::Options::manifest_bytes).
     rotate_bytes: u64,
     /// The content that [`Manifest::open`] read. It may not be durable yet, see [`Manifest::settle`].
     unsynced: Option<Vec<u8>>,
@@ -83,7 +83,6 @@ impl Manifest {
         Ok(Self { fs, dir, number, file, len, state_bytes, chain, state, rotate_bytes, unsynced, incomplete })
     }
 
-    /// Sets the size in bytes above which the next edit starts a new file.
     pub(crate) const fn set_rotate_bytes(&mut self, bytes: u64) {
         self.rotate_bytes = bytes;
     }

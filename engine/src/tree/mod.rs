@@ -211,8 +211,8 @@ impl Tree {
         Ok(tree)
     }
 
-    /// As [`Tree::open`], but changes nothing on disk, so that the caller can still refuse to start. Call
-    /// [`Tree::tidy`] before anything else.
+    /// Opens the tree like [`Tree::open`], but changes nothing on disk, so that the caller can still refuse to start.
+    /// Call [`Tree::tidy`] before anything else.
     pub(crate) fn open_unchanged(env: Env, dir: &Path, options: &Options) -> Result<Self> {
         let stop = StopState::new(Arc::clone(&env.fatal));
         let manifest = Manifest::open(&env.fs, &manifest_dir(dir))?;
@@ -403,7 +403,7 @@ impl Tree {
         self.freeze_active();
     }
 
-    /// The caller must hold the lock of the applier.
+    /// Freezes the active memtable. The caller must hold the lock of the applier.
     fn freeze_active(&self) {
         if self.version().active.end().is_none() {
             return;
@@ -526,7 +526,6 @@ impl Tree {
         Ok(View::new(Guard::into_inner(version), lsn, ts))
     }
 
-    /// Returns the directory of the table files.
     pub(crate) fn tables_dir(&self) -> &Path {
         &self.tables_dir
     }

@@ -11,13 +11,13 @@ use crate::lsn::{CommitTs, Position};
 /// The size that the memtable expects. It can grow.
 const MEMTABLE_BYTES: usize = 64 << 10;
 
-/// The changes get the LSNs after the view. So nothing may be appended while this is used.
+/// A view plus an unwritten batch. The changes get the LSNs after the view, so nothing may be appended meanwhile.
 #[derive(Debug)]
 pub(crate) struct OverlayView {
     view: View,
     /// Created by the first read that follows a change.
     memtable: Option<Arc<Memtable>>,
-    /// Length of the encoded operations that it has.
+    /// Length of the encoded operations that `memtable` contains.
     bytes: usize,
 }
 

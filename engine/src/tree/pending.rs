@@ -25,12 +25,12 @@ pub(crate) struct UnappliedRecords {
 }
 
 impl UnappliedRecords {
-    /// Creates the memory that the indexes of a tree reuse.
+    /// Creates the chunk pool that all unapplied records of a tree share.
     pub(super) fn pool(options: &Options) -> ChunkPool {
         Memtable::pool((options.memory_limit / POOL_PART).min(POOL_BYTES_MAX) as usize)
     }
 
-    /// The last record of the index, or of the tree when it was created.
+    /// The LSN of the last added record, or else the applied LSN at creation.
     pub(crate) const fn last(&self) -> Lsn {
         self.last
     }
@@ -49,7 +49,6 @@ impl UnappliedRecords {
         Ok(())
     }
 
-    /// Removes memtables whose records are all applied.
     pub(crate) fn remove_applied(&mut self, applied: Lsn) {
         while self.memtables.last().and_then(|m| m.end()).is_some_and(|end| end.lsn <= applied) {
             self.memtables.pop();
@@ -63,7 +62,7 @@ impl UnappliedRecords {
 }
 
 impl Tree {
-    /// Creates an index for the records after `applied`.
+    /// Creates an empty set of unapplied records that starts after `applied`.
     pub(crate) fn pending_after(&self, applied: Lsn) -> UnappliedRecords {
         UnappliedRecords { memtables: Vec::new(), pool: self.pending_pool.clone(), last: applied }
     }

@@ -12,7 +12,6 @@ use super::lock;
 use super::version::TreeVersion;
 use crate::lsn::{CommitTs, Lsn, Position};
 
-/// The current version and position. Each is replaced atomically.
 #[derive(Debug)]
 pub(super) struct PublishedState {
     version: ArcSwap<TreeVersion>,

@@ -118,7 +118,7 @@ impl RangeDeleteIndex {
 }
 
 impl Block {
-    /// Returns the number of bytes by which the memory grew.
+    /// Adds a range delete, and returns the number of bytes by which the memory grew.
     fn insert(&mut self, r: &RangeDelete) -> usize {
         self.ranges += 1;
         self.last = r.lsn;
@@ -159,7 +159,6 @@ impl Block {
     }
 }
 
-/// Memory that the LSNs of a fragment use in addition to the fragment.
 trait HeapSize {
     fn bytes(&self) -> usize;
 }

@@ -18,7 +18,7 @@ impl RetiredTables {
         *lock(&self.0) = is_enabled.then(Vec::new);
     }
 
-    /// Makes a table obsolete that has left the tree.
+    /// Marks a table that has left the tree as obsolete.
     pub(super) fn add(&self, table: &Arc<Table>) {
         table.mark_obsolete();
         if let Some(tables) = &mut *lock(&self.0) {

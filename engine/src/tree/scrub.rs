@@ -12,7 +12,6 @@ use crate::table::TableFile;
 use crate::table::reader::Table;
 use crate::table::verify::TableCheck;
 
-/// The verification of one table.
 #[derive(Debug)]
 pub(crate) struct TableScrub {
     table: Weak<Table>,
@@ -22,7 +21,6 @@ pub(crate) struct TableScrub {
 }
 
 impl TableScrub {
-    /// Returns the path of the file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

@@ -165,7 +165,6 @@ pub(super) struct TreeCounters {
 }
 
 impl TreeCounters {
-    /// Adds dropped entries by reason.
     pub(super) fn dropped(&self, by_reason: &DropCounts) {
         for (sum, n) in self.dropped.iter().zip(by_reason) {
             sum.fetch_add(*n, Ordering::Relaxed);
@@ -180,7 +179,6 @@ impl TreeCounters {
 }
 
 impl Tree {
-    /// Returns the number of flushes since the tree was opened.
     pub(crate) fn flushes(&self) -> u64 {
         self.counters.flushes.load(Ordering::Relaxed)
     }

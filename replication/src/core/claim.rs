@@ -7,7 +7,7 @@ use super::{Core, Role};
 /// Whether this node's data is that of the cluster. The server finds this out, because it needs more than messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Claim {
-    /// Nothing speaks against it.
+    /// No evidence contradicts this node's data.
     #[default]
     Undisputed,
     /// Another cluster continues the same data. This node may lead, and an operator can decide for it by force.
@@ -49,7 +49,7 @@ impl Core {
         matches!(self.role, Role::Following) && !self.primary_is_alive()
     }
 
-    /// Whether the archive or another cluster is known to speak against the data of this node, or may do so.
+    /// Whether the archive or another cluster contradicts the data of this node, or may do so.
     pub(crate) const fn is_disputed(&self) -> bool {
         !matches!(self.claim, Claim::Undisputed | Claim::Unchecked)
     }

@@ -30,7 +30,7 @@ impl Core {
         }
         let is_same = self.primary_durable.filter(|(primary, _)| *primary == from);
         self.primary_durable = Some((from, is_same.map_or(durable, |(_, known)| known.max(durable))));
-        // After an accepted loss, the primary's history counts, even if this node has heard of a higher epoch.
+        // After an accepted loss, the primary's history counts, even if this node has seen a higher epoch.
         if commit.0 > 0 && (epoch != self.committed.epoch || commit > self.committed.lsn) {
             self.committed = LogEnd { epoch, lsn: commit };
         }

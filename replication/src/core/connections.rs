@@ -22,7 +22,6 @@ pub(super) struct MemberProbes {
     next_at: Duration,
 }
 
-/// What a primary knows about the connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ConnectionHealth {
     /// When each member last replied to a heartbeat, and whom it reached then.

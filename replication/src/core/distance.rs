@@ -1,4 +1,4 @@
-//! The primary measures how far the voters are, and chooses the times of the cluster (R34).
+//! The primary measures how far the voters are, and chooses the timeouts of the cluster (R34).
 //!
 //! A busy machine or a slow disk makes some round trips long; distance makes all of them long. So only the shortest of many
 //! round trips counts.
@@ -13,15 +13,15 @@ use crate::rule::{DiskId, NodeId, Part};
 const WINDOW: Duration = Duration::from_secs(5);
 /// A measurement has at least this many round trips.
 const SAMPLES: u32 = 20;
-/// Round trips from which the times of a continent, and of the world, are chosen.
+/// Round trips from which the timeouts for a continent, and for the world, are chosen.
 const LONGER_FROM: [Duration; 2] = [Duration::from_millis(40), Duration::from_millis(150)];
-/// Round trips below which they are given up again. The gap keeps the times steady for a network near a limit.
+/// Round trips below which shorter timeouts return. The gap keeps the timeouts steady for a network near a limit.
 const SHORTER_BELOW: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(110)];
 
 /// The round trips of the heartbeats to one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoundTrips {
-    /// The shortest one of the last complete measurement.
+    /// The shortest round trip of the last complete measurement.
     measured: Option<Duration>,
     /// When the current measurement began, and its shortest round trip.
     current: Option<(Duration, Duration)>,
@@ -73,7 +73,7 @@ impl Core {
         rule.members.iter().filter_map(|m| Some((m.node, state.peers.get(&m.disk)?.round_trips.measured?))).collect()
     }
 
-    /// Proposes the times that fit the farthest voter.
+    /// Proposes the timeouts that fit the farthest voter.
     pub(super) fn adjust_timeouts(&mut self) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
         let voters = rule.members.iter().filter(|m| matches!(m.part, Part::Voter | Part::Witness));

@@ -10,7 +10,7 @@ use super::{Core, Role};
 /// The longest time for a sync at which a failover is promised. A node that stores a configuration is silent for two syncs, and
 /// the others take it for gone after a second.
 pub const SYNC_TIME_MAX: Duration = Duration::from_millis(400);
-/// The bound of the timeout.
+/// The upper limit of the election timeout.
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The syncs that the timeout allows for. The longest step has seven: a voter stores its vote, and the winner begins a timeline.
 const SYNCS: u32 = 8;
@@ -34,7 +34,7 @@ impl Core {
         self.timeout_after(self.elections_without_commit(), Duration::ZERO) / 2
     }
 
-    /// Each election has its own epoch. So all nodes count the same number, also after a restart.
+    /// Counts the elections since the last commit by their epochs, so that all nodes agree, also after a restart.
     fn elections_without_commit(&self) -> u64 {
         // An epoch commits its first record together with its first confirmation.
         let confirmed = self.configuration().filter(|c| c.confirmed).map(|c| c.id.epoch).unwrap_or_default();

@@ -9,14 +9,14 @@ use crate::rule::{CommitRule, DiskId, Member, NodeId, Part};
 
 /// How long a node in a preferred zone must keep up before the primary hands over to it.
 const RETURN_AFTER: Duration = Duration::from_secs(5);
-/// Each earlier attempt doubles that time, up to this.
+/// Limit for the wait before a return to a preferred zone. Each earlier attempt doubles that wait.
 const RETURN_AFTER_MAX: Duration = Duration::from_secs(600);
-/// Attempts count for this long.
+/// How long an attempt to return to a preferred zone lengthens later waits.
 const ATTEMPTS_COUNT_FOR: Duration = Duration::from_secs(3600);
 
 impl Core {
-    /// The rule of a primary that may propose a zone or other times now: no other change is in progress, and all members read
-    /// the format.
+    /// Returns the commit rule if this primary may propose a zone or new timeouts now: no other change is in progress,
+    /// and all members read the format.
     pub(super) fn changeable_rule(&self) -> Option<&CommitRule> {
         let configuration = self.configuration().filter(|c| c.confirmed && c.format >= 2);
         configuration.filter(|_| self.may_change().is_ok()).map(|c| &c.rule)
@@ -41,7 +41,6 @@ impl Core {
         }
     }
 
-    /// Sets the zones in which the primary should run.
     pub(super) fn prefer_zones(&mut self, mut zones: Vec<String>) -> Result<(), ChangeRefusal> {
         let Some(configuration) = self.configuration() else { return Ok(()) };
         let can_lead = |zone: &String| {

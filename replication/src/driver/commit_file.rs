@@ -49,7 +49,7 @@ impl Driver {
         }
     }
 
-    /// Keeps the file current.
+    /// Keeps the file `COMMITTED` up to date.
     pub(super) async fn remember_commits(self: Arc<Self>) {
         let mut written = self.inner().core.committed();
         loop {

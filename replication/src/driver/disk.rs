@@ -1,4 +1,4 @@
-//! Tests the disk every second, to see how long a vote would take (R41), and whether the disk of an idle node is stuck (R15).
+//! Probes the disk every second, to see how long a vote takes (R41), and whether an idle node's disk is stuck (R15).
 //!
 //! The log cannot tell the first: its writes in place can be fast while replacing a file is slow. Under load, it does show a stuck
 //! disk. But an idle primary would notice that only when a client writes, and the client would have to wait for the failover.
@@ -13,24 +13,24 @@ use mainstay_tasks::{spawn_blocking, timed};
 use super::Driver;
 use crate::core::{STALL, Timeouts};
 
-/// The file that the test writes.
+/// The file that a disk probe writes.
 const NAME: &str = "DISKTEST";
-/// The test syncs the file and its directory.
+/// A disk probe syncs the file and its directory.
 const SYNCS_OF_TEST: u32 = 2;
 const INTERVAL: Duration = Timeouts::SITE.timeout;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskProbes {
-    /// Since when a test has been running.
+    /// When the running probe began.
     running_since: Option<Duration>,
-    /// Since when it has been running on an idle node.
+    /// Since when the probe has been running on an idle node.
     pub(super) idle_since: Option<Duration>,
-    /// How long the last two successful tests took.
+    /// How long the last two successful probes took.
     times: [Duration; 2],
 }
 
 impl DiskProbes {
-    /// One slow test does not make a slow disk, unless it has stalled.
+    /// Estimates the time of one sync. A single slow probe does not count, unless it has stalled.
     pub(super) fn sync_time(&self, now: Duration) -> Duration {
         let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let lasting = |earlier: Duration, later: Duration| if later >= STALL { later } else { earlier.min(later) };
@@ -66,7 +66,7 @@ impl Driver {
         }
     }
 
-    /// Notes the result on the blocking thread, because tasks may have to wait while this node stores a vote.
+    /// Probes the disk, and notes the result on the blocking thread: tasks may wait while this node stores a vote.
     fn run_disk_test(&self, began: Duration) {
         let queued = self.now().saturating_sub(began);
         let (result, took) = timed(|| write_atomic(&*self.env.fs, &self.settings.dir, NAME, b""));

@@ -21,7 +21,7 @@ use super::{Driver, EPOCHS_MAX, Hello};
 use crate::core::{Core, UnplannedFailover};
 use crate::rule::{DiskId, MEMBERS_MAX};
 
-/// What other tasks may know without the core's lock.
+/// The acknowledgement state that other tasks can read without the core's lock.
 #[derive(Debug, Default)]
 pub(super) struct SharedAckState {
     acknowledged: Watermark,
@@ -93,7 +93,7 @@ impl Driver {
         }
     }
 
-    /// Publishes what changes less often.
+    /// Publishes the acknowledgement state that changes rarely, such as freshness and the last failover.
     pub(super) fn publish_early_acks(&self, core: &Core) {
         if core.acknowledges_early() {
             self.early_acks.may_be_acknowledged.store(true, Ordering::Relaxed);

@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub enum ExitReason {
     /// It was told to.
     Stopped,
-    /// A new transfer of the data is complete and takes the place of the old data at the next start.
+    /// A new transfer of the data is complete and replaces the old data at the next start.
     Replaced,
 }
 
@@ -136,7 +136,7 @@ impl Driver {
         let _ = tokio::time::timeout(until.saturating_sub(self.now()).max(TICK), self.needs_tick.notified()).await;
     }
 
-    /// Ends that wait if the core now needs a tick earlier.
+    /// Wakes the tick loop if the core now needs a tick earlier.
     pub(super) fn resume_ticks(&self, inner: &mut DriverState) {
         if inner.core.quiet_until() < inner.quiet_until {
             inner.quiet_until = Duration::ZERO;

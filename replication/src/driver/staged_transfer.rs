@@ -1,4 +1,4 @@
-//! The data of a complete transfer, which takes the place of this node's own.
+//! The data of a complete transfer, which replaces this node's own.
 //!
 //! The new data is staged beside the old. Installing it moves the old data out and the new in, in steps that continue
 //! after a crash.
@@ -13,7 +13,7 @@ use mainstay_engine::{CommitTs, Env, Error, Lsn, Result};
 
 /// Directory in which a transfer is received.
 pub(super) const INCOMING: &str = "incoming";
-/// Its subdirectory that outlasts an interrupted transfer.
+/// The subdirectory of `incoming` that outlasts an interrupted transfer.
 pub(super) const TABLES: &str = "tables";
 /// Written when the old data has been moved out.
 const CLEARED: &str = "CLEARED";
@@ -23,10 +23,10 @@ const OLD: &str = "old";
 const COMPLETE: &str = "COMPLETE";
 /// Begins the name of a directory of old data that is kept. The time in microseconds follows.
 pub(super) const REPLACED: &str = "replaced-";
-/// What makes up a store.
+/// The files and directories that make up a store.
 const PARTS: [&str; 6] = ["IDENTITY", "EVIDENCE", "SCRUB", "log", TABLES, "manifest"];
 
-/// A complete transfer that waits to take the place of the node's data.
+/// A complete transfer that waits to replace the node's data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StagedTransfer {
     /// The LSN that the log must reach before the node can vouch for it. To be stored before [`StagedTransfer::install`].
@@ -42,7 +42,7 @@ impl StagedTransfer {
         Self { catch_up_to: Lsn::ZERO, keep, at }
     }
 
-    /// Declares the transfer complete. From now on it takes the place of the node's data at the next start.
+    /// Declares the transfer complete. From now on it replaces the node's data at the next start.
     ///
     /// # Errors
     /// The operating system's. The old data stays in use then.
@@ -83,7 +83,7 @@ impl StagedTransfer {
         Ok(Some(Self { catch_up_to: Lsn(c.u64()?), keep: c.u8()? == 1, at: CommitTs(c.u64()?) }))
     }
 
-    /// Puts the new data in the place of the node's data. After a crash it continues where it stopped.
+    /// Replaces the node's data with the new data. After a crash it continues where it stopped.
     ///
     /// # Errors
     /// The operating system's; `Stopped` after a failed sync, which ends the process.
@@ -151,7 +151,7 @@ pub(super) fn clean(env: &Env, dir: &Path) -> Result<()> {
     clear(env, &dir.join(OLD))
 }
 
-/// [`clean`] with the tables.
+/// Removes what a transfer has left, like [`clean`], but also its tables.
 ///
 /// # Errors
 /// The operating system's.
@@ -160,7 +160,7 @@ pub(super) fn discard(env: &Env, dir: &Path) -> Result<()> {
     clear(env, &dir.join(OLD))
 }
 
-/// Returns the directories with old data that was kept when a transfer took its place, and when that was.
+/// Returns the directories with old data that was kept when a transfer replaced it, and when that was.
 ///
 /// # Errors
 /// The operating system's.

@@ -73,7 +73,7 @@ pub enum RoleName {
 }
 
 impl RoleName {
-    /// The name.
+    /// Returns the name that `status` shows.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -111,9 +111,9 @@ pub struct ClusterView {
 pub struct PeerProgress {
     /// Whether its stream is up.
     pub connected: bool,
-    /// On its disk.
+    /// The last LSN on the replica's disk.
     pub durable: Lsn,
-    /// Visible there.
+    /// The last LSN that is visible on the replica.
     pub applied: Lsn,
     /// The log after its last transfer of the data was released before it had caught up, so it must fetch again. This repeats
     /// until more log is retained, the transfer is faster, or clients write less.
@@ -145,7 +145,6 @@ impl Driver {
         Arc::clone(&self.format)
     }
 
-    /// The times of the configuration that this node holds.
     pub(super) fn timeouts(&self) -> Timeouts {
         Timeouts::of(self.cluster.borrow().configuration.as_ref())
     }

@@ -52,7 +52,7 @@ pub struct Ack {
     pub epoch: Epoch,
     /// The primary's log is on its disk up to here.
     pub durable: Lsn,
-    /// Visible to its readers up to here.
+    /// The last LSN that is visible to the replica's readers.
     pub applied: Lsn,
     /// The primary's clock, as sent with the newest message, in microseconds. Releases up to 0.4.0 measure the lag with it.
     pub sent_at_us: u64,
@@ -123,7 +123,7 @@ pub struct CheckpointRequest {
 /// The base backup from which the data of a primary was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BaseOffer {
-    /// The cluster.
+    /// The cluster that the base backup belongs to.
     pub cluster: ClusterId,
     /// The ID of the base backup.
     pub base: u128,
@@ -134,7 +134,7 @@ pub struct BaseOffer {
 pub enum CheckpointPart {
     /// In place of a checkpoint. The node asks again, and names the tables of this base backup if it can read them.
     Offer(BaseOffer),
-    /// First.
+    /// Begins a checkpoint.
     Start {
         /// Cluster to adopt.
         cluster: ClusterId,
@@ -153,11 +153,11 @@ pub enum CheckpointPart {
     },
     /// A table begins.
     Table {
-        /// Its id.
+        /// The ID of the table.
         id: u128,
-        /// Its length in bytes.
+        /// The length of the table in bytes.
         bytes: u64,
-        /// Its BLAKE3 hash.
+        /// The BLAKE3 hash of the table.
         blake3: [u8; 32],
     },
     /// Bytes of the table that began last.

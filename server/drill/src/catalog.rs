@@ -1,10 +1,10 @@
-//! The list of scenarios. To add one, add it to [`Scenario`], [`Scenario::ALL`] and [`Scenario::about`], and call its
-//! steps in `scenario::run_once`.
+//! The list of scenarios. To add one, add it to [`Scenario`], [`Scenario::ALL`] and [`Scenario::description`], and call
+//! its steps in `scenario::run_once`.
 
 use super::strategies::STRATEGIES;
 use super::volume::FileSystem;
 
-/// A scenario on a scratch cluster. [`Scenario::about`] describes each one.
+/// A scenario on a scratch cluster. [`Scenario::description`] describes each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
     PrimaryCrash,

@@ -22,7 +22,7 @@ const NOISE: f64 = 0.25;
 struct Measure {
     name: &'static str,
     unit: &'static str,
-    /// The figure's place in a run, a linked run or a restore. The largest value counts.
+    /// JSON pointers to the figure in a run, a linked run or a restore. The largest value counts.
     pointers: &'static [&'static str],
     /// The smallest change that counts, unless the figure was or has become zero.
     least: f64,
@@ -71,7 +71,7 @@ const CONDITIONS: [(&str, &str); 16] = [
     ("RTO objective", "/rto_seconds"),
 ];
 
-/// The same for the fields of `options`, which apply to all runs.
+/// The fields of `options` that make two reports incomparable if they differ. They apply to all runs.
 const OPTIONS: [(&str, &str); 6] = [
     ("nodes", "nodes"),
     ("clients", "clients"),

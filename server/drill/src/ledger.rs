@@ -190,7 +190,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<LedgerContents> {
 /// Reads a ledger that is still being written, up to its last complete line.
 ///
 /// # Errors
-/// The same as [`read`].
+/// Fails like [`read`].
 pub(super) fn read_so_far(path: &Path) -> anyhow::Result<LedgerContents> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let complete = text.rfind('\n').and_then(|last| text.get(..=last)).unwrap_or_default();

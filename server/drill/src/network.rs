@@ -26,7 +26,7 @@ use crate::system;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks on their way in one direction of a connection.
 const CHUNKS_MAX: usize = 256;
-/// Size of one write to a narrow line.
+/// Size of one write to a rate-limited connection.
 const PACKET_BYTES: usize = 2 << 10;
 
 /// Direction in which messages do not arrive.
@@ -43,7 +43,7 @@ pub enum CutDirection {
 /// A site that is cut off from all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SiteCut {
-    /// Its number.
+    /// The number of the site.
     pub site: u32,
     /// The messages that do not arrive.
     pub direction: CutDirection,
@@ -71,12 +71,11 @@ pub(super) struct ProxiedNode {
     pub(super) pid: Arc<AtomicU32>,
 }
 
-/// The present state of all lines.
 #[derive(Debug, Default)]
 struct NetworkConditions {
-    /// Delay in each direction, on the lines of sites that have none of their own.
+    /// Delay in each direction between sites that have no delay of their own.
     delay: Duration,
-    /// Delay in each direction on all lines of a site.
+    /// Delay in each direction on all connections of a site.
     site_delays: BTreeMap<u32, Duration>,
     /// Bytes per second that a site receives on each connection.
     rates: BTreeMap<u32, u32>,
@@ -141,7 +140,7 @@ impl Network {
                 while connections.try_join_next().is_some() {}
                 let (source, address, conditions) = (source.clone(), address.clone(), conditions.clone());
                 connections.spawn(async move {
-                    // Finding the source can take milliseconds, in which other lines must not wait.
+                    // Finding the source can take milliseconds, in which other connections must not wait.
                     let from = spawn_blocking(move || source(peer.port())).await?;
                     let from = from.context("the connection is not from a site")?;
                     let route = Route { from, to, conditions };
@@ -155,7 +154,7 @@ impl Network {
         Ok(proxy_address)
     }
 
-    /// Copies one direction of a connection from the site `from` to the site `to`, with the delay, rate and cuts of their line.
+    /// Copies one direction of a connection from the site `from` to the site `to`, with its delay, rate and cuts.
     ///
     /// # Errors
     /// Fails if the connection breaks.
@@ -186,7 +185,7 @@ impl Network {
         });
     }
 
-    /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
+    /// Sets the round-trip time between a site and the others. Between two such sites, the longer time applies.
     pub fn set_round_trip(&self, site: u32, time: Duration) {
         self.conditions.send_modify(|conditions| {
             conditions.site_delays.insert(site, time / 2);
@@ -209,7 +208,7 @@ impl Route {
         of_sites.max().copied().unwrap_or(conditions.delay)
     }
 
-    /// Writes as fast as the line allows.
+    /// Writes as fast as the rate limit of the receiving site allows.
     async fn deliver(&self, mut bytes: &[u8], sink: &mut OwnedWriteHalf) -> std::io::Result<()> {
         loop {
             let rate = self.conditions.borrow().rates.get(&self.to).copied().filter(|rate| *rate > 0);
@@ -266,7 +265,7 @@ async fn copy(mut source: impl AsyncRead + Unpin, mut sink: OwnedWriteHalf, mut 
     };
     let write = async {
         while let Some((due, chunk)) = chunks.recv().await {
-            // The timer of the runtime rounds up to a millisecond, which is more than the delay of a short line.
+            // The timer of the runtime rounds up to a millisecond, which is more than the delay between near sites.
             if due > Instant::now() {
                 spawn_blocking(move || std::thread::sleep(due - Instant::now())).await?;
             }

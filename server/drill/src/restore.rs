@@ -44,7 +44,6 @@ pub struct RestoreDrillOptions {
     pub cluster: Option<Client>,
 }
 
-/// What is compared with the RPO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RpoBasis {
@@ -52,7 +51,7 @@ pub(crate) enum RpoBasis {
     Cluster,
     /// The age of the newest restorable write when the cluster failed.
     FailedAt,
-    /// Its age now.
+    /// The age of the newest restorable write now.
     #[default]
     Age,
 }
@@ -66,7 +65,7 @@ pub(crate) struct ObjectiveCheck {
     pub(crate) is_met: Option<bool>,
 }
 
-/// The result. Times are in seconds since the start of the restore.
+/// The result of a restore drill. Times are in seconds since the start of the restore.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RestoreReport {
     /// URL of the repository without credentials.
@@ -93,7 +92,7 @@ pub(crate) struct RestoreReport {
     pub(crate) steps: Vec<RecoveryStep>,
     /// Whether the cluster has recorded this drill for its report.
     pub(crate) is_recorded: bool,
-    /// Whether it changes no verdict there, because it has restored another repository, or could not start.
+    /// Whether the drill changes no verdict in the cluster's report: it used another repository, or could not start.
     pub(crate) is_only_listed: bool,
     pub(crate) reasons: Vec<String>,
     pub(crate) kept: Option<PathBuf>,

@@ -36,7 +36,7 @@ pub struct DrillOptions {
     pub rto_seconds: f64,
     pub archive_interval_ms: u64,
     pub sabotage: Option<Sabotage>,
-    /// The caller removes its objects.
+    /// The user's object storage for scratch clusters. The caller removes its objects.
     pub scratch_repository: Option<Arc<ScratchStore>>,
 }
 

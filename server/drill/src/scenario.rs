@@ -44,14 +44,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The load is never lowered below this many writes per second.
 const RATE_MIN: u32 = 20;
 
-/// The state of a run.
 struct ScenarioRun<'a> {
     options: &'a DrillOptions,
     scenario: Scenario,
     mode: String,
     scratch: ScratchDir,
     repository: String,
-    /// Set if that is in the user's store: its name there.
+    /// The user's store and the name of the repository in it, if the run uses that store.
     in_store: Option<(&'a ScratchStore, String)>,
     clock: Clock,
     work: Arc<Workload>,
@@ -66,7 +65,7 @@ struct ScenarioRun<'a> {
     destroyed_us: Vec<u64>,
     /// The longest time that a write can wait until it is in the repository, if the scenario loses all nodes.
     worst_lag_s: Option<f64>,
-    /// The sum for all faults. `None` if the scenario holds back no data.
+    /// The writes at risk, summed over all faults. `None` if the scenario holds back no data.
     writes_at_risk: Option<u64>,
     keeps_bound: bool,
     broken: Vec<String>,
@@ -212,7 +211,7 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// `modes` and `two-sites` have no repository, so that a promotion can take nothing from the archive.
+    /// Whether the run has a repository. `modes` and `two-sites` have none, so a promotion cannot use the archive.
     fn archives(&self) -> bool {
         !matches!(self.scenario, Scenario::Modes | Scenario::TwoSites)
     }
@@ -325,7 +324,7 @@ impl ScenarioRun<'_> {
         Ok((cluster, client))
     }
 
-    /// The same as [`ScenarioRun::create_cluster`], for a cluster that the scenario has prepared.
+    /// Starts a cluster that the scenario has prepared, and loads the data set.
     async fn start_and_preload(&mut self, cluster: &mut ScratchCluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
@@ -392,7 +391,7 @@ impl ScenarioRun<'_> {
         let leads = || async {
             let (_, status) = super::scratch::primary(client).await?;
             if status.node_id != u64::from(node) {
-                // The next look shows whether it has worked.
+                // The next poll shows whether it has worked.
                 let _ = client.switch_over(node.into()).await;
                 return None;
             }

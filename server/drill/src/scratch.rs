@@ -133,7 +133,7 @@ fn this_binary() -> anyhow::Result<tokio::process::Command> {
     Ok(command)
 }
 
-/// The same as [`this_binary`], but as the last argument of another command, if there is one.
+/// Returns a command like [`this_binary`], but with the binary as the last argument of `other`, unless that is empty.
 fn this_binary_under(other: &[String]) -> anyhow::Result<Command> {
     let binary = crate::system::own_binary().context("cannot find this binary")?;
     let mut command = Command::new(other.first().map_or(binary.as_path(), Path::new));
@@ -165,7 +165,6 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
     Ok((printed, warned))
 }
 
-/// The error of a subcommand.
 #[derive(Debug)]
 pub(super) struct CommandError {
     text: String,
@@ -188,7 +187,6 @@ fn failure(stderr: &str) -> (String, bool) {
     (parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; "), printed.get("object").is_some())
 }
 
-/// Options for the nodes of a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterOptions {
     /// Prefix of the directories and log files.
@@ -285,7 +283,6 @@ impl ScratchNode {
     }
 }
 
-/// A cluster of scratch nodes.
 #[derive(Debug)]
 pub(super) struct ScratchCluster {
     pub(super) nodes: Vec<ScratchNode>,

@@ -30,7 +30,7 @@ pub struct StoreReport {
 }
 
 impl ScratchStore {
-    /// The scenarios that use it.
+    /// The scenarios that can use the store.
     pub const SCENARIOS: [Scenario; 3] = [Scenario::FatFinger, Scenario::RegionLoss, Scenario::InstantRestore];
 
     pub fn new(url: &str) -> anyhow::Result<Self> {

@@ -74,7 +74,6 @@ impl FileSystem {
     }
 }
 
-/// The volume of a node.
 #[derive(Debug)]
 pub(super) struct Volume {
     dir: PathBuf,
@@ -114,7 +113,7 @@ impl Volume {
         filling.await?
     }
 
-    /// Gives the space back.
+    /// Frees the space that `fill` has taken.
     pub(super) fn free(&self, node: &ScratchNode) -> anyhow::Result<()> {
         std::fs::remove_file(self.path(node)?.join("ballast")).context("cannot free the volume")
     }

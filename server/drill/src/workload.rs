@@ -178,7 +178,7 @@ impl Workload {
         let path = self.ledger.path().to_owned();
         let comparing = spawn_blocking(move || {
             let mut attempts = ledger::read_so_far(&path)?.attempts;
-            // The scan may rightly lack these. Its LSN cannot decide that, because a loss sets it back.
+            // The scan may rightly lack these. Its LSN cannot decide that, because a loss rolls the LSN back.
             for late in attempts.iter_mut().filter(|a| a.replied_us > begun_us) {
                 late.reply = Reply::Unknown { code: String::new() };
             }
@@ -407,7 +407,7 @@ impl RunningLoad {
         Ok(Self::with_clients(work, &writers, connect(endpoints)?, per_second))
     }
 
-    /// The same as `start`, with clients that exist already.
+    /// Starts the load with existing clients.
     pub fn with_clients(work: &Arc<Workload>, writers: &[Client], reader: Client, per_second: u32) -> Self {
         let stopped = CancellationToken::new();
         let stop = stopped.clone().drop_guard();

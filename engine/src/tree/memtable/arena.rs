@@ -174,7 +174,6 @@ impl Arena {
         }
     }
 
-    /// Returns the entry at an address from [`Arena::push`].
     #[inline]
     pub(super) fn entry(&self, addr: EntryAddress) -> ArenaEntry<'_> {
         let (lsn, rest) = word(&self.chunks[addr.chunk()][addr.offset()..]);

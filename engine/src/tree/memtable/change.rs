@@ -68,7 +68,7 @@ impl<'a> RecordChanges<'a> {
         Self::of_ops(batch.raw(), batch.len(), batch.deletes_ranges(), batch.iter().next(), lsn)
     }
 
-    /// `one` is the operation of a batch with a single one.
+    /// Plans the inserts for `count` encoded operations. `one` is the operation of a batch with a single one.
     fn of_ops(ops: &'a [u8], count: usize, ranges: bool, one: Option<Op<'a>>, lsn: Lsn) -> Self {
         let plan = match one {
             _ if ranges => settle(ops, lsn),

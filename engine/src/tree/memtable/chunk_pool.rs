@@ -16,7 +16,6 @@ impl ChunkPool {
         Self { chunks: Arc::default(), most: bytes / chunk }
     }
 
-    /// Returns an empty chunk, if there is one.
     pub(super) fn take(&self) -> Option<Vec<u8>> {
         self.chunks.lock().unwrap_or_else(PoisonError::into_inner).pop()
     }

@@ -45,7 +45,7 @@ impl FilterSize {
     }
 }
 
-/// The upper half of a hash selects the block.
+/// Returns the block that the upper half of `hash` selects.
 fn block(part: &[Block], hash: u64) -> Option<&[AtomicU64; WORDS]> {
     part.get((((hash >> 32) * part.len() as u64) >> 32) as usize).map(|block| &block.0)
 }
@@ -70,7 +70,6 @@ impl MemtableFilter {
         self.parts.iter().take(used).rev().any(|p| p.get().is_some_and(|p| holds(p, hash)))
     }
 
-    /// Adds the hash of a key.
     pub(super) fn add(&self, hash: u64, size: &mut FilterSize) {
         let used = self.used.load(Ordering::Relaxed);
         // Do not count another version of an existing key.

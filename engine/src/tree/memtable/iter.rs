@@ -25,7 +25,7 @@ const FIRST_ITEMS: usize = 2;
 /// Initial memory for the copies, in bytes.
 const FIRST_BYTES: usize = 512;
 
-/// Copied entries.
+/// The entries that a cursor has copied while it held the lock.
 #[derive(Debug, Default)]
 struct Chunk {
     bytes: Vec<u8>,

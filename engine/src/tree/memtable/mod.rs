@@ -94,7 +94,7 @@ impl Inner {
         self.trees.insert(&self.arena, key, addr);
     }
 
-    /// Puts a newer version in the place of a key's newest one, if that has the same size. The order of the entries stays the same.
+    /// Replaces the newest version of a key with a newer one of the same size. The order of the entries stays the same.
     fn overwrite(&mut self, lsn: Lsn, key: &[u8], value: &[u8]) -> bool {
         self.find(key, Lsn::MAX).is_some_and(|addr| self.arena.overwrite(addr, lsn, value))
     }
@@ -145,7 +145,7 @@ impl Memtable {
         self.bytes() < 2 * arena::CHUNK && self.read().arena.used_bytes() + change.bytes <= arena::CHUNK
     }
 
-    /// Continues the counts of the memtable before this one.
+    /// Carries over the counts of system-key puts from the previous memtable.
     pub(crate) fn after(self, previous: &Self) -> Self {
         self.write().system_puts.clone_from(&previous.read().system_puts);
         self
@@ -268,7 +268,6 @@ impl Memtable {
         self.read().times.last_where(|_, t| t <= ts)
     }
 
-    /// Returns whether there is a range delete.
     pub(crate) fn has_ranges(&self) -> bool {
         self.has_ranges.load(Ordering::Acquire)
     }

@@ -2,7 +2,6 @@
 
 use std::ops::{Index, IndexMut};
 
-/// Number of nodes in a page.
 const PAGE: usize = 64;
 
 #[derive(Debug)]

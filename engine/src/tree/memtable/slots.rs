@@ -45,7 +45,6 @@ fn head(key: &[u8], prefix: usize) -> u64 {
     head_of(key.get(prefix..).unwrap_or_default())
 }
 
-/// Returns the length of the longest common prefix.
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     // Compare eight bytes at a time first, because keys can share up to 64 KiB.
     let words = a.chunks_exact(8).zip(b.chunks_exact(8)).take_while(|(a, b)| a == b).count() * 8;
@@ -150,7 +149,6 @@ impl NodeSlots {
         right
     }
 
-    /// Removes the slots after the first `keep`.
     pub(super) fn truncate(&mut self, keep: usize) {
         let end = self.len();
         self.heads.as_flattened_mut()[keep..end].fill(UNUSED);

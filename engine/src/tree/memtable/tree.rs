@@ -303,7 +303,6 @@ impl BTree {
     }
 }
 
-/// The iterator of [`BTree::walk`].
 pub(super) struct BTreeIter<'a> {
     tree: &'a BTree,
     leaf: u32,

@@ -30,12 +30,11 @@ impl KeyspaceTrees {
         self.0[at].insert(arena, addr);
     }
 
-    /// Returns the tree for a key, if there is one.
     pub(super) fn of(&self, key: &[u8]) -> Option<&BTree> {
         self.0.get(keyspace(key))
     }
 
-    /// [`BTree::walk`] across all keyspaces.
+    /// Iterates like [`BTree::walk`], but across all keyspaces.
     pub(super) fn walk<'a>(
         &'a self,
         arena: &'a Arena,

@@ -116,7 +116,7 @@ impl View {
         Ok(usage)
     }
 
-    /// Returns the number of steps that it has taken.
+    /// Counts the live keys of `child`, and returns the number of steps that this took.
     fn count_live(&self, child: &mut ChildUsage, is_late: &dyn Fn() -> bool) -> Result<u64> {
         let mut scan = self.scan_prefix(Keyspace::USER, &child.name, false);
         while !child.live_keys.is_multiple_of(16) || !is_late() {

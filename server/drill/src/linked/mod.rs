@@ -100,7 +100,6 @@ pub(super) async fn run_all(
     Ok(reports)
 }
 
-/// The state of a run.
 struct LinkedRun<'a> {
     options: &'a DrillOptions,
     progress: ProgressCallback<'a>,
@@ -111,7 +110,7 @@ struct LinkedRun<'a> {
     network: Network,
     ledger: Arc<Ledger>,
     report: LinkedReport,
-    /// Last, so that the nodes have ended when it is deleted.
+    /// Declared last, so that the nodes have ended when the directory is deleted.
     scratch: ScratchDir,
 }
 

@@ -7,7 +7,6 @@ use super::writes::{Attempt, Reply};
 use crate::Verdict;
 use crate::measure::{CallSample, SampleKind, SeriesPoint, series};
 
-/// The last writes of a cluster.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct LastWrites {
     pub(crate) seconds: f64,
@@ -25,9 +24,9 @@ pub(crate) struct LinkedReport {
     pub(crate) unknown: usize,
     /// What `us` would miss, according to the status of `eu`.
     pub(crate) promised: Option<LastWrites>,
-    /// What it missed of the writes that were acknowledged before this status.
+    /// What `us` missed of the writes that were acknowledged before the status of `eu`.
     pub(crate) missed: Option<LastWrites>,
-    /// Writes that it also missed, but that were acknowledged after the status.
+    /// Writes that `us` also missed, but that were acknowledged after the status.
     pub(crate) missed_after_status: usize,
     /// Acknowledged writes that neither cluster has at the end.
     pub(crate) lost: Option<usize>,

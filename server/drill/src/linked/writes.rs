@@ -18,7 +18,6 @@ use crate::measure::Clock;
 /// The number that all clients increment.
 pub(super) const COUNTER: &str = "count";
 
-/// The keys and values of a cluster.
 pub(super) type ClusterContents = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +144,6 @@ impl Ledger {
     }
 }
 
-/// Reads all keys of a cluster.
 pub(super) async fn read(client: &Client) -> mainstay_client::Result<ClusterContents> {
     let mut entries = client.scan(Scan::all()).await?;
     let mut data = ClusterContents::new();

@@ -180,7 +180,6 @@ impl<'a> ChaosRun<'a> {
         (at < from.len()).then(|| from.swap_remove(at))
     }
 
-    /// Waits for the time of a pause, unless the run is stopped.
     async fn pause(&self) {
         let _ = tokio::time::timeout(self.options.pause, self.stop.cancelled()).await;
     }

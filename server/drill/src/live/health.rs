@@ -8,7 +8,7 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::{self as status, EndpointResponse};
 use tokio::time::Instant;
 
-/// Time between two looks at the cluster.
+/// Time between two polls of the cluster.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// A cluster whose members are all up.

@@ -316,7 +316,6 @@ impl<'a> RoundRunner<'a> {
         }
     }
 
-    /// Deletes all keys of the run.
     async fn clean_up(&self) -> Result<(), String> {
         let prefix = &self.prefix;
         let deleted = with_retries(|| self.client.write(delete(prefix))).await;

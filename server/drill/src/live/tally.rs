@@ -50,7 +50,7 @@ impl Latency {
 /// A time without an acknowledged write.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct Interruption {
-    /// Its start in UTC.
+    /// When the interruption began, in UTC.
     pub at: String,
     pub seconds: f64,
 }
@@ -77,7 +77,7 @@ pub struct Measurements {
     pub acked_per_second: f64,
     /// Writes that were refused, whose outcome is unknown, or that were shed during an interruption.
     pub failed: u64,
-    /// Their number for each error code.
+    /// The number of failed writes for each error code.
     pub errors: BTreeMap<String, u64>,
     /// Writes that were not sent, because too many were in flight.
     pub shed: u64,

@@ -124,7 +124,7 @@ pub(crate) struct ModeCosts {
     pub(crate) near_ms: f64,
     pub(crate) far_ms: f64,
     pub(crate) slow_ms: f64,
-    /// The least time for which the lines held back the data of the primary before it was destroyed.
+    /// The least time for which the network held back the data of the primary before it was destroyed.
     pub(crate) held_back_ms: f64,
     pub(crate) latency: Option<Latency>,
     pub(crate) latency_with_slow_replica: Option<Latency>,
@@ -144,9 +144,9 @@ pub(crate) struct SkippedScenario {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct CopyCounts {
     pub(crate) all: usize,
-    /// Those outside that region or zone.
+    /// The copies outside the lost region or zone.
     pub(crate) elsewhere: usize,
-    /// Those of them that belong to a running node.
+    /// The copies outside the lost region or zone that belong to a running node.
     pub(crate) running_elsewhere: usize,
 }
 
@@ -306,7 +306,7 @@ pub(crate) struct RunReport {
     pub(crate) outage_s: Option<f64>,
     /// The time of the longest recovery.
     pub(crate) recovery_s: Option<f64>,
-    /// Its parts in their order. They add up to it.
+    /// The parts of the longest recovery, in order. They add up to `recovery_s`.
     pub(crate) steps: Vec<RecoveryStep>,
     /// After a restore to an earlier moment: the acknowledged writes after the mistake, which the restored node lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -379,7 +379,6 @@ pub(crate) struct ScenarioSummary {
     pub(crate) first_write_max_s: Option<f64>,
 }
 
-/// Summarizes the runs of each scenario and mode.
 pub(super) fn summary(runs: &[RunReport]) -> Vec<ScenarioSummary> {
     let mut groups: BTreeMap<(&'static str, &str), Vec<&RunReport>> = BTreeMap::new();
     for run in runs {

@@ -76,7 +76,7 @@ impl<'a> DemoCluster<'a> {
         self.cluster.endpoints()
     }
 
-    /// Returns their addresses for clients of etcd.
+    /// Returns the addresses of the nodes for clients of etcd.
     pub fn etcd_endpoints(&self) -> Vec<String> {
         self.cluster.nodes.iter().map(|n| n.etcd.clone()).collect()
     }

@@ -18,12 +18,12 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// With load after the recovery, service is back when it is sustained.
+    /// Returns the recovery time. With load after the recovery, service is back when it is sustained.
     fn recovery_s(&self) -> Option<f64> {
         if self.scenario == Scenario::FatFinger { self.rto.first_write_s } else { self.rto.sustained_s }
     }
 
-    /// A standby may lose only writes that were not archived.
+    /// Fails the run if a standby has lost a write that was archived.
     fn check_standby(&mut self, first_lost_lsn: Option<u64>) {
         if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
             && let Some(lsn) = first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)

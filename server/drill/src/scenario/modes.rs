@@ -1,8 +1,8 @@
-//! Measures what a replication mode costs and what it loses. Each mode gets a new cluster, the same lines and the same load.
+//! Measures what a replication mode costs and what it loses. Each mode gets a new cluster, the same network and load.
 //!
 //! Node 1 is the primary, node 2 is near, and the others are far. First the near replica is slow for a while. Then the
-//! primary is destroyed with its disk. On one machine, it would have sent nearly all its records by then, so the lines hold
-//! back its data before that, in every mode.
+//! primary is destroyed with its disk. On one machine, it would have sent nearly all its records by then, so the
+//! network holds back its data before that, in every mode.
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer; damage is its task")]
 
@@ -95,7 +95,7 @@ async fn measure_latency(
     tokio::time::sleep(run.options.duration / 4).await;
     let healed_us = run.mark("the near replica is fast again");
     network.set_round_trip(NEAR, near);
-    // Let the lines drain, so that the slow phase does not add to the loss.
+    // Let the network drain, so that the slow phase does not add to the loss.
     tokio::time::sleep(3 * slow).await;
 
     let samples = run.work.samples();

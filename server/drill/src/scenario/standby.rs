@@ -33,7 +33,6 @@ pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<
     Ok(Some(standby))
 }
 
-/// Makes the standby the primary.
 pub(super) async fn promote(run: &mut ScenarioRun<'_>, mut standby: ScratchCluster) -> anyhow::Result<ScratchCluster> {
     let node = standby.node(1)?;
     if !node.is_running() {

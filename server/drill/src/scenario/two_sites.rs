@@ -23,7 +23,7 @@ pub const DEGRADE_AFTER: Duration = Duration::from_secs(30);
 pub(crate) const NODES: u32 = 4;
 /// The least time for which the network stalls. Without the setting, a primary waits for a second.
 const STALL_TIME: Duration = Duration::from_millis(1600);
-/// Time between the last look at the primary and its end. One that has stopped waiting acknowledges writes in it.
+/// Time between the last poll of the primary and its end. A primary that has stopped waiting acknowledges writes in it.
 const LAST_MOMENT: Duration = Duration::from_millis(400);
 
 /// A data center.
@@ -158,7 +158,7 @@ async fn lose(
     Ok(data == "safe")
 }
 
-/// Starts the first site with empty disks. Its nodes are removed first, which spares them the wait for their old places.
+/// Starts the first site with empty disks. Its nodes are removed first, so they need not wait to replace old members.
 async fn rebuild(
     run: &mut ScenarioRun<'_>,
     cluster: &mut ScratchCluster,

@@ -23,7 +23,7 @@ const CYCLES_MAX: u32 = 3;
 /// How far the repository that will survive has come.
 struct Position {
     lsn: u64,
-    /// The age of the oldest write that it lacks.
+    /// The age of the oldest write that the repository lacks.
     lag: Duration,
     /// When the drill asked.
     at: Instant,

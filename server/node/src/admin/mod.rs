@@ -56,7 +56,7 @@ const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Node {
     driver: Arc<Driver>,
-    /// What it runs on.
+    /// The host that the node runs on.
     pub host: Arc<Host>,
     /// Reads and writes of clients.
     pub service: Service,
@@ -71,7 +71,7 @@ pub struct Node {
     recoveries: RecoveryRecords,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
-    /// The same for repositories in directories, which may be on a network share.
+    /// Limits how `status` reads repositories in directories, which may be on a network share.
     repository_query: DiskQuery,
     /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
     /// writes does not take all replicas out of service.
@@ -339,10 +339,10 @@ impl Node {
         }
     }
 
-    /// See [`Archive::turn_off`].
+    /// Makes the cluster forget its backup settings; see [`Archive::turn_off`].
     ///
     /// # Errors
-    /// The same.
+    /// This node is not the primary, has a repository of its own, or cannot store the change.
     pub async fn turn_off_backups(&self) -> Result<(), Failure> {
         self.archive.turn_off(&self.driver, &self.service).await
     }

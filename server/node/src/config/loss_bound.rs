@@ -7,7 +7,7 @@ use mainstay_replication::rule::Mode;
 use mainstay_status::format::size::parse_bytes;
 use mainstay_status::format::time::parse_duration;
 
-/// The smallest and the largest time. A primary looks at its clock every 10 ms.
+/// The smallest and the largest time. A primary checks its clock every 10 ms.
 const TIMES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3600));
 /// The smallest and the largest size in bytes.
 const SIZES: (u64, u64) = (4 << 10, 1 << 30);

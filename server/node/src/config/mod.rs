@@ -102,7 +102,7 @@ pub enum ConfigError {
     /// The value is not valid for its key.
     #[error("`{key}` = {text:?} ({origin}): {what}")]
     Invalid {
-        /// The key.
+        /// The key whose value is invalid.
         key: String,
         /// The value as written.
         text: String,
@@ -117,7 +117,7 @@ pub enum ConfigError {
     /// The file is not TOML.
     #[error("{path} is not valid TOML: {what}")]
     Syntax {
-        /// The file.
+        /// The path of the file.
         path: String,
         /// Error of the parser, with the line.
         what: String,
@@ -125,7 +125,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration file {path}")]
     Read {
-        /// The file.
+        /// The path of the file.
         path: String,
         /// The I/O error.
         source: std::io::Error,

@@ -29,7 +29,6 @@ impl ConfigKey {
         Self { path, default: None, help, flag: None }
     }
 
-    /// Adds a default value.
     pub(super) const fn default(self, text: &'static str) -> Self {
         Self { default: Some(text), ..self }
     }
@@ -44,7 +43,7 @@ impl ConfigKey {
         Self { flag: Some(Flag { name, value: None }), ..self }
     }
 
-    /// The section.
+    /// Returns the section of the key, which is the first part of its path.
     #[must_use]
     pub fn section(&self) -> &'static str {
         self.path.split_once('.').map_or("", |(s, _)| s)

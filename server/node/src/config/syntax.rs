@@ -36,7 +36,6 @@ impl<T> ValueSyntax<T> {
         Self { parse: Box::new(parse), print: Box::new(print) }
     }
 
-    /// Parses the value of a key.
     pub(super) fn read(&self, layers: &ConfigLayers, key: &str) -> Result<T, ConfigError> {
         (self.parse)(layers.text(key)).map_err(|what| layers.invalid(key, what))
     }

@@ -124,7 +124,7 @@ fn restored(report: &RestoreReport) -> Markup {
     }
 }
 
-/// A run that could not measure everything proves no objective, but it can miss one.
+/// Returns whether a run met an objective. A run that could not measure everything can miss one, but proves none.
 fn judge(run: &RunReport, is_kept: bool) -> Option<bool> {
     if is_kept { (run.verdict != Verdict::Partial).then_some(true) } else { Some(false) }
 }

@@ -14,7 +14,6 @@ use mainstay_tasks::spawn_blocking;
 
 use crate::service::is_client_write;
 
-/// Is shown each record of a file.
 type RecordVisitor<'a> = &'a mut dyn FnMut(&Record<'_>);
 
 /// The files that were counted last, and for which recovery.
