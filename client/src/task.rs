@@ -4,7 +4,7 @@ use tokio::task::AbortHandle;
 
 use crate::fork::process_id;
 
-/// A task in the background. It ends when this is dropped, and also when its runtime does.
+/// A task that ends when this handle is dropped, or when its runtime shuts down.
 #[derive(Debug)]
 pub(crate) struct BackgroundTask {
     handle: AbortHandle,

@@ -33,7 +33,7 @@ pub struct Tls {
     files: Option<Arc<Mutex<PemFiles>>>,
 }
 
-/// The texts from which the settings of a connection are made.
+/// The PEM data from which the settings of a connection are built.
 #[derive(Clone, Default)]
 struct Pems {
     ca: Vec<u8>,
@@ -92,7 +92,7 @@ impl Tls {
     }
 
     /// Reads the CA, the certificate of this client and its key from files. When they are renewed, the client connects again
-    /// with the new ones. A call looks at the files if none has done so for a second.
+    /// with the new ones. A call checks the files if no call has done so for a second.
     ///
     /// # Errors
     /// A file cannot be read, or is not in PEM format.
@@ -100,7 +100,7 @@ impl Tls {
         Self::following(&[ca.as_ref(), certificate.as_ref(), key.as_ref()])
     }
 
-    /// The same as [`Tls::from_files`] for a client that has a token instead of a certificate.
+    /// Like [`Tls::from_files`], but reads only the CA, for a client that has a token instead of a certificate.
     ///
     /// # Errors
     /// The file cannot be read, or is not in PEM format.
@@ -131,7 +131,6 @@ impl Tls {
         files.version
     }
 
-    /// Returns the settings for a new connection.
     pub(crate) fn config(&self) -> ClientTlsConfig {
         self.pems().for_grpc()
     }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum time between two looks at the files.
+/// Minimum time between two polls of the files.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of a file in bytes.
+/// Maximum size of one PEM file.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Files in PEM format that belong together.
 pub(crate) struct PemFiles {
     paths: Vec<PathBuf>,
     read_at: Instant,

@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorClass, Result};
 /// A connection to a node. It adds the token and the cluster to every call.
 pub(crate) type Connection = InterceptedService<Channel, CallerInterceptor>;
 
-/// What a client tells about itself in every call.
+/// Adds the client's token and cluster to every call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallerInterceptor {
     pub(crate) token: Token,
@@ -21,7 +21,7 @@ pub(crate) struct CallerInterceptor {
 }
 
 impl CallerInterceptor {
-    /// The same for a connection without HTTP/2.
+    /// Returns the token and the cluster as the `Hello` of a connection without HTTP/2.
     pub(crate) fn hello(&self) -> Hello {
         let bytes = |value: Option<MetadataValue<Ascii>>| value.map(|v| v.as_bytes().to_vec()).unwrap_or_default();
         Hello { authorization: bytes(self.token.0.clone()), cluster: bytes(self.cluster.header()) }

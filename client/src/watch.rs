@@ -30,7 +30,7 @@ pub enum Operation {
     Put {
         /// The key.
         key: Vec<u8>,
-        /// Its value.
+        /// The new value.
         value: Vec<u8>,
         /// Milliseconds from the commit timestamp until the key expires, or 0 if it does not expire.
         ttl_ms: u64,
@@ -119,15 +119,15 @@ impl Watch {
 
 /// The committed changes of a watch. If the connection or the primary fails, they continue at the next primary.
 ///
-/// It is a [`Stream`](futures::Stream) that ends after an error which a retry cannot mend. Its own [`next`](Changes::next)
+/// It is a [`Stream`](futures::Stream) that ends after an error that no retry can fix. Its own [`next`](Changes::next)
 /// works like `try_next`.
 pub struct Changes {
-    /// With the reports of progress. The mutex is never locked, and only makes this `Sync`.
+    /// The changes and the progress reports. The mutex is never locked, and only makes this `Sync`.
     events: Mutex<BoxStream<'static, Result<Change>>>,
     has_failed: bool,
 }
 
-/// Follows the primary.
+/// The state of a watch, which follows the primary across failovers.
 #[derive(Debug)]
 struct Watcher {
     client: Client,
@@ -160,7 +160,7 @@ impl Changes {
         std::future::poll_fn(|cx| self.poll_change(cx)).await.transpose()
     }
 
-    /// The same as [`Changes::next`]. A change without operations says that there are no others up to its LSN.
+    /// Like [`Changes::next`], but also returns progress: a change without operations means no others up to its LSN.
     pub(crate) async fn next_or_progress(&mut self) -> Result<Option<Change>> {
         self.events().next().await.transpose()
     }
@@ -307,11 +307,11 @@ impl Client {
         self.watch(from_lsn, prefix, until.unwrap_or(0)).await
     }
 
-    /// [`Client::watch_with`] with numbers. If `from_lsn` is 0, the watch starts with the next change. If `to_lsn` is 0, it
-    /// does not end.
+    /// Like [`Client::watch_with`], with plain arguments. If `from_lsn` is 0, the watch starts with the next change. If
+    /// `to_lsn` is 0, it does not end.
     ///
     /// # Errors
-    /// The same.
+    /// The same as [`Client::watch_with`].
     pub async fn watch(&self, from_lsn: u64, prefix: impl Into<Vec<u8>>, to_lsn: u64) -> Result<Changes> {
         Ok(Changes::new(Some(self.watcher(from_lsn, prefix.into(), to_lsn).await?)))
     }

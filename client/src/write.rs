@@ -206,7 +206,7 @@ impl Client {
         self.write_until(write, self.end()).await
     }
 
-    /// The same for a call that times out at `end`.
+    /// Executes a write that times out at `end`. Also returns the numbers of the rewrites that were skipped.
     pub(crate) async fn write_until(&self, mut write: Write, end: Instant) -> Result<(Written, Vec<usize>)> {
         let session = self.sessions().take();
         (write.request.session, write.request.sequence) = (session.id, session.sequence);

@@ -301,7 +301,6 @@ impl Batch {
         Self { ops: ops.to_vec(), count: raw_ops(ops).count(), ranges }
     }
 
-    /// Whether an operation deletes a range.
     pub(crate) const fn deletes_ranges(&self) -> bool {
         self.ranges
     }

@@ -15,7 +15,7 @@ pub const PROMISE: &str = "PROMISE";
 pub const STANDBY: &str = "STANDBY";
 /// Marks the working directory of a restore.
 pub const RESTORING: &str = "restoring";
-/// In `tables`: the list of those that are still in a repository.
+/// The file in `tables` that lists the tables that are still in a repository.
 pub const REMOTE: &str = "REMOTE";
 /// The directory for temporary checkpoints. Each start empties it, because their links would keep old tables forever.
 pub const SCRATCH_DIR: &str = "seeds";
@@ -24,7 +24,6 @@ pub(crate) const CREATING: &str = "CREATING";
 /// Names that do not count as data: a directory that some file systems create, and the remains of a failed first start.
 pub const NOT_DATA: &[&str] = &["lost+found", NODE_LOCK, "LOCK", "PROMISE.tmp", "audit.jsonl"];
 
-/// Locks the file `name` in a data directory.
 pub(crate) fn lock(env: &Env, dir: &Path, name: &str) -> Result<Box<dyn LockGuard>> {
     let path = dir.join(name);
     env.fs.lock(&path).map_err(|e| {

@@ -153,7 +153,7 @@ pub enum Error {
     Format {
         /// The file.
         path: PathBuf,
-        /// Its format.
+        /// The format of the file.
         found: u32,
         /// The newest supported format.
         known: u32,
@@ -201,7 +201,6 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// Formats a number of bytes.
 pub(crate) fn bytes(n: u64) -> String {
     if n < 1 << 20 { format!("{:.1} KiB", n as f64 / 1024.0) } else { format!("{:.1} MiB", n as f64 / 1_048_576.0) }
 }
@@ -285,7 +284,7 @@ impl Error {
         matches!(self, Error::DiskFull { kept_back: Some(_), .. })
     }
 
-    /// Damage at a certain place.
+    /// Creates the error for damage at `offset` of a file.
     pub fn corruption(path: &Path, offset: u64, lsn: Option<Lsn>, what: impl Into<String>) -> Self {
         Error::Corruption { path: path.to_owned(), offset, lsn, what: what.into() }
     }

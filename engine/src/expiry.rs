@@ -64,10 +64,10 @@ pub fn indexed_key(entry: &Entry) -> Result<Vec<u8>> {
     Ok([start, Value::decode(&entry.envelope)?.data].concat())
 }
 
-/// Adds to the batch that deletes an expired key. It gets the key and the metadata of its value.
+/// A hook that adds to the batch that deletes an expired key. It gets the key and the metadata of its value.
 pub type OnExpiry = dyn Fn(&mut Batch, &[u8], &[u8]) -> Result<()>;
 
-/// How far the index has been read.
+/// Deletes expired keys, and remembers how far it has scanned their index.
 #[derive(Debug, Default)]
 pub struct Expiry {
     /// The index key at which the next scan starts.

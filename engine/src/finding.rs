@@ -57,7 +57,6 @@ impl Finding {
         }
     }
 
-    /// Returns the name of the file, without its directory.
     pub(crate) fn file_name(&self) -> String {
         self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
@@ -73,7 +72,6 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The result of one step of a verification.
 #[derive(Debug)]
 pub(crate) enum ScrubStep {
     /// This many bytes were read, and there are more.

@@ -1,4 +1,4 @@
-//! The types that identify a place in the log: `Lsn`, `Epoch`, `CommitTs`, `Chain` and `TimelineId`.
+//! The types that identify a position in the log: `Lsn`, `Epoch`, `CommitTs`, `Chain` and `TimelineId`.
 
 use std::fmt;
 

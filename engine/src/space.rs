@@ -45,7 +45,7 @@ pub enum Room {
 /// The state of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceStats {
-    /// What waits.
+    /// What is waiting for disk space.
     pub room: Room,
     /// Free space in bytes. If the log or the tables are on a separate file system, the lowest value.
     pub free_bytes: u64,
@@ -53,7 +53,6 @@ pub struct SpaceStats {
     pub refusals: u64,
 }
 
-/// The kinds of work that need disk space.
 #[derive(Clone, Copy, Debug)]
 enum SpaceUse {
     Merge = 0,
@@ -154,7 +153,7 @@ impl SpaceBudget {
         self.free_at(self.place(space_use))
     }
 
-    /// If the free space is unknown, assume that there is enough: writing will report a full disk.
+    /// Returns the free bytes at `dir`. If they are unknown, assumes enough: writing will report a full disk.
     fn free_at(&self, dir: &Path) -> u64 {
         self.fs.free_bytes(dir).or_else(|_| self.fs.free_bytes(&self.dir)).unwrap_or(u64::MAX)
     }
@@ -169,7 +168,7 @@ impl SpaceBudget {
         }
     }
 
-    /// Refuses `work` unless `needed` bytes are free.
+    /// Refuses `space_use` unless `needed` bytes are free.
     fn ask(&self, space_use: SpaceUse, needed: u64) -> Result<()> {
         let free = self.free(space_use);
         if free >= needed || planted(Bug::IgnoreReserve) {
@@ -215,7 +214,6 @@ impl SpaceBudget {
         (self.reserve_bytes() / SMALL_FILES_PART).max(FLUSH_SLACK_BYTES)
     }
 
-    /// Size of a log segment in bytes.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.segment.load(Ordering::Relaxed)
     }
@@ -239,7 +237,6 @@ impl SpaceBudget {
         bytes + self.reserve_for(data).saturating_sub(self.reserve_for(data.saturating_sub(bytes)))
     }
 
-    /// The largest size of a segment.
     pub(crate) const fn segment_bytes_max(&self) -> u64 {
         self.segment_max
     }

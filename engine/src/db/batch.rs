@@ -74,7 +74,7 @@ pub(super) struct CheckedBatch {
 }
 
 impl CheckedBatch {
-    /// `life` is the present time and the time to live.
+    /// Sets a key. `life` is the current time and the time to live.
     pub(super) fn put(&mut self, key: &[u8], data: &[u8], life: Option<(CommitTs, Duration)>) {
         let micros = |ttl: Duration| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX);
         let expiry = life.map(|(now, ttl)| CommitTs(now.0.saturating_add(micros(ttl)).min(COMMIT_TS_MAX)));

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::{Error, Result};
 
-/// For `mainstay-backup`. It does not keep the database open.
+/// Lets `mainstay-backup` refuse the writes of a database. It does not keep the database open.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct WriteGate {

@@ -12,7 +12,7 @@ use crate::value::Value;
 /// A key with its value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Both in one allocation.
+    /// The key and the value, in one allocation.
     bytes: Vec<u8>,
     key_len: usize,
 }
@@ -80,7 +80,7 @@ impl From<EntryRef<'_>> for Entry {
 pub struct Iter {
     view: View,
     start: Vec<u8>,
-    /// Exclusive. Empty for no end.
+    /// The exclusive end of the range, or empty if it has none.
     end: Vec<u8>,
     /// Each scan starts when its end is first used.
     front: Option<Scan>,

@@ -242,7 +242,7 @@ impl Db {
         synced.and(Arc::into_inner(self.open).map_or(Ok(()), |mut open| open.close()))
     }
 
-    /// The store below, for its statistics and checkpoints.
+    /// Returns the underlying store, for its statistics and checkpoints.
     #[must_use]
     #[inline]
     pub fn store(&self) -> &Store {
@@ -271,7 +271,7 @@ impl Db {
         Arc::clone(&self.open.store)
     }
 
-    /// For `mainstay-backup`: returns what refuses the writes of this database.
+    /// For `mainstay-backup`: returns the gate that can refuse the writes of this database.
     #[doc(hidden)]
     #[must_use]
     pub fn write_gate(&self) -> Arc<WriteGate> {

@@ -12,7 +12,7 @@ use crate::{Env, Error, Result};
 const OPTIONAL: [&str; 6] = ["EVIDENCE", "EVIDENCE.tmp", "DAMAGED", "DAMAGED.tmp", "SCRUB", "SCRUB.tmp"];
 const IDENTITY: &str = "IDENTITY";
 
-/// The caller holds the lock of `dir`. Both stores are closed.
+/// Replaces the store in `dir` with the one in `new`. The caller holds the lock of `dir`. Both stores are closed.
 pub(super) fn replace(env: &Env, dir: &Path, new: &Path) -> Result<()> {
     let fs = &*env.fs;
     let sync = || fs.sync_dir(dir).map_err(|e| Error::failed_sync(dir, e));

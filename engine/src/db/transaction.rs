@@ -136,7 +136,7 @@ impl<'tx> Transaction<'tx> {
     }
 }
 
-/// Returns the entries of an iterator, or why there is none.
+/// Returns the entries of `iter`, or yields its error as the only item.
 fn or_error(iter: Result<super::Iter>) -> impl DoubleEndedIterator<Item = Result<Entry>> {
     let (iter, error) = iter.map_or_else(|e| (None, Some(Err(e))), |iter| (Some(iter), None));
     error.into_iter().chain(iter.into_iter().flatten())

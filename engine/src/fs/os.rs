@@ -30,7 +30,7 @@ pub struct OsFs {
 
 #[derive(Debug, Default)]
 struct Dirs {
-    /// The most recently synced directory is the last one.
+    /// The open directories. The most recently synced one is last.
     open: Vec<Arc<OpenDir>>,
     /// An open file to close when a directory must be opened and the process has too many open files.
     reserve: Option<fs::File>,

@@ -29,7 +29,7 @@ pub(super) struct MappedWindow {
 }
 
 impl MappedWindow {
-    /// Returns `None` if the file system does not support mapped files.
+    /// Maps a range of a file. Returns `None` if the file system does not support mapped files.
     #[expect(unsafe_code, reason = "creating a mapping is unsafe; see the comment inside")]
     pub(super) fn new(file: &fs::File, from: u64, len: usize) -> io::Result<Option<Self>> {
         if !system::SYNCS_MAPPED_PAGES {

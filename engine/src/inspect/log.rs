@@ -35,9 +35,9 @@ pub struct CheckedSegment {
     pub file: LogFile,
     /// Number of valid records that continue the log.
     pub records: u64,
-    /// Position of the last one.
+    /// Position of the last valid record.
     pub end: Position,
-    /// Offset after the last one.
+    /// Offset after the last valid record.
     pub end_offset: u64,
 }
 
@@ -54,7 +54,7 @@ pub struct LogCheck {
     pub cut: Option<Position>,
     /// Saved truncated tails, each with its number of records.
     pub tails: Vec<(CutTailFile, u64)>,
-    /// Damage.
+    /// The damage that was found.
     pub findings: Vec<Finding>,
 }
 

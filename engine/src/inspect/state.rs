@@ -22,7 +22,7 @@ pub struct StateFiles {
     pub identity: Option<Identity>,
     /// Known durable and committed LSN.
     pub evidence: Option<(Lsn, Lsn)>,
-    /// Damage.
+    /// The damage that was found.
     pub findings: Vec<Finding>,
 }
 

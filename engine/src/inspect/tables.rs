@@ -24,7 +24,7 @@ pub struct TablesCheck {
     pub vanished: u64,
     /// Number of table files that the manifest does not name. The next start removes them.
     pub unnamed: u64,
-    /// Damage.
+    /// The damage that was found.
     pub findings: Vec<Finding>,
 }
 

@@ -61,7 +61,6 @@ pub(super) fn torn_len(rest: &[u8], salt: u32) -> usize {
 /// time.
 const FALSE_FRAMES_MAX: usize = 1024;
 
-/// The content of a segment without a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderlessContent {
     /// No record above the end of the log.

@@ -22,13 +22,12 @@ pub(super) const HEADER_BYTES: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame<'a> {
     pub(super) durable: Lsn,
-    /// Empty for a mark.
+    /// The encoded record; empty for a mark.
     pub(super) record: &'a [u8],
     /// Length including the padding.
     pub(super) len: usize,
 }
 
-/// Why the bytes are not a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FrameError {
     /// The frame needs this many bytes.
@@ -37,7 +36,6 @@ pub(super) enum FrameError {
     Bad,
 }
 
-/// Length of the frame for a record of `record_len` bytes.
 pub(super) const fn frame_len(record_len: usize) -> usize {
     HEADER_BYTES + record_len.next_multiple_of(8)
 }

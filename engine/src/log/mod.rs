@@ -4,8 +4,8 @@
 //! A record is durable only after its sync, and a failed write or sync stops the log for good. What a record means
 //! and when it is committed is up to the caller.
 //!
-//! Lock order: `releasing`, group leadership (`gate`), `head`, `prepare`, `segments`, then `tail` or the slots. Only
-//! the group leadership is held during the I/O of a commit.
+//! Lock order: `releasing`, group leadership (`gate`), `head`, `preparation`, `segments`, then `tail` or the slots.
+//! Only the group leadership is held during the I/O of a commit.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,7 @@ struct SharedLog {
     flush_due_bytes: u64,
     head: Mutex<LogHead>,
     preparation: Mutex<SegmentPreparation>,
-    /// Oldest first; never empty. The last one takes the appends.
+    /// The segments in use, oldest first; never empty. The last one takes the appends.
     segments: Mutex<VecDeque<Arc<Segment>>>,
     tail: Mutex<TailCache>,
     gate: GroupCommitGate,
@@ -108,8 +108,8 @@ struct SharedLog {
     stopped: OnceLock<String>,
 }
 
-/// Ignores poisoning: no operation under these locks can be observed half-done, and a panic while writing ends the
-/// process.
+/// Locks a mutex and ignores poisoning: no operation under these locks can be observed half-done, and a panic while
+/// writing ends the process.
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -374,7 +374,7 @@ impl Log {
         self.cut_above(lsn, committed, false)
     }
 
-    /// [`Log::truncate_above`]. `acknowledged`: clients may have been told that the records were written.
+    /// Like [`Log::truncate_above`]. `acknowledged` means that clients may have been told that the writes succeeded.
     pub(crate) fn cut_above(&self, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
         self.shared.truncate_above(lsn, committed, acknowledged)
     }
@@ -562,7 +562,7 @@ impl SharedLog {
         self.stop(error.to_string())
     }
 
-    /// [`SharedLog::fatal`] with a text.
+    /// Stops the log like [`SharedLog::fatal`], with a message instead of an error.
     fn stop(&self, why: String) -> Error {
         if self.stopped.set(why.clone()).is_ok() {
             (self.env.fatal)(&why);

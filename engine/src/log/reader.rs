@@ -165,7 +165,6 @@ impl Reader {
     }
 }
 
-/// A cursor over the frames in the segment files.
 #[derive(Debug)]
 pub(super) struct FrameCursor {
     shared: Arc<SharedLog>,
@@ -180,7 +179,6 @@ pub(super) struct FrameCursor {
     peeked: PeekedRecord,
 }
 
-/// The record returned by the last `peek`.
 #[derive(Clone, Copy, Debug, Default)]
 struct PeekedRecord {
     lsn: Lsn,
@@ -279,7 +277,7 @@ impl FrameCursor {
         Ok(true)
     }
 
-    /// Every error of a read passes through here.
+    /// Reports damage to the suspect files, and returns the error. Every read error passes through here.
     fn report(&self, error: Error) -> Error {
         match self.shared.suspects.get() {
             Some(suspects) => suspects.report(error),

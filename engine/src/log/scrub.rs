@@ -23,7 +23,6 @@ enum End {
     Open { durable: Lsn, cuts: u64 },
 }
 
-/// The check of one segment.
 #[derive(Debug)]
 pub(crate) struct SegmentScrub {
     shared: Arc<SharedLog>,
@@ -41,17 +40,14 @@ impl SegmentScrub {
         Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, seq, bytes, end, walk: None }
     }
 
-    /// The segment's sequence number.
     pub(crate) const fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// The segment's file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its length in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }

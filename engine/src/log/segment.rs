@@ -37,7 +37,6 @@ const MAGIC: [u8; 8] = *b"mainstl\n";
 const VERSION: u32 = 1;
 pub(super) const HEADER_LEN: usize = 88;
 
-/// The content of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) seq: u64,
@@ -48,7 +47,6 @@ pub(super) struct Header {
     pub(super) base: Position,
 }
 
-/// The result of decoding a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DecodedHeader {
     Header(Header),
@@ -162,7 +160,6 @@ pub(super) struct BlankSegment {
     step: PreparationStep,
 }
 
-/// The next step of the preparation.
 #[derive(Debug)]
 enum PreparationStep {
     /// Write zeros from this offset on.
@@ -245,7 +242,6 @@ impl BlankSegment {
     }
 }
 
-/// A segment of the log.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) seq: u64,

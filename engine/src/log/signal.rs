@@ -6,17 +6,16 @@
 #[derive(Debug, Default)]
 pub(super) struct Signal(crate::system::Futex);
 
-/// The state of a signal at some moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SignalGeneration(u32);
 
 impl Signal {
-    /// Returns the current state. Take it before checking the condition to wait for.
+    /// Returns the current generation. Take it before checking the condition to wait for.
     pub(super) fn generation(&self) -> SignalGeneration {
         SignalGeneration(self.0.value())
     }
 
-    /// Waits for a wake-up after `seen` was taken. Returns at once if there was one already.
+    /// Waits for a wake-up after `generation` was taken. Returns at once if there was one already.
     pub(super) fn wait(&self, generation: SignalGeneration) {
         self.0.wait(generation.0);
     }

@@ -1,4 +1,4 @@
-//! Writes frames to the segment files in the fastest of three ways: small pieces through a memory-mapped window,
+//! Writes frames to the segment files in the fastest of three ways: small slices through a memory-mapped window,
 //! synced groups with direct I/O, and everything else with ordinary writes.
 //!
 //! The sink remembers which segment has unsynced data. The writer is responsible for the order of writes and syncs.
@@ -15,7 +15,7 @@ use crate::fs::{Blocks, DIRECT_BYTES, File, read_exact_at};
 
 /// Size of a window, in bytes. Mapping one costs about as much as forty write calls.
 const WINDOW_BYTES: u64 = 256 << 10;
-/// Pieces of this size and larger use an ordinary write, because copying dominates their cost.
+/// Slices of this size and larger use an ordinary write, because copying dominates their cost.
 const LARGE: usize = 16 << 10;
 /// Larger groups use ordinary writes, to keep the buffer for direct I/O small.
 const DIRECT_MAX: usize = 512 << 10;
@@ -28,7 +28,6 @@ pub(super) struct SegmentSink {
     /// The segment with written but unsynced data.
     unsynced: Option<Arc<Segment>>,
     window: Option<MappedRange>,
-    /// Prepares the next window.
     premapper: Arc<WindowPremapper>,
     /// Set after mapping was not possible, so that it is not tried again.
     no_windows: bool,
@@ -39,12 +38,11 @@ pub(super) struct SegmentSink {
     synced_groups: u32,
 }
 
-/// Bytes to be written to a segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteSlice<'a> {
     pub(super) segment: &'a Arc<Segment>,
     pub(super) bytes: &'a [u8],
-    /// Length of the frames; the zeros after them are overwritten by the next piece.
+    /// Length of the frames; the zeros after them are overwritten by the next slice.
     pub(super) len: usize,
     pub(super) offset: u64,
 }
@@ -65,7 +63,7 @@ impl SegmentSink {
         Self { premapper: Arc::clone(premapper), ..Self::default() }
     }
 
-    /// Writes a piece. `sync` is set for the last piece of a group that must be synced. Returns whether the group is
+    /// Writes a slice. `sync` is set for the last slice of a group that must be synced. Returns whether the group is
     /// durable already.
     pub(super) fn write(&mut self, env: &Env, slice: &WriteSlice<'_>, sync: bool) -> io::Result<bool> {
         let WriteSlice { segment, bytes, offset, .. } = *slice;
@@ -89,7 +87,7 @@ impl SegmentSink {
         Ok(false)
     }
 
-    /// Returns false if no window is available.
+    /// Writes through a mapped window. Returns false if no window is available.
     fn write_mapped(&mut self, segment: &Arc<Segment>, bytes: &[u8], offset: u64) -> io::Result<bool> {
         let end = offset + bytes.len() as u64;
         if !self.window.as_ref().is_some_and(|w| w.holds(segment, offset, end))
@@ -119,7 +117,7 @@ impl SegmentSink {
             self.premapper.clear();
             return Ok(false);
         };
-        // The next piece may start this far before the end of the current window.
+        // The next slice may start this far before the end of the current window.
         let from = window.to().saturating_sub(LARGE as u64);
         let to = (window.to() + WINDOW_BYTES).min(segment.bytes);
         if to > window.to() {

@@ -167,7 +167,7 @@ impl SharedLog {
         Ok(removed)
     }
 
-    /// See [`Log::remove_spares`](super::Log::remove_spares).
+    /// Deletes the released segments kept for reuse, and returns their number.
     pub(super) fn remove_spares(&self) -> Result<usize> {
         self.check_stopped()?;
         let mut preparation = lock(&self.preparation);

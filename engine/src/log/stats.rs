@@ -79,7 +79,6 @@ impl BufferUsage {
 }
 
 impl GroupMemoryGuard<'_> {
-    /// Adds memory to the group.
     pub(super) fn grows(&self, bytes: usize) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }

@@ -53,9 +53,8 @@ enum TailSlice {
     Copied(Vec<u8>),
 }
 
-/// The result of [`TailCache::read`].
 pub(super) enum TailRead {
-    /// The records are in a file and no longer here.
+    /// The records are in a file and no longer in the cache.
     Elsewhere,
     /// There are no records in the range.
     Nothing,
@@ -102,7 +101,7 @@ pub(super) struct TailCache {
     bytes_max: usize,
     /// Whether there has been a reader.
     read: bool,
-    /// All records above this LSN are here.
+    /// All records above this LSN are in the cache.
     floor: Lsn,
     last: Lsn,
     /// The new end of the log after each truncation, in order.

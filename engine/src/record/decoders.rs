@@ -6,7 +6,6 @@ use crate::decoder::{Decoder, twice};
 use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use crate::value::Value;
 
-/// Returns the decoders of this module.
 pub(crate) fn decoders() -> Vec<Decoder> {
     vec![
         Decoder::new("record", record, record_seeds),

@@ -33,21 +33,21 @@ impl Reading {
         Self { time: Duration::from_micros(time.0), at }
     }
 
-    /// The time at a later moment.
+    /// Extrapolates the time to the monotonic reading `at`.
     fn later(&self, at: Duration) -> Duration {
         self.time.saturating_add(at.saturating_sub(self.at))
     }
 }
 
-/// All moments (`at`) are readings of the monotonic clock.
+/// The time of the cluster as this node knows it. All moments (`at`) are readings of the monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct ClusterClock {
     /// `None` while the time of the cluster is not known.
     now: Option<Reading>,
     target: Option<Reading>,
-    /// Whether the target came from outside, and not from the own wall clock.
+    /// Whether the target came from outside, and not from this node's wall clock.
     is_steered: bool,
-    /// Whether the clock is never behind the own wall clock.
+    /// Whether the clock is never behind this node's wall clock.
     follows_wall: bool,
     /// Whether the clock runs slow until it has reached its target.
     is_slowed: bool,
@@ -56,7 +56,7 @@ pub(super) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Whether the target is the own wall clock, and must be read again.
+    /// Whether the target is this node's wall clock, and must be read again.
     fn needs_wall(&self, at: Duration) -> bool {
         !self.is_steered && self.target.is_none_or(|t| at.saturating_sub(t.at) >= WALL_PERIOD)
     }
@@ -72,7 +72,7 @@ impl ClusterClock {
         self.now = Some(Reading::new(time, at));
     }
 
-    /// The cluster has reached this time. It may have done so a while ago.
+    /// Records that the cluster has reached this time. It may have done so a while ago.
     fn reached(&mut self, time: CommitTs, at: Duration) {
         if self.read(at).is_none_or(|now| now < time) {
             self.set(time, at);

@@ -67,7 +67,7 @@ impl KnownWatermarks {
         Ok(fs::write_atomic(&*env.fs, dir, NAME, &self.encode())?)
     }
 
-    /// Reads the file. A missing or damaged file counts as zero: the evidence only makes recovery stricter.
+    /// Reads `EVIDENCE`. A missing or damaged file counts as zero: the evidence only makes recovery stricter.
     pub(super) fn read(env: &Env, dir: &Path) -> Result<Self> {
         let path = dir.join(NAME);
         match fs::read_file(&*env.fs, &path, 4096) {

@@ -10,7 +10,7 @@ use crate::exec::Progress;
 const RELEASED_SEGMENTS_MAX: usize = 16;
 
 impl Store {
-    /// Does one bounded piece of all background work, for a store without background threads: flush, compaction,
+    /// Does one bounded step of all background work, for a store without background threads: flush, compaction,
     /// preparing and releasing log segments, checking files in which a read has met damage.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Store {
         prepared
     }
 
-    /// Does one bounded piece of the compaction that is due.
+    /// Does one bounded step of the compaction that is due.
     pub(super) fn compact_step(&self) -> Result<Progress> {
         let progress = self.tree.compact_step()?;
         let given = self.log.spare_bytes();

@@ -49,31 +49,31 @@ pub struct ScrubStats {
     pub running: bool,
     /// Files read completely in the current or last pass.
     pub files_done: u64,
-    /// Files of that pass that were deleted or replaced before they could be read. Their replacements are part of the
-    /// next pass.
+    /// Files of the current or last pass that were deleted or replaced before they could be read. Their replacements
+    /// are part of the next pass.
     pub files_gone: u64,
-    /// Number of files in that pass.
+    /// Number of files in the current or last pass.
     pub files_total: u64,
     /// Bytes of the files done or gone, plus the progress within the current file.
     pub bytes_done: u64,
-    /// Total bytes of the files in that pass.
+    /// Total bytes of the files in the current or last pass.
     pub bytes_total: u64,
     /// Completed passes, including those that could not read some files.
     pub passes: u64,
     /// Wall-clock time at which the last pass ended that could read every file; zero before the first. Survives a restart.
     pub last_whole_at: CommitTs,
-    /// Durable LSN when that pass started.
+    /// Durable LSN at the start of the last pass that could read every file.
     pub last_whole_lsn: Lsn,
     /// Files with known damage that have not been repaired, deleted or read successfully since.
     pub damaged_files: u64,
-    /// Files of that pass that could not be read for a reason other than damage. The next pass tries them again.
+    /// Files that the current or last pass could not read, for a reason other than damage. The next pass retries them.
     pub unread_files: u64,
 }
 
 /// A completed pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPass {
-    /// The statistics at its end.
+    /// The statistics at the end of the pass.
     pub stats: ScrubStats,
     /// Why some files could not be read (the first few).
     pub unread: Vec<String>,
@@ -459,7 +459,7 @@ pub(super) struct Scrubber {
     rate: u64,
     interval: Duration,
     next_pass: Duration,
-    /// When the bytes read so far are paid off at that rate.
+    /// The earliest time of the next read that stays within the rate.
     not_before: Duration,
 }
 

@@ -19,7 +19,7 @@ use crate::lsn::{CommitTs, Lsn};
 const NAME: &str = "SCRUB";
 const MAGIC: [u8; 8] = *b"msscrub\x01";
 
-/// The place of a file in the order of a pass. Log segments come first, because they are deleted sooner than tables.
+/// The position of a file in the order of a pass. Log segments come first, because they are deleted sooner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileKey {
     /// The sequence number of a segment.
@@ -35,11 +35,11 @@ pub(super) struct ResumePoint {
     pub(super) after: FileKey,
     /// Durable LSN when the pass started.
     pub(super) lsn: Lsn,
-    /// Number of those files that it could not read.
+    /// Number of files up to `after` that the pass could not read.
     pub(super) unread_files: u64,
 }
 
-/// The content of the file.
+/// The content of the file `SCRUB`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ScrubProgress {
     pub(super) last_whole_at: CommitTs,

@@ -13,7 +13,7 @@ use crate::tree::TreeStats;
 pub struct SubmitStats {
     /// Number of writes.
     pub outstanding: u64,
-    /// Bytes of their batches. This memory is part of the log's buffers and tail.
+    /// Bytes of the outstanding batches. This memory is part of the log's buffers and tail.
     pub batch_bytes: u64,
     /// Additional memory for the bookkeeping, in bytes.
     pub memory_bytes: u64,

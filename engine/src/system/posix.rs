@@ -12,13 +12,13 @@ use rustix::time::ClockId;
 pub(crate) const CLOCK: ClockId = ClockId::Monotonic;
 pub(crate) const DATA_LOSS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 pub(crate) const DIRECT_WRITES: Option<OFlags> = None;
-/// POSIX promises that only for `msync`, so the log uses normal writes \[I3\].
+/// POSIX syncs mapped pages only with `msync`, so the log uses normal writes \[I3\].
 pub(crate) const SYNCS_MAPPED_PAGES: bool = false;
 
 /// Does nothing, because the niceness would apply to the whole process.
 pub(crate) fn lower_priority(_: i32) {}
 
-/// POSIX cannot tell whether a read would wait.
+/// Returns false, because POSIX cannot tell whether a read would wait.
 pub(crate) fn read_cached_at(_: &File, _: &mut [u8], _: u64) -> bool {
     false
 }

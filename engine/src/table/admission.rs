@@ -11,16 +11,15 @@ const REMEMBERED: usize = 2;
 /// One in this many misses checks whether the cache is full.
 const ASKED: u64 = 256;
 
-/// The fingerprints of missed blocks.
 #[derive(Debug)]
 pub(super) struct CacheAdmissionFilter {
-    /// Zero means that the slot is empty. The number of slots is a power of two.
+    /// The fingerprints of missed blocks, or zero in an empty slot. The number of slots is a power of two.
     missed: Box<[AtomicU32]>,
     full: AtomicBool,
 }
 
 impl CacheAdmissionFilter {
-    /// Creates the fingerprints for a cache of about this many blocks.
+    /// Creates a filter for a cache of about this many blocks.
     pub(super) fn new(blocks: usize) -> Self {
         Self { missed: (0..slots(blocks)).map(|_| AtomicU32::new(0)).collect(), full: AtomicBool::new(false) }
     }

@@ -47,7 +47,6 @@ pub(crate) fn head_of(tail: &[u8]) -> u64 {
     tail.iter().enumerate().fold(0, |head, (n, byte)| head | u64::from(*byte) << (56 - 8 * n))
 }
 
-/// A data block.
 #[derive(Debug)]
 pub(crate) struct Block {
     raw: Vec<u8>,

@@ -24,12 +24,11 @@ use super::superseded::SupersededVersion;
 use super::times::CommitTimestamps;
 use super::{EntryRef, RangeDelete, TableFile, table_name};
 
-/// All writes except the last one are multiples of this size, in bytes. Both BLAKE3 and the page cache are faster with aligned pieces.
+/// All writes but the last are multiples of this size, because BLAKE3 and the page cache are faster when aligned.
 const WRITE_BYTES: usize = 256 * 1024;
 /// Maximum size of a block in bytes, before its last entry.
 const BLOCK_BYTES_CAP: usize = 1 << 20;
 
-/// An error of [`TableBuilder::finish`].
 #[derive(Debug)]
 pub(crate) enum BuildError {
     /// The table could not be written. Its file was removed.
@@ -44,7 +43,6 @@ impl From<Error> for BuildError {
     }
 }
 
-/// Builds one table file.
 #[derive(Debug)]
 pub(crate) struct TableBuilder {
     fs: Arc<dyn Fs>,
@@ -139,7 +137,6 @@ impl TableBuilder {
         added
     }
 
-    /// Returns the last added key.
     pub(crate) fn last_key(&self) -> &[u8] {
         &self.last_key
     }

@@ -102,7 +102,7 @@ impl Options {
     }
 }
 
-/// The division of memory, in bytes.
+/// The memory for blocks, indexes and filters, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct MemorySplit {
     all: u64,
@@ -115,7 +115,6 @@ struct MemorySplit {
     unused: u32,
 }
 
-/// The block cache of a tree.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     blocks: Cache<CacheKey, Arc<Block>, ByteWeigher, BuildHasherDefault<CacheKeyHasher>>,

@@ -24,10 +24,9 @@ use super::{EntryRef, KeyBounds, held};
 /// Number of blocks to look up at once in an index that is not pinned: at first, and at most.
 const LOOKUP_FIRST: usize = 8;
 const LOOKUP_MOST: usize = 128;
-/// The same for cursors that bypass the cache. There are few of them, and each reads its whole table.
+/// Blocks to look up at once for cursors that bypass the cache. There are few, and each reads its whole table.
 const LOOKUP_BYPASS: usize = 4096;
 
-/// A block to read.
 #[derive(Clone, Copy, Debug)]
 struct BlockStep {
     number: usize,
@@ -57,7 +56,7 @@ pub(crate) struct TableCursor {
     /// Blocks that were looked up in an unpinned index. The next one is the last element.
     ahead: Vec<BlockStep>,
     lookup_count: usize,
-    /// `None` also after [`TableCursor::unload`].
+    /// The current block. It is also `None` after [`TableCursor::unload`].
     block: Option<Arc<Block>>,
     place: BlockHandle,
     /// The size of the current block in memory if it has a single entry, as the block of a large value does. Otherwise 0.

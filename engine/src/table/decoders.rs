@@ -31,7 +31,6 @@ use crate::value::Value;
 const ID: u128 = 7;
 const DIR: &str = "/tables";
 
-/// Returns the decoders of this module.
 pub(crate) fn decoders() -> Vec<Decoder> {
     vec![
         Decoder::new("table_file", file, file_seeds),

@@ -36,7 +36,6 @@ impl FilterProbe {
 #[repr(align(64))]
 struct Line([u64; WORDS]);
 
-/// A Bloom filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Filter {
     blocks: Vec<Line>,

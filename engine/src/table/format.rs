@@ -24,9 +24,7 @@ use super::last_buffer;
 /// The format version that this program reads and writes.
 pub(crate) const VERSION: u32 = 4;
 const MAGIC: u64 = u64::from_le_bytes(*b"MSTABLE\x01");
-/// Size of a block frame in bytes.
 pub(super) const FRAME_BYTES: usize = 20;
-/// Size of the footer in bytes.
 pub(super) const FOOTER_BYTES: usize = 48;
 /// Maximum size of an uncompressed block. It can hold an entry of maximum size.
 pub(super) const RAW_BYTES_MAX: usize = BATCH_BYTES_MAX;
@@ -35,7 +33,6 @@ const SECTION_PART_BYTES: usize = 256 * 1024;
 const CODEC_RAW: u8 = 0;
 const CODEC_LZ4: u8 = 1;
 
-/// What a block contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum BlockKind {
@@ -276,11 +273,10 @@ pub(super) struct Footer {
     pub(super) properties: BlockHandle,
 }
 
-/// Why a footer was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FooterError {
     Malformed(Malformed),
-    /// It is undamaged, but has this other format version.
+    /// The footer is undamaged, but has this other format version.
     Version(u32),
 }
 

@@ -15,12 +15,11 @@ const BYTES_MAX: usize = 64 << 20;
 /// Bytes that were read from table files ahead of their use, possibly by several threads at once. Unlike a cache, this never loses any.
 #[derive(Debug, Default)]
 pub struct Prefetch {
-    /// By file and offset.
+    /// The bytes that were read, by file and offset.
     files: HashMap<PathBuf, HashMap<u64, Vec<u8>>>,
     bytes: usize,
 }
 
-/// The bytes that a transaction has read from files.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionReadCache {
     kept: Prefetch,
@@ -79,7 +78,7 @@ impl Prefetch {
     }
 }
 
-/// Takes the reads back from the thread, even after a panic. Otherwise its next reads would be refused.
+/// Takes the cache back from the thread, even after a panic. Otherwise the thread's next reads would be refused.
 struct ReadCacheGuard<'a>(&'a mut TransactionReadCache);
 
 impl Drop for ReadCacheGuard<'_> {

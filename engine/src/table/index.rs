@@ -83,7 +83,6 @@ impl Offsets {
     }
 }
 
-/// A decoded index.
 #[derive(Debug)]
 pub(super) struct Index {
     shared: Vec<u8>,

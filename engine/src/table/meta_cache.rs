@@ -106,7 +106,6 @@ impl Weighter<CacheKey, AnyMetaBlock> for ByteWeigher {
     }
 }
 
-/// Access to a meta block.
 #[derive(Debug)]
 pub(super) enum MetaBlockRef<'a, P> {
     Pinned(&'a P),
@@ -129,12 +128,11 @@ impl<P> Deref for MetaBlockRef<'_, P> {
 pub(super) struct MetaCache {
     cache: Cache<CacheKey, AnyMetaBlock, ByteWeigher, BuildHasherDefault<CacheKeyHasher>>,
     pinned: AtomicU64,
-    /// `None` for tables that are read once outside of a tree. Then all meta blocks are pinned.
+    /// The limits for pinning. `None` for tables that are read once outside of a tree: all meta blocks are pinned.
     bounds: Option<PinLimits>,
     used: AtomicBool,
 }
 
-/// Limits of the pinned memory.
 #[derive(Clone, Copy, Debug)]
 struct PinLimits {
     /// Maximum of pinned memory in bytes.

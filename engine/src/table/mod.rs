@@ -156,7 +156,6 @@ enum FoundValue {
 }
 
 impl FoundVersion {
-    /// Creates a hit with a copy of the value.
     pub(crate) fn copied(lsn: Lsn, value: Option<&[u8]>) -> Self {
         Self { lsn, value: value.map_or(FoundValue::Deleted, |v| FoundValue::Copied(v.to_vec())) }
     }

@@ -19,7 +19,6 @@ const SINGLE: u32 = 2;
 /// Number of blocks in the first read-ahead of a scan.
 const FIRST_BLOCKS: u64 = 4;
 
-/// The memory that a scan has reserved.
 #[derive(Debug)]
 struct MemoryReservation {
     cache: Arc<BlockCache>,

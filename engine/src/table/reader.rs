@@ -77,7 +77,6 @@ impl Drop for SharedPath {
     }
 }
 
-/// An open table.
 #[derive(Debug)]
 pub(crate) struct Table {
     // Closed first, so that the removal of an obsolete file frees its space.
@@ -97,7 +96,7 @@ pub(crate) struct Table {
     bottom: AtomicBool,
     /// Whether a table of the deepest level is read without its filter. Set when the filter is first needed.
     unfiltered: OnceLock<bool>,
-    /// Sorted by LSN.
+    /// The range deletes, sorted by LSN.
     ranges: Arc<[RangeDelete]>,
     /// Number of steps that scans have wasted on deleted keys in this table.
     wasted_steps: AtomicU64,
@@ -394,7 +393,7 @@ impl Table {
         &self.cache
     }
 
-    /// As [`Table::block`], for a point read.
+    /// Like [`Table::block`], but adds the cache hit or miss to the `counts` of a point read.
     fn block_for_get(&self, at: BlockHandle, counts: &mut GetCounts) -> Result<Arc<Block>> {
         if let Some(block) = self.cache.get_uncounted(self.number, at.offset) {
             counts.hits += 1;
@@ -577,7 +576,7 @@ struct RawTable<'a> {
 }
 
 impl RawTable<'_> {
-    /// Every error of a read passes through here.
+    /// Reports damage to the suspect files, and returns the error. Every read error passes through here.
     #[cold]
     fn report(&self, error: Error) -> Error {
         match self.suspects {

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// What to count.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadEvent {
     /// A block for something other than a point read was in the cache.
@@ -59,7 +58,7 @@ pub(crate) struct GetCounts {
     pub(super) false_positives: u64,
 }
 
-/// The sums of all copies.
+/// The read counters, summed over all threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReadCounts {
     /// Number of point reads, of the indexes that they searched and of the data blocks that they read.

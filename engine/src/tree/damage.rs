@@ -49,12 +49,11 @@ impl DamagedTables {
         lock(&self.0).keys().copied().collect()
     }
 
-    /// Returns the errors by table id.
     pub(super) fn all(&self) -> BTreeMap<u128, String> {
         lock(&self.0).clone()
     }
 
-    /// Removes a table that is intact again.
+    /// Clears the damage entry of a table that is intact again.
     pub(super) fn forget(&self, id: u128) {
         lock(&self.0).remove(&id);
     }
@@ -93,7 +92,6 @@ impl Tree {
         lock(&self.damaged.0).values().cloned().collect()
     }
 
-    /// Returns the ids of the damaged tables.
     pub(crate) fn damaged_ids(&self) -> BTreeSet<u128> {
         self.damaged.ids()
     }
@@ -110,7 +108,7 @@ impl Tree {
         }
     }
 
-    /// Removes a table that a scrub found intact.
+    /// Clears the damage entry of a table that a scrub found intact.
     pub(crate) fn forget_damage(&self, id: u128) {
         self.damaged.forget(id);
     }
@@ -138,7 +136,7 @@ impl Tree {
         true
     }
 
-    /// Removes tables that the tree no longer has.
+    /// Clears the damage entries of tables that the tree no longer has.
     pub(super) fn forget_gone_damage(&self) {
         let mut damaged = lock(&self.damaged.0);
         if !damaged.is_empty() {

@@ -13,7 +13,6 @@ use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use crate::record::TimelineStart;
 use crate::table::TableFile;
 
-/// Returns the decoders of this module.
 pub(crate) fn decoders() -> Vec<Decoder> {
     vec![
         Decoder::new("manifest_edit", edit, edit_seeds),

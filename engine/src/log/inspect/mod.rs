@@ -64,7 +64,7 @@ pub struct LogFile {
     pub path: PathBuf,
     /// Sequence number in the file name.
     pub sequence: u64,
-    /// Its length in bytes.
+    /// Length of the file in bytes.
     pub bytes: u64,
     /// State according to the header.
     pub state: SegmentState,
@@ -121,7 +121,7 @@ pub fn log_files(fs: &dyn Fs, log_dir: &Path) -> Result<Vec<LogFile>> {
     Ok(out)
 }
 
-/// A buffered file. Memory use is bounded by the largest range requested.
+/// A file reader whose memory use is bounded by the largest range requested.
 #[derive(Debug)]
 pub(super) struct BufferedFile {
     file: Arc<dyn File>,

@@ -1,4 +1,4 @@
-//! Reads the lost records under `diverged/`, and the intent of a cut in progress.
+//! Reads the lost records under `diverged/`, and the intent of a truncation in progress.
 
 use std::path::{Path, PathBuf};
 
@@ -10,17 +10,15 @@ use crate::fs::{Fs, read_file};
 use crate::lsn::{Chain, Epoch, Lsn, Position};
 use crate::record::{HEADER_BYTES, RECORD_BYTES_MAX, Record, RecordError};
 
-/// The content of the intent file.
+/// The content of `log/cut`, which records a truncation in progress.
 pub(crate) enum IntentContent {
     /// No truncation is in progress.
     None,
     /// The new end of the log, and the chain hash of the first truncated record.
     Cut(Position, Chain),
-    /// The file is damaged.
     Damaged(Finding),
 }
 
-/// Reads the intent file `log/cut`.
 pub(crate) fn read_cut_intent(fs: &dyn Fs, log_dir: &Path) -> Result<IntentContent> {
     let path = log_dir.join(INTENT);
     match read_file(fs, &path, 4096) {
@@ -46,7 +44,7 @@ pub struct CutTailFile {
     pub to: Lsn,
     /// Whether the records may have been acknowledged as committed.
     pub committed: bool,
-    /// Its length in bytes.
+    /// Length of the file in bytes.
     pub bytes: u64,
 }
 
@@ -74,7 +72,7 @@ impl CutTailFile {
         self.check_each(fs, |_| ())
     }
 
-    /// [`CutTailFile::check`] that shows each record to `see`.
+    /// Like [`CutTailFile::check`], and also passes each record to `see`.
     ///
     /// # Errors
     /// `Io`.

@@ -30,11 +30,11 @@ pub struct Unfinished {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InvalidFrame {
     pub(crate) offset: u64,
-    /// What is wrong there; `None` if there is no frame at all.
+    /// What is wrong at `offset`; `None` if there is no frame at all.
     pub(crate) what: Option<String>,
 }
 
-/// The check of one segment.
+/// Verifies the frames of one segment, step by step.
 #[derive(Debug)]
 pub(crate) struct SegmentWalk {
     reader: SegmentReader,
@@ -91,7 +91,6 @@ impl SegmentWalk {
         Ok(Some(self.reader.offset() - from))
     }
 
-    /// Where the valid frames end, and why.
     pub(crate) fn invalid_frame(&self) -> InvalidFrame {
         self.invalid_frame.clone().unwrap_or(InvalidFrame { offset: self.reader.offset(), what: None })
     }

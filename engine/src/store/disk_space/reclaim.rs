@@ -25,7 +25,7 @@ impl Store {
         self.tree.dropped_history()
     }
 
-    /// Does one bounded piece of the work that frees the space of values older than the history window. A store without
+    /// Does one bounded step of the work that frees the space of values older than the history window. A store without
     /// background threads calls this after [`Store::maintain_step`], when it is idle or its disk is full.
     ///
     /// # Errors
@@ -34,7 +34,7 @@ impl Store {
         self.reclaim(true)
     }
 
-    /// Unless the store is idle, this only continues the rewrites that were chosen, or does what is urgent.
+    /// Does one step of freeing space. Unless the store is idle, it only continues chosen rewrites or does urgent work.
     pub(in crate::store) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
         match self.tree.sweep_step(is_idle, self.space.room(false) != Room::Enough)? {
             SweepStep::Nothing => return Ok(Progress::Idle),

@@ -38,7 +38,7 @@ pub(in crate::store) struct ReclaimAttempts {
 type Estimate = Option<(Lsn, u64)>;
 
 impl Store {
-    /// Makes this the store of a database. Call it before the background threads start.
+    /// Lets the store of a `Db` free disk space before a write fails. Call it before the background threads start.
     pub(crate) fn enable_space_reclaim(&self, options: &Options) {
         let _ = self.reclaimer.set(Mutex::default());
         self.log.restart_sizes(options.first_segment_bytes());

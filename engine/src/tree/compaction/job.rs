@@ -40,7 +40,6 @@ const SAMPLES: u64 = 256;
 const MEMORY_PART: u64 = 16;
 const AHEAD_LEAST: u64 = 4 << 20;
 
-/// A merge of several tables.
 #[derive(Debug)]
 pub(super) struct MergeJob {
     pub(super) inputs: Vec<Arc<Table>>,
@@ -90,7 +89,6 @@ impl MergeJob {
         (Self { inputs, floor, started, level0_bytes, ranges }, parts)
     }
 
-    /// Returns the size of all inputs in bytes.
     pub(super) fn input_bytes(&self) -> u64 {
         self.inputs.iter().map(|t| t.bytes()).sum()
     }

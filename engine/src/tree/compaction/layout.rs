@@ -45,14 +45,14 @@ pub(in crate::tree) struct TableSummary {
     pub(super) raw_bytes: u64,
     /// First and last key; `None` without entries.
     pub(super) keys: Option<(Vec<u8>, Vec<u8>)>,
-    /// Without it, the table counts as having every key between those two.
+    /// The table's keys. If `None`, the table counts as having every key between its first and its last.
     pub(super) key_set: Option<Arc<dyn KeySet>>,
     pub(super) entries: u64,
     pub(super) deletes: u64,
     pub(super) expiring: u64,
     /// Earliest and latest expiry.
     pub(super) expiry: (u64, u64),
-    /// Sorted by LSN.
+    /// The range deletes, sorted by LSN.
     pub(super) ranges: Arc<[RangeDelete]>,
     pub(super) min_lsn: Lsn,
     pub(super) max_lsn: Lsn,
@@ -62,9 +62,9 @@ pub(in crate::tree) struct TableSummary {
     pub(super) last_time: Lsn,
     /// Highest superseding LSN of a history table.
     pub(super) superseded: Lsn,
-    /// Number of steps that scans have wasted on its deleted keys.
+    /// Number of steps that scans have wasted on the table's deleted keys.
     pub(super) wasted_steps: u64,
-    /// Number of scans that have had to seek in it while it was in level 0.
+    /// Number of scans that have had to seek in the table while it was in level 0.
     pub(super) seeks: u64,
 }
 

@@ -71,7 +71,7 @@ impl Tree {
         self.run_job_to_end(&job, parts)
     }
 
-    /// The caller must hold the lock of [`super::CompactionState`].
+    /// Merges all parts of a job and installs the result. The caller must hold the lock of [`super::CompactionState`].
     fn run_job_to_end(&self, job: &MergeJob, mut parts: Vec<Subcompaction>) -> Result<()> {
         for part in &mut parts {
             while !self.merge_entries(part, STEP_BYTES)? {}

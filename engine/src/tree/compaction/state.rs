@@ -34,7 +34,6 @@ pub(super) struct ActiveCompaction {
     rewrite_bytes: Option<u64>,
 }
 
-/// A part that a thread is working on.
 pub(super) struct RunningSubcompaction {
     /// Number of its job.
     pub(super) number: u64,

@@ -23,7 +23,6 @@ pub(super) enum SubcompactionKind {
     History(Lsn),
 }
 
-/// A part of a merge.
 #[derive(Debug)]
 pub(super) struct Subcompaction {
     /// Number of the part, in the order of keys.
