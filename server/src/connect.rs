@@ -80,7 +80,7 @@ pub(super) fn client(global: &GlobalArgs) -> anyhow::Result<Client> {
     client_with(global, global.timeout)
 }
 
-/// The same for a switchover, which in mode `async` waits until the next primary has caught up.
+/// Returns a client with a longer timeout: in mode `async`, a switchover waits for the next primary to catch up.
 pub(super) fn patient_client(global: &GlobalArgs) -> anyhow::Result<Client> {
     client_with(global, global.timeout + HAND_OVER_PATIENCE)
 }
@@ -134,7 +134,6 @@ pub(super) fn no_primary(answers: &[status::EndpointResponse]) -> String {
     }
 }
 
-/// Converts the read flags to the client's read options.
 pub(super) async fn read_options(client: &Client, args: ReadArgs) -> anyhow::Result<ReadOptions> {
     let any_node = if args.stale { Consistency::Stale } else { Consistency::Primary };
     let consistency = args.max_lag.map_or(any_node, Consistency::MaxLag);
@@ -156,7 +155,7 @@ pub(super) fn warn_if_future(time_us: u64) -> bool {
     is_future
 }
 
-/// Returns the LSN of a moment, and whether it is in the future. It then stands for the present.
+/// Returns the LSN of a moment, and whether the moment is in the future. A future moment stands for the present.
 pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Result<(u64, bool)> {
     match moment {
         Moment::Lsn(lsn) => {

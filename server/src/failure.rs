@@ -21,7 +21,6 @@ const CHECK_FIRST: &str = "check whether the write happened before you run the c
 #[error("{0}")]
 pub struct UsageError(pub String);
 
-/// The key does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("key {0} not found")]
 pub(super) struct NotFoundError(pub(super) String);
@@ -34,7 +33,6 @@ pub(super) struct HintedError {
     pub(super) what: String,
     /// What the user can do next.
     pub(super) next: String,
-    /// The exit code of the process.
     pub(super) exit: Exit,
 }
 
@@ -51,7 +49,6 @@ pub(super) fn usage(text: impl Into<String>) -> anyhow::Error {
     UsageError(text.into()).into()
 }
 
-/// Returns the exit code for an error of the cluster.
 fn exit(e: &mainstay_client::Error) -> Exit {
     match (e.class(), e.code()) {
         (ErrorClass::Indeterminate, _) => Exit::Unknown,
@@ -123,7 +120,7 @@ pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
 pub(super) fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
     use mainstay_backup::{Error as E, StoreKind as K};
     let step = match e {
-        // The message ends with it.
+        // The error's message already ends with the remedy.
         _ if e.remedy().is_some() => return None,
         E::Gap { .. } => {
             "choose a target before the gap, or at or after the next base; `mainstay backup list` shows the bases"
@@ -164,7 +161,7 @@ fn is_closed_pipe(e: &anyhow::Error) -> bool {
     e.chain().any(|c| c.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe))
 }
 
-/// An error for programs.
+/// An error as `-o json` prints it.
 #[derive(Serialize)]
 struct Document<'a> {
     error: String,

@@ -16,7 +16,7 @@ use crate::system::heeds;
 
 /// Maximum wait for the reader of the output after a failure.
 const MARK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same after SIGTERM or SIGHUP.
+/// Maximum wait for the reader of the output after SIGTERM or SIGHUP.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a command line that cannot be parsed was meant to print keys for an import.
@@ -33,7 +33,7 @@ pub(crate) fn mark_output() {
     let _ = writeln!(std::io::stdout(), "{INCOMPLETE}");
 }
 
-/// Does that unless the reader takes nothing, or the user presses Ctrl-C once more.
+/// Marks the output as incomplete. Gives up if the reader stalls, or if the user presses Ctrl-C once more.
 pub(crate) async fn mark_output_in_time() {
     tokio::select! {
         _ = tokio::time::timeout(MARK_TIMEOUT, spawn_blocking(mark_output)) => {}

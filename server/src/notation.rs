@@ -40,7 +40,7 @@ impl Notation {
         Some(self.any_key(text)?).filter(|key| !key.is_empty()).ok_or_else(|| usage("the key is empty"))
     }
 
-    /// The same, but also accepts the empty key, which a client may have written.
+    /// Returns the key that an argument stands for, and checks its size. Accepts the empty key, which may exist.
     pub(super) fn any_key(self, text: &str) -> anyhow::Result<Vec<u8>> {
         let key = self.decode(text)?;
         check_key(&key).map_err(usage)?;
@@ -61,12 +61,12 @@ impl Notation {
         self.encode(bytes).map_or(JsonValue::Text(JsonBytes(bytes)), JsonValue::Encoded)
     }
 
-    /// The same as a field of a JSON object.
+    /// Returns the name and the value of a JSON field that holds the bytes.
     pub(super) fn field(self, name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
         (name.to_owned(), serde_json::json!(self.json(bytes)))
     }
 
-    /// Returns the bytes for a column of a text.
+    /// Formats the bytes for a column of text output.
     pub(super) fn column(self, bytes: &[u8]) -> String {
         self.encode(bytes).unwrap_or_else(|| escaped(bytes))
     }

@@ -7,7 +7,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, Command};
 use mainstay_status::format::file::expand_home;
 
-/// Changes the parsers of a command and all its subcommands, so that a new argument cannot forget it.
+/// Expands `~/` in the path arguments of a command and all its subcommands, so that a new argument cannot miss it.
 pub(super) fn with_home(command: Command) -> Command {
     let expand = |arg: Arg| match arg.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
         true => arg.value_parser(PathBufValueParser::new().map(expand_home)),

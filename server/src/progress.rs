@@ -40,7 +40,6 @@ impl Unit {
     }
 }
 
-/// Progress of a long command.
 #[derive(Debug)]
 pub(super) struct Progress {
     bar: Option<ProgressBar>,

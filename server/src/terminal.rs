@@ -34,7 +34,7 @@ pub(crate) fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
-/// The terminal. Dropping this restores it.
+/// A full-screen view. Dropping this restores the terminal.
 pub(crate) struct Terminal {
     events: EventStream,
     ticks: Interval,

@@ -1,7 +1,7 @@
 //! Lets `mainstay restore` wait for a target that a running cluster has not archived yet.
 //!
 //! Only a later record in the archive proves that nothing else was committed before a moment. So the command never guesses
-//! that a cluster was idle, and asks no node: it looks at the repository again, for a bounded time.
+//! that a cluster was idle, and asks no node: it polls the repository for a bounded time.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(40);
 const RECORD_WAIT: Duration = Duration::from_secs(10);
 /// Maximum wait for changes that may not exist. By default, a record is archived within a second.
 const CHANGES_WAIT: Duration = Duration::from_secs(3);
-/// Pause between two looks at the repository.
+/// Pause between two polls of the repository.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// What the archive must contain.
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(super) enum WaitTarget {
     /// A record committed at or after this time, in microseconds since the Unix epoch.
     Time(u64),
-    /// A certain record.
+    /// A specific record.
     Record,
     /// The changes that were committed just now, if there are any.
     Changes,
@@ -53,7 +53,6 @@ pub(super) async fn archive_end(repository: &Repository, timeline: Option<Timeli
     }
 }
 
-/// A bounded wait for the archive.
 pub(super) struct ArchiveWait {
     deadline: Instant,
 }
@@ -74,7 +73,7 @@ impl ArchiveWait {
         Self { deadline: Instant::now() + patience }
     }
 
-    /// Pauses before the next look at the repository. Returns false if the wait is over.
+    /// Pauses before the next poll of the repository. Returns false if the wait is over.
     pub(super) async fn pause(&self) -> bool {
         let left = self.deadline.saturating_duration_since(Instant::now());
         tokio::time::sleep(left.min(PAUSE)).await;

@@ -29,7 +29,7 @@ pub struct CorrectTimeArgs {
     yes: bool,
 }
 
-/// Says how the time differs, and what the correction does.
+/// Describes how the cluster's time differs from the clocks of its machines, and what the correction does.
 fn describe(c: CorrectTimeResponse, is_done: bool) -> String {
     let more = if c.more { "at least " } else { "" };
     let (keys, wait) = (c.expiring_keys, size::millis(c.offset_ms.unsigned_abs().saturating_mul(10)));

@@ -63,7 +63,7 @@ struct NodeReport {
 enum State {
     Done,
     Working,
-    /// It lacks the request, or has a problem such as a full disk.
+    /// The node has not applied the request yet, or has a problem such as a full disk.
     #[serde(rename = "working")]
     Held,
     Unreachable,

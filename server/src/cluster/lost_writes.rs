@@ -48,9 +48,8 @@ pub struct LostWritesArgs {
 #[derive(Serialize)]
 struct Report {
     lost: Vec<LostWritesFile>,
-    /// Nodes that could not be read, and why.
     unknown: Vec<UnreachableNode>,
-    /// They can have lost writes that no node has.
+    /// The cluster's recoveries, which may have lost writes that no node has.
     recoveries: Vec<RecoverySummary>,
 }
 
@@ -172,7 +171,7 @@ fn text(r: &Report) -> String {
     out.join("\n\n")
 }
 
-/// Returns notes that the list does not show.
+/// Returns notes on damaged files, whole data directories and unreachable nodes.
 fn notes(r: &Report) -> Vec<String> {
     let damaged =
         r.lost.iter().filter_map(|l| Some(format!("node {}: {} is damaged: {}", l.node, l.path, l.damage.as_ref()?)));
@@ -187,7 +186,7 @@ fn notes(r: &Report) -> Vec<String> {
     damaged.chain(whole).chain(unknown).collect()
 }
 
-/// A file that is being read.
+/// A file of lost writes that is being exported.
 struct Source<'a> {
     lost: &'a LostWritesFile,
     changes: LostChanges,

@@ -208,7 +208,7 @@ struct Member {
     peer_addr: String,
     zone: Option<String>,
     round_trip_ms: Option<f64>,
-    /// Unknown without a primary.
+    /// Whether the member has caught up. `None` without a primary.
     caught_up: Option<bool>,
 }
 
@@ -217,14 +217,13 @@ struct Members {
     members: Vec<Member>,
 }
 
-/// The result of a change.
 #[derive(Default, Serialize)]
 struct ChangeOutput<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     mode: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     min_in_sync: Option<u32>,
-    /// A flag that had no effect, and the losses that cost more than before.
+    /// Warnings about a flag that had no effect, and about failures that now cost more than before.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -402,7 +401,7 @@ async fn exercise(global: &GlobalArgs, addr: String, yes: bool) -> anyhow::Resul
 fn without_repository(s: &StatusResponse) -> Option<String> {
     let standby = s.standby.as_ref()?;
     let problem = match (&*standby.last_error, standby.lag_ms) {
-        // It looks every second.
+        // A standby polls its repository every second.
         ("", Some(..3000)) => return None,
         ("", Some(ms)) => format!("has last reached the end of the archive {} ago", size::millis(ms)),
         ("", None) => "has not reached the end of the archive yet".to_owned(),

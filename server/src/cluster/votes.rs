@@ -17,7 +17,7 @@ use super::print;
 use crate::failure::{HintedError, usage};
 use crate::{GlobalArgs, connect, output};
 
-/// Time between two questions whether a node has caught up.
+/// Time between two polls of the primary's status.
 const POLL: Duration = Duration::from_millis(200);
 /// Maximum wait for a node that was just started to become a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -111,7 +111,7 @@ pub(super) async fn replace(global: &GlobalArgs, args: ReplaceArgs) -> anyhow::R
     })
 }
 
-/// Lets a new voter take the place of the primary. It tries until the timeout, because the whole command cannot be repeated any more.
+/// Replaces the primary with a new voter. Retries until the timeout, because the command cannot be run again.
 async fn take_over(global: &GlobalArgs, old: u64, new: u64) -> anyhow::Result<()> {
     const PAUSE: Duration = Duration::from_millis(500);
     let (client, patient, began) = (connect::client(global)?, connect::patient_client(global)?, Instant::now());

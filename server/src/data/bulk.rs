@@ -14,7 +14,7 @@ use mainstay_proto::typed::Level;
 use super::put::AckLevel;
 use crate::failure::HintedError;
 
-/// The writes of one command. Cheap to clone.
+/// Sends the writes of one command. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct BulkWriter {
     pub(super) client: Client,

@@ -18,7 +18,7 @@ use crate::{GlobalArgs, connect, output};
 
 /// Maximum number of keys in one write, if a range has to be deleted in several writes.
 const PART_KEYS: u64 = 1000;
-/// Such a write gets no further key when its keys have this many bytes.
+/// A partial delete takes no further key once its keys have this many bytes.
 const PART_BYTES: usize = 1 << 20;
 
 /// Delete a key, or all keys in a range
@@ -127,7 +127,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result
 struct Parts<'a> {
     args: &'a DeleteArgs,
     keys: u64,
-    /// The LSNs of the first and the last one.
+    /// The LSNs of the first and the last part.
     lsns: Option<(u64, u64)>,
 }
 

@@ -82,7 +82,7 @@ fn is_mostly_old(child: &ChildUsage, total: u64) -> bool {
     child.counted && old > child.live_bytes.max(total / 4).max(1 << 20)
 }
 
-/// Names what the user can do about a failure, beyond what its error says.
+/// Prints what the user can do about a failure, beyond what its error says.
 fn advise(error: &Error) {
     match error.kind() {
         ErrorKind::PermissionDenied => output::eprint("note: a user with prefixes must name one: `mainstay du PREFIX`"),
@@ -91,7 +91,7 @@ fn advise(error: &Error) {
     }
 }
 
-/// Its sentences fit into a terminal, and so do the names.
+/// Formats the usage as a table with notes. Long names are shortened to fit the terminal.
 fn text(usage: &UsageResponse, mostly_old: Option<&ChildUsage>, notation: Notation) -> String {
     let columns = crossterm::terminal::size().ok().filter(|_| output::stdout_is_terminal());
     let width = columns.map_or(usize::MAX, |(columns, _)| usize::from(columns).saturating_sub(FIGURES_WIDTH).max(20));

@@ -52,7 +52,7 @@ struct Line<'a> {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
     expiry_us: u64,
-    /// A string, because many JSON parsers round numbers of 64 bits.
+    /// The lease ID, as a string because many JSON parsers round 64-bit numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,7 +77,6 @@ fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     }
 }
 
-/// Writes a record.
 pub(crate) fn write_put(
     out: &mut impl Write,
     key: &[u8],

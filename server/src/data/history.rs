@@ -47,7 +47,7 @@ struct Line<'a> {
     commit_time: Option<String>,
     change: &'a str,
     key: JsonValue<'a>,
-    /// The first 256 bytes.
+    /// The first 256 bytes of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<JsonValue<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -46,7 +46,6 @@ pub(super) enum KeySelection<'a> {
 }
 
 impl KeysArgs {
-    /// Whether any keys are selected.
     pub(super) const fn is_given(&self) -> bool {
         self.key.is_some() || self.prefix.is_some()
     }

@@ -73,7 +73,6 @@ pub(crate) enum AckLevel {
 }
 
 impl ConditionArgs {
-    /// Returns the condition for `key`, if one was given.
     pub(crate) fn condition(&self, key: &[u8], notation: Notation) -> anyhow::Result<Option<Condition>> {
         let key = key.to_vec();
         if self.if_absent {
@@ -88,7 +87,7 @@ impl ConditionArgs {
 }
 
 impl AckLevel {
-    /// Lets a write wait for this level.
+    /// Makes a write wait for this level.
     pub(crate) fn apply(self, write: Write) -> Write {
         match self {
             AckLevel::Committed => write,

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
-/// Prints to stderr.
 #[derive(Debug)]
 pub(super) enum Spinner {
     Terminal(ProgressBar),

@@ -49,7 +49,6 @@ pub(super) fn run(global: &GlobalArgs, command: InspectCommand) -> anyhow::Resul
     }
 }
 
-/// What a path refers to.
 enum PathKind {
     /// A data directory or a checkpoint.
     Directory(PathBuf),
@@ -86,7 +85,6 @@ fn path_kind(fs: &dyn Fs, path: &Path, part: &str) -> anyhow::Result<PathKind> {
     }
 }
 
-/// Damage in a file.
 #[derive(Serialize)]
 struct Damage {
     file: String,

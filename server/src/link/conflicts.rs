@@ -58,13 +58,13 @@ struct ConflictRow<'a> {
     id: &'a str,
     key: JsonBytes<'a>,
     time: String,
-    /// The start of the value.
+    /// The start of the value that lost.
     lost: JsonBytes<'a>,
     lost_bytes: u64,
     is_increment: bool,
     may_include_known: bool,
     lost_from: &'a str,
-    /// The start of the value, or `None` if a delete won.
+    /// The start of the value that won, or `None` if a delete won.
     winner: Option<JsonBytes<'a>>,
     winner_from: &'a str,
 }

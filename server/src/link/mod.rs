@@ -21,7 +21,7 @@ use super::failure::HintedError;
 use super::progress::Progress;
 use super::{GlobalArgs, connect, output};
 
-/// Time between two questions for the progress of a comparison.
+/// Time between two polls of a comparison's progress.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Link clusters that all accept writes
@@ -80,7 +80,6 @@ pub struct CompareArgs {
     name: String,
 }
 
-/// The result of a comparison.
 #[derive(Serialize)]
 struct CompareOutput<'a> {
     link: &'a str,

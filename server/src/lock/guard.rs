@@ -12,7 +12,7 @@ use mainstay_node::codes::Exit;
 
 use super::process_tree::ProcessTree;
 
-/// On drop, the guard ends without killing anything.
+/// A handle to the guard process. On drop, the guard ends without killing anything.
 pub(super) struct GuardProcess(ChildStdin);
 
 impl GuardProcess {
@@ -25,7 +25,7 @@ impl GuardProcess {
         guard.stdin.map(Self).context("the second process has no input")
     }
 
-    /// Names the command's process.
+    /// Tells the guard which process to kill.
     pub(super) fn arm(&mut self, pid: u32) {
         self.send(&format!("{pid}\n"));
     }

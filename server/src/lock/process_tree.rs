@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::output;
 
-/// Time between two looks at the processes.
+/// Time between two polls of the process list.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Maximum time to wait after SIGKILL. A process can belong to another user, or hang in the kernel.

@@ -35,12 +35,12 @@ const SYNCS: usize = 200;
 const SYNCS_TIME: Duration = Duration::from_secs(3);
 /// Size of the record that is written before each sync.
 const RECORD: [u8; 4096] = [0x5a; 4096];
-/// A slower disk limits the throughput noticeably, or makes the node look dead to the others.
+/// Slower syncs limit the throughput noticeably. Beyond `SYNC_TOO_SLOW`, the node looks dead to the others.
 const SYNC_SLOW: Duration = Duration::from_millis(10);
 const SYNC_TOO_SLOW: Duration = Duration::from_millis(100);
 /// Number of open files that is enough for large data sets and many connections.
 const FILES_ENOUGH: u64 = 65_536;
-/// Remaining time of a certificate that is too short.
+/// The doctor warns if a certificate expires within this time.
 const CERTIFICATE_WARNING: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Maximum time to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +72,6 @@ enum Grade {
     Problem,
 }
 
-/// The result of a check.
 #[derive(Debug, Serialize)]
 struct Finding {
     check: &'static str,
@@ -156,7 +155,6 @@ fn text(findings: &[Finding]) -> String {
     out
 }
 
-/// What is known about the data directory.
 struct DataDirectory {
     problem: Option<Finding>,
     is_running: bool,
@@ -364,7 +362,6 @@ async fn other_nodes(config: &Config) -> Vec<Finding> {
     futures::future::join_all(connecting).await
 }
 
-/// Tests the repository and its copy.
 async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     let Some(url) = &config.repository else {
         let fix = "set archive.repository to a bucket; see `mainstay server --help`";

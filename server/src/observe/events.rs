@@ -31,7 +31,6 @@ pub struct EventsArgs {
     since: u64,
 }
 
-/// The events of all nodes in a period.
 pub(crate) struct CollectedEvents {
     pub(crate) answers: Vec<EndpointResponse>,
     /// The nodes that answered.

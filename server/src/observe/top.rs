@@ -65,7 +65,7 @@ struct State {
     /// What each caller uses per second, the busiest first.
     callers: Vec<(String, CallerTotals)>,
     traffic: ClusterTraffic,
-    /// Oldest first.
+    /// The events of all nodes, oldest first.
     events: Vec<Event>,
 }
 

@@ -18,7 +18,7 @@ const COLUMNS_PER_CALLER: usize = 60;
 /// The traffic of the nodes that have reported theirs, and the addresses of the others with their errors.
 #[derive(Debug, Default)]
 pub(super) struct ClusterTraffic {
-    /// `None` if no node has.
+    /// The combined traffic, or `None` if no node has reported any.
     pub(super) merged: Option<TrafficResponse>,
     pub(super) missing: Vec<(String, Error)>,
 }

@@ -205,7 +205,6 @@ async fn replace(
     }
 }
 
-/// Opens the file with the good copy.
 pub(crate) fn open(path: &Path) -> anyhow::Result<Arc<dyn File>> {
     OsFs::new().open(path, OpenMode::Read).with_context(|| format!("cannot open {}", path.display()))
 }

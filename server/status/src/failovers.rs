@@ -22,7 +22,7 @@ pub(crate) struct LossBound {
 #[derive(Debug, Serialize)]
 pub struct FailoverSummary {
     from_node: u64,
-    /// Not known until that node has returned.
+    /// Number of lost records. Unknown until the former primary has returned.
     lost_records: Option<u64>,
     pub sentence: String,
 }

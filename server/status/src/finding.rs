@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 pub enum Level {
     /// Something needs attention.
     Warning,
-    /// It may be intended, and it can last forever.
+    /// The condition may be intended, and can last forever.
     Note,
 }
 
@@ -149,16 +149,16 @@ kinds! {
 /// One thing that an operator should know about a cluster, or must do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What it is about.
+    /// What the finding is about.
     pub kind: Kind,
     level: Level,
-    /// The node that it is about, unless it concerns the whole cluster.
+    /// The node that the finding is about, unless it concerns the whole cluster.
     pub node: Option<u64>,
-    /// The link that it is about.
+    /// The link that the finding is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
     runbook: Option<&'static str>,
-    /// For people.
+    /// The description for people.
     pub text: String,
 }
 

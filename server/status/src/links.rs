@@ -28,7 +28,7 @@ pub struct LinkOverview {
     pub(crate) last_error: String,
     /// The age of the oldest write that the other cluster lacks.
     pub rpo_ms: Option<u64>,
-    /// The number of records that it lacks.
+    /// The number of records that the other cluster lacks.
     pub rpo_records: Option<u64>,
     /// How far this cluster is behind the other one.
     pub behind_ms: Option<u64>,

@@ -13,14 +13,14 @@ pub enum PotentialLoss {
     Nothing,
     /// The last records.
     Last {
-        /// Their number.
+        /// The number of lost records.
         records: u64,
-        /// The age of the first of them in milliseconds, if it is known.
+        /// The age of the oldest lost record in milliseconds, if it is known.
         ms: Option<u64>,
     },
     /// Everything, for this reason.
     Everything(&'static str),
-    /// It is not known yet, for this reason. In the worst case, everything.
+    /// The loss is not known yet, for this reason. In the worst case, everything.
     Unknown(&'static str),
 }
 
@@ -35,7 +35,7 @@ impl PotentialLoss {
         }
     }
 
-    /// The same for the number of records.
+    /// The number of lost records. `None` if it is not known, or if everything is lost.
     #[must_use]
     pub const fn records(self) -> Option<u64> {
         match self {

@@ -13,10 +13,10 @@ use crate::format::size;
 pub struct ObjectivesOverview {
     rpo_objective_ms: Option<u64>,
     rto_objective_ms: Option<u64>,
-    /// `None` without an objective, and if it cannot be checked.
+    /// Whether the RPO is met. `None` without an objective, and if it cannot be checked.
     rpo_met: Option<bool>,
     rto_met: Option<bool>,
-    /// One for the RPO and one for the RTO, or none without a repository.
+    /// One sentence for the RPO and one for the RTO, or none without a repository.
     #[serde(skip)]
     pub sentences: Vec<String>,
 }

@@ -14,7 +14,7 @@ use crate::format::time::now_us;
 /// The state of a cluster.
 #[derive(Debug, Serialize)]
 pub struct ClusterOverview {
-    /// Decides the exit code.
+    /// The overall verdict, which decides the exit code.
     pub verdict: Verdict,
     /// How many more nodes can fail. `None` without a primary.
     pub survives_node_failures: Option<u32>,
@@ -23,21 +23,21 @@ pub struct ClusterOverview {
     /// The commit mode, and the minimum number of copies in mode `sync`.
     mode: String,
     min_in_sync: Option<u64>,
-    /// Empty without a primary, and if its release is older.
+    /// The impact of losing each node or zone. Empty without a primary, and if its release is older.
     if_lost: Vec<if_lost::ImpactEntry>,
-    /// The same for people: what is lost, and what happens to the data and to writes. Empty without zones.
+    /// Table rows for people: what is lost, and what happens to the data and to writes. Empty without zones.
     #[serde(skip)]
     pub loss_table: Vec<[String; 3]>,
     primary_loss: Option<String>,
     bounded_loss: Option<failovers::LossBound>,
     /// The last failover in mode `async` with a bound.
     pub last_failover: Option<failovers::FailoverSummary>,
-    /// Earlier ones that have lost writes, or may have.
+    /// Earlier failovers that have lost writes, or may have.
     pub earlier_failovers: Vec<failovers::FailoverSummary>,
     /// By how much the time of the cluster is ahead of the clocks of its machines.
     time_offset_ms: Option<i64>,
     archive_lag_ms: Option<u64>,
-    /// All records while the end of the archive is not known.
+    /// Number of unarchived records. All records count while the end of the archive is not known.
     archive_lag_records: Option<u64>,
     /// Size of the log that is not yet archived, and the maximum kept for the archive.
     archive_needs_log_bytes: Option<u64>,
@@ -58,7 +58,7 @@ pub struct ClusterOverview {
     /// What a restore to the newest write needs and the repository lacks.
     repository_damage: Option<String>,
     copy: Option<Copy>,
-    /// About the copy, and losses that were repaired.
+    /// Sentences about the copy, and about losses that were repaired.
     pub repository_sentences: Vec<String>,
     /// Whether the cluster survives the loss of a zone.
     #[serde(flatten)]
@@ -93,34 +93,34 @@ struct Copy {
 /// The state of one node.
 #[derive(Debug, Default, Serialize)]
 pub struct NodeRow {
-    /// `None` for an unknown endpoint that does not answer.
+    /// The node's ID, or `None` for an unknown endpoint that does not answer.
     #[serde(rename = "node")]
     pub id: Option<u64>,
-    /// The name of `node` in the first release.
+    /// The node's ID again, under the JSON name of the first release.
     #[serde(rename = "id")]
     same_id: Option<u64>,
-    /// Its address for clients.
+    /// The node's address for clients.
     pub addr: String,
-    /// What it does now.
+    /// The node's current role.
     pub role: String,
     /// Only a node that answers has a version, an epoch, and watermarks other than `durable_lsn`.
     pub version: Option<String>,
-    /// The newest epoch that it has voted in.
+    /// The newest epoch that the node has voted in.
     pub epoch: u64,
-    /// The last record on its disk.
+    /// The last record on the node's disk.
     pub durable_lsn: u64,
-    /// The last record that it knows to be committed.
+    /// The last record that the node knows to be committed.
     pub commit_lsn: u64,
-    /// The last record that its reads see.
+    /// The last record that the node's reads see.
     pub applied_lsn: u64,
-    /// The last record that it knows to be archived.
+    /// The last record that the node knows to be archived.
     pub archived_lsn: u64,
     pub(crate) lag_records: u64,
     pub(crate) lag_ms: u64,
     /// If this is set, `lag_ms` is 0 and means nothing.
     pub(crate) lag_unknown: bool,
     damaged_files: u64,
-    /// What keeps it from doing its part, or nothing.
+    /// What keeps the node from doing its part. Empty if there is no trouble.
     pub trouble: String,
 }
 

@@ -10,7 +10,7 @@ use crate::format::time::utc_seconds;
 /// The record of a recovery, with what follows from it.
 #[derive(Clone, Debug, Serialize)]
 pub struct RecoverySummary {
-    /// What is known.
+    /// The recorded facts of the recovery.
     #[serde(flatten)]
     pub record: Recovery,
     /// The achieved RPO.
@@ -19,7 +19,7 @@ pub struct RecoverySummary {
     pub rto: AchievedObjective,
     /// A lower bound for the lost writes of clients. `None` if there is none, which does not mean that nothing was lost \[I16\].
     pub lost_writes_at_least: Option<u64>,
-    /// All of it in a few sentences.
+    /// The summary in a few sentences.
     pub text: String,
 }
 
@@ -48,7 +48,7 @@ pub fn figure(achieved: AchievedObjective) -> String {
     }
 }
 
-/// Returns the same with its objective.
+/// Returns an achieved RPO or RTO in words, with its objective and whether that is met.
 #[must_use]
 pub fn judged(achieved: AchievedObjective) -> String {
     let Some(objective) = achieved.objective_ms.map(millis) else {
@@ -63,7 +63,7 @@ pub fn judged(achieved: AchievedObjective) -> String {
 }
 
 impl RecoverySummary {
-    /// Judges a record.
+    /// Compares the record of a recovery with its objectives, and describes it.
     #[must_use]
     pub fn new(record: Recovery) -> Self {
         // A report must be the same without the nodes.
@@ -85,7 +85,7 @@ impl RecoverySummary {
         this
     }
 
-    /// What was done.
+    /// Describes the recovery: a restore, or a promotion.
     #[must_use]
     pub fn what(&self) -> String {
         let Recovery { method, source, target, successor_us, .. } = &self.record;

@@ -12,7 +12,7 @@ use crate::usage::{JsonFieldEncoder, with_fields};
 const CALLERS_MAX: usize = 5;
 /// A connection keeps its port from this share of a key's load on. Smaller ones from one address are added up.
 const PORT_SHARE_MIN: f64 = 0.1;
-/// A share is one of at least this much, so that the only write of a quiet cluster does not come before its hot reads.
+/// Minimum total for computing shares, so that the only write of a quiet cluster does not outrank its hot reads.
 const TOTAL_MIN: Rates = Rates { reads: 10.0, writes: 10.0, read_bytes: 10_000.0, written_bytes: 10_000.0 };
 /// A slow request of this age counts half as much as a new one, in milliseconds.
 const HALF_AGE_MS: u64 = 10_000;

@@ -11,16 +11,16 @@ use crate::format::time;
 /// The zones of a cluster, as its primary reports them.
 #[derive(Debug, Default, Serialize)]
 pub struct ZonesOverview {
-    /// `None` without a primary, and if no voter has a zone.
+    /// Whether any one zone can fail. `None` without a primary, and if no voter has a zone.
     survives_zone_loss: Option<bool>,
     /// The zones that the cluster cannot do without.
     critical_zones: Vec<String>,
     preferred_zones: Vec<String>,
     /// The primary's setting `node.degrade_after`.
     degrade_after_ms: Option<u64>,
-    /// The set of times: `site`, `continent` or `world`.
+    /// The area that leases and timeouts are set for: `site`, `continent` or `world`.
     times: Option<String>,
-    /// The same for people. A cluster on one site without zones has none.
+    /// Sentences about the zones, for people. A cluster on one site without zones has none.
     #[serde(rename = "zone_sentences")]
     pub sentences: Vec<String>,
 }

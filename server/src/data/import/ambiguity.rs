@@ -8,7 +8,7 @@ use crate::output;
 /// How to get a file that has only one reading.
 pub(super) const EXPORT_CSV: &str = "export real CSV, with `sqlite3 -csv -header` or PostgreSQL's `COPY … TO STDOUT WITH (FORMAT csv, HEADER)`, and with \
      binary values in base64 in a column \"value_base64\"";
-/// Maximum number of further lines that are named.
+/// Maximum number of further ambiguous lines that the final warning lists.
 const NAMED_MAX: usize = 10;
 
 /// Why a field has a second reading.
@@ -65,7 +65,7 @@ fn is_escaped(text: &str) -> bool {
     text.contains('\\') && escapes.all(|rest| rest.is_empty() || rest.starts_with(['0', 'b', 'f', 'n', 'r', 't', 'v']))
 }
 
-/// Explains the first line of each kind at once. Dropping it names the others.
+/// Warns at once about the first line with each kind of ambiguity, and lists the other lines when dropped.
 #[derive(Debug, Default)]
 pub(super) struct AmbiguityWarnings {
     explained: Vec<Ambiguity>,

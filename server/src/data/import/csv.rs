@@ -55,7 +55,7 @@ pub(super) struct Header {
     names: Vec<String>,
     /// For each column, the field of a record that it fills.
     fields: Vec<Option<&'static str>>,
-    /// `None` if the header has quotes, which shows that the file is CSV.
+    /// Warns about ambiguous rows. `None` if the header has quotes, which shows that the file is CSV.
     warnings: Option<AmbiguityWarnings>,
 }
 
@@ -195,7 +195,7 @@ impl Header {
         for (field, text) in self.fields.iter().zip(row) {
             let Some(field) = *field else { continue };
             has_value |= field.starts_with("value");
-            // Programs for tables write a column with empty cells as decimal numbers.
+            // Spreadsheets and similar programs write a column with empty cells as decimal numbers.
             let whole = || text.trim().split_once('.').filter(|(_, rest)| rest.bytes().all(|b| b == b'0'));
             let digits = || whole().map_or(text.trim(), |(digits, _)| digits);
             let number = || digits().parse().map_err(|_| format!("{field:?} is {text:?}, not a whole number"));
@@ -242,7 +242,7 @@ struct Row {
 }
 
 impl Row {
-    /// Returns false if a quoted field continues in the next line.
+    /// Splits a line into fields, and adds them. Returns false if a quoted field continues in the next line.
     fn add_line(&mut self, mut rest: &str, separator: char, is_padded: bool) -> Result<bool, String> {
         let is_padding = |c| is_padded && c == ' ';
         while self.fields.len() < COLUMNS_MAX {

@@ -16,7 +16,6 @@ use super::record::other_format;
 pub(super) const LINE_BYTES_MAX: usize = 6 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + (1 << 20);
 /// Number of bytes that identify a format.
 const HEAD_BYTES: u64 = 20;
-/// The first bytes of a zstd frame.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The first bytes of files that need a conversion, and the advice for each.
 const OTHER_FORMATS: [(&[u8], &str); 10] = [
@@ -48,7 +47,6 @@ const REDIS: &str = "it is a dump of Redis or Valkey; start a server with it, an
 
 type Input = Box<dyn Read + Send>;
 
-/// The lines of an input.
 pub(super) struct LineReader {
     input: BufReader<Input>,
     /// The current line, with its line break.

@@ -115,7 +115,6 @@ enum Failure {
     Input(InputError),
     /// A batch failed, or its outcome is unknown.
     Batch { first_line: u64, last_line: u64, error: Error },
-    /// Ctrl-C.
     Interrupted,
 }
 

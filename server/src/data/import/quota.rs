@@ -23,7 +23,7 @@ pub(super) fn is_refused<T>(result: &Result<T, Error>) -> bool {
 #[derive(Default)]
 pub(super) struct RetryQueue {
     turn: Mutex<()>,
-    /// Makes refused batches give up.
+    /// When canceled, refused batches are no longer retried.
     pub(super) stop: CancellationToken,
 }
 

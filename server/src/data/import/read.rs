@@ -21,7 +21,7 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    /// The writes of other clients wait for whole batches, so these are small.
+    /// The default is small, because the writes of other clients wait for whole batches.
     pub(super) const DEFAULT: Self = Self { records: 50, bytes: 64 << 10 };
 
     /// The size for a user who chooses the number of records.
@@ -35,7 +35,6 @@ impl BatchSize {
 pub(super) struct Batch {
     /// Number of the first line, starting at 1.
     pub(super) first_line: u64,
-    /// Number of the last line.
     pub(super) last_line: u64,
     /// Number of lines with an operation that has not expired.
     pub(super) records: u64,
@@ -96,7 +95,6 @@ impl Batch {
     }
 }
 
-/// Reads an input in batches.
 pub(super) struct BatchReader {
     pub(super) lines: LineReader,
     pub(super) columns: ColumnArgs,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use crate::connect::{check_key, check_value};
 use crate::output;
 
-/// The fields that both formats have.
+/// The fields that both JSON Lines and CSV have.
 pub(super) const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
 /// A lower expiry is before 1974, but would be plausible in seconds or milliseconds.
 const PLAUSIBLE_EXPIRY_US: u64 = 100_000_000_000_000;
@@ -26,7 +26,7 @@ pub(super) fn resembled(name: &str) -> Option<&'static str> {
         .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
 }
 
-/// Returns what any advice to use a field must add. A name such as `expires` does not say which of the two is meant.
+/// Returns advice on the units of an expiry field, or "" for other fields. A name such as `expires` fits both.
 pub(super) fn unit_of(field: &str) -> &'static str {
     match field {
         "ttl_ms" | "expiry_us" => {
@@ -37,7 +37,6 @@ pub(super) fn unit_of(field: &str) -> &'static str {
     }
 }
 
-/// The operation of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Operation {
     pub(super) key: Vec<u8>,
@@ -46,9 +45,7 @@ pub(super) struct Operation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OperationKind {
-    /// Writes the key.
     Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
-    /// Deletes the key.
     Delete,
     /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
     DeleteRange(Vec<u8>),
@@ -90,7 +87,7 @@ pub(super) struct Record<'a> {
     pub(super) end_base64: Option<Cow<'a, str>>,
 }
 
-/// Also accepts `3600000.0`, as programs for tables write it.
+/// Deserializes a whole number. Also accepts `3600000.0`, as spreadsheets and similar programs write it.
 fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let Some(number) = Option::<serde_json::Number>::deserialize(deserializer)? else { return Ok(None) };
     let whole = number.as_u64().or_else(|| number.to_string().strip_suffix(".0")?.parse().ok());

@@ -18,7 +18,7 @@ const DELETE_BYTES: usize = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Delete {
     lsn: u64,
-    /// Its time, or 0 for a range, which is never an expiry.
+    /// The commit timestamp, or 0 for a range delete, which is never an expiry.
     commit_ts_us: u64,
     /// The LSN of the delete before it, or 0.
     previous: u64,
@@ -27,13 +27,13 @@ struct Delete {
 /// The keys that later deletes have covered.
 #[derive(Debug)]
 pub(super) struct CoveredKeys {
-    /// The reverted writes, their keys, and a prefix of those.
+    /// The LSNs of the reverted writes. `wanted` has their keys, and `prefix` is common to those.
     reverted: HashSet<u64>,
     wanted: KeyMap<()>,
     prefix: Vec<u8>,
-    /// See [`WriteDetails::next_part_key`]. Nobody means to delete it again.
+    /// The key that the next part repeats ([`WriteDetails::next_part_key`]). That does not count as a later delete.
     next_part_key: Option<Vec<u8>>,
-    /// The LSN of the last such part.
+    /// The LSN of the last further part of the same delete.
     pub(super) last_part: Option<u64>,
     /// The first LSN that was not read yet.
     next: u64,
@@ -42,7 +42,7 @@ pub(super) struct CoveredKeys {
 }
 
 impl CoveredKeys {
-    /// `selected` is the prefix that the user has named, and may be the only one that the user is allowed to read.
+    /// Starts after the writes. `selected` is the user's prefix, which may be the only one that the user may read.
     pub(super) fn after(WriteDetails { steps: writes, next_part_key, .. }: &WriteDetails, selected: &[u8]) -> Self {
         let ranges = || writes.iter().flat_map(|write| &write.ranges);
         // A further part can only be recognized with its keys beyond those.

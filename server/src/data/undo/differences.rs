@@ -20,10 +20,9 @@ const EXPIRY_TOLERANCE_US: u64 = 2_000_000;
 pub(super) type KeyRange = (Vec<u8>, Vec<u8>);
 type StoredEntry = (Entry, Metadata);
 
-/// The two moments to compare.
 #[derive(Debug)]
 pub(super) struct MomentPair {
-    /// In order, and without overlap.
+    /// The key ranges to compare, in order and without overlap.
     pub(super) ranges: Vec<KeyRange>,
     pub(super) old: u64,
     pub(super) new: u64,
@@ -37,7 +36,7 @@ pub(super) enum IntervalKind {
     Everything,
     /// One write with this commit timestamp. Later ones must stay.
     Write(u64),
-    /// The same, but the log no longer has it.
+    /// One write that the log no longer has. Later writes must stay.
     WriteWithoutLog,
 }
 
@@ -50,7 +49,7 @@ impl MomentPair {
         Self { kind: IntervalKind::WriteWithoutLog, ..Self::around(vec![range], lsn, 0) }
     }
 
-    /// Compares what a key was at both moments.
+    /// Compares the entries of a key at both moments.
     fn compare(
         &self,
         key: Vec<u8>,
@@ -101,7 +100,7 @@ impl Difference {
         (1..=time_us).contains(&self.expiry_us)
     }
 
-    /// Stops expecting the new value if it has expired. Returns whether that is news.
+    /// Stops expecting the new value if it has expired. Returns true if it was still expected.
     pub(super) fn note_expiry(&mut self, now_us: u64) -> bool {
         self.has_expired_at(now_us) && self.version.take().is_some()
     }
@@ -192,7 +191,7 @@ async fn mark_later_changes(
     Ok(())
 }
 
-/// One range at both moments.
+/// The scans of one key range at both moments.
 struct Scans {
     old: LongScan,
     new: LongScan,

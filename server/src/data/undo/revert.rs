@@ -14,7 +14,7 @@ use crate::output;
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct UndoReport {
-    /// LSN of the moment.
+    /// The LSN whose values are restored.
     pub(super) to_lsn: u64,
     pub(super) put: u64,
     pub(super) deleted: u64,
@@ -22,7 +22,7 @@ pub(super) struct UndoReport {
     pub(super) changed_meanwhile: u64,
     /// Number of keys that were not written, because their lease has ended.
     pub(super) lease_ended: u64,
-    /// Whether one of those still has its new value.
+    /// Whether a key counted in `lease_ended` still has its new value.
     #[serde(skip)]
     pub(super) keeps_wrong_value: bool,
     /// Number of keys that are gone, and whose old values would have expired by now.
@@ -46,10 +46,9 @@ impl UndoReport {
     }
 }
 
-/// What is to be reverted.
 pub(super) struct RevertPlan<'a> {
     pub(super) client: &'a Client,
-    /// Newest first.
+    /// The moments to compare, newest first.
     pub(super) steps: &'a [MomentPair],
     pub(super) covered: Option<CoveredKeys>,
     pub(super) notation: Notation,
@@ -60,7 +59,7 @@ impl RevertPlan<'_> {
         UndoReport::at(self.steps.last().map_or(0, |step| step.old))
     }
 
-    /// Learns of the deletes up to now.
+    /// Reads the later deletes from the log, up to its end.
     pub(super) async fn catch_up(&mut self) -> anyhow::Result<()> {
         match &mut self.covered {
             Some(covered) => covered.catch_up(self.client).await,
@@ -68,7 +67,7 @@ impl RevertPlan<'_> {
         }
     }
 
-    /// Marks a key that one of those has covered.
+    /// Marks a key as changed later if a later delete has covered it.
     pub(super) fn mark(&self, difference: &mut Difference) {
         difference.has_changed_later |= self.covered.as_ref().is_some_and(|covered| covered.has(difference));
     }
@@ -135,7 +134,7 @@ impl RevertPlan<'_> {
         }
     }
 
-    /// `skipped` has the numbers of the puts whose lease has ended.
+    /// Adds a written batch to the report. `skipped` has the indexes of the puts whose lease has ended.
     fn count_written(&self, batch: &[Difference], skipped: &[usize], done: &mut UndoReport) {
         batch.iter().for_each(|difference| done.count(difference));
         let puts: Vec<_> = batch.iter().filter(|difference| difference.old.is_some()).collect();

@@ -40,7 +40,7 @@ impl<'a> EarlierWrites<'a> {
         Ok(found)
     }
 
-    /// A write may also have deleted keys outside of the scope.
+    /// Reads a write under the selected prefix, because it may also have deleted keys outside of the scope.
     async fn read_whole(&self, lsn: u64) -> Result<Option<Change>> {
         self.client.watch(lsn, self.selected, lsn).await?.next().await
     }
@@ -93,7 +93,7 @@ impl<'a> EarlierWrites<'a> {
         Ok(writes)
     }
 
-    /// Counts the keys in ranges, until they are many. Those that can no longer be read may have been many.
+    /// Counts the keys in ranges, up to `MANY`. Ranges that can no longer be read count as `MANY`.
     async fn count(&self, ranges: &[KeyRange], at_lsn: u64) -> Result<u64> {
         let (mut keys, options) = (0, ReadOptions { consistency: Consistency::Primary, at_lsn });
         for (start, end) in ranges {

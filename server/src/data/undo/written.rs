@@ -7,7 +7,7 @@ use super::differences::{KeyRange, MomentPair};
 use super::series::{EarlierWrites, deletes};
 use crate::failure::HintedError;
 
-/// One write, or the series of deletes between two.
+/// One write, or the series of deletes between two LSNs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteRange {
     pub(super) first: u64,
@@ -119,7 +119,6 @@ fn around(write: Change, selected: &KeyRange, is_part: bool) -> MomentPair {
     MomentPair::around(ranges, write.lsn, write.commit_ts_us)
 }
 
-/// Returns the start that all keys have in common.
 pub(super) fn common_prefix<'a>(keys: impl Iterator<Item = &'a [u8]>) -> &'a [u8] {
     let common = |a: &'a [u8], b: &[u8]| a.split_at(a.iter().zip(b).take_while(|(a, b)| a == b).count()).0;
     keys.reduce(common).unwrap_or_default()

@@ -37,7 +37,6 @@ The cluster runs in a new directory and is gone when the demo ends. It never tou
 Exit code 4 if an acknowledged write was lost.")]
 pub struct DemoArgs {}
 
-/// The result of the demo.
 #[derive(Serialize)]
 struct Report<'a> {
     accidents: &'a [AccidentReport],

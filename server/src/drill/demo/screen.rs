@@ -6,7 +6,6 @@ use super::Accident;
 use super::view::View;
 use crate::terminal::Terminal;
 
-/// A key that the demo understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyCommand {
     Cause(Accident),
@@ -23,7 +22,7 @@ const fn key(code: KeyCode) -> Option<KeyCommand> {
     })
 }
 
-/// The terminal. Dropping this restores it.
+/// The demo's view in the terminal. Dropping this restores the terminal.
 pub(super) struct Screen {
     pub(super) view: View,
     terminal: Terminal,

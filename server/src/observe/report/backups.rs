@@ -7,18 +7,18 @@ use mainstay_engine::CommitTs;
 use mainstay_node::config::{COPY, default_text};
 use serde::Serialize;
 
-/// What is absent is not known.
+/// The state of the backups when the report is made. `None` means that a figure is unknown.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct BackupSummary {
     /// Size of the newest base backup.
     pub(super) data_bytes: Option<u64>,
     /// The first and the last moment that can be restored.
     pub(super) restorable_us: Option<(u64, u64)>,
-    /// Number of gaps between them, since the start of the period.
+    /// Number of gaps in the restorable range, since the start of the period.
     pub(super) gaps: usize,
     /// Before this time, the log was too long to list. Only the gaps that the cluster has recorded count there.
     pub(super) gaps_since_us: Option<u64>,
-    /// Why these are not known.
+    /// Why the size and the restorable range are unknown.
     pub(super) error: Option<String>,
     /// The retention policy. Empty if nothing is deleted.
     pub(super) keep: Option<String>,

@@ -86,7 +86,7 @@ fn worst(o: &ObjectiveOutcome) -> String {
     }
 }
 
-/// A prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
+/// Formats the worst RTO. A prediction omits the fixed costs of a restore, so its milliseconds would mislead.
 fn worst_rto(o: &ObjectiveOutcome) -> String {
     let is_prediction = o.worst_source == Some("monitoring") && o.unrestorable_ms == 0;
     if is_prediction && matches!(o.worst_ms, Some(..1_000)) { "about 1 s or less".to_owned() } else { worst(o) }

@@ -12,11 +12,11 @@ const SAME_WITHIN_US: u64 = 10_000_000;
 /// An event of the cluster. Several nodes may have reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MergedEvent {
-    /// When the first node reported it, by the clock of that node, in microseconds since the Unix epoch.
+    /// When the first node reported the event, by that node's clock, in microseconds since the Unix epoch.
     pub time_us: u64,
-    /// The nodes that reported it.
+    /// The nodes that reported the event.
     pub nodes: BTreeSet<u64>,
-    /// When each of them reported it.
+    /// When each node reported the event.
     #[serde(skip)]
     pub times_us: BTreeMap<u64, u64>,
     /// Name of the [`Kind`](super::Kind).

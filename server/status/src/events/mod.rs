@@ -78,7 +78,7 @@ kinds! {
     Resumed "resumed" Warning,
     /// A restore or a promotion has replaced the cluster.
     Recovered "recovered" Warning,
-    /// More is known about what that has cost.
+    /// More is known about what a recovery has cost.
     RecoveryMeasured "recovery_measured" Info,
     /// The primary has handed over to another node, because an operator asked for it, or for a preferred zone.
     HandedOver "handed_over" Info,
@@ -128,7 +128,7 @@ kinds! {
     ClocksAgree "clocks_agree" Info,
     /// The time of the cluster differs from the clocks of its machines.
     TimeDiffers "time_differs" Warning,
-    /// It agrees with them again.
+    /// The time of the cluster agrees with the clocks of its machines again.
     TimeAgrees "time_agrees" Info,
     /// An operator corrects the time of the cluster.
     TimeCorrected "time_corrected" Info,
@@ -146,7 +146,7 @@ kinds! {
     LinkReturned "link_returned" Info,
     /// The primary compares all keys with a linked cluster.
     LinkCompares "link_compares" Info,
-    /// The comparison has ended.
+    /// The comparison with a linked cluster has ended.
     LinkCompared "link_compared" Info,
     /// Values have lost against writes in a linked cluster.
     LinkConflicts "link_conflicts" Warning,
@@ -172,7 +172,7 @@ kinds! {
     BackupSettingsChanged "backup_settings_changed" Warning,
     /// Backups would change or stop if this replica became the primary.
     BackupProblem "backup_problem" Warning,
-    /// That problem is over.
+    /// A failover to this replica would no longer change or stop backups.
     BackupProblemEnded "backup_problem_ended" Info,
     /// A base backup is complete.
     BackupCreated "backup_created" Info,
@@ -182,7 +182,7 @@ kinds! {
     TestRestoreSucceeded "test_restore_succeeded" Info,
     /// A drill has restored the backups, and measured RPO and RTO.
     DrillFinished "drill_finished" Info,
-    /// A drill could not restore them.
+    /// A drill could not restore the backups.
     DrillFailed "drill_failed" Warning,
     /// The newest backup could not be restored into a scratch directory.
     TestRestoreFailed "test_restore_failed" Warning,
@@ -192,7 +192,7 @@ kinds! {
     PruneFailed "prune_failed" Warning,
     /// A repository has lost objects, or they cannot be read.
     RepositoryDamaged "repository_damaged" Error,
-    /// It can restore the newest write again.
+    /// A damaged repository can restore the newest write again.
     RepositoryRepaired "repository_repaired" Info,
     /// The copy of the repository has missed records, and continues from a base backup.
     CopyGap "copy_gap" Warning,

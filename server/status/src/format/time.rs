@@ -73,7 +73,7 @@ pub fn parse_failure(text: &str) -> Result<u64, String> {
     if us > now_us() { Err(format!("{} is in the future; check the time zone", utc_seconds(us))) } else { Ok(us) }
 }
 
-/// As [`parse_failure`], with the precision of the text.
+/// Parses the time of a failure as [`parse_failure`] does, and also returns the precision of the text.
 ///
 /// # Errors
 /// Returns the accepted forms.
@@ -281,7 +281,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be greater than zero".to_owned())
 }
 
-/// The same as [`parse_duration`], but also accepts zero.
+/// Parses a duration as [`parse_duration`] does, but also accepts zero.
 ///
 /// # Errors
 /// Returns the accepted forms.

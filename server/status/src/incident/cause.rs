@@ -22,18 +22,18 @@ enum Cause {
     /// The old primary reports `stopping` or `handed_over`. Without its report: it has asked another node to take over, or an
     /// operator has promoted one.
     Operator,
-    /// It has handed over for a preferred zone, or has asked another node to take over and reports no request of an operator.
+    /// The old primary handed over for a preferred zone, or asked a node to take over and reports no operator request.
     Automatic,
-    /// Its port refused connections, or it reports `crash_detected` at its next start.
+    /// The old primary's port refused connections, or it reports `crash_detected` at its next start.
     Killed,
     DiskStuck,
-    /// It reports `writes_refused`.
+    /// The old primary reports `writes_refused`.
     DiskFull,
-    /// It reports `cut_off`. Other nodes that are suspended look the same.
+    /// The old primary reports `cut_off`. Other nodes that are suspended look the same.
     NetworkCut,
-    /// It reports `cut_off`, and another node was started before there was a primary again.
+    /// The old primary reports `cut_off`, and another node was started before there was a primary again.
     OthersDown,
-    /// Its process was suspended, or its machine was overloaded.
+    /// The old primary's process was suspended, or its machine was overloaded.
     Paused,
     Unknown,
 }
@@ -53,7 +53,6 @@ pub struct Failover {
     evidence: Vec<MergedEvent>,
 }
 
-/// The time in which a node was the primary.
 #[derive(Clone, Copy, Debug)]
 struct PrimaryTenure {
     epoch: u64,
@@ -74,7 +73,7 @@ pub(super) fn is_new_primary(event: &MergedEvent) -> bool {
     is(event, Kind::RoleChanged) && event.details.primary.is_some_and(|primary| event.nodes.contains(&primary))
 }
 
-/// Returns the terms in their order.
+/// Returns the tenures of the primaries, ordered by epoch.
 fn tenures(events: &[MergedEvent]) -> Vec<PrimaryTenure> {
     let mut terms = BTreeMap::new();
     let mut confirmed = BTreeSet::new();
@@ -87,7 +86,7 @@ fn tenures(events: &[MergedEvent]) -> Vec<PrimaryTenure> {
             }
         }
     }
-    // A voter can name a candidate that has lost. The events of that node then have no such term.
+    // A voter can name a candidate that has lost. The events of that node then show no such tenure.
     let is_refuted = |term: &PrimaryTenure| {
         let own = || events.iter().filter(|e| e.nodes.contains(&term.node));
         let is_covered = own().any(|e| e.time_us < term.from_us) && own().any(|e| e.time_us > term.from_us);
@@ -103,7 +102,7 @@ pub fn failovers(events: &[MergedEvent]) -> Vec<Failover> {
     terms.iter().zip(terms.iter().skip(1)).map(|(old, new)| failover(events, *old, *new)).collect()
 }
 
-/// Returns the first event with which the old primary explains the end of its term, and the cause that it shows.
+/// Returns the first event with which the old primary explains the end of its tenure, and the cause that it shows.
 fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<(Cause, &MergedEvent)> {
     // Other nodes may have reported the same change earlier.
     let time = |e: &MergedEvent| e.times_us.get(&old.node).copied().unwrap_or(e.time_us);

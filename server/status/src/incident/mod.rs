@@ -31,19 +31,19 @@ const COLUMNS: u64 = 72;
 /// What the nodes know about the time of the incident.
 #[derive(Debug)]
 pub struct IncidentFacts {
-    /// Start, in microseconds since the Unix epoch.
+    /// Start of the incident, in microseconds since the Unix epoch.
     pub from_us: u64,
-    /// End.
+    /// End of the incident, in microseconds since the Unix epoch.
     pub to_us: u64,
     /// The state of the cluster now.
     pub overview: ClusterOverview,
-    /// The events in this time.
+    /// The events during the incident.
     pub events: Vec<MergedEvent>,
-    /// The changes of the primary in this time.
+    /// The changes of the primary during the incident.
     pub failovers: Vec<Failover>,
-    /// The recoveries in this time.
+    /// The recoveries during the incident.
     pub recoveries: Vec<RecoverySummary>,
-    /// The lost writes of this time, each with the address of its node.
+    /// The writes lost during the incident, each with the address of its node.
     pub lost: Vec<(String, LostWrites)>,
     /// Addresses of the nodes that did not answer.
     pub missing: Vec<String>,
@@ -84,15 +84,15 @@ pub struct IncidentReport {
     to_us: u64,
     /// Total time of the interruptions, at most. An outage that no node has measured counts for as long as it can have lasted.
     interrupted_ms: u64,
-    /// The same without such outages.
+    /// Total time of the measured interruptions.
     #[serde(skip)]
     measured_ms: u64,
-    /// Whether all were measured. Otherwise clients may have waited for any time \[I16\].
+    /// Whether all interruptions were measured. Otherwise clients may have waited for any time \[I16\].
     is_interruption_known: bool,
     interruptions: Vec<Interruption>,
     /// Times at which a node became the primary without knowing how long writes had waited.
     unmeasured: Vec<String>,
-    /// The times in which these outages lie.
+    /// The time ranges that contain the unmeasured outages.
     #[serde(skip)]
     doubtful_us: Vec<(u64, u64)>,
     /// The failure of the last cluster that was replaced. Its events may have died with it, so the time before is not known.

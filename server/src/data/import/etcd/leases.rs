@@ -30,7 +30,7 @@ impl Lease {
     }
 }
 
-/// The copied leases. The cluster limits their number.
+/// The leases that were copied from etcd. The cluster limits their number.
 pub(super) struct CopiedLeases {
     client: Client,
     copied: RefCell<BTreeMap<i64, Lease>>,

@@ -32,7 +32,7 @@ const MESSAGES_MAX: usize = 256;
 /// Maximum size of all keys of locks and elections, which are sorted in memory.
 const LOCK_BYTES_MAX: usize = 256 << 20;
 
-/// A running import.
+/// A running import from etcd.
 pub(super) struct Mirror<'a> {
     source: EtcdSource,
     pub(super) target: ImportTarget<'a>,

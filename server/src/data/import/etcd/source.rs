@@ -24,7 +24,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::failure::{HintedError, usage};
 
-/// As a key, this is the first one. As the end of a range, it means all later keys.
+/// The first key of the keyspace. As the end of a range, it means all later keys.
 pub(super) const ALL: &[u8] = b"\0";
 /// Intended size of a page. etcd limits only the number of keys, so that number follows the size of the page before.
 const PAGE_BYTES: usize = 4 << 20;
@@ -87,7 +87,7 @@ impl SourceArgs {
 
 /// An etcd cluster, and the connection to one of its members.
 pub(super) struct EtcdSource {
-    /// The last one is the connected member.
+    /// The members of etcd. The last one is connected.
     members: Vec<Endpoint>,
     channel: Channel,
     timeout: Duration,

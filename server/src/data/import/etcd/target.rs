@@ -18,7 +18,6 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Bytes that each change counts in addition to its key and value. This limits the number of changes in a batch.
 const CHANGE_BYTES: usize = 256;
 
-/// The cluster that receives the keys.
 pub(super) struct ImportTarget<'a> {
     pub(super) client: Client,
     pub(super) leases: &'a CopiedLeases,
@@ -65,7 +64,6 @@ impl<'a> ImportTarget<'a> {
         Ok(())
     }
 
-    /// Forgets the unwritten changes.
     pub(super) fn discard(&mut self) {
         self.batch.clear();
         self.bytes = 0;
