@@ -15,7 +15,6 @@ use mainstay_engine::{Env, Error};
 
 /// Lock file of the node. It also protects the vote file, which is written before the store takes its own lock.
 const LOCK: &str = NODE_LOCK;
-/// The audit log of the node.
 pub(crate) const AUDIT_FILE: &str = "audit.jsonl";
 
 /// Files that a node writes before it has data.

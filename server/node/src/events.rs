@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Number of events that a node keeps.
 const EVENTS_MAX: usize = 1_000;
-/// How many of them can be range deletes. Clients must not push out the other events.
+/// Maximum number of range deletes in a full event log. Clients must not push out the other events.
 const RANGE_DELETES_MAX: usize = 200;
 /// Maximum number of events that wait for the hook.
 pub const WAITING_MAX: usize = 256;
@@ -27,10 +27,8 @@ pub const WAITING_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 1_000;
 /// Maximum size of the file that is read at the start.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Name of the file in the data directory.
 const FILE: &str = "events.jsonl";
 
-/// The events that are kept.
 #[derive(Debug)]
 struct Journal {
     env: Env,
@@ -40,7 +38,7 @@ struct Journal {
     changed: Notify,
 }
 
-/// Where the events of a node go. Cheap to clone.
+/// The event log of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct EventLog(Arc<Shared>);
 
@@ -78,13 +76,13 @@ impl EventLog {
         self.emit_with(kind, text, EventDetails::default());
     }
 
-    /// Does the same as [`Self::emit`] for an event that ends a time in which clients could not write.
+    /// Emits an event that ends a time in which clients could not write. See [`Self::emit`].
     pub fn emit_after(&self, kind: Kind, text: impl Into<String>, interrupted: Duration) {
         let interrupted_ms = u64::try_from(interrupted.as_micros().div_ceil(1000)).ok();
         self.emit_with(kind, text, EventDetails { interrupted_ms, ..EventDetails::default() });
     }
 
-    /// Does the same as [`Self::emit`] for an event with fields for programs.
+    /// Emits an event with fields for programs. See [`Self::emit`].
     pub fn emit_with(&self, kind: Kind, text: impl Into<String>, details: EventDetails) {
         let mut text = mainstay_status::format::escape::line(&text.into());
         let event = kind.as_str();

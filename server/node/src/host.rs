@@ -22,11 +22,11 @@ use crate::events::EventLog;
 pub struct Host {
     /// The disk, the clock and the random numbers.
     pub env: Env,
-    /// The other nodes.
+    /// Calls the other nodes.
     pub peers: Arc<dyn PeerClient>,
-    /// The repositories.
+    /// Opens the repositories.
     pub buckets: Arc<dyn RepositoryOpener>,
-    /// Where the events go.
+    /// The event log of the node.
     pub events: EventLog,
 }
 
@@ -49,13 +49,13 @@ pub trait RepositoryOpener: Debug + Send + Sync {
     /// Opens the copy, which can have other credentials.
     ///
     /// # Errors
-    /// The same.
+    /// The URL is invalid.
     fn open_copy(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
         self.open(url, key)
     }
 }
 
-/// Object stores and directories, with the credentials in the environment.
+/// Opens object stores and directories, with the credentials in the environment.
 #[derive(Debug)]
 pub(crate) struct RealRepositoryOpener;
 
@@ -91,15 +91,15 @@ pub trait PeerClient: Debug + Send + Sync {
 pub struct PeerIdentity {
     /// The node's ID.
     pub node: NodeId,
-    /// The cluster that its data belongs to, or 0 if it has no data.
+    /// The cluster that the node's data belongs to, or 0 if it has no data.
     pub cluster: ClusterId,
-    /// Whether it is this process.
+    /// Whether the node is this process.
     pub is_self: bool,
-    /// The timeline of its data.
+    /// The timeline of the node's data.
     pub timeline: TimelineId,
-    /// The disks of all members of its cluster. Empty while the node belongs to none.
+    /// The disks of all members of the node's cluster. Empty while the node belongs to none.
     pub disks: Vec<DiskId>,
-    /// Whether it is the primary, and enough nodes have followed it a moment ago.
+    /// Whether the node is the primary, and enough nodes have followed it a moment ago.
     pub leads: bool,
 }
 
@@ -122,7 +122,7 @@ impl PeerIdentity {
 /// Why the identity of a node is not known. The text continues a sentence that begins with the address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentifyError {
-    /// Nothing answers there.
+    /// Nothing answers at the address.
     #[error("does not answer")]
     Silent,
     /// A server answers that does not know the peer protocol.

@@ -211,7 +211,7 @@ fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {
     params.subject_alt_names =
         host_names(&pem.contents).iter().map(|host| alternative_name(host)).collect::<Result<_, _>>()?;
     let renewed = params.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &issuer)?;
-    // The file keeps its mode, and a node that reads it meanwhile keeps the old certificate until its next look.
+    // The file keeps its mode, and a node that reads it meanwhile keeps the old certificate until its next poll.
     #[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
     std::fs::write(&path, renewed.pem()).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(CreateOutput::new(&path, &path.with_extension("key"), *days))
@@ -252,7 +252,6 @@ fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<Certifica
     Ok(params)
 }
 
-/// Reads the CA in `dir`.
 fn issuer(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let read = |file: &str| {
         let path = dir.join(file);

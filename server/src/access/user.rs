@@ -285,7 +285,6 @@ fn weakness(password: &str) -> Option<&'static str> {
     (password.chars().collect::<BTreeSet<_>>().len() < 6).then_some("fewer than 6 different characters")
 }
 
-/// Prints what was done.
 fn report(global: &GlobalArgs, done: &str) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
     struct DoneOutput<'a> {

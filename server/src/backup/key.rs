@@ -25,7 +25,6 @@ impl KeyArgs {
         self.key_file.as_deref()
     }
 
-    /// Opens a repository with this key.
     pub(crate) fn open(&self, url: &str) -> mainstay_backup::Result<Repository> {
         Repository::open_with(url, self.key_file.as_deref().map(Key::read).transpose()?).map(with_warnings)
     }

@@ -134,7 +134,6 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
 }
 
 impl RateArgs {
-    /// Limits the downloads from a repository to this rate.
     pub(crate) fn limit(self, repository: Repository) -> Repository {
         match self.max_rate {
             Some(rate) => repository.with_max_rate(rate),

@@ -28,7 +28,6 @@ pub(crate) struct ClusterRepositoryArgs {
     pub(super) key: KeyArgs,
 }
 
-/// What a command does with a repository.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Change,

@@ -24,11 +24,11 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
 type ListResult = Result<Arc<BackupOverview>, Failure>;
 
-/// What can be restored.
+/// What can be restored from the repository, for the console.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct BackupOverview {
     repository: Option<String>,
-    /// The URL with its options, for commands.
+    /// The URL of the repository with its options, for commands.
     address: Option<String>,
     #[serde(flatten)]
     coverage: RestoreCoverage,
@@ -39,12 +39,11 @@ pub(super) struct BackupOverview {
 #[derive(Debug)]
 struct LastListing {
     at: Instant,
-    /// Commit timestamp of the newest base backup that the primary knew then.
+    /// Commit timestamp of the newest base backup that the primary knew at the time of the listing.
     newest_base_us: Option<u64>,
     listed: ListResult,
 }
 
-/// The last listing of the repository.
 #[derive(Debug, Default)]
 pub(super) struct ListingCache {
     last: Arc<Mutex<Option<LastListing>>>,

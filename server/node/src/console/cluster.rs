@@ -23,9 +23,8 @@ use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::{AuthenticatedChannel, ChannelPool};
 use crate::service::{Code, Failure, RetryClass};
 
-/// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Answers are at most this old, however many browsers ask.
+/// Maximum age of the cached view, however many browsers ask.
 const VIEW_AGE: Duration = Duration::from_secs(1);
 
 /// A value, and when it was collected.
@@ -55,7 +54,7 @@ pub(super) struct ConsoleView {
     link_objective_ms: Option<u64>,
     /// The repository that this node follows, if it is a standby.
     standby_of: Option<String>,
-    /// Oldest first.
+    /// The recoveries of the cluster, oldest first.
     recoveries: Vec<RecoverySummary>,
     /// The cells of the table "If lost".
     loss_table: Vec<[String; 3]>,
@@ -64,7 +63,7 @@ pub(super) struct ConsoleView {
     members: Vec<MemberView>,
 }
 
-/// `None` means that a figure is not set or not known.
+/// The state of the archive, for the console. `None` means that a figure is not set or not known.
 #[derive(Debug, Serialize)]
 struct ArchiveView {
     /// The objectives `recovery.rpo` and `recovery.rto`.
@@ -92,7 +91,7 @@ struct MemberView {
     addr: String,
     /// "voter", "witness", "learner", "spare" or "joining".
     part: String,
-    /// `None` if the node does not answer.
+    /// The role of the member, or `None` if it does not answer.
     role: Option<String>,
     version: String,
     zone: String,
@@ -170,7 +169,6 @@ impl ClusterMonitor {
         Ok((mainstay_status::traffic::merge(all), missing))
     }
 
-    /// Returns the current state of the cluster.
     pub(super) async fn view(&self) -> Arc<ConsoleView> {
         let mut cached = self.view.lock().await;
         let now = Instant::now();

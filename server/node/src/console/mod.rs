@@ -54,7 +54,7 @@ async fn runbook(Path(name): Path<String>) -> Response {
     }
 }
 
-/// Returns metrics and health checks.
+/// Returns the routes for metrics and health checks.
 pub(crate) fn monitoring(node: Node) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
@@ -69,7 +69,7 @@ async fn metrics(State(node): State<Node>) -> Response {
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], node.metrics().await).into_response()
 }
 
-/// Returns the page and its requests.
+/// Returns the routes for the page and its requests.
 pub(crate) fn router(node: Node, trend: Arc<TrendHistory>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move {
@@ -178,7 +178,7 @@ async fn create_backup(State(cluster): State<Arc<ClusterMonitor>>) -> Result<Res
     Ok(json(&BackupResponse { base: last.base_id, lsn: last.lsn }))
 }
 
-/// Returns the failure of a call to another node.
+/// Converts the status of a failed call to another node.
 fn failed(status: tonic::Status) -> Failure {
     let (code, class) = match status.code() {
         tonic::Code::FailedPrecondition => (Code::Refused, RetryClass::NeverRetry),

@@ -71,7 +71,6 @@ struct Load {
     p99_us: Option<u64>,
 }
 
-/// The samples that one node sends to another.
 #[derive(Debug, Deserialize, Serialize)]
 struct SampleMessage {
     /// ID of the cluster. It is empty on a node without data.
@@ -114,7 +113,7 @@ impl TrendHistory {
         Arc::new(Self { node, others, samples: Mutex::default(), identity: Mutex::default() })
     }
 
-    /// Returns the request with which other nodes copy the samples.
+    /// Returns the route from which other nodes copy the samples.
     pub(crate) fn router(self: &Arc<Self>) -> Router {
         Router::new().route(PATH, get(share)).with_state(Arc::clone(self))
     }

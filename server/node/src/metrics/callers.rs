@@ -16,7 +16,7 @@ pub struct CallerCounters {
     pub name: String,
     /// Requests that read or write keys, without the refused ones.
     pub requests: AtomicU64,
-    /// Size of these requests and of their answers.
+    /// Size of the requests that read or write keys and of their responses, in bytes.
     pub bytes: AtomicU64,
     /// Requests that had to wait for the quota.
     pub delayed: AtomicU64,
@@ -59,11 +59,11 @@ impl CallerRegistry {
 pub struct CallerTotals {
     /// All requests.
     pub requests: f64,
-    /// The bytes that count toward its quota.
+    /// The bytes that count toward the caller's quota.
     pub bytes: f64,
-    /// Requests that its quota has delayed.
+    /// Requests that the caller's quota has delayed.
     pub delayed: f64,
-    /// Requests that its quota has refused.
+    /// Requests that the caller's quota has refused.
     pub refused: f64,
 }
 

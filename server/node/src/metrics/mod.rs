@@ -37,7 +37,7 @@ use crate::limits;
 /// Pause between two measurements of the commit stages.
 const STAGES_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum time to follow a record.
+/// Maximum time to follow a record through the commit stages.
 const STAGES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A kind of request.

@@ -19,7 +19,6 @@ impl SampleWriter<'_> {
         self.gauges(name, help, value.into().map(|v| (Vec::new(), v)));
     }
 
-    /// Adds a gauge with a sample for each set of labels.
     pub(super) fn gauges(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (Labels, f64)>) {
         self.add(name, help, MetricType::Gauge, samples);
     }
@@ -29,12 +28,10 @@ impl SampleWriter<'_> {
         self.counters(name, help, value.into().map(|v| (Vec::new(), v)));
     }
 
-    /// Adds a counter with a sample for each set of labels.
     pub(super) fn counters(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (Labels, f64)>) {
         self.add(name, help, MetricType::Counter, samples);
     }
 
-    /// Adds a histogram of durations for each set of labels.
     pub(super) fn durations(
         &mut self,
         name: &str,
@@ -75,7 +72,6 @@ impl EncodeMetric for Values {
     }
 }
 
-/// Histograms of durations, each with its labels.
 #[derive(Debug)]
 struct Durations(Vec<(Labels, SyncLatency)>);
 

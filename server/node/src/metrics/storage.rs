@@ -8,7 +8,7 @@ use rustix::fs::statvfs;
 
 use super::samples::SampleWriter;
 
-/// The disk of the data directory.
+/// The space on the disk of the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Free space in bytes.
@@ -62,7 +62,7 @@ impl StorageFacts {
         self.stats.tree.table_bytes() + self.stats.tree.memtable_bytes
     }
 
-    /// The disk of the data directory.
+    /// Returns the space on the disk of the data directory.
     #[must_use]
     pub fn disk(&self) -> DiskUsage {
         let free = self.stats.space.free_bytes;

@@ -15,7 +15,6 @@ use tonic::body::Body;
 
 use super::{ChannelPool, Tls};
 
-/// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time in which a node is not asked again.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,15 +22,15 @@ use crate::limits::Limit;
 /// Minimum size of all requests together that is always allowed. The largest message must fit.
 const BYTES_MIN: usize = 32 << 20;
 const _: () = assert!(BYTES_MIN > MESSAGE_BYTES_MAX);
-/// Longer requests need a reservation, in bytes.
+/// Size in bytes above which a request needs a reservation.
 const SMALL_BYTES_MAX: usize = 256 << 10;
-/// Longer requests have memory and a queue of their own, because a few slow ones fill that. They also count while they are executed.
+/// Size above which requests get their own memory and queue, which a few slow ones fill. They also count while running.
 const HUGE_BYTES: usize = 4 << 20;
 /// A request reserves nothing before this many bytes have arrived. So a sender that stops after its header delays nobody.
 const FIRST_BYTES: usize = 16 << 10;
 /// In HTTP/2, a request without a length counts as small up to this size. All forwarded ones lack it, and few can wait on a connection.
 const UNANNOUNCED_BYTES_MAX: usize = 2 << 20;
-/// A waiting request looks for silent senders this often.
+/// How often a waiting request checks for silent senders.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The requests on all ports of a node that have not arrived completely. Cheap to clone.
@@ -134,7 +134,7 @@ impl IncompleteRequest {
         self.count(if self.reservation.is_some() { 0 } else { received });
     }
 
-    /// The same for a request without a length. It reserves the maximum once it has turned out to be large.
+    /// Records how much of a request without a length is in memory. Once it turns out large, it reserves `length_max`.
     pub fn update_unannounced(&mut self, received: usize, length_max: usize) {
         let small = if self.window.is_some() { UNANNOUNCED_BYTES_MAX } else { SMALL_BYTES_MAX };
         self.update(received, if received > small { length_max } else { 0 });

@@ -1,7 +1,7 @@
 //! Accepts HTTP/2 requests whose `:authority` is not one valid host, which the HTTP server would reset.
 //!
 //! gRPC's C core sends a list of addresses there, and some releases of etcd's Go client a URL. No handler reads that header. If the
-//! first request of a connection has such a value, the adapter encodes all its headers again, with a valid one. It uses no
+//! first request of a connection has such a value, the rewriter re-encodes its headers with a valid one. It uses no
 //! compression for that, so the HTTP server needs none of the client's state. Other connections stay unchanged.
 
 use std::io;
@@ -29,14 +29,14 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// Converts the bytes that a client sends after its preface.
+/// Rewrites an invalid `:authority` in the bytes that a client sends after its preface.
 #[derive(Default)]
 pub(crate) struct AuthorityRewriter {
     /// Bytes that were not passed on yet. They start with a frame.
     held: Vec<u8>,
     /// Number of bytes of the current frame that need not be looked at.
     passing: usize,
-    /// `None` before the first request.
+    /// The HPACK decoder, or `None` before the first request.
     decoder: Option<Decoder<'static>>,
     is_needless: bool,
 }

@@ -31,9 +31,9 @@ pub enum CertificateKind {
 pub struct CallerCertificate {
     /// The common name (CN).
     pub name: String,
-    /// What the owner may be.
+    /// What the owner of the certificate may be.
     pub kind: CertificateKind,
-    /// Whether it is still valid. Check this for each request.
+    /// Whether the certificate is still valid. Check this for each request.
     pub validity: Arc<CertificateValidity>,
 }
 

@@ -31,7 +31,7 @@ pub struct ChannelPool {
 #[derive(Debug, Default)]
 struct OpenChannels {
     by_addr: BTreeMap<String, Channel>,
-    /// Version of the certificate that they use.
+    /// Version of the certificate that the channels use.
     certificate: u64,
 }
 
@@ -63,7 +63,7 @@ pub struct AddressError {
 }
 
 impl ChannelPool {
-    /// Creates a set without connections.
+    /// Creates a pool without connections.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl ChannelPool {
         }
     }
 
-    /// Creates a set for the ports for clients. There, a node without a certificate identifies itself with `token`.
+    /// Creates a pool for the ports for clients. There, a node without a certificate identifies itself with `token`.
     #[must_use]
     pub fn to_client_ports(tls: Option<Arc<Tls>>, token: Option<AdminToken>) -> Self {
         Self { token: token.filter(|_| tls.is_none()), ..Self::new(tls) }
@@ -127,7 +127,7 @@ impl ChannelPool {
         }
     }
 
-    /// Gives up the connection to an address, because it changes bytes. It closes when its other calls have ended.
+    /// Drops the connection to an address, because it corrupts bytes. It closes when its other calls have ended.
     pub fn give_up(&self, addr: &str) {
         self.open.lock().by_addr.remove(addr);
     }

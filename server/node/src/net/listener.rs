@@ -45,7 +45,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept connections, each of which takes one of the `places`. Must be called in the runtime that handles them.
+    /// Starts to accept connections, each with a permit from `limiter`. Call it in the runtime that handles them.
     ///
     /// # Errors
     /// The runtime cannot watch the socket.
@@ -68,7 +68,6 @@ impl Listener {
     }
 }
 
-/// Everything that the tasks of a port share.
 #[derive(Debug)]
 struct PortState {
     port: PortOptions,

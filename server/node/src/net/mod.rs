@@ -51,7 +51,7 @@ pub struct Connection {
     /// The verified certificate of the caller, if it has one.
     pub certificate: Option<CallerCertificate>,
     activity: Arc<limit::ConnectionActivity>,
-    /// Set for HTTP/2.
+    /// The part of the connection's window that waiting requests may fill. Set only for HTTP/2.
     window: Option<Arc<arrivals::SpareWindow>>,
 }
 

@@ -42,7 +42,6 @@ struct Inner {
     sent: Mutex<SentChunks>,
 }
 
-/// The chunks of answers that are on the way to their clients.
 #[derive(Debug, Default)]
 struct SentChunks {
     last: u64,
@@ -55,7 +54,7 @@ struct Chunk {
     to: Arc<ConnectionActivity>,
 }
 
-/// Counts memory until it is dropped.
+/// Counts memory toward a reply budget until it is dropped.
 #[derive(Debug)]
 pub struct ReplyMemoryGuard {
     answers: ReplyBudget,
@@ -63,7 +62,7 @@ pub struct ReplyMemoryGuard {
     chunk: Option<u64>,
 }
 
-/// Data that counts until it is dropped.
+/// Data that counts toward a reply budget until it is dropped.
 struct CountedBytes {
     data: Bytes,
     _counted: ReplyMemoryGuard,
@@ -107,7 +106,7 @@ impl ReplyBudget {
         self.are_too_many_without(0)
     }
 
-    /// The same for a request whose answer already holds this many bytes.
+    /// Whether a request whose answer already holds `own` bytes must wait for memory.
     #[must_use]
     pub fn are_too_many_without(&self, own: usize) -> bool {
         self.0.bytes.load(Relaxed).saturating_sub(own) >= self.0.bytes_max
@@ -121,7 +120,7 @@ impl ReplyBudget {
         }
     }
 
-    /// The same for an answer whose size is known. It counts before it is read, so others do not read theirs in vain.
+    /// Waits for memory, and counts an answer of known size before it is read, so others do not read theirs in vain.
     pub async fn reserve(&self, bytes: usize) -> ReplyMemoryGuard {
         let _first = self.0.queue.lock().await;
         while self.are_too_many() {
@@ -190,7 +189,7 @@ impl ReplyBudget {
         self.track(self.count(chunk.len()), chunk, to)
     }
 
-    /// The same for a value from [`Self::hold`], which counts already.
+    /// Tracks a value from [`Self::hold`], which counts already, until the client has taken it.
     #[must_use]
     pub fn send_held(&self, value: Bytes, to: &Connection) -> Bytes {
         self.track(self.count(0), value, to)

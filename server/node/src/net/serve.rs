@@ -104,7 +104,7 @@ async fn serve_http1(router: Router, mut stream: AcceptedStream, end: Cancellati
     {
         let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
         let mut builder = http1::Builder::new();
-        // A timeout would close idle connections just as a balancer sends a write. They give up their place when it is needed.
+        // A timeout would close idle connections just as a balancer writes. They free their permit when it is needed.
         builder.header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX).keep_alive(true).half_close(false);
         let mut serving = pin!(builder.serve_connection(TokioIo::new(&mut stream), service));
         if end.run_until_cancelled(&mut serving).await.is_none() {

@@ -15,7 +15,7 @@ use super::Connection;
 use super::authority::AuthorityRewriter;
 use super::limit::ConnectionPermit;
 
-/// A TCP connection that fails when the node needs its place or its memory, or no longer accepts its certificate.
+/// A TCP connection that fails when the node needs its permit or its memory, or no longer accepts its certificate.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) tcp: TcpStream,
@@ -95,10 +95,9 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// The bytes of a connection.
 pub(super) type ByteStream = Either<Socket, Box<TlsStream<Socket>>>;
 
-/// What a caller has started to speak.
+/// The protocol that a caller has started to speak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     Http1,
@@ -114,7 +113,7 @@ pub(super) struct AcceptedStream {
     pub(super) protocol: Protocol,
     /// What was read from `bytes`, but not by the HTTP server.
     pub(super) unread: bytes::Bytes,
-    /// Removed if the first request does not need it.
+    /// Rewrites an invalid `:authority`. Removed if the first request does not need it.
     pub(super) rewriter: Option<Box<AuthorityRewriter>>,
     /// The task that closes the connection when its certificate is no longer valid. It ends with the connection.
     pub(super) _watching: JoinSet<()>,

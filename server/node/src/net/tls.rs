@@ -93,11 +93,11 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
 /// The contents of certificate files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
-    /// See [`TlsFiles::cert`].
+    /// The certificate, followed by intermediate ones, if any.
     pub cert: Vec<u8>,
-    /// See [`TlsFiles::key`].
+    /// The private key of the certificate.
     pub key: Vec<u8>,
-    /// See [`TlsFiles::ca`].
+    /// The certificates of the CA.
     pub ca: Vec<u8>,
 }
 
@@ -108,7 +108,6 @@ impl std::fmt::Debug for Pem {
     }
 }
 
-/// The node's certificate, ready to use.
 #[derive(Debug)]
 struct LoadedCertificate {
     /// Number of certificates that were loaded before this one.
@@ -116,10 +115,10 @@ struct LoadedCertificate {
     pem: Pem,
     /// Checks that one of the CAs has signed the certificate of a caller.
     callers: Arc<dyn ClientCertVerifier>,
-    /// For the ports that everybody may use, and for those that only nodes may use.
+    /// The settings of the ports that everybody may use, and of those that only nodes may use.
     for_all: ServerConfig,
     for_nodes: ServerConfig,
-    /// For connections to other nodes.
+    /// The settings for connections to other nodes.
     outgoing: Arc<ClientTlsConfig>,
     expires: Timestamp,
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Maximum time between two looks at the clock. Timers do not notice when it is set.
+/// Maximum time between two polls of the clock. Timers do not notice when it is set.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The state of the certificate of one connection.
+/// Whether the certificate of one connection is still valid.
 #[derive(Debug)]
 pub struct CertificateValidity {
     expires: Timestamp,
@@ -40,7 +40,6 @@ impl CertificateValidity {
         self.is_ca_removed.store(true, Relaxed);
     }
 
-    /// Waits until the certificate has expired.
     pub(super) async fn expired(&self) {
         while !self.has_expired() {
             #[expect(clippy::disallowed_methods, reason = "TLS judges certificates by the clock of the system")]

@@ -17,7 +17,7 @@ pub(super) struct NodeAddresses<'a> {
     pub(super) peers: &'a dyn PeerClient,
     /// The address that this node gives to the others.
     pub(super) own: &'a str,
-    /// The address that its port for peers is bound to.
+    /// The address that this node's port for peers is bound to.
     pub(super) bound: SocketAddr,
 }
 

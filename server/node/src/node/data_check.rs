@@ -17,7 +17,7 @@ use crate::host::{PeerClient, PeerIdentity};
 
 /// Maximum time that a starting node waits for answers of the other nodes. Also the pause before it asks them again.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for the members of the old cluster. If one of them answers, the node must not give up its data.
+/// Maximum wait for the members of the old cluster. If one of them answers, the node must not give up its data.
 const ASK_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two comparisons with the other members.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ pub(super) fn check_mode(config: &Config, driver: &Driver) -> anyhow::Result<()>
     }
 }
 
-/// The same for the bound of mode `async` and its loss policy.
+/// Fails if the configured bound or loss policy of mode `async` differs from the cluster's.
 fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
     let cluster = driver.cluster();
     let Some(policy) = cluster.configuration.as_ref().map(|c| &c.rule.policy) else { return Ok(()) };
@@ -108,16 +108,15 @@ fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
 /// What the other nodes say about the data of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerVerdict {
-    /// They are silent or empty. The node runs, and asks again.
+    /// The other nodes are silent or empty. This node runs, and asks again.
     Unknown,
-    /// It belongs to their cluster, or there is nothing to compare.
+    /// The data belongs to the cluster of the other nodes, or there is nothing to compare.
     Agree,
     /// The cluster that this node must join was restored from a backup, and does not know this node. The operator allows
     /// to set the data aside.
     Restored,
 }
 
-/// Checks with the other nodes that this node has the right data directory.
 #[derive(Clone)]
 pub(super) struct DataDirectoryCheck<'a> {
     pub(super) config: &'a Config,
@@ -197,7 +196,7 @@ impl DataDirectoryCheck<'_> {
         (!members.iter().flatten().any(is_old)).then_some(restored)
     }
 
-    /// A witness has no timeline. Only the disks of the members show that its cluster was replaced.
+    /// Checks the directory of a witness. It has no timeline, so only the members' disks show a replaced cluster.
     async fn ask_as_witness(&self) -> anyhow::Result<PeerVerdict> {
         let (promise, config) = (self.driver.promise(), self.config);
         let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(Part::Witness)) else {

@@ -104,7 +104,6 @@ fn is_damage(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Returns the addresses of the other nodes.
 fn others<'a>(config: &'a Config, promise: Option<&'a Promise>) -> BTreeSet<&'a str> {
     let members = promise.into_iter().flat_map(|p| &p.configuration).flat_map(|c| c.all_members());
     let numbered = members.map(|m| (&m.node.0, &m.addr)).chain(&config.peers);

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::Node;
 use crate::events::Kind;
 
-/// Emits events until `end` is canceled.
+/// Records and reports losses and recoveries until `end` is canceled.
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = node.losses.follow(&node.host, &driver) => {}
@@ -21,7 +21,7 @@ pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationTok
     }
 }
 
-/// The part of a node that had the lost records.
+/// Emits an event whenever lost writes are cut from this node's log.
 async fn report_tails(node: &Node, driver: &Driver) {
     let mut tails = driver.lost_tail();
     tails.mark_changed();

@@ -55,7 +55,7 @@ const MODE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct LaunchOptions {
     /// Carries the messages of replication.
     pub(crate) transport: Arc<dyn Transport>,
-    /// Runs its tasks.
+    /// The runtime for the tasks of replication.
     pub(crate) runtime: Handle,
     /// The addresses that the two main ports are bound to.
     pub(crate) client_addr: SocketAddr,
@@ -67,16 +67,14 @@ pub(crate) struct LaunchOptions {
     pub(crate) restart: Option<RestartReason>,
 }
 
-/// Why a node must start again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestartReason {
-    /// Its data was replaced or set aside.
+    /// The node's data was replaced or set aside.
     NewData,
-    /// It was a standby, and was promoted to replace its cluster.
+    /// The node was a standby, and was promoted to replace its cluster.
     Promoted,
 }
 
-/// How a node has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeExit {
     Stopped,
@@ -92,7 +90,7 @@ impl From<ExitReason> for NodeExit {
     }
 }
 
-/// What the supervisor of a node wants to know.
+/// The stages that a node announces to its supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LifecycleStage {
     Ready,

@@ -18,7 +18,6 @@ use crate::host::Host;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
 const LISTEN_TIME: Duration = Timeouts::SITE.read_lease.saturating_mul(2);
-/// Pause before the repository is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// An empty node that may create a cluster.
@@ -67,7 +66,6 @@ impl<'a> ClusterFounder<'a> {
         }
     }
 
-    /// Waits until the node belongs to a cluster.
     async fn has_joined(&self) {
         while self.driver.cluster().configuration.is_none() {
             tokio::time::sleep(Timeouts::SITE.read_lease).await;
@@ -144,7 +142,6 @@ impl<'a> ClusterFounder<'a> {
     }
 }
 
-/// Whether a repository belongs to a cluster.
 async fn is_owned(repository: &Repository) -> Result<bool, Error> {
     let found = match repository.verify_owner(None).await {
         Err(Error::NoRepository(_)) => repository.check_empty().await.map(|()| false),

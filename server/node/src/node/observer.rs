@@ -77,7 +77,7 @@ impl Alarm {
     }
 }
 
-/// What was known at the last comparison.
+/// The status at the last comparison, and an alarm for each kind of problem.
 #[derive(Debug, Default)]
 struct Observer {
     before: StatusResponse,
@@ -89,7 +89,7 @@ struct Observer {
     other_cluster: Alarm,
     diverged: Alarm,
     backup_problem: Alarm,
-    /// For each of the [`FINDINGS`].
+    /// One alarm for each of the [`FINDINGS`].
     findings: [Alarm; FINDINGS.len()],
     missing: BTreeMap<u64, Alarm>,
     links: links::LinkAlarms,
@@ -97,7 +97,7 @@ struct Observer {
     disk_steps: usize,
 }
 
-/// Emits events until `end` is canceled.
+/// Emits an event for each relevant change of the node's status, until `end` is canceled.
 pub(super) async fn observe(node: Node, end: CancellationToken) {
     let mut observer = Observer::default();
     let mut role = node.service.role();

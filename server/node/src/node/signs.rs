@@ -19,7 +19,7 @@ pub(super) fn report_crash(events: &EventLog) {
     }
 }
 
-/// Emits an event for each sign until `end` is canceled.
+/// Emits an event for each cause of a failover until `end` is canceled.
 pub(super) async fn report(
     mut signs: broadcast::Receiver<(Epoch, FailoverCause)>,
     events: EventLog,

@@ -18,7 +18,7 @@ pub struct GrpcPeers {
 }
 
 impl GrpcPeers {
-    /// Opens no connection yet.
+    /// Creates the client without opening a connection.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>, token: Option<AdminToken>) -> Self {
         Self {

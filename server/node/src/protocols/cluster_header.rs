@@ -18,7 +18,7 @@ use crate::service::{Code, Failure, RetryClass, Service};
 
 const HEADER: HeaderName = HeaderName::from_static("mainstay-cluster");
 
-/// The header of a node. Cheap to clone.
+/// The header `mainstay-cluster` of a node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ClusterHeader {
     service: Service,

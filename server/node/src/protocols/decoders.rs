@@ -73,7 +73,7 @@ fn metadata(bytes: &[u8]) -> bool {
     true
 }
 
-/// The input lacks the checksum, which a fuzzer cannot guess.
+/// Decodes a forwarded request. The input lacks the checksum, which a fuzzer cannot guess.
 fn forwarded(bytes: &[u8]) -> bool {
     let sealed = Bytes::from([bytes, &xxhash_rust::xxh3::xxh3_64(bytes).to_le_bytes()].concat());
     let request = Envelope::open(&sealed).and_then(|envelope| envelope.into_request(Connection::fake()));
@@ -95,7 +95,7 @@ fn etcd_json(bytes: &[u8]) -> bool {
     METHODS.iter().filter(|method| json::to_grpc(method, bytes).is_ok()).count() > 0
 }
 
-/// The result must not depend on how the network splits the bytes.
+/// Rewrites HTTP/2 headers. The result must not depend on how the network splits the bytes.
 fn headers(bytes: &[u8]) -> bool {
     let adapt = |part: usize| {
         let mut rewriter = AuthorityRewriter::default();
@@ -106,7 +106,7 @@ fn headers(bytes: &[u8]) -> bool {
     whole.is_some()
 }
 
-/// A hello, and then replies. The result must not depend on how the network splits the bytes.
+/// Decodes a hello, and then replies. The result must not depend on how the network splits the bytes.
 fn pipeline_frames(bytes: &[u8]) -> bool {
     let receive = |part: usize| {
         let (mut arrived, mut hello, mut replies) = (BytesMut::new(), None::<Hello>, Vec::<v1::Replies>::new());

@@ -23,7 +23,7 @@ use crate::access::{AccessGate, Action, Caller, Credential, unauthenticated};
 use crate::net::Connection;
 use crate::service::{Code, Failure};
 
-/// The HTTP paths that an entry can contain. What follows the first one is a key.
+/// The HTTP paths that an entry of the audit log can contain. What follows the first one is a key.
 const PATHS: [&str; 12] = [
     "/v1/kv/",
     "/metrics",

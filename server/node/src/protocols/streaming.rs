@@ -89,7 +89,7 @@ pub(super) fn with_encoded_body(mut response: axum::http::Response<Body>) -> axu
 }
 
 struct Encoder<M> {
-    /// `None` after the last message or an error.
+    /// The messages to encode, or `None` after the last one or an error.
     messages: Option<BoxStream<'static, Result<M, Status>>>,
     /// The status, until it is sent.
     end: Option<Status>,

@@ -23,7 +23,6 @@ use crate::events::{EventLog, Kind};
 const KEY: &[u8] = &[SystemKey::DropHistory as u8];
 /// Time between two checks for a request, or for the end of the work.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum wait for the commit of a request.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a caller waits for this node to free the space. The work continues afterward.
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);

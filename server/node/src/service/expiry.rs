@@ -49,7 +49,7 @@ impl Service {
         while !self.driver.role().borrow().is_handing_over
             && let Some(sweep) = sweeps.iter_mut().find(|sweep| sweep.is_due(store))
         {
-            // After an error, the store has noted any damage, and later writes cause another pass.
+            // After an error, the store has noted any damage, and later writes cause another sweep.
             if let Ok(Some(last)) = block_in_place(|| sweep.step(store, epoch))
                 && store.applied().reached(std::mem::replace(&mut previous, last)).await.is_err()
             {

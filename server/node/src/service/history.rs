@@ -36,26 +36,26 @@ pub struct KeyHistory {
 pub struct KeyChange {
     /// The key.
     pub key: Vec<u8>,
-    /// LSN of the record that changed it.
+    /// LSN of the record that changed the key.
     pub lsn: Lsn,
-    /// Commit timestamp of that record, if it is still known.
+    /// Commit timestamp of the record that changed the key, if it is still known.
     pub ts: Option<CommitTs>,
     /// The first bytes of the new value, or `None` if the key was deleted.
     pub value: Option<Vec<u8>>,
     /// Length of the whole value.
     pub value_bytes: usize,
-    /// For a group of deletes: the number of keys after `key`, and the last of them.
+    /// For a group of deletes: the number of keys after `key`.
     pub more_keys: u64,
-    /// Empty if there are no more keys.
+    /// For a group of deletes: the last key. Empty if there are no more keys.
     pub last_key: Vec<u8>,
 }
 
 /// Which changes to return.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HistoryQuery {
-    /// Only those from this time on.
+    /// Only changes from this time on are returned.
     pub since: CommitTs,
-    /// Their maximum number, or 0 for the default.
+    /// Maximum number of changes, or 0 for the default.
     pub limit: u32,
     /// Whether all deletes of one write count as one change.
     pub groups_deletes: bool,

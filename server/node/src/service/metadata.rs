@@ -11,7 +11,6 @@ use mainstay_engine::limits::METADATA_BYTES_MAX;
 
 /// Tags of the fields that describe one write: 1 to 15 for links between clusters, and 16 to 31 for etcd.
 const OF_ONE_WRITE: RangeInclusive<u8> = 1..=31;
-/// Tag of [`EtcdMetadata`].
 const ETCD: u8 = 16;
 
 /// What etcd's clients know about a key, besides its value and the revision of its last change.
@@ -71,7 +70,7 @@ impl EtcdMetadata {
     }
 }
 
-/// What travels with a value when it is exported, or written again by an undo.
+/// The metadata that travels with a value when it is exported, or written again by an undo.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortableMetadata {
     /// The lease of the key, or 0.

@@ -57,7 +57,7 @@ pub(crate) use write::{AckHistory, ArchiveState};
 
 /// Time that a client has to take an answer while others wait for memory.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for the results of scans and watches, which a program may process slowly.
+/// Time that a client has to take the results of a scan or a watch, which a program may process slowly.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
 const SCANS_MAX: usize = 256;
@@ -183,7 +183,7 @@ impl Service {
         &self.streams
     }
 
-    /// Counts and times a request that has no [`traffic::Trace`].
+    /// Counts and times a request that has no [`traffic::RequestTrace`].
     ///
     /// # Errors
     /// Those of the request.

@@ -76,7 +76,7 @@ pub(crate) async fn read_json<T: DeserializeOwned>(
     Ok(status.and_then(|status| serde_json::from_slice(Value::decode(&status.envelope).ok()?.data).ok()))
 }
 
-/// Stores such a value, without admission and without waiting for the commit. Fails if this node is not the primary of `epoch`.
+/// Stores a system key as JSON, without admission or waiting for the commit. Only the primary of `epoch` succeeds.
 pub(crate) async fn write_json(
     store: &Arc<Store>,
     epoch: Epoch,
@@ -93,7 +93,7 @@ pub(crate) async fn write_json(
     .await
 }
 
-/// Deletes such a value in the same way.
+/// Deletes a system key, without admission or waiting for the commit. Only the primary of `epoch` succeeds.
 pub(crate) async fn delete(store: &Arc<Store>, epoch: Epoch, key: &'static [u8]) -> Result<(), Failure> {
     let store = Arc::clone(store);
     blocking(move || {

@@ -7,9 +7,9 @@ use mainstay_replication::driver::Driver;
 use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks at the memory of the store.
+/// Time between two polls of the store's memory use.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The part of its limit that the store must have freed.
+/// The store must have freed 1/`FREED_PART` of its memory limit before memory is returned.
 const FREED_PART: u64 = 8;
 
 /// Returns free memory to the operating system whenever the store has freed much of it, as when a compaction empties the cache.

@@ -40,7 +40,6 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 const TRIAL: &str = "this node is a trial of a restore, so it runs no hook. If it is meant to stay, give it a repository of its \
                      own, or start it without one and run `mainstay backup off`";
 
-/// Why an attempt has failed.
 #[derive(Debug, PartialEq, Eq)]
 enum HookError {
     Temporary(String),
@@ -93,7 +92,7 @@ struct Gate<'a> {
     archive: &'a Archive,
     /// The event of a new primary waits until it is known that clients should use this cluster.
     held_back: Option<Event>,
-    /// The last warning about that.
+    /// The last warning about why the hook does not run.
     warned: Option<&'static str>,
 }
 
@@ -230,7 +229,7 @@ async fn attempt(hook: &Hook, client: &OnceCell<reqwest::Client>, notice: Notice
     }
 }
 
-/// The processes of a command that has not finished. Dropping this kills them.
+/// Kills the processes of a command that has not finished when it is dropped.
 struct ProcessGroupGuard(Option<Pid>);
 
 impl Drop for ProcessGroupGuard {

@@ -38,7 +38,7 @@ use servers::ServerContext;
 
 /// The variable that tells a process that it has replaced the one before on purpose.
 const RESTARTED: &str = "MAINSTAY_RESTARTED";
-/// Its value for [`RestartReason::Promoted`].
+/// The value of `RESTARTED` for [`RestartReason::Promoted`].
 const PROMOTED: &str = "promoted";
 
 /// Runs a node until SIGTERM or SIGINT.

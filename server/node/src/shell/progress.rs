@@ -1,6 +1,6 @@
 //! Shows what a starting node is doing: in its log, to systemd, and in health checks.
 //!
-//! A step of the start can take hours. Without these signs, a supervisor would restart the node before it ever finishes.
+//! A step of the start can take hours. Without these reports, a supervisor would restart the node before it finishes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub(super) async fn before_ports<T>(
         Some(Err(error)) => tracing::warn!(%error, "cannot answer health checks yet"),
         None => {}
     }
-    // The node may have reported that it is ready before this step, and systemd then expects signs of life.
+    // The node may have reported that it is ready before this step, and systemd then expects watchdog pings.
     tokio::spawn(end.run_until_cancelled_owned(systemd::watchdog(tokio::runtime::Handle::current())));
     tokio::select! {
         done = work => Some(done),
@@ -74,7 +74,7 @@ pub(super) async fn before_ports<T>(
     }
 }
 
-/// The node is alive, and can do nothing else.
+/// Returns health checks that say that the node is alive, but not ready.
 fn health(step: watch::Receiver<String>) -> Router {
     let not_ready = move || {
         let text = format!("[-]data: this node has no data yet\n{}\nnot ready\n", *step.borrow());

@@ -64,7 +64,6 @@ pub(super) const FOR_CLIENTS: Http2Options = Http2Options {
     pings: (Duration::from_secs(2), Duration::from_secs(10)),
 };
 
-/// What the ports of a node share.
 pub(super) struct ServerContext {
     pub(super) node: Node,
     pub(super) gate: AccessGate,

@@ -30,13 +30,11 @@ pub(super) fn extend_start() {
     }
 }
 
-/// Reports that the node has started.
 pub(super) fn ready() {
     IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Ready);
 }
 
-/// Reports that the node is about to end.
 pub(super) fn stopping() {
     IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Stopping);

@@ -18,7 +18,7 @@ use crate::output::{self, OutputFormat};
 struct Report<'a> {
     plan: &'a RestorePlan,
     estimated_download_seconds: f64,
-    /// The whole restore. `None` if nothing was written to the disk.
+    /// Estimated time for the whole restore. `None` if nothing was written to the disk.
     estimated_seconds: Option<f64>,
 }
 
@@ -55,7 +55,7 @@ async fn predict(
     Ok(speed::predict(repository, plan, reading, &scratch.0).await?)
 }
 
-/// Returns the plan, which changes if an object is unusable.
+/// Prints the plan and its estimate. Returns the plan, which changes if an object is unusable.
 pub(super) async fn run(
     format: OutputFormat,
     args: &RestoreArgs,

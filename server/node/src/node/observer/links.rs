@@ -14,12 +14,11 @@ use crate::events::Kind;
 /// Minimum time between two events about the conflicts of a link.
 const CONFLICTS_EVERY: Duration = Duration::from_secs(60);
 
-/// What was reported about each link.
 #[derive(Debug, Default)]
 pub(super) struct LinkAlarms {
-    /// That it is down, and that it compares.
+    /// For each link, the alarms that it is down and that it compares keys.
     alarms: BTreeMap<String, [Alarm; 2]>,
-    /// The number of its conflicts, and when. Like that number, this outlasts the role.
+    /// For each link, the number of conflicts last reported, and when. Like that number, this outlasts the role.
     conflicts: BTreeMap<String, (u64, Option<Duration>)>,
 }
 

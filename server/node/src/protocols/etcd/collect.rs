@@ -15,7 +15,7 @@ use crate::service::Service;
 
 /// Maximum number of keys that are read after a complete page, only to count them. `count` is then a lower bound.
 const COUNTED_KEYS_MAX: usize = 100_000;
-/// The same for their size, in bytes.
+/// Maximum size of the keys and values that are read after a complete page, only to count them, in bytes.
 const COUNTED_BYTES_MAX: usize = 256 << 20;
 
 /// Checks the fields of a request.
@@ -122,7 +122,7 @@ impl<'a> RangeCollector<'a> {
         Ok(!self.is_only_a_part())
     }
 
-    /// Whether it has stopped because of `part_bytes`.
+    /// Whether the collector has stopped because of `part_bytes`.
     pub(super) const fn is_only_a_part(&self) -> bool {
         self.bytes >= self.part_bytes && self.kvs.len() < self.limit
     }

@@ -166,7 +166,7 @@ fn keep_alive(etcd: EtcdApi, request: Request, next: Next) -> Response {
     ([(CONTENT_TYPE, "application/grpc")], body).into_response()
 }
 
-/// Fails if there is no primary for some time. The client then tries another node, before its lease ends.
+/// Renews a lease at the primary. Fails if there is none for a while, so the client can try another node in time.
 async fn keep_alive_once(etcd: EtcdApi, head: Arc<Parts>, request: Bytes, next: Next) -> Result<Bytes, Status> {
     let end = Instant::now() + PRIMARY_TIMEOUT;
     loop {

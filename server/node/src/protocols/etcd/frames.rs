@@ -18,7 +18,6 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// The messages of a body.
 pub(super) struct MessageReader {
     body: Body,
     buffer: BytesMut,
@@ -26,7 +25,6 @@ pub(super) struct MessageReader {
 }
 
 impl MessageReader {
-    /// Reads a body whose messages have at most `bytes_max` bytes.
     pub(super) fn new(body: Body, bytes_max: usize) -> Self {
         Self { body, buffer: BytesMut::new(), bytes_max }
     }

@@ -44,7 +44,7 @@ pub(super) async fn check(State(etcd): State<EtcdApi>, mut request: Request, nex
     }
     let path = request.uri().path();
     if path == AUTHENTICATE || path.starts_with("/grpc.health.v1.Health/") {
-        // Without a caller, the call has the limits for strangers.
+        // Without a caller, the call has the limits for anonymous callers.
         return next.run(request).await;
     }
     let (service, method) = path.split_once('.').and_then(|(_, call)| call.split_once('/')).unwrap_or_default();

@@ -44,11 +44,11 @@ pub(super) const READ_AT: &str = "mainstay-read-at";
 /// How the answer to a request gets to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryMode {
-    /// In parts, as the client takes them.
+    /// The answer goes in parts, as the client takes them.
     Direct,
-    /// The same, at a replica that has reached the LSN which the primary has named.
+    /// The answer goes in parts, from a replica that has reached the LSN which the primary has named.
     CaughtUp,
-    /// The replica that has forwarded the request can read it.
+    /// The replica that has forwarded the request can read the range itself.
     ByReplica,
     /// The answer is collected on its way.
     Whole,
@@ -69,7 +69,6 @@ pub(super) fn has_parts(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
-/// A range that is read in parts.
 #[derive(Clone)]
 pub(super) struct RangePartReader {
     pub(super) etcd: EtcdApi,

@@ -64,7 +64,7 @@ pub const VERSION: &str = "3.6.0";
 #[derive(Clone, Debug)]
 pub struct EtcdApi(Arc<EtcdState>);
 
-/// What the services share.
+/// What the services of etcd share.
 #[derive(Debug)]
 pub struct EtcdState {
     node: Node,

@@ -27,11 +27,11 @@ use crate::service::{Failure, ReadOptions};
 
 /// Maximum number of keys that a call reads without a thread of its own.
 const SMALL_KEYS: usize = 128;
-/// Maximum size of its answer, in bytes.
+/// Maximum size of an answer that is built without a thread of its own, in bytes.
 pub(super) const SMALL_BYTES: usize = 64 << 10;
 /// Maximum number of answers of medium size that are built at the same time.
 const MEDIUM_MAX: usize = 8;
-/// Maximum size of such an answer, in bytes. Larger ones are built one at a time.
+/// Maximum size of an answer of medium size, in bytes. Larger ones are built one at a time.
 pub(super) const MEDIUM_BYTES: usize = 4 << 20;
 /// Number of unfinished lists whose count is remembered.
 const LISTS_MAX: usize = 64;
@@ -110,7 +110,6 @@ pub(super) async fn traced<T>(trace: &RequestTrace, read: impl Future<Output = R
     result
 }
 
-/// A call that is ready to be read.
 #[derive(Clone)]
 pub(super) struct PreparedRange {
     pub(super) request: RangeRequest,
@@ -250,7 +249,7 @@ impl EtcdApi {
         self.service().run_read(input, move |_, input| read(&etcd, input)).await?
     }
 
-    /// Runs a long read on a thread of its own, as soon as there are a place and memory for its answer.
+    /// Runs a long read on a thread of its own, as soon as there are a permit and memory for its answer.
     pub(super) async fn in_turn<T: Send + 'static>(
         &self,
         places: &Arc<Semaphore>,

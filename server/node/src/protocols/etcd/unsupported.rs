@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-/// Returns the answer to such a call. It names the command.
+/// Returns the refusal of a call that Mainstay replaces with a command. It names the command.
 pub(super) fn refusal(service: &str, method: &str) -> Option<Status> {
     let advice = match (service, method) {
         ("Maintenance", "Snapshot") => {

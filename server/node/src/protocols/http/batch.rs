@@ -93,7 +93,6 @@ enum Op {
     DeletePrefix,
 }
 
-/// What an operation does with its key.
 pub(crate) enum KeyOperation {
     Put(Vec<u8>, Option<Duration>),
     Increment(i64),
@@ -121,7 +120,6 @@ pub(super) async fn batch(
     Ok((position(&written), [(CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response())
 }
 
-/// The conditions of a batch, and its keys with their changes.
 type ParsedBatch = (Vec<Condition>, Vec<(Vec<u8>, KeyOperation)>);
 
 pub(crate) fn parse(json: &[u8]) -> Result<ParsedBatch, Failure> {

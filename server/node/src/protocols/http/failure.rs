@@ -16,13 +16,13 @@ pub(super) struct ErrorBody {
     /// Client address of the primary, if the request must go there.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) primary: String,
-    /// The URL of its HTTP port.
+    /// The URL of the primary's HTTP port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) primary_http: Option<String>,
     /// Number of the condition that is not met, from 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     condition: Option<u32>,
-    /// The version of its key, or 0 if the key does not exist.
+    /// The version of the key whose condition is not met, or 0 if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,7 +30,7 @@ pub(super) struct ErrorBody {
 }
 
 impl ErrorBody {
-    /// Returns the response. It has the refusal in its extensions, so that a layer can complete it.
+    /// Returns the response. It has this body in its extensions, so that a layer can complete it.
     pub(super) fn respond(self, status: StatusCode) -> Response {
         let text = serde_json::to_string(&self).unwrap_or_default() + "\n";
         (status, [(CONTENT_TYPE, "application/json")], Extension(self), text).into_response()

@@ -25,7 +25,7 @@ pub(crate) use scan::field;
 /// LSN of the read or of the write.
 const LSN: HeaderName = HeaderName::from_static("mainstay-lsn");
 
-/// Returns the requests that read and write keys.
+/// Returns the routes that read and write keys.
 pub(crate) fn router(forwarder: &Arc<Forwarder>) -> Router {
     Router::new()
         .route("/v1/kv/{*key}", get(kv::read).put(kv::put).delete(kv::delete).post(kv::increment))

@@ -10,7 +10,6 @@ use mainstay_status::format::time;
 
 use crate::service::{Failure, ReadOptions};
 
-/// The parameters after the `?` of an address.
 #[derive(Debug)]
 pub(crate) struct QueryParameters(Vec<(String, Vec<u8>)>);
 
@@ -96,7 +95,6 @@ impl fmt::Display for QueryParameters {
     }
 }
 
-/// Parses a duration in a request.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     time::parse_duration(text).inspect(|_| warn_once(mainstay_backup::duration::warning(text)))
 }

@@ -67,7 +67,6 @@ fn is_trusted(name: &str, members: &[String]) -> bool {
     is_private || name.parse::<IpAddr>().is_ok() || members.iter().any(|m| m.eq_ignore_ascii_case(&name))
 }
 
-/// Returns the host names of the cluster's members.
 fn member_names(node: &Node) -> Vec<String> {
     let cluster = node.service.cluster();
     let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);

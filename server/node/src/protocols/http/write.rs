@@ -22,7 +22,6 @@ const ACK: HeaderName = HeaderName::from_static("mainstay-ack");
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
-/// Receives the body of a request.
 pub(super) async fn receive(node: &Node, from: Option<&Connection>, body: Body) -> Result<bytes::Bytes, HttpError> {
     body::receive(node.service.arrivals(), from, body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
         Code::Limit => HttpError(StatusCode::PAYLOAD_TOO_LARGE, failure),

@@ -23,10 +23,10 @@ use crate::service::{Code, Failure, RetryClass};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of addresses that one round learns from the nodes that it asks.
 const NAMED_MAX: usize = 2;
-/// Number of bytes that can be on their way. With a delay of 100 ms, a link can pull 80 MiB a second.
+/// Number of bytes that can be in flight. With a delay of 100 ms, a link can pull 80 MiB a second.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// A connection that tells when a piece of an answer arrives. On a slow network, a whole message can take minutes.
+/// A connection that signals each frame of a response as it arrives. On a slow network, a message can take minutes.
 #[derive(Clone, Debug)]
 pub(super) struct LinkConnection {
     channel: Channel,

@@ -108,7 +108,7 @@ impl LinksApi {
         }
     }
 
-    /// The part of the inviting cluster.
+    /// Redeems an invitation. Runs in the inviting cluster.
     pub(super) async fn redeem(&self, request: AcceptRequest) -> Result<AcceptResponse, Failure> {
         let links = &self.node.links;
         let mut answer = links.accept_link(&AcceptRequest { dry_run: true, ..request.clone() }).await?;
@@ -124,7 +124,7 @@ impl LinksApi {
         Ok(answer)
     }
 
-    /// The part of the joining cluster.
+    /// Creates a link with an invitation. Runs in the joining cluster.
     pub(super) async fn join_group(&self, request: JoinLinkRequest) -> Result<JoinLinkResponse, Failure> {
         let links = &self.node.links;
         let Invitation { contact, secret, .. } = request.invitation.unwrap_or_default();

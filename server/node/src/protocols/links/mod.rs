@@ -22,7 +22,7 @@ pub use follow::follow_links;
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The call that redeems an invitation. Its caller has no token yet.
 pub const ACCEPT: &str = "/mainstay.v1.Links/Accept";
-/// Maximum size of its request, which contains the certificates of a CA.
+/// Maximum size of a request that redeems an invitation. It contains the certificates of a CA.
 pub const ACCEPT_BYTES_MAX: usize = 32 << 10;
 
 /// Implements `mainstay.v1.Links`.

@@ -27,7 +27,7 @@ pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
     },
 };
 
-/// Returns `None` for a call that is never forwarded, such as a stream.
+/// Returns whether a call reads or writes, or `None` if it is never forwarded, such as a stream.
 fn effect(path: &str) -> Option<RequestEffect> {
     match path.strip_prefix("/mainstay.v1.")?.split_once('/')? {
         ("Kv", "FindPrimary" | "Get" | "History" | "Usage" | "KeepLeaseAlive")
@@ -40,7 +40,7 @@ fn effect(path: &str) -> Option<RequestEffect> {
 
 /// Lets the primary answer a call that has the header.
 pub(crate) async fn to_primary(State(forwarder): State<Arc<Forwarder>>, request: Request, next: Next) -> Response {
-    // Everybody may ask for the primary, but strangers must not take the places for forwarding.
+    // Everybody may ask for the primary, but anonymous callers must not take the permits for forwarding.
     let is_wanted = request.headers().contains_key(HEADER) && request.extensions().get::<Caller>().is_some();
     let Some(effect) = effect(request.uri().path()).filter(|_| is_wanted && !forwarder.is_local(&request)) else {
         return next.run(request).await;

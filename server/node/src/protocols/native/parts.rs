@@ -18,7 +18,7 @@ const MEMORY_MAX: usize = 32 << 20;
 const PART_BYTES: usize = 120;
 const _: () = assert!(size_of::<v1::Request>() <= PART_BYTES);
 const _: () = assert!(size_of::<v1::Operation>() <= PART_BYTES && size_of::<v1::Condition>() <= PART_BYTES);
-/// The same for the etcd API. In nested transactions, each part can have a list of its own, with room for four.
+/// Upper limit for the memory of a part in the etcd API. In nested transactions, each can have a list with room for 4.
 const ETCD_PART_BYTES: usize = 4 * size_of::<etcd::RequestOp>();
 
 /// Returns the memory of a part in the call or the message with this name.
@@ -38,9 +38,9 @@ pub(super) type FieldSchemas = HashMap<u64, Field>;
 pub(super) struct Field {
     /// Memory that each occurrence needs.
     bytes: usize,
-    /// Whether it is a list of numbers, in which each byte can be an occurrence.
+    /// Whether the field is a list of numbers, in which each byte can be an occurrence.
     is_packed: bool,
-    /// Name of the message in it.
+    /// Name of the message type of the field, if it has one.
     message: Option<&'static str>,
 }
 
@@ -82,7 +82,6 @@ pub(super) fn fields_of(path: &str) -> Option<&'static FieldSchemas> {
     CALLS.get(path).copied()
 }
 
-/// What the next bytes of a message are.
 #[derive(Clone, Copy, Debug)]
 enum NextToken {
     Tag,
@@ -92,7 +91,7 @@ enum NextToken {
     Content(usize),
 }
 
-/// The parts of a message of which some bytes have arrived.
+/// Counts the parts of a message while its bytes arrive.
 #[derive(Debug)]
 pub(super) struct MessagePartCounter {
     /// The messages that contain the next byte, and where each ends.

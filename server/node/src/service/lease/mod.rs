@@ -59,7 +59,7 @@ pub struct LeaseState {
     pub ttl: Duration,
     /// Time until the lease ends if nothing keeps it alive.
     pub remaining: Duration,
-    /// Its keys, if they were asked for.
+    /// The keys of the lease, if they were asked for.
     pub keys: Vec<Vec<u8>>,
 }
 
@@ -157,7 +157,7 @@ impl Service {
         self.renew_lease(id).await?.result.ok_or_else(gone)
     }
 
-    /// The same as [`Service::keep_lease_alive`], but the result is `None` if the lease has ended.
+    /// Gives a lease its full time to live again. Unlike [`Service::keep_lease_alive`], returns `None` if it has ended.
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.

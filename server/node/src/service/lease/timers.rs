@@ -11,10 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::LeaseOwner;
 
-/// Maximum number of leases.
 pub(super) const LEASES_MAX: usize = 100_000;
 
-/// The timers of all leases, by ID.
 #[derive(Debug, Default)]
 pub(in crate::service) struct LeaseTimers(Mutex<EpochTimers>);
 
@@ -30,12 +28,11 @@ struct EpochTimers {
 pub(super) struct LeaseTimer {
     /// LSN of the lease's entry in the store, or 0 while it is being written.
     pub(super) granted: Lsn,
-    /// Time of the monotonic clock. `None` once it is decided that the lease ends.
+    /// When the lease ends, by the monotonic clock. `None` once it is decided that the lease ends.
     pub(super) ends: Option<Duration>,
     pub(super) owner: LeaseOwner,
 }
 
-/// The locked timers of an epoch.
 pub(super) struct TimersGuard<'a>(MutexGuard<'a, EpochTimers>);
 
 impl LeaseTimers {

@@ -16,7 +16,7 @@ use crate::service::prefix_end;
 pub struct KeyRange {
     /// The first key.
     pub start: Bytes,
-    /// Empty means the end of the keyspace.
+    /// The key after the range. Empty means the end of the keyspace.
     pub end: Bytes,
 }
 
@@ -69,7 +69,7 @@ pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
 pub struct StoredValue {
     /// The user's bytes.
     pub data: Bytes,
-    /// See [`crate::service::metadata`].
+    /// The encoded fields of [`crate::service::metadata`].
     pub metadata: Bytes,
     /// When the value expires.
     pub expiry: Option<CommitTs>,
@@ -101,11 +101,11 @@ pub enum ChangeOperation {
 pub struct RecordChange {
     /// The record's LSN.
     pub lsn: Lsn,
-    /// Its epoch.
+    /// The record's epoch.
     pub epoch: Epoch,
-    /// Its commit timestamp.
+    /// The record's commit timestamp.
     pub ts: CommitTs,
-    /// Its operations, in order. They share one copy of the record.
+    /// The record's operations, in order. They share one copy of the record.
     pub operations: Vec<ChangeOperation>,
     /// Whether this is the first record after a restore or a forced failover.
     pub follows_gap: bool,

@@ -54,7 +54,7 @@ impl Service {
 
 struct Effects<'a> {
     service: &'a Service,
-    /// Without its operations.
+    /// The change, without its operations.
     change: RecordChange,
     filter: EffectFilter,
     operations: std::vec::IntoIter<ChangeOperation>,

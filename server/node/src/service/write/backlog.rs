@@ -20,9 +20,9 @@ const GROUPS_PER_RPO: u32 = 256;
 /// Writes that were accepted one after the other.
 #[derive(Clone, Copy, Debug)]
 struct Group {
-    /// When the first one was accepted or, later, when all were archived.
+    /// When the first write was accepted or, later, when all were archived.
     time: Instant,
-    /// The end of the log before the last one.
+    /// The end of the log before the last write of the group.
     after: Lsn,
     bytes: usize,
 }

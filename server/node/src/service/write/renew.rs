@@ -17,7 +17,7 @@ use crate::service::{Failure, RoleChecks, Service};
 /// Maximum number of sessions that one record renews. Other writers wait while they are read.
 const RECORD_SESSIONS: usize = 512;
 
-/// New sessions last longer until this is dropped.
+/// Makes new sessions last longer until it is dropped.
 #[derive(Debug)]
 pub(crate) struct SessionExtensionGuard<'a>(&'a Store);
 

@@ -103,7 +103,7 @@ pub fn deadline(timeout: Option<Duration>) -> Instant {
     deadline_after(Instant::now(), timeout)
 }
 
-/// [`deadline`] for a request that has arrived at this moment.
+/// Returns the [`deadline`] of a request that arrived at the given moment.
 #[must_use]
 pub fn deadline_after(arrived: Instant, timeout: Option<Duration>) -> Instant {
     arrived + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
@@ -118,7 +118,7 @@ pub(super) struct Rewrite {
     pub(super) metadata: PortableMetadata,
 }
 
-/// What the operations of a write return; see [`super::Written`].
+/// What the operations of a write return; see [`super::AcknowledgedWrite`].
 #[derive(Debug, Default)]
 pub(super) struct OperationResults {
     pub(super) incremented: Vec<i64>,
@@ -137,9 +137,9 @@ pub struct Write {
     pub(super) rewrites: Vec<Rewrite>,
     rewritten: Vec<u8>,
     pub(super) ack: Ack,
-    /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
+    /// Whether mode `async` with `max_lag` may acknowledge before the commit. Locks and users must survive a failover.
     pub(in crate::service) may_be_lost: bool,
-    /// Whether the client waits until no failover can lose it, in every mode.
+    /// Whether the client waits until no failover can lose the write, in every mode.
     pub(super) waits_for_replicas: bool,
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
@@ -227,7 +227,7 @@ impl Write {
         }
     }
 
-    /// Whether it has operations that read the current values.
+    /// Whether the write has operations that read the current values.
     pub(super) const fn has_results(&self) -> bool {
         !self.increments.is_empty() || !self.rewrites.is_empty()
     }
@@ -247,7 +247,6 @@ impl Write {
         conditions.chain(rewrites).chain(self.increments.iter().map(|(key, _)| &**key))
     }
 
-    /// Returns the ranges of its conditions.
     pub(super) fn ranges(&self) -> impl Iterator<Item = &ScannedRange> {
         self.conditions.iter().filter_map(|condition| match condition {
             Precondition::Range(range) => Some(range),

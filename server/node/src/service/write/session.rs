@@ -18,7 +18,6 @@ use crate::service::{AbortReason, Failure};
 /// Number of sessions in memory at which the idle ones are removed.
 const SESSIONS_MAX: usize = 1 << 16;
 
-/// The sessions that wrote recently.
 #[derive(Debug, Default)]
 pub(in crate::service) struct RecentSessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
@@ -29,7 +28,7 @@ type LastWrite = Mutex<Option<(Epoch, u64)>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttemptKind {
     First,
-    /// Ask [`earlier_attempt`].
+    /// The log may contain the write. [`earlier_attempt`] finds out.
     Unknown,
 }
 

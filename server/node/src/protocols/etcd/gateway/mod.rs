@@ -67,7 +67,7 @@ const CALLS: &[(&str, &str)] = &[
 
 /// Maximum size of a login in bytes. Everybody may send one.
 const LOGIN_BYTES_MAX: usize = 4 << 10;
-/// Maximum time until it has arrived.
+/// Maximum time for the body of a login to arrive.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const JSON: [(axum::http::HeaderName, &str); 1] = [(CONTENT_TYPE, "application/json")];
 

@@ -22,7 +22,7 @@ const TOTAL_MAX: usize = 2048;
 pub(super) struct UsedKeys<'a> {
     pub(super) reads: Vec<KeySpan<'a>>,
     pub(super) writes: Vec<Write<'a>>,
-    /// The leases that it may give keys to.
+    /// The leases that the transaction may attach keys to.
     pub(super) leases: BTreeSet<u64>,
 }
 

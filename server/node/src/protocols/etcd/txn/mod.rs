@@ -57,7 +57,6 @@ impl EtcdApi {
         }
     }
 
-    /// Checks and executes a transaction.
     pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let used = check::check(&txn)?;
         let permissions = caller.permissions()?;
@@ -194,7 +193,7 @@ impl EtcdApi {
         })
     }
 
-    /// The same without a limit for reads, on a thread of its own.
+    /// Returns the response of a transaction on a view, without a limit for reads, on a thread of its own.
     async fn respond_in_turn(&self, view: View, txn: &TxnRequest) -> Result<EvaluationResult, Error> {
         for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
             let view = view.clone();

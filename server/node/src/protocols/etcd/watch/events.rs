@@ -16,7 +16,7 @@ use crate::service::watch::{KeyEffect, StoredValue};
 const RESPONSE_BYTES: usize = 256 << 10;
 /// Size at which the events of one revision are split if the client allows fragments, in bytes.
 pub(super) const FRAGMENT_BYTES: usize = 1536 << 10;
-/// The same if it does not. A range delete can have any number of events, so there must be a limit.
+/// Size at which a revision is split even if the client allows no fragments: a range delete has any number of events.
 pub(super) const REVISION_BYTES_MAX: usize = 32 << 20;
 
 /// The events of one response.
@@ -25,13 +25,13 @@ pub(super) struct EventBatch {
     pub events: Vec<Event>,
     /// The revision of the last event.
     pub last: Lsn,
-    /// Whether the next part continues that revision.
+    /// Whether the next batch continues the revision of the last event.
     pub is_fragment: bool,
     /// The memory of the events.
     pub bytes: usize,
 }
 
-/// Returns the events for some effects, in parts. Only a revision with more than `revision_bytes_max` is split.
+/// Returns the events for some effects, in batches. Only a revision with more than `revision_bytes_max` is split.
 pub(super) fn parts(
     mut effects: impl Iterator<Item = Result<KeyEffect, Failure>>,
     revision_bytes_max: usize,
@@ -68,7 +68,7 @@ fn event(KeyEffect { lsn, key, value, previous }: KeyEffect) -> Result<Event, Er
     Ok(Event { r#type: kind.into(), kv: Some(kv), prev_kv })
 }
 
-/// Does not copy the value, so all watches share it.
+/// Converts a stored value without copying it, so all watches share it.
 fn key_value(key: Bytes, lsn: Lsn, value: StoredValue) -> Result<KeyValue, Error> {
     let field = EtcdMetadata::read(&value.metadata, lsn)?;
     Ok(KeyValue {

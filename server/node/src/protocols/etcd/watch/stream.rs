@@ -33,7 +33,6 @@ const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of operations in a record from which its events are built on a thread that may block.
 const MANY_OPERATIONS: usize = 256;
 
-/// The state of a stream.
 pub(super) struct WatchStream {
     etcd: EtcdApi,
     caller: Caller,

@@ -30,7 +30,6 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Maximum number of gets of one stream that read the disk, or hold what they have read. The other threads are left for other clients.
 pub(super) const STREAM_DISK_READS_MAX: usize = DISK_READS_MAX / 2;
 
-/// A get.
 pub(super) struct PendingGet {
     pub(super) ticket: Ticket,
     /// When the client stops waiting.
@@ -71,19 +70,17 @@ impl Source {
 struct Group {
     source: Result<Source, Failure>,
     reads: std::vec::IntoIter<PendingGet>,
-    /// Those that were tried, and need memory for a large answer.
+    /// The gets that were tried, and need memory for a large answer.
     large: Vec<PendingGet>,
 }
 
-/// A get that was executed.
 struct ExecutedGet {
     read: PendingGet,
     answer: Result<v1::GetResponse, Failure>,
-    /// See [`STREAM_DISK_READS_MAX`].
+    /// Counts the get toward [`STREAM_DISK_READS_MAX`].
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// What a wait ends with.
 enum WaitResult {
     Group(Result<Source, Failure>, Vec<PendingGet>),
     Disk(ExecutedGet),
@@ -93,9 +90,9 @@ enum WaitResult {
 pub(super) struct PendingGets {
     service: Service,
     origin: RequestSender,
-    /// Size of their requests.
+    /// Size of the requests of these gets, in bytes.
     pub(super) bytes: usize,
-    /// They wait for a view, for memory or for the disk.
+    /// The gets that wait for a view, for memory or for the disk.
     waiting: FuturesUnordered<BoxFuture<'static, WaitResult>>,
     groups: VecDeque<Group>,
     executed: VecDeque<ExecutedGet>,
