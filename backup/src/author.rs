@@ -6,9 +6,9 @@ use mainstay_engine::record::{Kind, Record};
 
 /// First byte of the key of a lease.
 pub const LEASE: u8 = b'l';
-/// The same for a lease that has ended, but whose keys are not deleted yet.
+/// First byte of the key of a lease that has ended, but whose keys are not deleted yet.
 pub const ENDED_LEASE: u8 = b'm';
-/// The same for what a linked cluster knows about its group. It is stored with all changes that a link brings.
+/// The key of a linked cluster's state about its group. It is written with all changes that a link brings.
 pub const LINK_STATE: u8 = b'o';
 
 /// Who has changed the keys of users.

@@ -253,7 +253,7 @@ pub enum Error {
         timeline: TimelineId,
         /// Epoch of the last record that the repository knows.
         epoch: Epoch,
-        /// LSN of that record.
+        /// LSN of the last record that the repository knows.
         archived: Lsn,
     },
     /// A cluster with a newer version has written data that this program would misread.
@@ -484,7 +484,7 @@ impl Error {
         }
     }
 
-    /// The same, also if a restore has failed because no other object has its data.
+    /// Returns the object that is missing, damaged or in cold storage, also for a `Lost` error.
     #[must_use]
     pub fn object(&self) -> Option<ObjectName> {
         if let Error::Lost { object, .. } = self { Some(*object) } else { self.unusable_object() }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use rangemap::RangeMap;
 
-/// A key, or the place after all keys.
+/// A bound of a key range: a key, or the end of the keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyBound {
     /// This key.

@@ -197,7 +197,7 @@ pub enum ObjectName {
     Base(Ulid),
     /// A restore point.
     Point(PointName),
-    /// A sign that something uses the repository.
+    /// A marker that something uses the repository.
     Pin(Ulid),
     /// Says that a pin which cannot be deleted has ended.
     PinEnd(Ulid),

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 /// A mounted file system.
 pub(crate) struct Mount {
     pub(crate) point: PathBuf,
-    /// Such as `ext4`.
+    /// The type of the file system, such as `ext4`.
     pub(crate) kind: String,
-    /// Separated by commas.
+    /// The mount options, separated by commas.
     pub(crate) options: String,
 }
 
@@ -17,7 +17,7 @@ pub(crate) fn mount_of(path: &Path) -> Option<Mount> {
     find_mount(&String::from_utf8_lossy(&std::fs::read("/proc/self/mounts").ok()?), path)
 }
 
-/// The same for a table in the format of fstab(5). Of several mounts at one point, the last one is visible.
+/// Finds the mount of `path` in a table in the format of fstab(5). Of several mounts at one point, the last is visible.
 pub(crate) fn find_mount(table: &str, path: &Path) -> Option<Mount> {
     let parse = |line: &str| {
         let mut fields = line.split(' ').skip(1);

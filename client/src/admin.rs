@@ -63,9 +63,9 @@ impl Scrubbing {
 /// Who starts a failover that may lose acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossPolicy {
-    /// An operator.
+    /// Only an operator starts such a failover.
     Never,
-    /// The cluster itself.
+    /// The cluster starts such a failover by itself.
     Auto,
 }
 
@@ -239,7 +239,7 @@ impl Client {
     /// `failed_at_us`, in microseconds since the Unix epoch. The achieved RPO and RTO then count from there.
     ///
     /// # Errors
-    /// The same.
+    /// `REFUSED` if the node cannot become the primary.
     pub async fn promote_after(&self, endpoint: &str, failed_at_us: u64, destroyed: &[u64]) -> Result<PromoteResponse> {
         let request =
             PromoteRequest { accept_loss: true, destroyed: destroyed.to_vec(), failed_at_us, ..Default::default() };

@@ -26,9 +26,8 @@ const LATE: Duration = Duration::from_millis(50);
 /// Time to receive answers that have already arrived.
 const RECEIVE_TIME: Duration = Duration::from_millis(200);
 
-/// One attempt of a call.
 pub(crate) struct Attempt {
-    /// The node that the call is sent to. The term is 0 if it need not be the primary.
+    /// The node that the call is sent to. Its rank is 0 if it need not be the primary.
     pub(crate) primary: KnownPrimary,
     pub(crate) pipeline: Arc<Pipeline>,
     /// When the call times out.
@@ -58,7 +57,6 @@ impl Attempt {
         request
     }
 
-    /// Sends a write to the node.
     pub(crate) async fn write(&self, request: &v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
         let unanswered = self.unanswered;
         let repeated = (unanswered > 0).then(|| Box::new(v1::WriteRequest { unanswered, ..request.clone() }));
@@ -72,7 +70,6 @@ impl Attempt {
         self.pipeline.call(Operation::Write, (request, bytes), self.end).await
     }
 
-    /// Sends a read to the node.
     pub(crate) async fn get(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Status> {
         let bytes = request.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {
@@ -86,7 +83,6 @@ impl Attempt {
         self.pipeline.call(Operation::Get, (request, bytes), self.end).await
     }
 
-    /// Starts a scan at the node.
     pub(crate) async fn scan(&self, mut request: v1::ScanRequest) -> Result<Streaming<v1::ScanPage>, Status> {
         if self.primary.is_relay {
             // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.

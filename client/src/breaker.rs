@@ -53,7 +53,6 @@ pub(crate) enum CallHealth {
     Disconnected,
 }
 
-/// A call that the circuit let through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AdmittedCall {
     term: PrimaryRank,
@@ -64,7 +63,7 @@ pub(crate) struct AdmittedCall {
 /// The circuit of one node for one kind of call.
 #[derive(Debug, Default)]
 pub(crate) struct Circuit {
-    /// The term of the primary to which the calls were sent. A node that becomes the primary again starts with a closed circuit.
+    /// The rank of the primary that got the calls. A node that becomes the primary again starts with a closed circuit.
     term: PrimaryRank,
     state: CircuitState,
     /// One bit for each recent call; 1 means failed.
@@ -91,7 +90,7 @@ impl Circuit {
             }
     }
 
-    /// Lets a call through, or not. `term` is that of the primary, or 0 if the call does not need the primary.
+    /// Lets a call through, or not. `term` is the primary's rank, or 0 if the call does not need the primary.
     pub(crate) fn admit(&mut self, term: PrimaryRank, now: Instant) -> Option<AdmittedCall> {
         if !self.would_admit(term, now) {
             return None;
@@ -106,7 +105,6 @@ impl Circuit {
         Some(AdmittedCall { term: self.term, begun: now, is_probe })
     }
 
-    /// Takes the result of a call into account.
     pub(crate) fn record(&mut self, call: AdmittedCall, outcome: CallHealth, now: Instant, settings: &Breaker) {
         if call.term != self.term || !call.is_probe && self.state != CircuitState::Closed {
             return;

@@ -19,7 +19,7 @@ use crate::watch::{Change, Changes, Operation};
 const BYTES_MAX: usize = 64 << 20;
 /// Memory that a key needs besides its bytes and those of its value.
 const ENTRY_BYTES: usize = 128;
-/// Time between two questions for the primary's LSN, and between two attempts to start over.
+/// Time between two polls of the primary's LSN, and between two attempts to start over.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts to load keys that were too large.
 const FULL_PAUSE: Duration = Duration::from_secs(30);

@@ -34,7 +34,7 @@ struct Attempts<'a> {
     failed: Option<Error>,
     /// Whether the next attempt takes from the retry budget.
     needs_budget: bool,
-    /// The term of the newest primary, and the number and the longest duration of the attempts there.
+    /// The rank of the newest primary, and the number and the longest duration of the attempts there.
     term: PrimaryRank,
     here: u32,
     longest: Duration,
@@ -178,7 +178,7 @@ impl Client {
     }
 
     /// The same as [`Client::at_primary`] for calls that change nothing. The call times out at `end`, and may return a stream.
-    /// It is in progress until the caller drops the returned place.
+    /// It is in progress until the caller drops the returned slot.
     pub(crate) async fn open_at_primary<T, F>(
         &self,
         kind: CallKind,

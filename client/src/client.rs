@@ -42,7 +42,6 @@ pub struct Builder {
     sends_plain_token: bool,
 }
 
-/// The settings of a [`Builder`] for its second cluster.
 #[derive(Clone, Default)]
 struct FallbackSettings {
     endpoints: Vec<String>,

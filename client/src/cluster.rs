@@ -21,7 +21,7 @@ pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 /// higher epochs, if its nodes return after the cluster was restored elsewhere.
 pub(crate) type PrimaryRank = u128;
 
-/// Returns the term of another epoch on the same timeline.
+/// Returns the rank of another epoch on the same timeline.
 pub(crate) fn with_epoch(term: PrimaryRank, epoch: u64) -> PrimaryRank {
     term >> 64 << 64 | PrimaryRank::from(epoch)
 }
@@ -67,7 +67,6 @@ impl KnownCluster {
         self.start.load(Ordering::Acquire)
     }
 
-    /// Returns the ID of the cluster, if it is known.
     pub(crate) fn id(&self) -> Option<String> {
         self.known().as_ref().map(|known| known.id.clone())
     }
@@ -115,12 +114,12 @@ impl KnownCluster {
         let _ = self.check(addr, failed.metadata());
     }
 
-    /// Returns the order of a primary of the current timeline.
+    /// Returns the rank of the primary of `epoch` on the current timeline.
     pub(crate) fn rank(&self, epoch: u64) -> PrimaryRank {
         PrimaryRank::from(self.start()) << 64 | PrimaryRank::from(epoch)
     }
 
-    /// Returns the first term of the current timeline, if that is the one which an answer names.
+    /// Returns the lowest rank of the current timeline, if the answer names that timeline.
     pub(crate) fn rank_of(&self, answer: &MetadataMap) -> Option<PrimaryRank> {
         let node = answer.get(HEADER).and_then(ClusterIdentity::parse)?;
         self.known()

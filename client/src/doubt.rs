@@ -23,9 +23,9 @@ const TIMELINE_GAP: u64 = 1 << 31;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InDoubt {
-    /// [`crate::Written::lsn`] of the first of them, or less.
+    /// [`crate::Written::lsn`] of the first write in doubt, or less.
     pub first_lsn: u64,
-    /// That of the last of them.
+    /// The LSN of the last write in doubt.
     pub last_lsn: u64,
 }
 
@@ -38,7 +38,7 @@ struct State {
     epoch: u64,
     /// All writes of the present timeline.
     written: Option<InDoubt>,
-    /// Those of this epoch that are not known to be committed.
+    /// The writes of this epoch that are not known to be committed.
     uncommitted: Option<InDoubt>,
     in_doubt: Vec<InDoubt>,
 }

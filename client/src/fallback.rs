@@ -61,11 +61,9 @@ impl Side {
     }
 }
 
-/// The two clusters of a client.
 #[derive(Debug)]
 pub(crate) struct FallbackPair {
     pub(crate) switch: Arc<ClusterSwitch>,
-    /// The task that runs the switch.
     task: Mutex<Option<BackgroundTask>>,
 }
 
@@ -113,7 +111,6 @@ impl FallbackPair {
         }
     }
 
-    /// Executes a write.
     pub(crate) async fn write(&self, write: &Write, kind: CallKind, end: Instant) -> Result<v1::WriteResponse> {
         // Number of attempts that were sent, and not rejected.
         let open = &AtomicU32::new(0);
@@ -221,7 +218,6 @@ impl Client {
         self.at_side(self.cluster())
     }
 
-    /// Returns the client of one cluster.
     pub(crate) fn at_side(&self, side: Side) -> &Self {
         self.fallback().map_or(self, |fallback| fallback.switch.client(side))
     }

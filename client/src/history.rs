@@ -19,21 +19,21 @@ pub struct History {
 }
 
 impl History {
-    /// Those of one key.
+    /// Selects the changes of one key.
     #[must_use]
     pub fn key(key: impl Into<Vec<u8>>) -> Self {
         let key = key.into();
         Self::range(key.clone(), [key, vec![0]].concat())
     }
 
-    /// Those of the keys with this prefix.
+    /// Selects the changes of the keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let (start, end) = prefix_range(prefix.into());
         Self::range(start, end)
     }
 
-    /// Those of the keys from `start` up to, but not including, `end`. An empty `end` means the last key.
+    /// Selects the changes of the keys from `start` up to, but not including, `end`. An empty `end` means the last key.
     #[must_use]
     pub fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
         let request = HistoryRequest { start: start.into().into(), end: end.into().into(), ..Default::default() };
@@ -139,7 +139,7 @@ impl Client {
     /// [`Client::lsn_at_time`] with microseconds since the Unix epoch. Time 0 means now, and LSN 0 that there was no write.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `lsn_at_time`.
     pub async fn lsn_at(&self, time_us: u64) -> Result<u64> {
         let end = self.end();
         let Some(fallback) = self.fallback() else { return self.lsn_here_at(time_us, end).await };

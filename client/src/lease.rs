@@ -48,7 +48,7 @@ pub struct Lease {
     period: ActivePeriod,
 }
 
-/// A lease in [`Leases`]. It disappears from there on drop.
+/// A lease's entry in the `LeaseRegistry`. It is removed on drop.
 struct LeaseRegistration {
     client: Client,
     id: u64,

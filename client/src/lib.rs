@@ -49,8 +49,7 @@
 //! | class | executed? | what to do |
 //! |---|---|---|
 //! | [`NotExecuted`](ErrorClass::NotExecuted) | no | try again later |
-//! | [`Indeterminate`](ErrorClass::Indeterminate) | unknown, because there was no response before the timeout | read
-//! the keys, then decide |
+//! | [`Indeterminate`](ErrorClass::Indeterminate) | unknown: timed out without a response | read the keys and decide |
 //! | [`NeverRetry`](ErrorClass::NeverRetry) | no, and the same call would fail again | change the call |
 //!
 //! [`Error::kind`] gives the reason, such as [`ErrorKind::ConditionFailed`].

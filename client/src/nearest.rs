@@ -20,9 +20,9 @@ use crate::task::BackgroundTask;
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Number of calls to each node in one measurement.
 const CALLS: u32 = 10;
-/// Maximum number of these calls that may fail.
+/// Maximum number of calls to a node that may fail in one measurement.
 const FAILURES_MAX: u32 = 2;
-/// Pause before each of these calls.
+/// Pause before each call of a measurement.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum time to wait for an answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +31,6 @@ const SAME: Duration = Duration::from_millis(5);
 
 type RoundTrips = Arc<Mutex<BTreeMap<String, Duration>>>;
 
-/// The round trips to the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct RoundTripTracker {
     round_trips: RoundTrips,

@@ -5,11 +5,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The writes of a client with an unknown outcome.
 #[derive(Debug, Default)]
 pub(crate) struct UnknownOutcomes {
     unknown: AtomicU64,
-    /// How many of them were settled by a read.
+    /// Number of writes with an unknown outcome that a read has settled.
     settled: AtomicU64,
 }
 

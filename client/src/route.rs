@@ -1,7 +1,7 @@
 //! Finds the primary and keeps the connections to the nodes.
 //!
 //! While a call waits for a primary, the client asks all nodes at the same time. Each node answers as soon as it knows
-//! a primary. The answer with the highest term wins.
+//! a primary. The answer with the highest rank wins.
 //!
 //! If that primary stays out of reach, the client asks the other nodes to forward the question. One that gets an answer becomes
 //! the *relay*: it forwards the calls until the primary answers itself.
@@ -30,8 +30,8 @@ use crate::token::{CallerInterceptor, Connection, Token};
 pub(crate) const SILENCE: Duration = Duration::from_millis(100);
 /// Maximum size of data that a stream has received but the application has not read, in bytes.
 const STREAM_BYTES_MAX: u32 = 1 << 20;
-/// The same for a connection. It is more than all streams together may have, so that a scan or a watch that the application
-/// does not read cannot hold up other calls.
+/// Maximum size of unread data on a connection, in bytes. It exceeds what all streams together may have, so that a scan
+/// or a watch that the application does not read cannot hold up other calls.
 const CONNECTION_BYTES_MAX: u32 = 1 << 30;
 /// Maximum time to wait for the answer of a node. A node that knows no primary answers after half a second.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,12 +42,11 @@ const DIRECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum and maximum pause before the client asks the same node again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(500));
 
-/// The primary, as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownPrimary {
-    /// The highest known term.
+    /// The highest known rank.
     pub(crate) term: PrimaryRank,
-    /// The address of this term's primary, or empty if unknown.
+    /// The address of the primary with this rank, or empty if unknown.
     pub(crate) addr: Arc<str>,
     /// Whether `addr` is that of a relay instead.
     pub(crate) is_relay: bool,
@@ -60,7 +59,7 @@ struct KnownNode {
     certificates: u64,
     /// Whether the node answered the last time it was asked for the primary.
     answers: bool,
-    /// Its term, if it said then that it is the primary.
+    /// The node's rank, if it said in its last answer that it is the primary.
     leads: Option<PrimaryRank>,
     /// Number of questions in a row without a useful answer, while the client looks for a primary.
     failures: u32,
@@ -90,7 +89,7 @@ pub(crate) struct Router {
     failures: watch::Sender<u32>,
     /// When calls through a relay last let the client ask all nodes.
     tried_direct: Mutex<Instant>,
-    /// The address and the term of the primary, if the last attempt to find a relay has reached it.
+    /// The address and the rank of the primary, if the last attempt to find a relay has reached it.
     hidden: Mutex<Option<(String, PrimaryRank)>>,
     /// The address of the newest primary that a node has named. It stays after a call to it has failed.
     named: Mutex<Option<String>>,
@@ -190,7 +189,7 @@ impl Router {
         self.nodes().get(addr).is_some_and(|node| node.answers)
     }
 
-    /// Waits for a primary whose term is at least `term`.
+    /// Waits for a primary whose rank is at least `term`.
     pub(crate) async fn primary(self: &Arc<Self>, term: PrimaryRank) -> KnownPrimary {
         let good = |p: &KnownPrimary| p.term >= term && self.is_current(p);
         if let Some(known) = self.known().filter(good) {
@@ -217,13 +216,13 @@ impl Router {
         }
     }
 
-    /// Waits for [`SILENCE`], and then until there is a newer primary than that of `term`.
+    /// Waits for [`SILENCE`], and then for a primary whose rank is above `term`.
     pub(crate) async fn superseded(self: &Arc<Self>, term: PrimaryRank) {
         tokio::time::sleep(SILENCE).await;
         self.primary(term + 1).await;
     }
 
-    /// Stores the primary of a term if it is newer than the known one. `itself` is true if the node itself reported
+    /// Stores a primary if its rank is above the known one. `itself` is true if the node itself reported
     /// that it is the primary. Such a report also adds the address if only the epoch is known.
     fn learn(&self, endpoint: &str, term: PrimaryRank, itself: bool) {
         let addr = plain(endpoint);
@@ -323,7 +322,7 @@ impl Router {
     /// only busy, or has decided the call.
     pub(crate) fn failed(&self, primary: &KnownPrimary, error: &Error) {
         if error.code() == WRONG_CLUSTER {
-            // Forget the term as well. It may be one that the primaries of this client's cluster never reach.
+            // Forget the rank as well. It may be one that the primaries of this client's cluster never reach.
             self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
             return;
         }
@@ -352,7 +351,7 @@ impl Router {
         let nodes = self.nodes();
         let leading = nodes.iter().filter_map(|(addr, node)| Some((addr.clone(), node.leads?)));
         let (addr, term) = leading.chain(hidden).max_by_key(|(_, term)| *term)?;
-        // The lower half of a term is the epoch.
+        // The lower half of a rank is the epoch.
         (with_epoch(seen, 0)..seen).contains(&term).then(|| {
             format!(
                 "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been rolled back \
@@ -416,7 +415,7 @@ impl Router {
             is_first = false;
             let Ok(pipeline) = self.pipeline(&addr) else { return };
             let timeline = self.cluster().rank(0);
-            // The lower half of the term is the epoch. That of an older timeline does not count.
+            // The lower half of the rank is the epoch. That of an older timeline does not count.
             let after_epoch = news.borrow_and_update().term.max(timeline) as u64;
             let mut kv = KvClient::new(pipeline.channel.clone());
             let question = kv.find_primary(FindPrimaryRequest { after_epoch });

@@ -39,9 +39,9 @@ pub struct NodeStats {
 /// Number of calls in progress at a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InProgress {
-    /// Reads.
+    /// Number of reads in progress.
     pub reads: usize,
-    /// Writes.
+    /// Number of writes in progress.
     pub writes: usize,
     /// Open scans.
     pub scans: usize,

@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::Side;
 use crate::route::SILENCE;
 
-/// Time between two questions to a primary that answers.
+/// Time between two polls of a primary that answers.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Minimum time that a cluster gets to answer.
 const ANSWER_TIME_MIN: Duration = Duration::from_secs(1);
@@ -52,7 +52,6 @@ struct State {
     lost: [u64; 2],
 }
 
-/// The clients of both clusters, and which one is in use.
 #[derive(Debug)]
 pub(crate) struct ClusterSwitch {
     clients: [Client; 2],

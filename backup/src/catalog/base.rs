@@ -52,7 +52,7 @@ pub struct BaseInfo {
     pub uploaded_bytes: u64,
     /// Creation time in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// The node that has taken it.
+    /// The node that created the base backup.
     #[serde(skip)]
     pub node: u64,
 }
@@ -160,7 +160,6 @@ pub(super) async fn read_summaries(
     Ok(bases)
 }
 
-/// Returns the path of a table file in a checkpoint or data directory.
 pub(crate) fn table_path(dir: &Path, id: u128) -> PathBuf {
     dir.join("tables").join(format!("{id:032x}.table"))
 }

@@ -18,9 +18,9 @@ use crate::window::Missing;
 
 /// Maximum number of damaged objects to skip at the end of an archive. More than that are hardly an accident.
 const DAMAGED_MAX: usize = 16;
-/// Clocks that are synchronized differ by much less.
+/// Microseconds by which a commit timestamp may be ahead of the store. Synchronized clocks differ by much less.
 pub(crate) const AHEAD_US: i64 = 5_000_000;
-/// An upload that comes this long after its last write is unusual.
+/// The lowest normal offset in microseconds: an upload rarely comes this long after its last write.
 pub(crate) const LATE_US: i64 = -60_000_000;
 
 /// Whether the time of a cluster was probably wrong, if a commit timestamp is this much after the moment at which the store received it.
@@ -46,7 +46,7 @@ pub async fn archived_lsn(
 /// As [`archived_lsn`], for a caller that asks regularly.
 ///
 /// # Errors
-/// The same.
+/// An error of the store, or `Damaged`.
 pub fn archived_lsn_with<'a>(
     repository: &'a Repository,
     cluster: ClusterId,
@@ -80,7 +80,7 @@ pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: Timeline
     EpochTailReader::open(access, cluster, timeline, None, &DocumentCache::default()).await?.last_upload().await
 }
 
-/// The newest epochs of a timeline. It reads backward, and only as far as a question needs.
+/// Reads the newest epochs of a timeline, backward and only as far as a query needs.
 pub(crate) struct EpochTailReader<'a> {
     pub(crate) access: &'a Access,
     cluster: ClusterId,

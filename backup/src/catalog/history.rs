@@ -12,7 +12,7 @@ use crate::repository::documents::BaseSummary;
 /// A range of one timeline that belongs to a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimelineRange {
-    /// The timeline.
+    /// The timeline that the range is part of.
     pub timeline: TimelineId,
     /// First LSN of the timeline; 1 if its document is missing.
     pub from: Lsn,

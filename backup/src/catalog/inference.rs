@@ -23,23 +23,22 @@ use crate::window::utc;
 /// If the documents of two timelines were written this much later than their own contents say, the repository was copied, and the
 /// times of the store are those of the copy.
 const COPIED_AFTER_US: u64 = 3_600_000_000;
-/// Some stores count only seconds.
+/// The tolerance for times of a store, because some stores count only seconds.
 const SECOND_US: u64 = 1_000_000;
 /// Number of log objects that are read to find out whether they were written late, or only damaged then.
 const SUSPECTS_MAX: usize = 8;
 
-/// What is known about the beginning of a timeline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimelineBeginning {
     pub(crate) timeline: TimelineId,
     pub(crate) parent: Option<TimelineId>,
     pub(crate) epoch: Option<Epoch>,
     pub(crate) lsn: Option<Lsn>,
-    /// By the clock of the store.
+    /// When the timeline began, by the clock of the store.
     pub(crate) written_us: u64,
 }
 
-/// The place of a timeline among the others. A higher one is newer.
+/// Orders timelines: a higher rank is newer.
 pub(crate) type TimelineRank = (Epoch, usize);
 
 /// Returns timelines with their ranks, oldest first.
@@ -75,7 +74,6 @@ fn first_epoch<'a>(mut names: impl Iterator<Item = &'a ObjectName>, timeline: Ti
 }
 
 impl Catalog {
-    /// Returns how each timeline began.
     pub(crate) fn beginnings(&self) -> Vec<TimelineBeginning> {
         self.known_timelines().into_iter().map(|timeline| self.beginning(timeline)).collect()
     }

@@ -30,7 +30,7 @@ pub(super) struct LogListing<'a> {
     pub(super) last: Lsn,
 }
 
-/// What was listed. An object can occur twice.
+/// The result of a log listing. An object can occur twice.
 #[derive(Default)]
 pub(super) struct ListedLog {
     pub(super) objects: Vec<(WalName, u64)>,
@@ -49,7 +49,6 @@ fn tail(listed: &[ListedObject], pages: usize) -> impl Iterator<Item = WalName> 
     listed.iter().rev().take(pages * LIST_PAGE).filter_map(wal_object).map(|(name, _)| name)
 }
 
-/// Returns the highest last LSN.
 fn end_of(names: impl Iterator<Item = WalName>) -> Lsn {
     names.map(|name| name.last).max().unwrap_or_default()
 }

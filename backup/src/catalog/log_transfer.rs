@@ -59,7 +59,6 @@ pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalO
     decode(*name, download(access, *name, None).await?).await
 }
 
-/// Returns the positions of the records in a slice.
 pub(crate) async fn fetch_positions(access: &Access, slice: &LogSlice) -> Result<Vec<Position>> {
     let mut positions = Vec::new();
     fetch_object(access, &slice.name).await?.each::<Error>(|record| {
@@ -69,7 +68,6 @@ pub(crate) async fn fetch_positions(access: &Access, slice: &LogSlice) -> Result
     Ok(positions)
 }
 
-/// Returns the position of the last record in a slice.
 pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, slice: &LogSlice) -> Result<Position> {
     if slice.to == slice.name.last {
         return Ok(fetch_header(access, cluster, &slice.name).await?.end());

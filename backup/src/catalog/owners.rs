@@ -93,7 +93,6 @@ pub(crate) struct EarlierTimeline {
     pub(crate) end: Option<PositionDoc>,
 }
 
-/// Names a base backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BaseRef {
@@ -124,12 +123,12 @@ pub struct AbandonedWrites {
     /// The timeline that lacks them.
     #[serde(with = "text")]
     pub successor: TimelineId,
-    /// When that took over, in microseconds since the Unix epoch.
+    /// When the successor took over, in microseconds since the Unix epoch.
     pub at_us: u64,
 }
 
 impl AbandonedWrites {
-    /// Whether it is still reported as a problem.
+    /// Whether these writes are still reported as a problem.
     pub(crate) fn is_recent(&self, now: CommitTs) -> bool {
         Duration::from_micros(now.0.saturating_sub(self.at_us)) < LEFT_BEHIND_FOR
     }
@@ -183,14 +182,14 @@ impl OwnerDoc {
 pub(crate) struct OwnershipState {
     /// The number of the newest fence, or 0 if there is none.
     pub(crate) newest: u64,
-    /// That fence, if it has no record.
+    /// The newest fence, if it has no record.
     pub(crate) unrecorded: Option<ListedObject>,
     pub(crate) is_withdrawn: bool,
     /// The newest record. If that is unusable, the repository is read like one of an older release until the next fence.
     pub(crate) owner: Option<OwnerDoc>,
-    /// Why it is unusable.
+    /// The name of the newest record and why it is unusable, if it is.
     pub(crate) damage: Option<(ObjectName, String)>,
-    /// When the store received its first version, in microseconds since the Unix epoch.
+    /// When the store received the first version of the owner's record, in microseconds since the Unix epoch.
     pub(crate) recorded_us: u64,
 }
 

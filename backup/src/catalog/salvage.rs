@@ -144,7 +144,7 @@ pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Ep
     logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.0)).await
 }
 
-/// The same for some timelines.
+/// Returns the epochs of `timelines` that have log objects.
 pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<(TimelineId, Epoch)>> {
     let listings: Vec<_> = timelines.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
     stream::iter(listings).buffered(PARALLEL_READS).try_concat().await

@@ -13,17 +13,17 @@ pub const SCHEDULE: &str = "backup.schedule";
 /// The name of the repository's retention policy.
 pub const KEEP: &str = "backup.keep";
 
-/// The record in the system keyspace.
+/// The backup settings, as they are stored in the system keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsRecord {
-    /// The timeline that has stored them. They do not apply to data that was restored from it.
+    /// The timeline that stored the settings. They do not apply to data that was restored from it.
     pub timeline: u64,
     /// The disks of the members. They keep the settings when an operator accepts a loss, although that begins a timeline.
     pub disks: Vec<u64>,
     /// ID of the repository's key, or empty.
     pub key_id: String,
-    /// The same for the copy.
+    /// ID of the copy's key, or empty.
     pub copy_key_id: String,
     /// The values that differ from their defaults.
     pub values: BTreeMap<String, String>,
@@ -33,7 +33,7 @@ pub struct SettingsRecord {
     /// The arguments of `cluster mode` that give the mode of the cluster. It is stored only so that a restore can name it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
-    /// The zones in which its primary should run, for the same reason.
+    /// The zones in which the primary should run. They are stored only so that a restore can name them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub preferred_zones: Vec<String>,
     /// The time of the cluster at which it has moved to this repository from another one, in microseconds since the Unix epoch.

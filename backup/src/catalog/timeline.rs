@@ -26,7 +26,7 @@ pub struct TimelineOrigin {
     pub fork_chain: Option<Chain>,
     /// First LSN of the timeline.
     pub start_lsn: Lsn,
-    /// Why it began.
+    /// Why the timeline began.
     pub cause: TimelineCause,
 }
 

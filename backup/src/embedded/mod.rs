@@ -63,7 +63,6 @@ pub struct Builder {
     repository: Option<Repository>,
 }
 
-/// The options after they were checked.
 #[derive(Debug)]
 struct CheckedOptions {
     repository: Repository,
@@ -193,7 +192,7 @@ impl Builder {
     /// As [`Builder::restore_to_time`], for the state just after the write that has returned `lsn`.
     ///
     /// # Errors
-    /// The same.
+    /// Those of `restore_to_time`.
     pub fn restore_to_lsn(&self, dir: impl AsRef<Path>, lsn: Lsn) -> Result<Lsn> {
         self.restore(dir.as_ref(), Target::Lsn(lsn))
     }
@@ -229,7 +228,7 @@ impl Builder {
         self.check(db.store().dir())?.start(db, None)
     }
 
-    /// Puts this repository in the place of the URL.
+    /// Uses `repository` instead of opening the URL.
     #[cfg(test)]
     pub(crate) fn within(self, repository: Repository) -> Self {
         Self { repository: Some(repository), ..self }
@@ -283,7 +282,7 @@ impl CheckedOptions {
     }
 }
 
-/// The program may change its working directory.
+/// Makes `dir` absolute, because the program may change its working directory.
 fn absolute(dir: &Path) -> Result<PathBuf> {
     Ok(std::path::absolute(dir).map_err(|e| mainstay_engine::Error::io("open", dir, e))?)
 }

@@ -35,10 +35,9 @@ pub struct Status {
     pub problem: Option<String>,
 }
 
-/// The parts that can have a problem. The first one is reported.
+/// Where a problem comes from. Of several problems, the first in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProblemSource {
-    /// The local disk.
     Disk,
     /// Why nothing is archived.
     Ownership,
@@ -167,7 +166,7 @@ impl SharedState {
         self.state.lock().is_all_confirmed
     }
 
-    /// Sets or ends the problem of a part, and logs a new one.
+    /// Sets or clears the problem of a source, and logs a new one.
     pub(super) fn report(&self, part: ProblemSource, problem: Option<String>) {
         let mut state = self.state.lock();
         match problem {
@@ -182,7 +181,7 @@ impl SharedState {
         self.publish();
     }
 
-    /// Wakes those who wait for what has become restorable.
+    /// Advances `restorable` to what is archived, if a restore would work. This wakes its waiters.
     pub(super) fn publish(&self) {
         if self.state.lock().can_restore() {
             self.restorable.raise(self.archived.get());

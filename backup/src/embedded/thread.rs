@@ -20,10 +20,10 @@ use crate::owner::{Claimant, Verdict};
 
 /// Maximum time for which closing the database uploads the rest.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which it then waits for a file access that hangs.
+/// Maximum time for which closing waits for a file access that hangs, after the uploads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A runtime must be neither used nor dropped in async code, which the caller may be. So this lives only on threads of this module.
+/// The runtime of the backups. Async code must neither use nor drop it, so it lives only on this module's threads.
 pub(super) struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {
@@ -63,22 +63,22 @@ pub(super) struct OpenResult {
     pub(super) gate: Arc<WriteGate>,
     /// The base backup that the database was just restored from.
     pub(super) base: Option<BaseInfo>,
-    /// The warnings of that restore.
+    /// The warnings of the restore, if there was one.
     pub(super) warnings: Vec<String>,
-    /// Whether it has opened without an answer of the repository.
+    /// Whether the database was opened without a response from the repository.
     pub(super) is_alone: bool,
     /// Gets the result of the first claim that no other writer contests.
     pub(super) first_verdict: SyncSender<Verdict>,
 }
 
-/// The thread of the backups. The database drops this when it closes.
+/// The database drops this handle when it closes.
 pub(super) struct BackupThread {
     closing: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
 impl BackupThread {
-    /// The connections of a repository belong to the runtime that has made them, so that one continues.
+    /// Starts the thread. It reuses the runtime in `opened`, which owns the connections of the repository.
     #[expect(clippy::disallowed_methods, reason = "see the module")]
     pub(super) fn start(
         store: &Arc<Store>,

@@ -23,7 +23,7 @@ use intervals::{Interval, flatten, gaps};
 use spans::SpanTotals;
 
 const DAY_US: u64 = 24 * 3_600_000_000;
-/// A prune deletes older objects.
+/// Maximum age of an object of the history, in microseconds. A prune deletes older ones.
 pub(crate) const AGE_MAX_US: u64 = 400 * DAY_US;
 /// Number of objects from before a period that are read with it. They say what applied at its start.
 const EARLIER: usize = 8;
@@ -41,9 +41,9 @@ pub struct ReportEvent {
     pub text: String,
     /// With a new primary: its epoch.
     pub epoch: Option<u64>,
-    /// What it has measured as the loss, in milliseconds.
+    /// The loss that the event measured, in milliseconds.
     pub rpo_ms: Option<u64>,
-    /// What it has measured as the time of a restore or a failover.
+    /// The time of a restore or a failover that the event measured, in milliseconds.
     pub rto_ms: Option<u64>,
     /// With a drill: it says nothing about the first repository, so it changes no verdict.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -54,13 +54,13 @@ pub struct ReportEvent {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSummary {
-    /// When that was.
+    /// When the node handed over its records.
     pub time_us: u64,
     /// The objective `recovery.rpo` in milliseconds.
     pub rpo_ms: Option<u64>,
     /// The objective `recovery.rto` in milliseconds.
     pub rto_ms: Option<u64>,
-    /// How fast it had restored a sample.
+    /// How fast the node had restored a sample.
     pub speed: Option<RestoreSpeed>,
     /// The commit timestamp of the last record whose upload it had recorded.
     pub archived_us: Option<u64>,

@@ -24,9 +24,9 @@ pub(crate) const ROUND_TRIPS: u32 = 16;
 pub struct RestoreSize {
     /// Size of the base backup in bytes.
     pub base_bytes: u64,
-    /// Stored size of the log after it in bytes.
+    /// Stored size of the log after the base backup, in bytes.
     pub log_bytes: u64,
-    /// Number of the objects of that log.
+    /// Number of log objects after the base backup.
     pub objects: u64,
 }
 
@@ -43,13 +43,13 @@ impl RestoreSize {
 pub struct RestoreSpeed {
     /// Size of the tables in bytes.
     pub table_bytes: u64,
-    /// Time to download them.
+    /// Time to download the tables.
     pub tables: Duration,
     /// Stored size of the log in bytes.
     pub log_bytes: u64,
-    /// Time to download and replay it.
+    /// Time to download and replay the log.
     pub log: Duration,
-    /// Number of its objects.
+    /// Number of log objects.
     pub objects: u64,
     /// Time of a request that transfers nothing.
     pub latency: Duration,
@@ -75,7 +75,7 @@ impl RestoreSpeed {
         ))
     }
 
-    /// The same as a total in milliseconds, which is never zero.
+    /// Predicts the total time of a restore in milliseconds, never zero. Returns `None` if `predict` does.
     #[must_use]
     pub fn predict_ms(&self, size: RestoreSize) -> Option<u64> {
         let (download, replay) = self.predict(size)?;

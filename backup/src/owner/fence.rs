@@ -18,7 +18,7 @@ pub struct Fence {
     access: Access,
     /// The first version of the record.
     first: OwnerDoc,
-    /// The newest base backup at that time.
+    /// The newest base backup when the ownership began.
     base: Option<BaseInfo>,
     record: Mutex<OwnerDoc>,
     /// The highest version that may exist, and the last content that is known to.
@@ -47,7 +47,7 @@ impl Fence {
         Ok(())
     }
 
-    /// The same, and also fails if this fence has disappeared. The repository may have come back as an older copy.
+    /// Fails with `Fenced` if the next fence exists, or if this one is gone: the repository may have been rolled back.
     pub(crate) async fn verify(&self) -> Result<()> {
         self.access.size(&ObjectName::Fence(self.first.fence.number)).await?.ok_or_else(|| self.lose())?;
         self.check().await
@@ -68,7 +68,6 @@ impl Fence {
         self.first.end.filter(|_| !self.is_end_taken.swap(true, Ordering::Relaxed)).map(Into::into)
     }
 
-    /// The newest base backup of the timeline when the ownership began.
     pub(crate) const fn base(&self) -> Option<&BaseInfo> {
         self.base.as_ref()
     }

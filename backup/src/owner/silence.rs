@@ -28,7 +28,7 @@ const CLOCK_NOISE_US: i64 = 5_000_000;
 
 /// After this silence, an owner that still runs is repeating a failed upload.
 const OVERDUE: Duration = IDLE_MAX.saturating_add(Duration::from_secs(5));
-/// For how long the store must work from then on. That is the longest pause of an owner, and the time for its upload.
+/// For how long the store must work once an owner is overdue: the owner's longest pause, plus the time to upload.
 const RETURN_TIME: Duration = Duration::from_secs(15);
 
 /// One reading of the store's clock, and of the clocks of this machine just after it.
@@ -46,9 +46,9 @@ pub struct SilenceTimer {
     reading: Option<Reading>,
     /// The store's times of the last few objects, each with the monotonic time at which it was first seen.
     seen: VecDeque<(u64, Duration)>,
-    /// The last sign of an overdue owner, and the monotonic time since which the store has worked.
+    /// The time of an overdue owner's last write, and the monotonic time since which the store has worked.
     works_since: Option<(u64, Duration)>,
-    /// Whether the last sign that was described is older than the quiet time.
+    /// Whether the write that `last_write` last described is older than the quiet time.
     pub(super) is_complete: bool,
 }
 
@@ -76,8 +76,8 @@ impl SilenceTimer {
         self.last_write(copy, last, lineage, decision == OperatorDecision::None, looked_at).await
     }
 
-    /// Describes the last sign of life that a look has found, which began at the monotonic time `looked_at`. If its writer `may_return`,
-    /// the quiet time does not end before that was possible.
+    /// Describes the last write that a poll has found. The poll began at the monotonic time `looked_at`. If the writer
+    /// `may_return`, the quiet time does not end before that was possible.
     pub(super) async fn last_write(
         &mut self,
         repository: &Repository,
@@ -97,7 +97,7 @@ impl SilenceTimer {
         Ok(Some(LastWrite { timeline, is_after_restore, quiet }))
     }
 
-    /// Returns how long it takes until an owner with this last sign counts as gone. Call it regularly until then.
+    /// Returns the time until an owner that last wrote at `written_us` counts as gone. Call it regularly until then.
     pub(super) async fn time_left(
         &mut self,
         repository: &Repository,
@@ -120,7 +120,7 @@ impl SilenceTimer {
         self.works_since = None;
     }
 
-    /// Returns how old an object was at least when a look began. Later objects may have appeared since then.
+    /// Returns the minimum age of an object when a poll began. Later objects may have appeared since then.
     pub(super) async fn age(
         &mut self,
         repository: &Repository,

@@ -30,7 +30,7 @@ pub(crate) type EnvVariables = [(String, String)];
 
 pub(super) struct BucketClient {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// Only S3 has them.
+    /// Access to old versions of objects. Only S3 has it.
     pub(super) versions: Option<Arc<dyn VersionApi>>,
     /// A sentence for each variable that is ignored, because its value is invalid.
     pub(super) warnings: Vec<String>,

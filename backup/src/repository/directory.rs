@@ -39,7 +39,7 @@ const SYNC_BYTES: usize = mainstay_engine::fs::SYNC_BYTES as usize;
 /// The start of the message of an error that shows that a file system has no hard links.
 pub(super) const NO_HARD_LINKS: &str = "cannot create a hard link";
 
-/// A directory that exists.
+/// An object store in a directory that exists.
 #[derive(Debug)]
 pub(super) struct DirectoryStore {
     root: PathBuf,
@@ -177,7 +177,7 @@ struct TemporaryFile {
     name: TemporaryName,
 }
 
-/// A name that is removed in the end.
+/// A file name that is removed on drop.
 #[derive(Debug)]
 struct TemporaryName {
     fs: Arc<dyn Fs>,

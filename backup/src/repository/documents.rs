@@ -162,7 +162,7 @@ pub struct TimelineDoc {
     pub start_lsn: Lsn,
     /// Creation time of this document in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// Why it began.
+    /// Why the timeline began.
     pub cause: TimelineCause,
 }
 
@@ -348,7 +348,7 @@ pub struct PointDoc {
     pub created_us: u64,
 }
 
-/// `pin/<ulid>.json`: a sign that something uses the repository. See [`crate::repository::pin`].
+/// `pin/<ulid>.json`: a marker that something uses the repository. See [`crate::repository::pin`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinDoc {

@@ -139,7 +139,6 @@ pub(super) const fn stored_range(plain: &Range<u64>) -> Range<u64> {
     plain.start / PLAIN_BYTES * BLOCK_BYTES..plain.end.div_ceil(PLAIN_BYTES) * BLOCK_BYTES
 }
 
-/// Encrypts one object.
 pub(super) struct ObjectEncryptor {
     name: String,
     key: LessSafeKey,
@@ -190,7 +189,7 @@ fn failed(name: impl fmt::Display) -> Error {
     Error::Task(format!("cannot encrypt {name}"))
 }
 
-/// The keys of a repository. The last one encrypts new objects.
+/// The last key encrypts new objects.
 #[derive(Clone, Debug)]
 pub(super) struct KeyRing(pub(super) Vec<Key>);
 

@@ -104,7 +104,6 @@ pub(super) fn explain_denial(action: &str, text: String) -> String {
     }
 }
 
-/// Classifies an error of the store.
 pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
     use object_store::Error as E;
     match e {
@@ -127,7 +126,6 @@ pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
     }
 }
 
-/// Classifies an error of a local directory.
 pub(crate) fn kind_of_local(e: &io::Error) -> StoreKind {
     match e.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => StoreKind::Denied,

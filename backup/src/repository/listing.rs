@@ -33,11 +33,11 @@ type Objects = BoxStream<'static, object_store::Result<ObjectMeta>>;
 /// An object in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListedObject {
-    /// Its name.
+    /// The name of the object.
     pub name: ObjectName,
-    /// Its size in bytes.
+    /// The size of the object in bytes.
     pub bytes: u64,
-    /// When it was written, by the clock of the store, in microseconds since the Unix epoch.
+    /// When the object was written, by the clock of the store, in microseconds since the Unix epoch.
     pub written_us: u64,
 }
 

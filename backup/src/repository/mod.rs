@@ -69,12 +69,10 @@ const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "Containe
 /// Start of the names of variables with the credentials for a copy, as in `MAINSTAY_COPY_AWS_ACCESS_KEY_ID`.
 pub const COPY_VARIABLES: &str = "MAINSTAY_COPY_";
 
-/// Where a repository is stored.
 #[derive(Debug)]
 enum Location {
     /// A directory. Only writers create it.
     Directory(PathBuf),
-    /// A bucket.
     Store(Arc<dyn ObjectStore>),
 }
 
@@ -102,7 +100,7 @@ struct Inner {
     /// Maximum rate of downloads in bytes per second.
     max_rate: Option<u64>,
     retrier: Option<Arc<ReadRetrier>>,
-    /// Limits the rate at which base backups are uploaded.
+    /// Applies to base backups only.
     uploads: RateLimiter,
     /// The repository was created earlier, so that writers must not create it again.
     exists: AtomicBool,
@@ -236,7 +234,7 @@ impl Repository {
         stop: CancellationToken,
         report: impl Fn(&Error, Duration) + Send + Sync + 'static,
     ) -> Self {
-        // The errors of a disk rarely pass.
+        // The errors of a disk are rarely transient.
         if let Some(inner) = Arc::get_mut(&mut self.inner).filter(|i| matches!(i.location, Location::Store(_))) {
             inner.retrier = Some(Arc::new(ReadRetrier::new(stop, Box::new(report))));
         }
@@ -382,7 +380,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Checks that a place without `repo.json` has no backups. A new repository there would make them unreadable.
+    /// Checks that a location without `repo.json` has no backups. A new repository there would make them unreadable.
     ///
     /// # Errors
     /// `Damaged` if it has timelines, log or base backups; or an error of the store.
@@ -485,7 +483,6 @@ pub fn copy_variables() -> Vec<(String, String)> {
     client::environment().into_iter().filter_map(own).collect()
 }
 
-/// Downloads and decodes a document.
 pub(crate) async fn read_document<D: Document>(access: &Access, name: &ObjectName) -> Result<D> {
     D::decode(name, &access.get(name, DOCUMENT_BYTES_MAX as u64).await?)
 }

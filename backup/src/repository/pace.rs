@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// Time that a transfer may catch up. Without it, late timers would keep small transfers far below the rate.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// A maximum rate. Clones share it.
+/// Limits a rate in bytes per second. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
     bytes_per_second: u64,
@@ -24,7 +24,6 @@ impl RateLimiter {
         Self { bytes_per_second, free_at: Arc::new(Mutex::new(Instant::now())) }
     }
 
-    /// Returns the limit in bytes per second, if there is one.
     pub(crate) fn limit(&self) -> Option<u64> {
         Some(self.bytes_per_second).filter(|rate| *rate > 0)
     }

@@ -75,9 +75,9 @@ impl HttpService for Client {
 pub enum ConditionalMultipartSupport {
     /// Only one of several uploads with the same name succeeds.
     Enforced,
-    /// More than one succeeds.
+    /// Several uploads with the same name succeed.
     Ignored,
-    /// It rejects a request with the condition.
+    /// The store rejects a request with the condition.
     Rejected,
     /// The test failed for another reason, such as missing permissions.
     Unknown,

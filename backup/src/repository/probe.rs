@@ -1,7 +1,7 @@
 //! Tests whether an object store has the guarantees that a repository needs, before the first write.
 //!
 //! The most important one is conditional create: without it, two archivers could overwrite each other's objects. Only the
-//! proof that this can happen is final, and any other error may pass. The test uses new objects of its own, and deletes them
+//! proof that this can happen is final; any other error may be transient. The test uses new objects, and deletes them
 //! afterwards if it may.
 
 use std::sync::Arc;
@@ -141,7 +141,7 @@ async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
     })
 }
 
-/// Tries to overwrite and to delete test objects.
+/// Tests the permissions by overwriting and deleting test objects.
 async fn test_rights(access: &Access, names: &[ObjectName; 4]) -> Result<StorePermissions> {
     let is_allowed = |result: Result<()>| match result {
         Err(e) if e.is_transient() => Err(e),
@@ -202,12 +202,12 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
     Err(unfit(access, name, "reads return different bytes than were written"))
 }
 
-/// The proof that objects are not safe in this store.
+/// Returns the error for a store that has proved to overwrite objects.
 fn overwrites(access: &Access, what: &str) -> Error {
     Error::Probe { url: access.url().to_owned(), what: what.to_owned() }
 }
 
-/// Another error of the store. Its operator may correct that.
+/// Returns the error for a defect of the store that its operator may correct.
 fn unfit(access: &Access, name: &ObjectName, what: &str) -> Error {
     let remedy = "use another store or another kind of bucket, or bypass a cache in front of it";
     access.error_text("use", name, what, StoreKind::Unsupported).or_remedy(Some(remedy))

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::probe::latency;
 
-/// An upload of a process that was killed can arrive after the first listing.
+/// Maximum number of rounds of deletion. An upload of a killed process can arrive after the first listing.
 const REMOVALS_MAX: usize = 3;
 
 /// A prefix that only this process knows.

@@ -5,7 +5,6 @@ use ulid::Ulid;
 
 use crate::names::{ContentHash, PointName, hex_bytes};
 
-/// An id that documents contain as text.
 pub(crate) trait TextForm: Sized {
     fn to_text(&self) -> String;
     fn from_text(text: &str) -> Option<Self>;
@@ -65,7 +64,6 @@ impl TextForm for Ulid {
     }
 }
 
-/// Serializes an id as text.
 pub(crate) mod text {
     use super::TextForm;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
@@ -79,7 +77,6 @@ pub(crate) mod text {
     }
 }
 
-/// Serializes an optional id as text.
 pub(crate) mod text_option {
     use super::TextForm;
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
@@ -95,7 +92,6 @@ pub(crate) mod text_option {
     }
 }
 
-/// Serializes one of the engine's number types as a number.
 pub(crate) mod number {
     use mainstay_engine::{CommitTs, Epoch, Lsn};
     use serde::{Deserialize, Deserializer, Serializer};

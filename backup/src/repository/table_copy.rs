@@ -49,10 +49,9 @@ pub async fn copy_table(
     }
 }
 
-/// When a download syncs its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncPolicy {
-    /// Once. That is fastest.
+    /// Syncs once, which is fastest.
     AtEnd,
     /// After each [`SYNC_BYTES`], because a running node has its log on that disk.
     Often,
@@ -115,7 +114,6 @@ pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u
     }
 }
 
-/// Checks that an object exists and has this size.
 pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -> Result<()> {
     match access.size(name).await? {
         Some(found) if found == bytes => Ok(()),

@@ -113,10 +113,9 @@ async fn send_parts<F: Future<Output = ()>>(
     Ok(())
 }
 
-/// Where a table is.
 enum Source {
     File(Arc<Mutex<TableCopy>>),
-    /// With the hash of the bytes so far.
+    /// A table in another repository, with its expected hash and the hash of the bytes read so far.
     Object(Access, ContentHash, Box<blake3::Hasher>),
 }
 

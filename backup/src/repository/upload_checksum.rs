@@ -20,7 +20,6 @@ use object_store::{
 use super::failure::{full_text, kind_of};
 use crate::error::StoreKind;
 
-/// A bucket.
 #[derive(Debug)]
 pub(super) struct ChecksummingStore {
     /// Sends checksums.

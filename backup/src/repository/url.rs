@@ -20,7 +20,6 @@ pub(crate) struct RepositoryAddress {
     pub(super) shown: String,
 }
 
-/// What a URL names.
 #[derive(Debug)]
 pub(super) enum StorageLocation {
     Directory(PathBuf),
@@ -158,7 +157,7 @@ pub(super) fn check_request_url(text: &str) -> std::result::Result<bool, &'stati
     }
 }
 
-/// The same for an endpoint, to which the client appends a path.
+/// Returns whether an endpoint is unencrypted, or what is wrong with it. The client appends a path to it.
 pub(super) fn check_endpoint(endpoint: &str) -> std::result::Result<bool, &'static str> {
     if endpoint.contains(['?', '#']) { Err(NOT_A_URL) } else { check_request_url(endpoint) }
 }

@@ -39,10 +39,9 @@ pub(crate) struct ObjectVersion {
     pub(crate) bytes: Option<u64>,
 }
 
-/// The place after which a page starts: a name, and one of its versions or else all of them.
+/// The position after which a page starts: a name, and one of its versions or else all of them.
 pub(crate) type PageMarker = (String, Option<String>);
 
-/// Asks for a page of versions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionQuery {
     pub(crate) prefix: String,
@@ -51,7 +50,6 @@ pub(crate) struct VersionQuery {
     pub(crate) after: Option<PageMarker>,
 }
 
-/// A part of a listing of versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VersionPage {
     /// In the order of their names, and for each name the newest first.

@@ -70,7 +70,7 @@ impl WriterId {
     /// The node and the incarnation in what a writer uploads after it was fenced.
     pub(crate) const FENCED: (u64, u64) = (0, u64::MAX);
 
-    /// Returns the identity for such uploads. It tells them from those of a release that knows no fences.
+    /// Returns the identity for uploads after a fence. It tells them from those of a release that knows no fences.
     pub(crate) const fn fenced(self) -> Self {
         Self { node: Self::FENCED.0, incarnation: Self::FENCED.1, ..self }
     }

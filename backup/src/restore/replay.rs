@@ -20,7 +20,6 @@ use crate::restore::plan::RestorePlan;
 /// Small objects are replayed in chunks, because each change of the thread takes time.
 const CHUNKS_PER_MEMTABLE: usize = 128;
 
-/// What gets the records.
 pub(super) trait ReplayTarget: Send + 'static {
     fn position(&self) -> Position;
     fn replay(&mut self, record: &Record<'_>) -> mainstay_engine::Result<()>;

@@ -18,15 +18,14 @@ use crate::error::Result;
 use crate::restore::destination::{has_hash, remove_manifest, remove_replayed};
 use crate::restore::plan::RestorePlan;
 
-/// Where a replay starts.
 pub(super) struct ReplayStart {
     /// The engine's manifest. `None` for an empty store.
     pub(super) manifest: Option<Vec<u8>>,
-    /// The last record in its tables.
+    /// The last record in the tables of the manifest.
     pub(super) position: Position,
-    /// Number of the plan's records up to there.
+    /// Number of the plan's records up to `position`.
     pub(super) records: u64,
-    /// The log after it.
+    /// The log after `position`.
     pub(super) slices: Vec<LogSlice>,
 }
 

@@ -31,12 +31,12 @@ use crate::restore::plan::{DownloadEstimate, RestorePlan, Target, plan};
 pub const TRIAL_PREFIX: &str = "mainstay-dry-run-";
 /// Maximum size of the tables, and of the log, that [`predict`] restores. Caches make a disk seem too fast for much less.
 const TRIAL_BYTES_MAX: u64 = 512 << 20;
-/// On a slow line, it restores only what arrives in about this many seconds.
+/// On a slow network, a prediction restores only what arrives in about this many seconds.
 const TRIAL_SECONDS: f64 = 3.0;
 /// Each sample uses at most this fraction of the free disk space.
 const TRIAL_SPACE_PART: u64 = 16;
 
-/// Returns the row of at most [`SAMPLE_OBJECTS`] with the most bytes.
+/// Returns the run of at most [`SAMPLE_OBJECTS`] consecutive slices with the most bytes.
 fn densest(slices: &[LogSlice]) -> &[LogSlice] {
     let (mut sum, mut best) = (0u64, (0, 0));
     for (at, slice) in slices.iter().enumerate() {

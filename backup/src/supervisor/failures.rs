@@ -13,11 +13,11 @@ pub enum Duty {
     Base,
     /// Applies the retention policy.
     Prune,
-    /// The same in the copy.
+    /// Applies the retention policy of the copy.
     PruneCopy,
     /// Merges small log objects.
     Merge,
-    /// The same in the copy.
+    /// Merges small log objects in the copy.
     MergeCopy,
     /// Uploads the owner's record.
     OwnerRecord,
@@ -61,7 +61,7 @@ struct Failure {
 pub(super) struct DutyFailures(BTreeMap<Duty, Failure>);
 
 impl DutyFailures {
-    /// Notes the result of an attempt. An error that can pass by itself counts from the second one in a row on.
+    /// Notes the result of an attempt. A transient error counts only from the second failure in a row.
     pub(super) fn note(&mut self, duty: Duty, error: Option<&Error>) {
         match error {
             None => drop(self.0.remove(&duty)),

@@ -21,7 +21,7 @@ const EPOCHS_MAX: usize = 50;
 pub const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Pause after a prune that failed, for example because a restore is running.
 const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
-/// The same if deletes are forbidden. A prune finds that out with its first requests.
+/// Pause after a prune that was not allowed to delete. A prune finds that out with its first requests.
 const DENIED_PAUSE: Duration = Duration::from_secs(30);
 
 /// Returns the time until the next prune, after one that has ended with this error or without one.
@@ -42,14 +42,14 @@ pub enum BaseBackupState {
     Unknown,
     /// There is no base backup of the writer's timeline, so it may not be possible to restore it.
     None,
-    /// There is none of the writer's timeline yet. But its archive continues that of an older timeline, which has this one.
+    /// The writer's timeline has no base backup yet. Its archive continues an older timeline, which has this one.
     Inherited(BaseInfo),
-    /// The newest one of the writer's timeline.
+    /// The newest base backup of the writer's timeline.
     Newest(BaseInfo),
 }
 
 impl BaseBackupState {
-    /// Returns what is known if this is the newest one of the writer's timeline.
+    /// Returns the state in which `newest` is the newest base backup of the writer's timeline.
     pub(crate) fn of(newest: Option<BaseInfo>, now: CommitTs) -> Self {
         match newest {
             // The clock of the node that took it was ahead. The next one must not wait until that time.
@@ -59,13 +59,13 @@ impl BaseBackupState {
         }
     }
 
-    /// Returns the newest one of the writer's timeline.
+    /// Returns the newest base backup of the writer's timeline.
     #[must_use]
     pub const fn newest(&self) -> Option<&BaseInfo> {
         if let Self::Newest(base) = self { Some(base) } else { None }
     }
 
-    /// Returns the one that a restore would start from.
+    /// Returns the base backup that a restore would start from.
     #[must_use]
     pub const fn start(&self) -> Option<&BaseInfo> {
         match self {
@@ -74,7 +74,7 @@ impl BaseBackupState {
         }
     }
 
-    /// Returns its commit timestamp, or zero if none is known.
+    /// Returns the commit timestamp of the base backup that a restore would start from, or zero if none is known.
     #[must_use]
     pub fn ts(&self) -> CommitTs {
         self.start().map_or(CommitTs(0), |base| base.ts)
@@ -84,19 +84,19 @@ impl BaseBackupState {
 /// Why a base backup is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DueReason {
-    /// There is none of the writer's timeline. Even if its parent has one, the log between the two may not be archived.
+    /// The writer's timeline has no base backup. Even if its parent has one, the log in between may not be archived.
     First,
-    /// The repository has lost something that a restore from the newest one needs.
+    /// The repository has lost something that a restore from the newest base backup needs.
     Damage,
-    /// The schedule says so.
+    /// The schedule calls for a base backup.
     Scheduled,
-    /// Replaying the log since the last one would take too long for the objective `recovery.rto`.
+    /// Replaying the log since the last base backup would take too long for the objective `recovery.rto`.
     RecoveryTime,
-    /// Many epochs have begun since the last one. Each costs a restore and an audit some requests.
+    /// Many epochs have begun since the last base backup. Each costs a restore and an audit some requests.
     Epochs,
 }
 
-/// Everything that the decision depends on.
+/// The inputs that decide whether a base backup is due.
 #[derive(Clone, Debug)]
 pub struct DueFacts {
     /// What the repository has.
@@ -105,11 +105,11 @@ pub struct DueFacts {
     pub epochs: usize,
     /// An audit asks for a base backup.
     pub is_damaged: bool,
-    /// Microseconds since the Unix epoch.
+    /// The current time in microseconds since the Unix epoch.
     pub now_us: u64,
     /// Predicted time to download the newest base backup, and to replay the log after it.
     pub prediction: Option<(Duration, Duration)>,
-    /// The objective.
+    /// The objective `recovery.rto`, if it is set.
     pub rto: Option<Duration>,
 }
 

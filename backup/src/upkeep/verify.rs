@@ -60,7 +60,7 @@ pub struct Finding {
 /// A range of records that cannot be restored, and that a later base backup has made unnecessary for newer moments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct AcceptedGap {
-    /// The timeline.
+    /// The timeline that has the gap.
     #[serde(with = "text")]
     pub timeline: TimelineId,
     /// The first missing record.
@@ -78,9 +78,9 @@ pub struct VerifyResult {
     pub bases: u64,
     /// Number of log objects, tables and manifests.
     pub objects: u64,
-    /// How many of them were read completely.
+    /// Number of objects that were read completely.
     pub objects_read: u64,
-    /// Their size in bytes.
+    /// Size of the objects that were read, in bytes.
     pub bytes_read: u64,
     /// Everything that is wrong. Empty if the repository is intact.
     pub findings: Vec<Finding>,
@@ -171,7 +171,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// Returns the place of an object in a random order.
+    /// Returns the position of an object in a random order.
     fn rank(self, name: &ObjectName) -> u32 {
         (ContentHash::of(format!("{} {name}", self.seed).as_bytes()).start() >> 32) as u32
     }
@@ -196,7 +196,6 @@ struct Verifier {
     /// The objects that have a finding.
     reported: HashSet<String>,
     sample: Sample,
-    /// Size of the sample in bytes.
     sample_bytes: u64,
 }
 
@@ -236,7 +235,6 @@ impl Verifier {
         self.report("wal/", format!("may lack its end: {what}"));
     }
 
-    /// Counts an object.
     fn count(&mut self, bytes: u64, is_sampled: bool) {
         self.out.objects += 1;
         self.out.objects_read += u64::from(is_sampled);

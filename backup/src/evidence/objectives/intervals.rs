@@ -21,17 +21,17 @@ pub enum State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Interval {
-    /// The start.
+    /// The start of the interval.
     pub from_us: u64,
-    /// The end.
+    /// The end of the interval.
     pub to_us: u64,
-    /// What is known.
+    /// What is known about the objective in this interval.
     pub state: State,
     /// The objective in milliseconds, if there was one.
     pub objective_ms: Option<u64>,
     /// The highest value in milliseconds, if there was one.
     pub worst_ms: Option<u64>,
-    /// Whether that value is only an upper bound.
+    /// Whether `worst_ms` is only an upper bound.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_upper_bound: bool,
     /// It counts only if the upload of the record with this commit timestamp is recorded, too. A new archiver does not know how late

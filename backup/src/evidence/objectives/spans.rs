@@ -13,11 +13,11 @@ pub struct ObjectiveTotals {
     pub worst_ms: Option<u64>,
     /// For how long there was a value, or nothing could be restored.
     pub measured_us: u64,
-    /// For how much of that time the objective was met.
+    /// For how much of the measured time the objective was met.
     pub met_us: u64,
-    /// For how much it was missed.
+    /// For how much of the measured time the objective was missed.
     pub missed_us: u64,
-    /// For how much nothing could be restored. That misses any objective.
+    /// For how much of the measured time nothing could be restored. That misses any objective.
     pub unrestorable_us: u64,
 }
 
@@ -41,18 +41,18 @@ impl ObjectiveTotals {
 /// The sums for both objectives between two times, which are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanTotals {
-    /// The start.
+    /// The start of the span.
     pub from_us: u64,
-    /// The end.
+    /// The end of the span.
     pub to_us: u64,
-    /// The exposure.
+    /// The totals for the exposure.
     pub rpo: ObjectiveTotals,
-    /// The predicted time of a restore.
+    /// The totals for the predicted time of a restore.
     pub rto: ObjectiveTotals,
 }
 
 impl SpanTotals {
-    /// Returns what one of its tracks proves. It does not say which part of its time was bad, so then none counts as good.
+    /// Returns what the totals of one objective prove. They do not say which time was bad, so then none counts as good.
     pub(super) fn interval(&self, track: &ObjectiveTotals) -> Option<Interval> {
         let (state, length_us) = match *track {
             ObjectiveTotals { unrestorable_us: us @ 1.., .. } => (State::Unrestorable, us.max(track.missed_us)),

@@ -5,9 +5,9 @@ const SECOND_US: u64 = 1_000_000;
 /// The interval in which a cluster failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FailureTime {
-    /// Its start, in microseconds since the Unix epoch.
+    /// The start of the interval, in microseconds since the Unix epoch.
     pub us: u64,
-    /// Its length, which is 0 for an exact time.
+    /// The length of the interval in microseconds, or 0 for an exact time.
     pub precision_us: u64,
 }
 

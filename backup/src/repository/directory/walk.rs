@@ -48,7 +48,6 @@ impl DirectoryWalk {
         self.levels.push(Level { prefix, names: Vec::new(), resume_after });
     }
 
-    /// Returns the next file, or `None` at the end.
     pub(super) fn next_file(&mut self) -> io::Result<Option<ObjectMeta>> {
         while let Some(level) = self.levels.last_mut() {
             if let Some(name) = level.names.pop() {

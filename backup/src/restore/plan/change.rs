@@ -10,7 +10,6 @@ use mainstay_engine::{CommitTs, Lsn, Result};
 use super::removals::RemovalSearch;
 use crate::author::Author;
 
-/// A write that has changed something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyChange {
     pub(super) lsn: Lsn,
@@ -51,7 +50,7 @@ impl ChangeSearch {
         Self { key: key.to_vec(), prefers_prefix, prefix: RemovalSearch::new(key), ..Self::default() }
     }
 
-    /// Looks at the next older write.
+    /// Processes the next older write.
     pub(super) fn see_write(&mut self, lsn: Lsn, ts: CommitTs, author: Author, ops: &[Op<'_>]) -> Result<()> {
         if let Some(envelope) = ops.iter().rev().find_map(|op| op.change_of(Keyspace::USER, &self.key)) {
             self.see_state(state(envelope)?);
@@ -90,7 +89,7 @@ impl ChangeSearch {
         self.changed.is_some() && self.is_key()
     }
 
-    /// Looks at the data before the writes that were seen. `None` if there was none.
+    /// Processes the data before the writes that were seen. `None` if there was none.
     pub(super) fn see_base(&mut self, data: Option<&View>) -> Result<()> {
         let found = data.map(|view| view.get(Keyspace::USER, &self.key)).transpose()?.flatten();
         self.see_state(state(found.as_ref().map(|found| found.envelope.as_slice()))?);

@@ -59,7 +59,7 @@ pub async fn oldest_moment(repository: &Repository, timeline: TimelineId) -> Res
     Ok(oldest_record(repository, timeline).await?.map(|(_, ts)| ts))
 }
 
-/// The same, with its LSN.
+/// Returns the LSN and the commit timestamp of the earliest record that can be restored in the history of `timeline`.
 pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId) -> Result<Option<(Lsn, CommitTs)>> {
     let mut planner = Planner::with(repository, Catalog::load_oldest(repository, timeline).await?).await?;
     let history = planner.history(timeline)?;
@@ -153,7 +153,7 @@ impl Planner {
         Ok(RestoreCoverage { bases, window_us: Some((oldest.at.ts.0, last_ts.0)), gaps, gaps_since_us })
     }
 
-    /// As [`Planner::path`], but ends after about [`NAMES_AHEAD`] objects. Also returns the last record for which it stands.
+    /// As [`Planner::log_coverage`], but ends after about [`NAMES_AHEAD`] objects. Also returns the last LSN covered.
     async fn path_ahead(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<(LogCoverage, Lsn)> {
         let mut coverage = LogCoverage::default();
         for &TimelineRange { timeline, from, to } in &history.ranges {
@@ -184,7 +184,7 @@ impl Planner {
         Ok(self.access.list(ListingScope::Gaps).await?.0.iter().filter_map(part).collect())
     }
 
-    /// Adds the gaps in a path to earlier ones. `start` is a time before that path.
+    /// Adds the gaps in `coverage` to the earlier ones in `gaps`. `start` is a time before that part of the log.
     async fn add_gaps(
         &self,
         history: &TimelineHistory,

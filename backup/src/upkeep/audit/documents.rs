@@ -40,7 +40,7 @@ impl RawDocuments {
         let gone = || Error::RepositoryGone(repository.url().to_owned());
         let stored = repository.stored(false).await.map_err(|_| gone())?;
         let mut found = list(&stored, writer).await?;
-        // An empty place may be a disk that is not mounted.
+        // An empty location may be a disk that is not mounted.
         if is_gone && !found.iter().any(|name| self.0.contains_key(name)) && !has_log(&stored, writer, archived).await?
         {
             return Err(gone());

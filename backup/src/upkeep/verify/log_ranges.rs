@@ -21,7 +21,7 @@ const DOUBTFUL_GAPS: usize = 100;
 #[derive(Default)]
 pub(super) struct LogRanges {
     records: RangeInclusiveSet<u64>,
-    /// The longest slice with the first of them.
+    /// The longest slice that has the first record.
     first: Option<LogSlice>,
     /// The last record in the names of each epoch, also without its document.
     named: BTreeMap<Epoch, Lsn>,

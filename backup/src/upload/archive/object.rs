@@ -16,7 +16,7 @@ pub(crate) struct PendingObject {
     pub(crate) prev: Position,
     /// Whether more records were committed than it could take.
     pub(crate) is_full: bool,
-    /// Its first write of a client.
+    /// The first write of a client in the object.
     pub(crate) first_write: Option<Position>,
 }
 
