@@ -45,7 +45,11 @@ pub(super) struct Operation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OperationKind {
-    Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
+    Put {
+        value: Vec<u8>,
+        ttl: Option<Duration>,
+        metadata: Metadata,
+    },
     Delete,
     /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
     DeleteRange(Vec<u8>),

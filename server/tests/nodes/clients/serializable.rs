@@ -195,11 +195,6 @@ async fn transact(client: &Client, steps: Vec<Step>, scans: Scans) -> Record {
     Record { lsn: written.as_ref().map_or(read_at, |w| w.lsn), is_read_only: written.is_none(), steps, reads }
 }
 
-fn seed() -> u64 {
-    let seed = mainstay_tasks::sim::seeds::one(1);
-    seed
-}
-
 /// The versions in the result also show a commit that was executed twice, or that its client has not reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_are_serializable_while_primaries_die() {
@@ -207,7 +202,7 @@ async fn transactions_are_serializable_while_primaries_die() {
     // Reads at an LSN then also meet flushes and compactions.
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--set", "storage.memtable_bytes=65536"]);
     cluster.start();
-    let mut workload = Workload::start(&cluster, seed(), Scans::InTransaction);
+    let mut workload = Workload::start(&cluster, mainstay_tasks::sim::seeds::one(1), Scans::InTransaction);
     for _ in 0..4 {
         let primary = cluster.whole().await.node_id;
         workload.progress(100).await;
@@ -224,7 +219,7 @@ async fn transactions_are_serializable_while_primaries_die() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replay_fails_if_commits_do_not_check_their_ranges() {
-    let (seed, scratch) = (seed(), Scratch::new());
+    let (seed, scratch) = (mainstay_tasks::sim::seeds::one(1), Scratch::new());
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
     cluster.start();
     let mut workload = Workload::start(&cluster, seed, Scans::WithoutRangeCondition);
