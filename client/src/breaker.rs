@@ -55,7 +55,7 @@ pub(crate) enum CallHealth {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AdmittedCall {
-    term: PrimaryRank,
+    rank: PrimaryRank,
     begun: Instant,
     is_probe: bool,
 }
@@ -64,7 +64,7 @@ pub(crate) struct AdmittedCall {
 #[derive(Debug, Default)]
 pub(crate) struct Circuit {
     /// The rank of the primary that got the calls. A node that becomes the primary again starts with a closed circuit.
-    term: PrimaryRank,
+    rank: PrimaryRank,
     state: CircuitState,
     /// One bit for each recent call; 1 means failed.
     recent: u32,
@@ -81,8 +81,8 @@ impl Circuit {
     }
 
     /// Whether [`Circuit::admit`] would let a call through.
-    pub(crate) fn would_admit(&self, term: PrimaryRank, now: Instant) -> bool {
-        term > self.term
+    pub(crate) fn would_admit(&self, rank: PrimaryRank, now: Instant) -> bool {
+        rank > self.rank
             || match self.state {
                 CircuitState::Closed => true,
                 CircuitState::Open => self.retry_at.is_none_or(|at| now >= at),
@@ -91,22 +91,22 @@ impl Circuit {
     }
 
     /// Lets a call through, or not. `term` is the primary's rank, or 0 if the call does not need the primary.
-    pub(crate) fn admit(&mut self, term: PrimaryRank, now: Instant) -> Option<AdmittedCall> {
-        if !self.would_admit(term, now) {
+    pub(crate) fn admit(&mut self, rank: PrimaryRank, now: Instant) -> Option<AdmittedCall> {
+        if !self.would_admit(rank, now) {
             return None;
         }
-        if term > self.term {
-            *self = Self { term, opened: self.opened, ..Self::default() };
+        if rank > self.rank {
+            *self = Self { rank, opened: self.opened, ..Self::default() };
         }
         let is_probe = self.state == CircuitState::Open;
         if is_probe {
             self.state = CircuitState::HalfOpen;
         }
-        Some(AdmittedCall { term: self.term, begun: now, is_probe })
+        Some(AdmittedCall { rank: self.rank, begun: now, is_probe })
     }
 
     pub(crate) fn record(&mut self, call: AdmittedCall, outcome: CallHealth, now: Instant, settings: &Breaker) {
-        if call.term != self.term || !call.is_probe && self.state != CircuitState::Closed {
+        if call.rank != self.rank || !call.is_probe && self.state != CircuitState::Closed {
             return;
         }
         let is_slow = now.duration_since(call.begun) >= settings.slow;
@@ -134,7 +134,7 @@ impl Circuit {
 
     /// Notes that the result of a call will never be known, because the caller gave up.
     pub(crate) fn abandon(&mut self, call: AdmittedCall, now: Instant) {
-        if call.is_probe && call.term == self.term && self.state == CircuitState::HalfOpen {
+        if call.is_probe && call.rank == self.rank && self.state == CircuitState::HalfOpen {
             self.open(now);
         }
     }
@@ -231,7 +231,7 @@ mod tests {
     fn a_new_primary_is_tried_at_once() {
         let mut w = World::opened();
         assert!(w.circuit.admit(1, w.now).is_none());
-        let old = AdmittedCall { term: 1, begun: w.now, is_probe: false };
+        let old = AdmittedCall { rank: 1, begun: w.now, is_probe: false };
         assert!(w.circuit.admit(2, w.now).is_some());
         (0..30).for_each(|_| w.circuit.record(old, CallHealth::Failed, w.now, &w.settings));
         assert_eq!(w.circuit.state(), CircuitState::Closed, "calls of the old epoch do not count");

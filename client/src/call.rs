@@ -35,7 +35,7 @@ struct Attempts<'a> {
     /// Whether the next attempt takes from the retry budget.
     needs_budget: bool,
     /// The rank of the newest primary, and the number and the longest duration of the attempts there.
-    term: PrimaryRank,
+    rank: PrimaryRank,
     here: u32,
     longest: Duration,
 }
@@ -58,16 +58,16 @@ impl Attempts<'_> {
             if primary.is_relay {
                 route.try_direct();
             }
-            if primary.term > self.term {
-                (self.term, self.here, self.longest) = (primary.term, 0, Duration::ZERO);
+            if primary.rank > self.rank {
+                (self.rank, self.here, self.longest) = (primary.rank, 0, Duration::ZERO);
             }
             if self.here > 0 {
                 Box::pin(self.pause()).await?;
             }
             let permit = tokio::select! {
                 biased;
-                permit = nodes.enter(&primary.addr, self.kind, primary.term, self.end, &mut self.queue) => permit,
-                () = async { Box::pin(route.superseded(primary.term)).await } => continue,
+                permit = nodes.enter(&primary.addr, self.kind, primary.rank, self.end, &mut self.queue) => permit,
+                () = async { Box::pin(route.superseded(primary.rank)).await } => continue,
             };
             self.queue.leave();
             return Ok((primary, permit.map_err(|e| self.last(e))?));
@@ -123,7 +123,7 @@ impl Attempts<'_> {
 
     /// Notes that an attempt failed. Returns the error if there must be no other attempt.
     fn fail(&mut self, error: Error, took: Duration) -> Result<()> {
-        if error.code() == WRONG_CLUSTER && self.client.route().cluster().rank(0) > self.term {
+        if error.code() == WRONG_CLUSTER && self.client.route().cluster().rank(0) > self.rank {
             // The client has only learned of a newer timeline. A client without retries must follow it, too.
             self.count -= 1;
         }
@@ -198,7 +198,7 @@ impl Client {
             unanswered: 0,
             failed: None,
             needs_budget: false,
-            term: 0,
+            rank: 0,
             here: 0,
             longest: Duration::ZERO,
         };
@@ -244,7 +244,7 @@ impl Client {
         tokio::select! {
             biased;
             answer = answer(end, sent) => Ok(answer),
-            _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
+            _ = self.route().primary(primary.rank + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
             // The wait for a newer primary keeps asking all nodes, which shows whether this one still answers.
             never = self.nodes().watch(&mut permit.reporter, || self.route().answers(&primary.addr)) => match never {},
         }

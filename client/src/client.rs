@@ -23,7 +23,7 @@ use crate::session::SessionPool;
 use crate::stats::{Counters, Stats};
 use crate::switch::{ClusterSwitch, Switching};
 use crate::tls::Tls;
-use crate::token::Token;
+use crate::token::AuthToken;
 
 /// Maximum timeout of a call. The cluster remembers the result of a write for one hour, and no retry may come later.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1800);
@@ -189,7 +189,7 @@ impl Builder {
             let text = "a token needs TLS, because others could read it on an unencrypted connection";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
         }
-        let token = token.as_deref().map(Token::new).transpose()?.unwrap_or_default();
+        let token = token.as_deref().map(AuthToken::new).transpose()?.unwrap_or_default();
         let route = Router::new(&endpoints, tls, token)?;
         let inner = Inner {
             endpoints,

@@ -22,8 +22,8 @@ pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 pub(crate) type PrimaryRank = u128;
 
 /// Returns the rank of another epoch on the same timeline.
-pub(crate) fn with_epoch(term: PrimaryRank, epoch: u64) -> PrimaryRank {
-    term >> 64 << 64 | PrimaryRank::from(epoch)
+pub(crate) fn with_epoch(rank: PrimaryRank, epoch: u64) -> PrimaryRank {
+    rank >> 64 << 64 | PrimaryRank::from(epoch)
 }
 
 /// Returns the cluster that an answer names.

@@ -194,8 +194,8 @@ impl NodeLimiter {
         if let Some(node) = nodes.get(addr) {
             return Arc::clone(node);
         }
-        let places = self.limits.each().map(|(n, _)| Arc::new(Semaphore::new(n.clamp(1, Semaphore::MAX_PERMITS))));
-        let node = Arc::new(NodeLimits { slots: places, circuits: Mutex::default() });
+        let permits = self.limits.each().map(|(n, _)| Arc::new(Semaphore::new(n.clamp(1, Semaphore::MAX_PERMITS))));
+        let node = Arc::new(NodeLimits { slots: permits, circuits: Mutex::default() });
         nodes.insert(addr.to_owned(), Arc::clone(&node));
         node
     }
@@ -205,9 +205,9 @@ impl NodeLimiter {
     }
 
     /// Whether the node's circuit would let a call through now.
-    pub(crate) fn would_admit(&self, addr: &str, kind: CallKind, term: PrimaryRank) -> bool {
+    pub(crate) fn would_admit(&self, addr: &str, kind: CallKind, rank: PrimaryRank) -> bool {
         let node = self.node(addr);
-        kind.circuit().is_none_or(|i| node.circuits()[i].would_admit(term, Instant::now()))
+        kind.circuit().is_none_or(|i| node.circuits()[i].would_admit(rank, Instant::now()))
     }
 
     /// Waits until a call may go to a node.
@@ -218,14 +218,14 @@ impl NodeLimiter {
         &self,
         addr: &str,
         kind: CallKind,
-        term: PrimaryRank,
+        rank: PrimaryRank,
         end: Instant,
         queue: &mut QueueSlot<'_>,
     ) -> Result<CallPermit> {
         let node = self.node(addr);
         // A call that is sent in the last moment would only end with an unknown outcome.
         let end = end.checked_sub(CALL_TIME_MIN).unwrap_or(end);
-        let mut place = None;
+        let mut permit = None;
         let mut give_up = None;
         loop {
             let now = Instant::now();
@@ -233,22 +233,22 @@ impl NodeLimiter {
                 let text = format!("most of the last calls to {addr} failed, so the client does not call it for now");
                 return Err(self.reject("CIRCUIT_OPEN", text));
             }
-            let Some(reporter) = self.admit(&node, kind, term, now) else {
+            let Some(reporter) = self.admit(&node, kind, rank, now) else {
                 let give_up = *give_up.get_or_insert((now + OPEN_PATIENCE).min(end));
                 queue.join()?;
                 Box::pin(tokio::time::sleep_until((now + self.breaker.pause / 10).min(give_up))).await;
                 continue;
             };
             let Some(i) = kind.limit() else { return Ok(CallPermit { slot: CallSlot(None), reporter, at: now }) };
-            if let Some(place) = place.take().or_else(|| Arc::clone(&node.slots[i]).try_acquire_owned().ok()) {
-                return Ok(CallPermit { slot: CallSlot(Some(place)), reporter, at: now });
+            if let Some(permit) = permit.take().or_else(|| Arc::clone(&node.slots[i]).try_acquire_owned().ok()) {
+                return Ok(CallPermit { slot: CallSlot(Some(permit)), reporter, at: now });
             }
             // Check the circuit again after waiting.
             drop(reporter);
             queue.join()?;
             let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.slots[i]).acquire_owned())).await;
-            place = free.ok().and_then(|p| p.ok());
-            if place.is_none() {
+            permit = free.ok().and_then(|p| p.ok());
+            if permit.is_none() {
                 let (n, what) = self.limits.each()[i];
                 let text = format!(
                     "{n} {what} of this client were in progress at {addr} until the timeout, which is its limit"
@@ -268,11 +268,11 @@ impl NodeLimiter {
         &self,
         node: &Arc<NodeLimits>,
         kind: CallKind,
-        term: PrimaryRank,
+        rank: PrimaryRank,
         now: Instant,
     ) -> Option<CircuitReporter> {
         let Some(i) = kind.circuit() else { return Some(CircuitReporter(None)) };
-        let admission = node.circuits()[i].admit(term, now)?;
+        let admission = node.circuits()[i].admit(rank, now)?;
         let slow = if self.is_strict { self.breaker.slow } else { Duration::MAX };
         Some(CircuitReporter(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
     }

@@ -189,7 +189,7 @@ pub struct Entries {
     endpoint: String,
     lsn: u64,
     side: Side,
-    _place: CallSlot,
+    _permit: CallSlot,
 }
 
 impl Entries {
@@ -303,7 +303,7 @@ impl Client {
     /// Returns how long a read waits for the primary if older data will do.
     pub(crate) fn patience(&self) -> Duration {
         let in_use = self.in_use();
-        let is_failing = |p: KnownPrimary| !in_use.nodes().would_admit(&p.addr, CallKind::Read, p.term);
+        let is_failing = |p: KnownPrimary| !in_use.nodes().would_admit(&p.addr, CallKind::Read, p.rank);
         // The other nodes need time, too.
         if in_use.route().known().is_some_and(is_failing) {
             Duration::ZERO
@@ -423,7 +423,7 @@ impl Client {
             Consistency::Stale | Consistency::MaxLag(_) => self.at_any(CallKind::Scan, end, call).await?,
         };
         self.outcomes().settle(unsettled);
-        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, side: Side::First, _place: slot })
+        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, side: Side::First, _permit: slot })
     }
 }
 

@@ -24,7 +24,7 @@ use crate::pipeline::Pipeline;
 use crate::retry::random_part;
 use crate::task::BackgroundTask;
 use crate::tls::Tls;
-use crate::token::{CallerInterceptor, Connection, Token};
+use crate::token::{AuthToken, CallerInterceptor, Connection};
 
 /// Time without an answer after which a call checks whether another node has become the primary.
 pub(crate) const SILENCE: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_m
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownPrimary {
     /// The highest known rank.
-    pub(crate) term: PrimaryRank,
+    pub(crate) rank: PrimaryRank,
     /// The address of the primary with this rank, or empty if unknown.
     pub(crate) addr: Arc<str>,
     /// Whether `addr` is that of a relay instead.
@@ -97,7 +97,7 @@ pub(crate) struct Router {
 
 impl Router {
     /// Creates channels that connect when they are first used. Must be called in a tokio runtime.
-    pub(crate) fn new(endpoints: &[String], tls: Option<Tls>, token: Token) -> Result<Arc<Self>> {
+    pub(crate) fn new(endpoints: &[String], tls: Option<Tls>, token: AuthToken) -> Result<Arc<Self>> {
         let primary = watch::Sender::default();
         let nodes = Mutex::default();
         let caller = CallerInterceptor { token, cluster: KnownCluster::default() };
@@ -175,7 +175,7 @@ impl Router {
 
     /// Whether a primary is known, and belongs to the newest timeline.
     fn is_current(&self, primary: &KnownPrimary) -> bool {
-        !primary.addr.is_empty() && primary.term >= self.cluster().rank(0)
+        !primary.addr.is_empty() && primary.rank >= self.cluster().rank(0)
     }
 
     /// Returns the primary, if it is known.
@@ -190,8 +190,8 @@ impl Router {
     }
 
     /// Waits for a primary whose rank is at least `term`.
-    pub(crate) async fn primary(self: &Arc<Self>, term: PrimaryRank) -> KnownPrimary {
-        let good = |p: &KnownPrimary| p.term >= term && self.is_current(p);
+    pub(crate) async fn primary(self: &Arc<Self>, rank: PrimaryRank) -> KnownPrimary {
+        let good = |p: &KnownPrimary| p.rank >= rank && self.is_current(p);
         if let Some(known) = self.known().filter(good) {
             return known;
         }
@@ -217,14 +217,14 @@ impl Router {
     }
 
     /// Waits for [`SILENCE`], and then for a primary whose rank is above `term`.
-    pub(crate) async fn superseded(self: &Arc<Self>, term: PrimaryRank) {
+    pub(crate) async fn superseded(self: &Arc<Self>, rank: PrimaryRank) {
         tokio::time::sleep(SILENCE).await;
-        self.primary(term + 1).await;
+        self.primary(rank + 1).await;
     }
 
     /// Stores a primary if its rank is above the known one. `itself` is true if the node itself reported
     /// that it is the primary. Such a report also adds the address if only the epoch is known.
-    fn learn(&self, endpoint: &str, term: PrimaryRank, itself: bool) {
+    fn learn(&self, endpoint: &str, rank: PrimaryRank, itself: bool) {
         let addr = plain(endpoint);
         // A witness has no data, so it names the primary of its cluster to any client.
         let is_foreign = self.nodes().get(&addr).is_some_and(KnownNode::is_foreign);
@@ -233,17 +233,17 @@ impl Router {
         }
         if itself {
             *self.hidden() = None;
-            self.nodes().entry(addr.clone()).and_modify(|node| node.leads = Some(term));
+            self.nodes().entry(addr.clone()).and_modify(|node| node.leads = Some(rank));
         }
-        if !itself && term > self.primary.borrow().term {
+        if !itself && rank > self.primary.borrow().rank {
             self.reconnect(&addr);
         }
         self.primary.send_if_modified(|known| {
             let newer =
-                term > known.term || (itself && term == known.term && (known.addr.is_empty() || known.is_relay));
+                rank > known.rank || (itself && rank == known.rank && (known.addr.is_empty() || known.is_relay));
             if newer {
                 *self.named() = Some(addr.clone());
-                *known = KnownPrimary { term, addr: addr.into(), is_relay: false };
+                *known = KnownPrimary { rank, addr: addr.into(), is_relay: false };
             }
             newer
         });
@@ -256,15 +256,15 @@ impl Router {
         let answer = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await;
         let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
         let found = answer.and_then(|answer| {
-            let term = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
-            Some((answer.into_inner().primary_addr, term))
+            let rank = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
+            Some((answer.into_inner().primary_addr, rank))
         });
         self.hidden().clone_from(&found);
-        let Some((_, term)) = found else { return };
+        let Some((_, rank)) = found else { return };
         self.primary.send_if_modified(|known| {
-            let is_needed = term >= known.term && known.addr.is_empty();
+            let is_needed = rank >= known.rank && known.addr.is_empty();
             if is_needed {
-                *known = KnownPrimary { term, addr: addr.into(), is_relay: true };
+                *known = KnownPrimary { rank, addr: addr.into(), is_relay: true };
             }
             is_needed
         });
@@ -323,14 +323,14 @@ impl Router {
     pub(crate) fn failed(&self, primary: &KnownPrimary, error: &Error) {
         if error.code() == WRONG_CLUSTER {
             // Forget the rank as well. It may be one that the primaries of this client's cluster never reach.
-            self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
+            self.primary.send_if_modified(|known| known.rank == primary.rank && std::mem::take(known).rank > 0);
             return;
         }
         if !error.is_final() && !matches!(error.code(), "OVERLOADED" | "QUOTA_EXCEEDED" | "DISK_FULL") {
             self.forget(primary);
         }
         if let Some((addr, epoch)) = error.hint() {
-            self.learn(addr, with_epoch(primary.term, epoch), false);
+            self.learn(addr, with_epoch(primary.rank, epoch), false);
         }
     }
 
@@ -346,17 +346,17 @@ impl Router {
 
     /// Explains why the client refuses the newest primary that it can find. It cannot tell a cluster that was rolled back from a clone.
     fn lower_epoch(&self) -> Option<String> {
-        let seen = self.primary.borrow().term;
+        let seen = self.primary.borrow().rank;
         let hidden = self.hidden().clone();
         let nodes = self.nodes();
         let leading = nodes.iter().filter_map(|(addr, node)| Some((addr.clone(), node.leads?)));
-        let (addr, term) = leading.chain(hidden).max_by_key(|(_, term)| *term)?;
+        let (addr, rank) = leading.chain(hidden).max_by_key(|(_, rank)| *rank)?;
         // The lower half of a rank is the epoch.
-        (with_epoch(seen, 0)..seen).contains(&term).then(|| {
+        (with_epoch(seen, 0)..seen).contains(&rank).then(|| {
             format!(
                 "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been rolled back \
                  to older disks, and the application needs a new client",
-                term as u64, seen as u64
+                rank as u64, seen as u64
             )
         })
     }
@@ -416,7 +416,7 @@ impl Router {
             let Ok(pipeline) = self.pipeline(&addr) else { return };
             let timeline = self.cluster().rank(0);
             // The lower half of the rank is the epoch. That of an older timeline does not count.
-            let after_epoch = news.borrow_and_update().term.max(timeline) as u64;
+            let after_epoch = news.borrow_and_update().rank.max(timeline) as u64;
             let mut kv = KvClient::new(pipeline.channel.clone());
             let question = kv.find_primary(FindPrimaryRequest { after_epoch });
             let answer = tokio::time::timeout(ASK_TIMEOUT, question).await;
@@ -441,16 +441,16 @@ impl Router {
                 // Another node may just have named a newer timeline, to which this epoch does not belong.
                 let timeline = self.cluster().rank_of(answer.metadata()).unwrap_or(timeline);
                 let answer = answer.into_inner();
-                let term = with_epoch(timeline, answer.epoch);
+                let rank = with_epoch(timeline, answer.epoch);
                 if !is_ours {
                     // Ask again. The node may get the data of our cluster.
                 } else if answer.is_primary {
-                    self.learn(&addr, term, true);
+                    self.learn(&addr, rank, true);
                     // A call that still waits needs a newer primary. This node will not know it first, so ask it less
                     // often.
                     let _ = tokio::time::timeout(PAUSE.1, news.changed()).await;
                 } else if !answer.primary_addr.is_empty() {
-                    self.learn(&answer.primary_addr, term, false);
+                    self.learn(&answer.primary_addr, rank, false);
                 }
                 if is_ours && !answer.is_primary && Instant::now() >= relay_at && self.known().is_none() {
                     relay_at = Instant::now() + RELAY_AFTER;

@@ -200,7 +200,7 @@ async fn ask_primary(client: &Client, time: Duration) -> Option<FindPrimaryRespo
             let mut kv = KvClient::new(route.pipeline(&primary.addr).ok()?.channel.clone());
             let found = tokio::select! {
                 found = kv.find_primary(FindPrimaryRequest::default()) => found,
-                () = route.superseded(primary.term) => continue,
+                () = route.superseded(primary.rank) => continue,
             };
             let error = match found {
                 Ok(found) if found.get_ref().is_primary => return Some(found.into_inner()),

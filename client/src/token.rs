@@ -16,7 +16,7 @@ pub(crate) type Connection = InterceptedService<Channel, CallerInterceptor>;
 /// Adds the client's token and cluster to every call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallerInterceptor {
-    pub(crate) token: Token,
+    pub(crate) token: AuthToken,
     pub(crate) cluster: KnownCluster,
 }
 
@@ -40,9 +40,9 @@ impl Interceptor for CallerInterceptor {
 
 /// The token of a client, if it has one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Token(Option<MetadataValue<Ascii>>);
+pub(crate) struct AuthToken(Option<MetadataValue<Ascii>>);
 
-impl Token {
+impl AuthToken {
     /// # Errors
     /// `BAD_REQUEST` if the token is malformed.
     pub(crate) fn new(token: &str) -> Result<Self> {

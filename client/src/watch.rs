@@ -145,7 +145,7 @@ struct Watcher {
 struct Stream {
     events: Streaming<v1::WatchEvent>,
     primary: KnownPrimary,
-    _place: CallSlot,
+    _permit: CallSlot,
 }
 
 impl Changes {
@@ -235,7 +235,7 @@ impl Watcher {
             let event = tokio::select! {
                 biased;
                 event = stream.events.message() => event,
-                () = self.client.route().superseded(stream.primary.term) => {
+                () = self.client.route().superseded(stream.primary.rank) => {
                     self.stream = None;
                     continue;
                 }
@@ -355,7 +355,7 @@ impl Client {
                 request.history = start.history;
             }
         }
-        Ok(Stream { events, primary, _place: slot })
+        Ok(Stream { events, primary, _permit: slot })
     }
 
     /// Reads the writes in one of the files that [`Client::lost_writes`] lists. `name` is the file's name without its

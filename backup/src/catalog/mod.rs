@@ -129,9 +129,9 @@ impl TimelineArchive {
             (first <= last).then(|| LogListing { access, archive: self, timeline, epoch, first, last }.run())
         });
         let listings: Vec<_> = wanted.collect();
-        for state in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
-            self.unknown.extend(&state.unknown);
-            self.objects.extend(state.objects);
+        for found in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
+            self.unknown.extend(&found.unknown);
+            self.objects.extend(found.objects);
         }
         self.objects.sort_unstable();
         self.objects.dedup();

@@ -21,7 +21,7 @@ use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::owner::succession::OperatorDecision;
-use crate::owner::{Claimant, ExpectedWrites, ForkPoint, Verdict, WriterRole, WriterState};
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, Verdict, WriterInfo, WriterRole};
 use crate::repository::{Repository, new_ulid};
 use crate::restore::destination::{is_unfinished, offer_tables};
 use crate::restore::plan::{RestorePlan, is_in_latest};
@@ -48,7 +48,7 @@ impl LocalState {
     }
 }
 
-fn fork_of(writer: &WriterState) -> Option<ForkPoint> {
+fn fork_of(writer: &WriterInfo) -> Option<ForkPoint> {
     writer.lineage.as_ref()?.forks.first().copied()
 }
 
@@ -109,7 +109,7 @@ async fn take_over(
 pub(super) async fn decide_late(
     repository: &Repository,
     claimant: &mut Claimant,
-    writer: &WriterState,
+    writer: &WriterInfo,
     verdict: &Verdict,
 ) -> Result<()> {
     let (fork, decision) = (fork_of(writer), writer.decision);

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::owner::log_source::RecordSource;
 use crate::owner::succession::{OperatorDecision, WaitReason};
-use crate::owner::{Claimant, Fence, Verdict, WriterRole, WriterState};
+use crate::owner::{Claimant, Fence, Verdict, WriterInfo, WriterRole};
 use crate::repository::new_ulid;
 use crate::repository::wal_object::WriterId;
 use crate::supervisor::known_repository::{RepositoryRole, recall, remember};
@@ -171,7 +171,7 @@ impl BackupWorker {
     }
 
     /// Claims the repository. If the database has opened alone, the first answer decides what opening could not.
-    async fn claim(&self, claimant: &mut Claimant, writer: &WriterState, is_alone: &mut bool) -> Result<Verdict> {
+    async fn claim(&self, claimant: &mut Claimant, writer: &WriterInfo, is_alone: &mut bool) -> Result<Verdict> {
         let verdict = claimant.claim(writer).await?;
         if !*is_alone || !matches!(verdict, Verdict::Waiting(_)) {
             return Ok(verdict);
@@ -232,7 +232,7 @@ impl BackupWorker {
     }
 
     /// Reports other timelines that are written, until `fence` no longer holds.
-    async fn watch(&self, claimant: &mut Claimant, writer: &WriterState, mut verdict: Verdict, fence: &Fence) {
+    async fn watch(&self, claimant: &mut Claimant, writer: &WriterInfo, mut verdict: Verdict, fence: &Fence) {
         let began = Instant::now();
         while claimant.fence().as_deref() == Some(fence) {
             // Other answers say nothing about a timeline that was found before.
@@ -315,16 +315,16 @@ fn id_of(store: &Store, log: &StoreLog) -> WriterId {
 }
 
 /// Describes a database in its last epoch.
-pub(super) async fn writer_of(store: &Arc<Store>, role: WriterRole, decision: OperatorDecision) -> WriterState {
+pub(super) async fn writer_of(store: &Arc<Store>, role: WriterRole, decision: OperatorDecision) -> WriterInfo {
     let (log, lineage) = (StoreLog::new(store, || true), of_store::lineage(store).await);
-    WriterState { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
+    WriterInfo { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
 }
 
 fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::Result<()> {
     // The recovery has ended here. A node that serves this directory some day must not count the time until then.
     Recovery::remove_from(&*store.env().fs, store.dir());
     let stored = store.get(Keyspace::SYSTEM, KEY)?;
-    if !stored.is_some_and(|state| Value::decode(&state.envelope).is_ok_and(|value| value.data == data)) {
+    if !stored.is_some_and(|found| Value::decode(&found.envelope).is_ok_and(|value| value.data == data)) {
         store.append(epoch, Batch::new().put_with(Keyspace::SYSTEM, KEY, &Value::plain(data))?, &[])?;
     }
     Ok(())

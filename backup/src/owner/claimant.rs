@@ -73,7 +73,7 @@ pub struct WriterLineage {
 
 /// A node or a database at one moment.
 #[derive(Clone)]
-pub struct WriterState {
+pub struct WriterInfo {
     /// The identity of the writer. The epoch matters only for a primary.
     pub id: WriterId,
     /// What the writer wants from the repository.
@@ -92,9 +92,9 @@ pub struct WriterState {
     pub is_client_write: fn(&Record<'_>) -> bool,
 }
 
-impl std::fmt::Debug for WriterState {
+impl std::fmt::Debug for WriterInfo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WriterState").field("id", &self.id).field("role", &self.role).finish_non_exhaustive()
+        f.debug_struct("WriterInfo").field("id", &self.id).field("role", &self.role).finish_non_exhaustive()
     }
 }
 
@@ -209,7 +209,7 @@ impl Claimant {
     ///
     /// # Errors
     /// An error of the store, or one of [`Repository::prepare_for`]. An owner stays the owner then.
-    pub fn claim<'a>(&'a mut self, writer: &'a WriterState) -> BoxFuture<'a, Result<Verdict>> {
+    pub fn claim<'a>(&'a mut self, writer: &'a WriterInfo) -> BoxFuture<'a, Result<Verdict>> {
         Box::pin(async move {
             let verdict = self.attempt(writer).await;
             if matches!(verdict, Err(_) | Ok(Verdict::Gone | Verdict::Unreadable(_))) {
@@ -219,7 +219,7 @@ impl Claimant {
         })
     }
 
-    async fn attempt(&mut self, writer: &WriterState) -> Result<Verdict> {
+    async fn attempt(&mut self, writer: &WriterInfo) -> Result<Verdict> {
         let leads = (writer.role == WriterRole::Primary).then_some(writer.id.epoch);
         // The fence of an epoch that has ended is not lost: its archiver uploads the rest, in case no other primary does.
         self.fence.take_if(|fence| Some(fence.record().fence.epoch) != leads);
@@ -260,7 +260,7 @@ impl Claimant {
     }
 
     /// Returns the verdict if the repository cannot be used.
-    async fn open(&mut self, writer: &WriterState) -> Result<Option<Verdict>> {
+    async fn open(&mut self, writer: &WriterInfo) -> Result<Option<Verdict>> {
         let opened = async {
             self.repository.verify_owner(Some(writer.id.cluster)).await?;
             self.repository.access().await
@@ -286,7 +286,7 @@ impl Claimant {
 
     async fn observe(
         &mut self,
-        writer: &WriterState,
+        writer: &WriterInfo,
         observation: &mut RepositoryObservation,
     ) -> Result<OwnershipFacts> {
         let WriterId { cluster, timeline, .. } = writer.id;
@@ -399,7 +399,7 @@ impl Claimant {
     async fn compare(
         &mut self,
         access: &Access,
-        writer: &WriterState,
+        writer: &WriterInfo,
         observation: &mut RepositoryObservation,
     ) -> Result<Option<(Epoch, Lsn)>> {
         let WriterId { cluster, timeline, epoch, .. } = writer.id;
@@ -451,7 +451,7 @@ impl Claimant {
     async fn last_write(
         &mut self,
         access: &Access,
-        writer: &WriterState,
+        writer: &WriterInfo,
         observation: &RepositoryObservation,
         fenced: Option<(u64, TimelineId)>,
     ) -> Result<Option<LastWrite>> {
@@ -480,7 +480,7 @@ impl Claimant {
             .await
     }
 
-    async fn describe_fence(&self, writer: &WriterState, number: u64) -> Result<FenceDoc> {
+    async fn describe_fence(&self, writer: &WriterInfo, number: u64) -> Result<FenceDoc> {
         let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
         let log = Arc::clone(&writer.log);
         let (start_lsn, start_ts, start_chain) = blocking(move || {
@@ -522,7 +522,7 @@ impl Claimant {
     }
 
     /// Writes the first version of the owner's record for the fence that this process has created.
-    async fn record(&self, writer: &WriterState, observation: &RepositoryObservation) -> Result<Fence> {
+    async fn record(&self, writer: &WriterInfo, observation: &RepositoryObservation) -> Result<Fence> {
         let (access, own) = (self.repository.access().await?, writer.id.timeline);
         let old = observation.owners.owner.clone().unwrap_or_default();
         let describe = |&timeline: &TimelineId| {
@@ -559,7 +559,7 @@ impl Claimant {
     async fn take_over(
         &self,
         access: &Access,
-        writer: &WriterState,
+        writer: &WriterInfo,
         observation: &RepositoryObservation,
         doc: &mut OwnerDoc,
     ) -> Result<()> {
@@ -616,7 +616,7 @@ impl Claimant {
 }
 
 /// Returns where a timeline that is not in the repository stands in the order of its timelines.
-fn order_of_new(writer: &WriterState, observation: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
+fn order_of_new(writer: &WriterInfo, observation: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
     if observation.order.is_empty() && write.is_none() && writer.copy.is_none() {
         return TimelineOrder::Latest;
     }

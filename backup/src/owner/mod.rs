@@ -21,7 +21,7 @@ pub mod succession;
 mod takeover;
 
 pub(crate) use claimant::FenceTiming;
-pub use claimant::{Claimant, WriterLineage, WriterRole, WriterState};
+pub use claimant::{Claimant, WriterInfo, WriterLineage, WriterRole};
 pub use fence::Fence;
 pub use machine::Verdict;
 pub use silence::SilenceTimer;

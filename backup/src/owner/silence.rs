@@ -64,7 +64,7 @@ impl SilenceTimer {
         lineage: &WriterLineage,
         decision: OperatorDecision,
     ) -> Result<Option<LastWrite>> {
-        let looked_at = copy.env().clock.monotonic();
+        let observed_at = copy.env().clock.monotonic();
         copy.verify_owner(Some(own.cluster)).await?;
         let timelines = copy.timelines_by_age().await?;
         let Some(&newest) = timelines.last().filter(|_| !timelines.contains(&own.timeline)) else { return Ok(None) };
@@ -73,7 +73,7 @@ impl SilenceTimer {
             let sign = last_sign(&access, own.cluster, timeline, &OwnershipState::default(), &documents).await?;
             last = last.max(sign.map(|(us, _)| (us, timeline)));
         }
-        self.last_write(copy, last, lineage, decision == OperatorDecision::None, looked_at).await
+        self.last_write(copy, last, lineage, decision == OperatorDecision::None, observed_at).await
     }
 
     /// Describes the last write that a poll has found. The poll began at the monotonic time `looked_at`. If the writer
@@ -84,15 +84,15 @@ impl SilenceTimer {
         sign: Option<(u64, TimelineId)>,
         lineage: &WriterLineage,
         may_return: bool,
-        looked_at: Duration,
+        observed_at: Duration,
     ) -> Result<Option<LastWrite>> {
         let Some((written_us, timeline)) = sign else { return Ok(None) };
         let is_after_restore =
             written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
-        let mut quiet = self.age(repository, written_us, looked_at).await?;
+        let mut quiet = self.age(repository, written_us, observed_at).await?;
         self.is_complete = quiet >= scaled(QUIET_TIME);
         if may_return {
-            quiet = scaled(QUIET_TIME).saturating_sub(self.time_left(repository, written_us, looked_at).await?);
+            quiet = scaled(QUIET_TIME).saturating_sub(self.time_left(repository, written_us, observed_at).await?);
         }
         Ok(Some(LastWrite { timeline, is_after_restore, quiet }))
     }
@@ -102,16 +102,16 @@ impl SilenceTimer {
         &mut self,
         repository: &Repository,
         written_us: u64,
-        looked_at: Duration,
+        observed_at: Duration,
     ) -> Result<Duration> {
-        let age = self.age(repository, written_us, looked_at).await?;
+        let age = self.age(repository, written_us, observed_at).await?;
         self.works_since.take_if(|(sign_us, _)| *sign_us != written_us);
         if self.works_since.is_none() && age >= scaled(OVERDUE) {
             // A new reading of the clock shows that the store accepts writes.
-            self.reading.take_if(|reading| reading.monotonic < looked_at);
+            self.reading.take_if(|reading| reading.monotonic < observed_at);
             self.works_since = Some((written_us, self.read(repository).await?.monotonic));
         }
-        let worked = self.works_since.map_or(Duration::ZERO, |(_, since)| looked_at.saturating_sub(since));
+        let worked = self.works_since.map_or(Duration::ZERO, |(_, since)| observed_at.saturating_sub(since));
         Ok(scaled(QUIET_TIME).saturating_sub(age).max(scaled(RETURN_TIME).saturating_sub(worked)))
     }
 
@@ -125,17 +125,17 @@ impl SilenceTimer {
         &mut self,
         repository: &Repository,
         written_us: u64,
-        looked_at: Duration,
+        observed_at: Duration,
     ) -> Result<Duration> {
         let Reading { store, monotonic, .. } = self.read(repository).await?;
-        let age = (store + looked_at).saturating_sub(monotonic + Duration::from_micros(written_us));
+        let age = (store + observed_at).saturating_sub(monotonic + Duration::from_micros(written_us));
         // An object from the future must not block a recovery until then.
         let Some((_, since)) = self.seen.iter().find(|(us, _)| *us == written_us) else {
             self.seen.push_front((written_us, repository.env().clock.monotonic()));
             self.seen.truncate(4);
             return Ok(age);
         };
-        Ok(age.max(looked_at.saturating_sub(*since)))
+        Ok(age.max(observed_at.saturating_sub(*since)))
     }
 
     async fn read(&mut self, repository: &Repository) -> Result<Reading> {

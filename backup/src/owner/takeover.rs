@@ -7,7 +7,7 @@ use mainstay_engine::{Lsn, Position, TimelineId};
 use mainstay_tasks::blocking;
 use serde::{Deserialize, Serialize};
 
-use super::WriterState;
+use super::WriterInfo;
 use super::compare::has;
 use crate::catalog::end::EpochTailReader;
 use crate::catalog::history::TimelineRange;
@@ -50,7 +50,7 @@ pub struct ForkPoint {
 pub(super) struct TakeoverCheck<'a> {
     pub(super) access: &'a Access,
     pub(super) documents: &'a DocumentCache,
-    pub(super) writer: &'a WriterState,
+    pub(super) writer: &'a WriterInfo,
     pub(super) fork: ForkPoint,
 }
 

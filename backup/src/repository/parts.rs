@@ -182,9 +182,9 @@ impl Access {
 
     async fn start_parts(&self, name: &ObjectName, is_conditional: bool) -> Result<MultipartWriter> {
         let encryptor = self.keys_of(name).map(|keys| keys.encryptor(name)).transpose()?;
-        let coverage = name.path();
+        let path = name.path();
         let options = || PutMultipartOptions::default().with_retry_policy(Arc::new(self.policy));
-        let start = || in_time(0, self.store().put_multipart_opts(&coverage, options()));
+        let start = || in_time(0, self.store().put_multipart_opts(&path, options()));
         let upload = self.with_retries("start writing", name, start).await?;
         Ok(MultipartWriter { access: self.clone(), name: *name, upload, encryptor, is_conditional, bytes: 0 })
     }

@@ -88,8 +88,8 @@ pub fn decision_record(store: &Store) -> Option<Batch> {
 
 /// Returns a value of the system keyspace, if it can be read. May read from the disk.
 pub(super) fn system_value(store: &Store, key: &[u8]) -> Option<String> {
-    let state = store.get(Keyspace::SYSTEM, key).ok()??;
-    String::from_utf8(Value::decode(&state.envelope).ok()?.data.to_vec()).ok()
+    let found = store.get(Keyspace::SYSTEM, key).ok()??;
+    String::from_utf8(Value::decode(&found.envelope).ok()?.data.to_vec()).ok()
 }
 
 /// Returns when a store got its cluster and its timeline, in microseconds since the Unix epoch, or the highest number if that

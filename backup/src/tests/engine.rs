@@ -40,8 +40,8 @@ pub(super) fn content(store: &Store) -> Model {
     let view = store.view();
     let get = |i: u32| {
         let key = format!("key {i:02}").into_bytes();
-        let state = view.get(Keyspace::USER, &key).unwrap()?;
-        Some((key, Value::decode(&state.envelope).unwrap().data.to_vec()))
+        let found = view.get(Keyspace::USER, &key).unwrap()?;
+        Some((key, Value::decode(&found.envelope).unwrap().data.to_vec()))
     };
     (0..31).filter_map(get).collect()
 }

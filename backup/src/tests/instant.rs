@@ -166,7 +166,7 @@ async fn a_repository_that_does_not_answer_is_a_temporary_error_and_never_damage
     // The store opens without the repository, and has the records that were restored from the log.
     let store = restored.open(&remote);
     let keys: Vec<&Vec<u8>> = restored.model.keys().collect();
-    let read = |key: &[u8]| store.get(Keyspace::USER, key).map(|state| state.is_some());
+    let read = |key: &[u8]| store.get(Keyspace::USER, key).map(|found| found.is_some());
     let failed: Vec<Error> = keys.iter().filter_map(|key| read(key).err()).collect();
     assert!(!failed.is_empty() && failed.len() < keys.len(), "{failed:?}");
     for error in &failed {

@@ -8,7 +8,7 @@ use mainstay_engine::record::Record;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{CommitTs, Env, Lsn, Position};
 
-use super::refusing::{Call, DENIED, LOCKED, Refusing};
+use super::refusing::{Call, DENIED, LOCKED, RefusingStore};
 use super::{archive_all, archiver, drain, opaque_base, options, primary};
 use crate::error::Result;
 use crate::names::ObjectName;
@@ -288,7 +288,7 @@ async fn a_standby_continues_after_the_objects_that_it_listed_were_deleted() {
 async fn merging_continues_while_the_store_refuses_to_delete() {
     for refusal in [DENIED, LOCKED] {
         let mut world = World::new().await;
-        let store = Refusing::new(&world.store);
+        let store = RefusingStore::new(&world.store);
         store.refuse(move |call, _| (call == Call::Delete).then_some(refusal));
         let mut merger = Merger::new(store.repository(world.repository().env().clone()), primary(3));
         assert_eq!(merger.run().await.unwrap(), MergeStats { created: 2, deleted: 0 });

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::refusing::{Call, DENIED, Refusing, SLOW_DOWN};
+use super::refusing::{Call, DENIED, RefusingStore, SLOW_DOWN};
 use super::{archive_all, opaque_base};
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
@@ -27,7 +27,7 @@ const UNAUTHORIZED: &str = "status code: 401 Unauthorized";
 
 /// An archive with one object for each record, and a repository that waits for it.
 struct World {
-    store: Refusing,
+    store: RefusingStore,
     repository: Repository,
     stop: CancellationToken,
     reports: Arc<Mutex<Vec<String>>>,
@@ -42,7 +42,7 @@ async fn archive(records: u64) -> Arc<FaultStore> {
 
 impl World {
     fn new(archive: &Arc<FaultStore>) -> Self {
-        let (store, stop) = (Refusing::new(archive), CancellationToken::new());
+        let (store, stop) = (RefusingStore::new(archive), CancellationToken::new());
         let reports = Arc::new(Mutex::new(Vec::new()));
         let reported = Arc::clone(&reports);
         let report = move |e: &Error, _| reported.lock().push(e.to_string());

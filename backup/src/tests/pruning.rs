@@ -11,7 +11,7 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Position, TimelineId};
 
-use super::refusing::{Call, DENIED, LOCKED, Refusing, SLOW_DOWN};
+use super::refusing::{Call, DENIED, LOCKED, RefusingStore, SLOW_DOWN};
 use crate::catalog::base::read_whole;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -83,8 +83,8 @@ impl World {
     }
 
     /// Sends all further requests through a store that can refuse them.
-    fn refusing(&mut self) -> Refusing {
-        let store = Refusing::new(&self.store);
+    fn refusing(&mut self) -> RefusingStore {
+        let store = RefusingStore::new(&self.store);
         self.repository = store.repository(self.repository.env().clone());
         store
     }
@@ -408,7 +408,7 @@ async fn a_refused_delete_keeps_only_that_object_and_what_it_needs() {
 const NO_SPACE: &str = "No space left on device (os error 28)";
 
 /// Refuses uploads of at least `bytes` until an object is deleted. A table or a manifest must not be deleted without a pin.
-fn fill(store: &Refusing, bytes: usize, refusal: &'static str) {
+fn fill(store: &RefusingStore, bytes: usize, refusal: &'static str) {
     let (mut is_full, mut has_pin) = (true, false);
     store.refuse(move |call, name| {
         match call {

@@ -40,7 +40,7 @@ type Rule = Box<dyn FnMut(Call, &str) -> Option<&'static str> + Send>;
 
 /// Clones share everything.
 #[derive(Clone)]
-pub(super) struct Refusing {
+pub(super) struct RefusingStore {
     inner: Arc<FaultStore>,
     rule: Arc<Mutex<Rule>>,
     running: Arc<AtomicUsize>,
@@ -48,7 +48,7 @@ pub(super) struct Refusing {
     pub(super) most: Arc<AtomicUsize>,
 }
 
-impl Refusing {
+impl RefusingStore {
     pub(super) fn new(inner: &Arc<FaultStore>) -> Self {
         let rule: Rule = Box::new(|_, _| None);
         let (running, most) = Default::default();
@@ -85,20 +85,20 @@ impl Refusing {
     }
 }
 
-impl fmt::Debug for Refusing {
+impl fmt::Debug for RefusingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Refusing")
+        f.write_str("RefusingStore")
     }
 }
 
-impl fmt::Display for Refusing {
+impl fmt::Display for RefusingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Refusing")
+        f.write_str("RefusingStore")
     }
 }
 
 #[async_trait]
-impl ObjectStore for Refusing {
+impl ObjectStore for RefusingStore {
     async fn put_opts(&self, at: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.admit(Call::Put(payload.content_length()), at).await?;
         self.inner.put_opts(at, payload, options).await

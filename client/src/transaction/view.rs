@@ -22,7 +22,7 @@ pub(crate) struct ClusterTimeline {
 
 impl ClusterTimeline {
     fn of(period: ActivePeriod, attempt: &Attempt) -> Self {
-        Self { period, start: (attempt.primary.term >> 64) as u64 }
+        Self { period, start: (attempt.primary.rank >> 64) as u64 }
     }
 
     /// Fails if an attempt would go to a cluster or timeline other than the given one.

@@ -30,7 +30,7 @@ const LOOKUP_BYPASS: usize = 4096;
 #[derive(Clone, Copy, Debug)]
 struct BlockStep {
     number: usize,
-    place: BlockHandle,
+    handle: BlockHandle,
     /// Whether the range may end in this block.
     last: bool,
 }
@@ -58,7 +58,7 @@ pub(crate) struct TableCursor {
     lookup_count: usize,
     /// The current block. It is also `None` after [`TableCursor::unload`].
     block: Option<Arc<Block>>,
-    place: BlockHandle,
+    handle: BlockHandle,
     /// The size of the current block in memory if it has a single entry, as the block of a large value does. Otherwise 0.
     entry_bytes: usize,
     /// The remaining entries of `block` are `at..end`.
@@ -84,7 +84,7 @@ impl TableCursor {
             ahead: Vec::new(),
             lookup_count: if cache_policy == CachePolicy::Bypass { LOOKUP_BYPASS } else { LOOKUP_FIRST },
             block: None,
-            place: BlockHandle::default(),
+            handle: BlockHandle::default(),
             entry_bytes: 0,
             at: 0,
             end: 0,
@@ -127,7 +127,7 @@ impl TableCursor {
     pub(crate) fn reload(&mut self) -> Result<()> {
         if self.valid && self.block.is_none() {
             large_reads::reserve(self.entry_bytes)?;
-            self.block = Some(self.table.block(self.place, self.cache_policy)?);
+            self.block = Some(self.table.block(self.handle, self.cache_policy)?);
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl TableCursor {
         };
         self.bounds = bounds;
         if let Some(block) = &self.block {
-            let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.place.offset, m))?;
+            let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.handle.offset, m))?;
             (self.at, self.end) = if self.reverse { (self.at, slot.min(self.end)) } else { (slot, self.end) };
         }
         if self.at >= self.end {
@@ -179,7 +179,7 @@ impl TableCursor {
                 return Ok(false);
             }
         }
-        self.read_entry().map_err(|m| self.table.damaged(self.place.offset, m))
+        self.read_entry().map_err(|m| self.table.damaged(self.handle.offset, m))
     }
 
     /// Makes the next remaining entry of the block the current one. An error changes nothing.
@@ -211,14 +211,14 @@ impl TableCursor {
         budget::spend((passed + bytes.min(LARGE_BYTES) / BYTES_PER_STEP) as u64)?;
         // The block may come from the cache, but the caller copies it.
         large_reads::reserve(bytes)?;
-        let damaged = |m| self.table.damaged(step.place.offset, m);
+        let damaged = |m| self.table.damaged(step.handle.offset, m);
         let at = block.lower_bound(&self.bounds.low).map_err(damaged)?;
         let end = if step.last { block.lower_bound(&self.bounds.high).map_err(damaged)? } else { block.len() };
         (self.at, self.end) = (at, end);
         self.key.clear();
         self.key.reserve(block.prefix().len() + 2 * HEAD);
         self.key.extend_from_slice(block.prefix());
-        (self.block, self.place) = (Some(block), step.place);
+        (self.block, self.handle) = (Some(block), step.handle);
         Ok(true)
     }
 
@@ -260,7 +260,7 @@ impl TableCursor {
             NextBlock::First => index.find(high).min(index.len().saturating_sub(1)),
             NextBlock::None => return (None, NextBlock::None),
         };
-        let Some(place) = index.place(number) else { return (None, NextBlock::None) };
+        let Some(handle) = index.place(number) else { return (None, NextBlock::None) };
         // Keys increase from block to block, so all further blocks are out of range too.
         let before = number.checked_sub(1);
         let beyond = if self.reverse {
@@ -276,7 +276,7 @@ impl TableCursor {
             Some(before) => NextBlock::At(before),
             None => NextBlock::None,
         };
-        (Some(BlockStep { number, place, last: !high.is_empty() && index.reaches(number, high) }), after)
+        (Some(BlockStep { number, handle, last: !high.is_empty() && index.reaches(number, high) }), after)
     }
 
     /// Returns the file offset up to which the cursor has read ahead.
@@ -287,25 +287,25 @@ impl TableCursor {
     }
 
     fn fetch(&mut self, step: BlockStep) -> Result<Arc<Block>> {
-        let place = step.place;
+        let handle = step.handle;
         let table = &self.table;
-        if self.reverse || place.len > READ_AHEAD_BYTES {
-            return table.block(place, self.cache_policy);
+        if self.reverse || handle.len > READ_AHEAD_BYTES {
+            return table.block(handle, self.cache_policy);
         }
         if self.cache_policy == CachePolicy::Keep
-            && let Some(block) = table.cached(place)
+            && let Some(block) = table.cached(handle)
         {
             self.read_ahead.cache_hit();
             return Ok(block);
         }
-        if !self.read_ahead.has(place) && !self.read_ahead(step)? {
-            let block = self.table.read_block(place)?;
-            self.table.offer(place, &block);
+        if !self.read_ahead.has(handle) && !self.read_ahead(step)? {
+            let block = self.table.read_block(handle)?;
+            self.table.offer(handle, &block);
             return Ok(block);
         }
-        let block = Arc::new(self.table.block_in(place, self.read_ahead.bytes())?);
+        let block = Arc::new(self.table.block_in(handle, self.read_ahead.bytes())?);
         if self.cache_policy == CachePolicy::Keep {
-            self.table.offer(place, &block);
+            self.table.offer(handle, &block);
         }
         Ok(block)
     }
@@ -316,7 +316,7 @@ impl TableCursor {
         if (step.last && self.cache_policy == CachePolicy::Keep) || held::is_active() {
             return Ok(false);
         }
-        let Some(bytes) = self.read_ahead.bytes_wanted(step.place, self.cache_policy, self.table.cache()) else {
+        let Some(bytes) = self.read_ahead.bytes_wanted(step.handle, self.cache_policy, self.table.cache()) else {
             return Ok(false);
         };
         let read = match self.table.pinned_index() {
@@ -324,11 +324,11 @@ impl TableCursor {
                 let high = &self.bounds.high;
                 let within = |n: &usize| high.is_empty() || !index.reaches(n - 1, high);
                 let next = (step.number + 1..index.len()).take_while(within).filter_map(|n| index.place(n));
-                self.table.read_ahead(&mut self.read_ahead, step.place, next, bytes)
+                self.table.read_ahead(&mut self.read_ahead, step.handle, next, bytes)
             }
             None => {
-                let next = self.ahead.iter().rev().map(|s| s.place);
-                self.table.read_ahead(&mut self.read_ahead, step.place, next, bytes)
+                let next = self.ahead.iter().rev().map(|s| s.handle);
+                self.table.read_ahead(&mut self.read_ahead, step.handle, next, bytes)
             }
         };
         match read {

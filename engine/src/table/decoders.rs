@@ -257,7 +257,7 @@ fn properties(bytes: &[u8]) -> bool {
 }
 
 fn properties_seeds() -> Vec<Vec<u8>> {
-    let place = BlockHandle { offset: 4096, len: 99 };
+    let handle = BlockHandle { offset: 4096, len: 99 };
     let full = Properties {
         origin: Origin::History,
         entries: 300,
@@ -266,7 +266,7 @@ fn properties_seeds() -> Vec<Vec<u8>> {
         max_lsn: Lsn(u64::MAX),
         expiry: (5, 500),
         superseded: Lsn(9),
-        index: place,
+        index: handle,
         ..Properties::default()
     };
     vec![Properties::default().encode(), full.encode()]

@@ -41,10 +41,10 @@ struct KnownExtents<'a> {
 /// # Errors
 /// `Corruption` or `Format`.
 pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefix: &[u8]) -> Result<Extents> {
-    let range = |place: BlockHandle| place.offset..place.offset.saturating_add(place.len);
+    let range = |handle: BlockHandle| handle.offset..handle.offset.saturating_add(handle.len);
     match (KnownExtents { path, bytes, parts }).needed(prefix) {
-        Ok(places) => Ok(Extents::Needed(places.into_iter().filter(|place| place.len > 0).map(range).collect())),
-        Err(Stop::Unknown(place)) => Ok(Extents::AfterReading(range(place))),
+        Ok(handles) => Ok(Extents::Needed(handles.into_iter().filter(|handle| handle.len > 0).map(range).collect())),
+        Err(Stop::Unknown(handle)) => Ok(Extents::AfterReading(range(handle))),
         Err(Stop::Failed(e)) => Err(e),
     }
 }

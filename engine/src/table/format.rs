@@ -225,8 +225,8 @@ impl Properties {
         for n in [self.expiry.0, self.expiry.1, self.superseded.0] {
             put_varint(&mut out, n);
         }
-        for place in [self.ranges, self.times, self.filter, self.index] {
-            place.encode(&mut out);
+        for handle in [self.ranges, self.times, self.filter, self.index] {
+            handle.encode(&mut out);
         }
         out
     }

@@ -61,9 +61,9 @@ impl ReadAhead {
         self.next /= 2;
     }
 
-    pub(super) fn has(&self, place: BlockHandle) -> bool {
+    pub(super) fn has(&self, handle: BlockHandle) -> bool {
         let end = self.at + self.bytes.len() as u64;
-        place.offset >= self.at && place.end().is_some_and(|e| e <= end)
+        handle.offset >= self.at && handle.end().is_some_and(|e| e <= end)
     }
 
     /// Returns the bytes of the last read and their offset in the file.
@@ -74,7 +74,7 @@ impl ReadAhead {
     /// Returns how many bytes to read at once from `place` on, or `None` to read only this block.
     pub(super) fn bytes_wanted(
         &mut self,
-        place: BlockHandle,
+        handle: BlockHandle,
         cache_policy: CachePolicy,
         cache: &Arc<BlockCache>,
     ) -> Option<u64> {
@@ -82,17 +82,17 @@ impl ReadAhead {
             return Some(READ_AHEAD_BYTES);
         }
         self.misses = self.misses.saturating_add(1);
-        if self.misses <= SINGLE || self.unreadable.contains(&place.offset) {
+        if self.misses <= SINGLE || self.unreadable.contains(&handle.offset) {
             return None;
         }
-        let wanted = self.next.clamp((FIRST_BLOCKS * place.len).min(READ_AHEAD_BYTES), READ_AHEAD_BYTES);
+        let wanted = self.next.clamp((FIRST_BLOCKS * handle.len).min(READ_AHEAD_BYTES), READ_AHEAD_BYTES);
         let reservation =
             self.reservation.get_or_insert_with(|| MemoryReservation { cache: Arc::clone(cache), bytes: 0 });
         reservation.grow(wanted);
         // If other scans have reserved the rest, use what this scan has.
         let wanted = wanted.min(reservation.bytes);
         self.next = wanted * 2;
-        (wanted > place.len).then_some(wanted)
+        (wanted > handle.len).then_some(wanted)
     }
 
     /// Returns a buffer for `len` bytes that start at file offset `at`.
@@ -106,9 +106,9 @@ impl ReadAhead {
 
     /// Notes that `place` could not be read at once. Its blocks are then read one by one, which finds the damaged one.
     /// Do not try longer reads again, because a disk may take seconds for each attempt.
-    pub(super) fn failed(&mut self, place: BlockHandle) {
+    pub(super) fn failed(&mut self, handle: BlockHandle) {
         self.bytes.clear();
-        self.unreadable = place.offset..place.offset.saturating_add(place.len);
+        self.unreadable = handle.offset..handle.offset.saturating_add(handle.len);
     }
 }
 

@@ -358,8 +358,8 @@ impl Table {
                 lent
             }
         };
-        let places = (0..index.len()).filter_map(|n| index.place(n));
-        places.for_each(|place| self.cache.forget(self.number, place.offset));
+        let handles = (0..index.len()).filter_map(|n| index.place(n));
+        handles.for_each(|handle| self.cache.forget(self.number, handle.offset));
     }
 
     pub(super) fn block(&self, at: BlockHandle, cache_policy: CachePolicy) -> Result<Arc<Block>> {
@@ -463,9 +463,9 @@ impl Table {
         let mut at = index.find(key);
         // The versions of a key can fill many blocks. This is a binary search among them, which starts with the first one.
         let (mut from, mut end, mut hit) = (at, None, None);
-        while let Some(place) = index.place(at) {
-            let block = self.block_for_get(place, counts)?;
-            let damaged = |m| self.damaged(place.offset, m);
+        while let Some(handle) = index.place(at) {
+            let block = self.block_for_get(handle, counts)?;
+            let damaged = |m| self.damaged(handle.offset, m);
             let (slot, found) = block.search(key, lsn).map_err(damaged)?;
             let to = if slot < block.len() {
                 let entry = found.then(|| block.entry(slot)).transpose().map_err(damaged)?.map(|e| (e.lsn, e.value));
@@ -518,9 +518,9 @@ impl Table {
         bytes: u64,
     ) -> Result<()> {
         let raw = self.raw();
-        let place = run_of(first, next, bytes);
-        let read = raw.len_of(place).and_then(|len| raw.read_into(run.buffer(place.offset, len), place));
-        read.inspect_err(|_| run.failed(place))
+        let handle = run_of(first, next, bytes);
+        let read = raw.len_of(handle).and_then(|len| raw.read_into(run.buffer(handle.offset, len), handle));
+        read.inspect_err(|_| run.failed(handle))
     }
 
     /// Reads bytes of the file without verifying them.
@@ -529,15 +529,15 @@ impl Table {
     }
 
     /// Decodes a data block from bytes that [`Table::read_run`] returned.
-    pub(super) fn block_in(&self, place: BlockHandle, (run, run_at): (&[u8], u64)) -> Result<Block> {
-        let damaged = |m: Malformed| self.damaged(place.offset, m);
+    pub(super) fn block_in(&self, handle: BlockHandle, (run, run_at): (&[u8], u64)) -> Result<Block> {
+        let damaged = |m: Malformed| self.damaged(handle.offset, m);
         let early = || damaged(Malformed("the file is too short"));
-        let from = usize::try_from(place.offset.saturating_sub(run_at)).unwrap_or(usize::MAX);
-        let bytes = run.get(from..).and_then(|b| b.get(..usize::try_from(place.len).unwrap_or(usize::MAX)));
+        let from = usize::try_from(handle.offset.saturating_sub(run_at)).unwrap_or(usize::MAX);
+        let bytes = run.get(from..).and_then(|b| b.get(..usize::try_from(handle.len).unwrap_or(usize::MAX)));
         let bytes = bytes.ok_or_else(early)?;
         large_reads::reserve(claimed_raw_len(bytes))?;
         let mut c = Cursor::new(bytes);
-        let raw = take_block(&mut c, self.id, place.offset, BlockKind::Data).map_err(damaged)?;
+        let raw = take_block(&mut c, self.id, handle.offset, BlockKind::Data).map_err(damaged)?;
         c.finish().map_err(damaged)?;
         Block::decode(raw).map_err(damaged)
     }

@@ -26,7 +26,7 @@ impl DataBlocks<'_> {
 
     /// Returns the size of these blocks in the file. Those beyond the last one have none.
     pub(crate) fn bytes(&self, blocks: Range<usize>) -> u64 {
-        let offset = |block| self.index.place(block).map_or(self.table.data_bytes(), |place| place.offset);
+        let offset = |block| self.index.place(block).map_or(self.table.data_bytes(), |handle| handle.offset);
         offset(blocks.end).saturating_sub(offset(blocks.start))
     }
 
@@ -43,7 +43,7 @@ impl DataBlocks<'_> {
 
     /// Reads a block past the cache, and calls `visit` with its entries in ascending order.
     pub(crate) fn read(&self, block: usize, visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
-        self.index.place(block).map_or(Ok(()), |place| self.table.visit_block(place, visit))
+        self.index.place(block).map_or(Ok(()), |handle| self.table.visit_block(handle, visit))
     }
 }
 
@@ -78,15 +78,15 @@ impl Table {
     pub(crate) fn sample_entries(&self, count: usize, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
         let index = self.index_for(CachePolicy::Bypass)?;
         let count = count.min(index.len());
-        let mut places = (0..count).filter_map(|n| index.place(n * index.len() / count));
-        places.try_for_each(|place| self.visit_block(place, &mut visit))
+        let mut handles = (0..count).filter_map(|n| index.place(n * index.len() / count));
+        handles.try_for_each(|handle| self.visit_block(handle, &mut visit))
     }
 
-    fn visit_block(&self, place: BlockHandle, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
-        let block = self.read_block(place)?;
+    fn visit_block(&self, handle: BlockHandle, mut visit: impl FnMut(EntryRef<'_>) -> Result<()>) -> Result<()> {
+        let block = self.read_block(handle)?;
         let mut key = block.prefix().to_vec();
         for slot in 0..block.len() {
-            let entry = block.entry(slot).map_err(|m| self.damaged(place.offset, m))?;
+            let entry = block.entry(slot).map_err(|m| self.damaged(handle.offset, m))?;
             key.truncate(block.prefix().len());
             entry.put_tail(&mut key);
             visit(EntryRef { key: &key, lsn: entry.lsn, value: entry.value.as_ref().map(|at| block.value(at)) })?;

@@ -218,10 +218,10 @@ fn a_block_in_the_wrong_place_is_detected() {
         .collect();
     let (path, _) = build(dir.path(), &items);
     let table = open(&path).unwrap();
-    let place = |n: usize| table.index().unwrap().place(n).unwrap();
-    let same = (0..table.index().unwrap().len() - 1).find(|n| place(*n).len == place(n + 1).len).unwrap();
-    let a = place(same);
-    let b = place(same + 1);
+    let handle = |n: usize| table.index().unwrap().place(n).unwrap();
+    let same = (0..table.index().unwrap().len() - 1).find(|n| handle(*n).len == handle(n + 1).len).unwrap();
+    let a = handle(same);
+    let b = handle(same + 1);
     let key_in =
         |block| items.iter().map(|i| &i.key).find(|k| table.index().unwrap().find(k) == block).unwrap().clone();
     let mut bytes = std::fs::read(&path).unwrap();

@@ -198,9 +198,9 @@ impl TableCheck {
         self.hashed += run.0.len() as u64;
         let end = run.1 + run.0.len() as u64;
         let mut next = number;
-        while let Some(place) = self.place(next).filter(|p| p.end().is_some_and(|e| e <= end)) {
-            let checked = self.table.block_in(place, (&run.0, run.1)).and_then(|block| {
-                let fail = |what: &'static str| Error::corruption(self.table.path(), place.offset, None, what);
+        while let Some(handle) = self.place(next).filter(|p| p.end().is_some_and(|e| e <= end)) {
+            let checked = self.table.block_in(handle, (&run.0, run.1)).and_then(|block| {
+                let fail = |what: &'static str| Error::corruption(self.table.path(), handle.offset, None, what);
                 self.walk.block(&self.table, next, &block).map_err(fail)
             });
             if let Err(e) = checked {
@@ -255,11 +255,11 @@ fn check_places(table: &Table) -> Result<()> {
     let blocks = (0..index.len()).filter_map(|n| index.place(n));
     let rest = [p.ranges, p.times, p.filter, p.index, table.properties_at, BlockHandle { offset: footer, len: 0 }];
     let mut end = 0;
-    for place in blocks.chain(rest) {
-        if place.offset != end {
+    for handle in blocks.chain(rest) {
+        if handle.offset != end {
             return Err(Error::corruption(table.path(), end, None, "there are bytes without a checksum"));
         }
-        end = place.end().unwrap_or(u64::MAX);
+        end = handle.end().unwrap_or(u64::MAX);
     }
     if index.len() as u64 == p.data_blocks {
         return Ok(());

@@ -20,7 +20,7 @@ const SYNCS_OF_TEST: u32 = 2;
 const INTERVAL: Duration = Timeouts::SITE.timeout;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskProbes {
+pub(super) struct DiskTestState {
     /// When the running probe began.
     running_since: Option<Duration>,
     /// Since when the probe has been running on an idle node.
@@ -29,7 +29,7 @@ pub(super) struct DiskProbes {
     times: [Duration; 2],
 }
 
-impl DiskProbes {
+impl DiskTestState {
     /// Estimates the time of one sync. A single slow probe does not count, unless it has stalled.
     pub(super) fn sync_time(&self, now: Duration) -> Duration {
         let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
@@ -88,7 +88,9 @@ mod tests {
     fn a_disk_is_slow_after_two_slow_tests_or_a_stall_and_until_a_fast_one() {
         let sync_ms = |times: [u64; 2], running| {
             let (times, running_since) = (times.map(Duration::from_millis), Some(Duration::ZERO));
-            DiskProbes { running_since, idle_since: None, times }.sync_time(Duration::from_millis(running)).as_millis()
+            DiskTestState { running_since, idle_since: None, times }
+                .sync_time(Duration::from_millis(running))
+                .as_millis()
         };
         assert_eq!([sync_ms([2, 2000], 0), sync_ms([2, 2], 2000), sync_ms([4000, 2], 0)], [1, 1, 1]);
         assert_eq!([sync_ms([1000, 2000], 0), sync_ms([2, 2000], 1000)], [500, 500]);

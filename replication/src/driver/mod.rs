@@ -132,7 +132,7 @@ pub struct Driver {
     needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
-    disk: Mutex<disk::DiskProbes>,
+    disk: Mutex<disk::DiskTestState>,
     /// The identity that the data directory had at the start.
     first_identity: Option<Identity>,
     store: OnceLock<Arc<Store>>,

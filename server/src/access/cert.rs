@@ -64,7 +64,7 @@ Examples:
   mainstay cert create-ca --dir /secure/certs")]
 pub struct CreateCaArgs {
     #[command(flatten)]
-    place: DirArgs,
+    location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = days)]
     days: u32,
@@ -85,7 +85,7 @@ pub struct CreateNodeArgs {
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     host: Vec<String>,
     #[command(flatten)]
-    place: DirArgs,
+    location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -104,7 +104,7 @@ pub struct CreateClientArgs {
     #[arg(long)]
     admin: bool,
     #[command(flatten)]
-    place: DirArgs,
+    location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -122,7 +122,7 @@ pub struct RenewArgs {
     /// Name of the certificate's file, such as node1
     name: String,
     #[command(flatten)]
-    place: DirArgs,
+    location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
     #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
     days: u32,
@@ -174,7 +174,7 @@ fn create_ca(args: &CreateCaArgs) -> anyhow::Result<CreateOutput> {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.extended_key_usages.clear();
     let certificate = params.self_signed(&key)?;
-    write(&args.place.dir, "ca", &certificate.pem(), &key, args.days)
+    write(&args.location.dir, "ca", &certificate.pem(), &key, args.days)
 }
 
 fn create_node(args: &CreateNodeArgs) -> anyhow::Result<CreateOutput> {
@@ -182,15 +182,15 @@ fn create_node(args: &CreateNodeArgs) -> anyhow::Result<CreateOutput> {
     let hosts = args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty());
     params.subject_alt_names =
         [Tls::NODE_NAME].into_iter().chain(hosts).map(alternative_name).collect::<Result<_, _>>()?;
-    sign(&args.place.dir, &args.name, params, args.days)
+    sign(&args.location.dir, &args.name, params, args.days)
 }
 
 fn create_client(args: &CreateClientArgs) -> anyhow::Result<CreateOutput> {
-    sign(&args.place.dir, &args.name, params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?, args.days)
+    sign(&args.location.dir, &args.name, params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?, args.days)
 }
 
 fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {
-    let RenewArgs { name, place: DirArgs { dir }, days } = args;
+    let RenewArgs { name, location: DirArgs { dir }, days } = args;
     let (issuer, file) = (issuer(dir)?, format!("{}.crt", name.trim_end_matches(".crt")));
     let path = dir.join(&file);
     let refuse = |what: String, next: &str| HintedError { what, next: next.to_owned(), exit: Exit::Failed };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
 
-use super::{Claimant, RepositoryObservation, WriterState};
+use super::{Claimant, RepositoryObservation, WriterInfo};
 use crate::catalog::owners::FenceDoc;
 use crate::error::Result;
 use crate::owner::machine::RECORD_TIMEOUT;
@@ -80,7 +80,7 @@ impl Claimant {
     }
 
     /// Lets the next claim continue with the early fence. From now on, a new timeline takes over with that one or not at all.
-    pub(crate) async fn continue_early(&mut self, writer: &WriterState) {
+    pub(crate) async fn continue_early(&mut self, writer: &WriterInfo) {
         let mut fence = None;
         // A fence whose record cannot be written is as good as none.
         if self.created.number > 0

@@ -13,7 +13,7 @@ use mainstay_engine::{CommitTs, Db, Env, Options};
 
 use crate::catalog::base::BaseInfo;
 use crate::owner::succession::OperatorDecision;
-use crate::owner::{Claimant, Verdict, WriterLineage, WriterRole, WriterState};
+use crate::owner::{Claimant, Verdict, WriterInfo, WriterLineage, WriterRole};
 use crate::restore::follow::{ArchiveTail, plan_seed};
 use crate::testing::{CLUSTER, MemoryLog, WRITER};
 use crate::upkeep::audit::Auditor;
@@ -121,12 +121,12 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
 }
 
 /// Returns a node that has the whole log, and has begun the next epoch.
-fn next_primary(old: &OldRepository) -> WriterState {
+fn next_primary(old: &OldRepository) -> WriterInfo {
     let (epoch, end) = old.end();
     let id = WriterId { timeline: epoch.timeline, epoch: end.epoch.next(), ..WRITER };
     let (log, lineage) = (MemoryLog::new(&old.log_of_node().epoch(id.epoch.0, 1)), Some(WriterLineage::default()));
     let (role, decision) = (WriterRole::Primary, OperatorDecision::None);
-    WriterState { id, role, log, lineage, decision, copy: None, is_embedded: false, is_client_write: |_| true }
+    WriterInfo { id, role, log, lineage, decision, copy: None, is_embedded: false, is_client_write: |_| true }
 }
 
 /// Returns the cost of each task that a new primary begins.
@@ -216,7 +216,7 @@ async fn a_node_that_starts_and_then_leads_lists_the_log_once_for_each_claim() {
     let (primary, env) = (next_primary(&old), Env { clock: SimClock::new(CommitTs(now_us())), ..Env::real() });
     let store = Arc::clone(old.open().access().await.unwrap().store());
     let mut claimant = Claimant::new(Repository::in_store(store, "s3://bucket/p", env, Default::default(), None), 7);
-    for writer in [WriterState { role: WriterRole::Starting, ..primary.clone() }, primary] {
+    for writer in [WriterInfo { role: WriterRole::Starting, ..primary.clone() }, primary] {
         assert_eq!(claimant.claim(&writer).await.unwrap(), Verdict::Current);
     }
     let lists_log = |request: &Request| request.parameter("prefix").is_some_and(|prefix| prefix.contains("/wal/"));

@@ -25,7 +25,7 @@ use crate::catalog::log_transfer::fetch_object;
 use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::error::{Error, Result};
 use crate::owner::succession::{OperatorDecision, QUIET_TIME};
-use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterLineage, WriterRole, WriterState};
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterInfo, WriterLineage, WriterRole};
 use crate::repository::Repository;
 use crate::repository::remembered::DocumentCache;
 use crate::restore::plan::{RestorePlan, Target, plan};
@@ -353,7 +353,7 @@ async fn a_former_primary_may_upload_until_the_next_one_has_fenced_it() {
     let (mut old, writer) = start();
     old.claim(&writer).await.unwrap();
     let fence = old.fence().unwrap();
-    old.claim(&WriterState { role: WriterRole::Replica, ..writer }).await.unwrap();
+    old.claim(&WriterInfo { role: WriterRole::Replica, ..writer }).await.unwrap();
     assert!(old.fence().is_none() && fence.check().await.is_ok());
     let (mut new, writer) = start();
     new.claim(&writer).await.unwrap();

@@ -21,7 +21,7 @@ use crate::catalog::base::BaseInfo;
 use crate::error::Result;
 use crate::names::ObjectName;
 use crate::owner::succession::{HEARTBEAT_INTERVAL, OperatorDecision};
-use crate::owner::{Claimant, Fence, Verdict, WriterLineage, WriterRole, WriterState};
+use crate::owner::{Claimant, Fence, Verdict, WriterInfo, WriterLineage, WriterRole};
 use crate::repository::access::RetryPolicy;
 use crate::repository::documents::BaseDoc;
 use crate::repository::wal_object::WriterId;
@@ -54,7 +54,7 @@ pub(super) struct Ledger {
 pub(super) struct Process {
     pub(super) id: u128,
     disk: Disk,
-    pub(super) writer: WriterState,
+    pub(super) writer: WriterInfo,
     epoch_start: Position,
     network: Network,
     repository: Repository,
@@ -78,7 +78,7 @@ impl Process {
             disk.log.get().pause(Duration::from_micros(network.rng.below(2))).epoch(epoch_start.epoch.0 + 1, 1);
         disk.log.set(&history);
         let Position { epoch, lsn, ts, .. } = history.end();
-        let writer = WriterState {
+        let writer = WriterInfo {
             id: WriterId { timeline: disk.timeline, epoch, incarnation: ts.0, ..WRITER },
             role: WriterRole::Primary,
             log: Arc::clone(&disk.log) as _,

@@ -16,7 +16,7 @@ use mainstay_engine::{CommitTs, Env, Lsn, Options, Position, TimelineId};
 
 use super::store::VersionedStore;
 use crate::owner::succession::OperatorDecision;
-use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterLineage, WriterRole, WriterState};
+use crate::owner::{Claimant, ExpectedWrites, ForkPoint, WriterInfo, WriterLineage, WriterRole};
 use crate::repository::access::RetryPolicy;
 use crate::testing::{CLUSTER, History, MemoryLog, T1, WRITER};
 use crate::tests::proof::{DIR, content};
@@ -140,7 +140,7 @@ impl World {
     /// Starts a primary in the epoch of the last record, which fences the owner.
     async fn start(&mut self, epoch_start: Option<Position>) {
         let (repository, log, id) = (self.open(), MemoryLog::new(&self.history), self.writer());
-        let writer = WriterState {
+        let writer = WriterInfo {
             id,
             role: WriterRole::Primary,
             log: Arc::clone(&log) as _,

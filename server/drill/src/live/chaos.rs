@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::command::{self, CommandTemplate};
-use super::health::{self, HealthyCluster, LOOK_EVERY};
+use super::health::{self, HealthyCluster, POLL_INTERVAL};
 use super::judge;
 use super::rounds::{LoadResult, RoundRunner};
 use super::tally::Measurements;
@@ -327,7 +327,7 @@ impl<'a> ChaosRun<'a> {
     /// Sets the flag when the fault shows an effect.
     async fn watch(&self, had_effect: &mut bool) -> std::convert::Infallible {
         while !self.shows_effect().await {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         *had_effect = true;
         std::future::pending().await

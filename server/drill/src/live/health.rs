@@ -9,7 +9,7 @@ use mainstay_status::{self as status, EndpointResponse};
 use tokio::time::Instant;
 
 /// Time between two polls of the cluster.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cluster whose members are all up.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub(super) async fn wait(client: &Client, failures: u32, timeout: Duration) -> R
         let answers = status::ask(client).await;
         goal = goal.or_else(|| status::primary(&answers).map(|(_, s)| s.commit_lsn));
         match examine(&answers, goal.unwrap_or(0), failures) {
-            Err(_) if begun.elapsed() < timeout => tokio::time::sleep(LOOK_EVERY).await,
+            Err(_) if begun.elapsed() < timeout => tokio::time::sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }

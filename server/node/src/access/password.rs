@@ -92,9 +92,9 @@ impl AccessGate {
             return Ok(token);
         }
         let address = from.map_or(IpAddr::from([0; 4]), |from| from.remote.ip());
-        let (places, turn) = &passwords.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
+        let (permits, turn) = &passwords.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
         let full = |_| Failure::at_limit(Limit::Logins, "too many logins are waiting; try again shortly");
-        let _place = places.try_acquire().map_err(full)?;
+        let _permit = permits.try_acquire().map_err(full)?;
         let turn = Arc::clone(turn).lock_owned().await;
         // A program may log in on many connections at once.
         if let Some(token) = passwords.verified(user, fast) {

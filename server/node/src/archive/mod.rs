@@ -50,7 +50,7 @@ pub use mainstay_backup::supervisor::AuditStatus;
 pub use mainstay_backup::upkeep::due::BaseBackupState;
 pub use ownership::Ownership;
 pub(crate) use ownership::{ANSWER_TIMEOUT, leave_record, unstored_record};
-pub use retention::LogRetention;
+pub use retention::RetainedLog;
 pub use settings::{BackupSettings, StoredSettings};
 pub use standby::Standby;
 pub use term::OwnerSessions;
@@ -85,7 +85,7 @@ pub struct ArchiveParts {
     /// Takes base backups on request.
     pub base_backups: Arc<BaseBackups>,
     /// Retains the log that is not archived.
-    pub retention: LogRetention,
+    pub retention: RetainedLog,
     host: Host,
     options: ArchiverOptions,
     test_restores: TestRestoreTask,
@@ -120,7 +120,7 @@ impl Archive {
             ownership,
             sessions,
             base_backups: Arc::new(base_backups),
-            retention: LogRetention::default(),
+            retention: RetainedLog::default(),
             host: host.clone(),
             options,
             test_restores: TestRestoreTask::new(config, host.events.clone()),

@@ -22,14 +22,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// The log that this node keeps for the archive.
 #[derive(Debug, Default)]
-pub struct LogRetention {
+pub struct RetainedLog {
     /// The log slot, which an archiver also advances.
     pub(super) retention: ArchiveRetention,
     is_started: watch::Sender<bool>,
     unreachable: Mutex<Option<String>>,
 }
 
-impl LogRetention {
+impl RetainedLog {
     /// Retains the whole log until it is known whether the cluster has a repository, and where its archive ends. Call this before the
     /// store's workers start, because they delete old log.
     pub fn retain_log(&self, store: &Store) {

@@ -92,10 +92,10 @@ impl PortState {
             };
             match accepted {
                 Ok((tcp, remote)) => {
-                    let position = self.limiter.take().await;
+                    let permit = self.limiter.take().await;
                     // Without TCP_NODELAY, a small response may wait for the delayed acknowledgement of the one before.
                     let _ = tcp.set_nodelay(true);
-                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, permit: position }, remote, streams.clone()));
+                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, permit }, remote, streams.clone()));
                 }
                 // The caller gave up while it was waiting.
                 Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}

@@ -238,7 +238,7 @@ mod tests {
     #[tokio::test]
     async fn a_large_answer_waits_until_clients_have_taken_others() {
         let answers = ReplyBudget::with(3 << 20, Duration::from_secs(3600));
-        let (_place, client) = connection(&ConnectionLimiter::new(1, Limit::Connections)).await;
+        let (_permit, client) = connection(&ConnectionLimiter::new(1, Limit::Connections)).await;
         let value = answers.hold(&vec![7; 2 << 20]);
         answers.until_few().now_or_never().expect("there is memory");
         let chunk = answers.send(value.clone(), &client);

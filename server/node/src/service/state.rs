@@ -89,8 +89,8 @@ impl Service {
     /// # Errors
     /// This node has no data, or reading failed.
     pub(crate) fn system_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        let status = self.driver.require_store()?.get(Keyspace::SYSTEM, key).map_err(|e| self.read_failed(e))?;
-        Ok(status.map(|f| f.envelope))
+        let found = self.driver.require_store()?.get(Keyspace::SYSTEM, key).map_err(|e| self.read_failed(e))?;
+        Ok(found.map(|f| f.envelope))
     }
 
     /// Returns the timeline of this node's data.

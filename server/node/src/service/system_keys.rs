@@ -72,8 +72,8 @@ pub(crate) async fn read_json<T: DeserializeOwned>(
     key: &'static [u8],
 ) -> Result<Option<T>, Failure> {
     let store = Arc::clone(store);
-    let status = blocking(move || store.get(Keyspace::SYSTEM, key)).await?;
-    Ok(status.and_then(|status| serde_json::from_slice(Value::decode(&status.envelope).ok()?.data).ok()))
+    let found = blocking(move || store.get(Keyspace::SYSTEM, key)).await?;
+    Ok(found.and_then(|found| serde_json::from_slice(Value::decode(&found.envelope).ok()?.data).ok()))
 }
 
 /// Stores a system key as JSON, without admission or waiting for the commit. Only the primary of `epoch` succeeds.

@@ -114,11 +114,8 @@ enum Failure {
     /// The input is invalid from this line on.
     Input(InputError),
     /// A batch failed, or its outcome is unknown.
-    Batch {
-        first_line: u64,
-        last_line: u64,
-        error: Error,
-    },
+    Batch { first_line: u64, last_line: u64, error: Error },
+    /// The user has pressed Ctrl-C.
     Interrupted,
 }
 

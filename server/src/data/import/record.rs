@@ -45,11 +45,9 @@ pub(super) struct Operation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OperationKind {
-    Put {
-        value: Vec<u8>,
-        ttl: Option<Duration>,
-        metadata: Metadata,
-    },
+    /// Writes the key.
+    Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
+    /// Deletes the key.
     Delete,
     /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
     DeleteRange(Vec<u8>),

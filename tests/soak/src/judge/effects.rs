@@ -16,7 +16,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 const OVERWRITTEN: &str = "probe-history";
 
 /// What was the case before a command.
-pub(crate) struct PriorState {
+pub(crate) struct ClusterFacts {
     pub(crate) status: Status,
     has_bases: bool,
     is_overwritten: bool,
@@ -24,7 +24,7 @@ pub(crate) struct PriorState {
     named: Value,
 }
 
-impl PriorState {
+impl ClusterFacts {
     /// Also creates what the command has to remove.
     pub(crate) async fn command(cluster: &mut Cluster, words: &[&str]) -> anyhow::Result<Self> {
         let is_overwritten = words.starts_with(&["cluster", "drop-history"]) && cluster.has_only_dead_nodes() && {
@@ -46,7 +46,7 @@ impl PriorState {
 pub(crate) async fn check(
     cluster: &mut Cluster,
     words: &[&str],
-    before: &PriorState,
+    before: &ClusterFacts,
     output: &CommandOutput,
 ) -> anyhow::Result<()> {
     let is_shown =
@@ -59,7 +59,7 @@ pub(crate) async fn check(
 async fn is_shown(
     cluster: &mut Cluster,
     words: &[&str],
-    before: &PriorState,
+    before: &ClusterFacts,
     out: &Value,
 ) -> anyhow::Result<Option<bool>> {
     Ok(match *words {
@@ -116,7 +116,7 @@ async fn is_shown(
 async fn is_in_repository(
     cluster: &Cluster,
     words: &[&str],
-    before: &PriorState,
+    before: &ClusterFacts,
     out: &Value,
 ) -> anyhow::Result<Option<bool>> {
     let listed = backups(cluster, None).await?;

@@ -57,7 +57,7 @@ impl World {
             cluster.wait_for_detection().await;
         }
         let has_worked = is_unasked && cluster.works(NodeRole::Member, Duration::ZERO).await?;
-        let before = effects::PriorState::command(cluster, &words).await?;
+        let before = effects::ClusterFacts::command(cluster, &words).await?;
         let primary = before.status.primary();
         let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
         let output = shell.run(&command).await?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_backup::owner::compare::compare_log;
 use mainstay_backup::owner::succession::{OperatorDecision, WaitReason};
-use mainstay_backup::owner::{Claimant, Fence, SilenceTimer, Verdict, WriterRole, WriterState};
+use mainstay_backup::owner::{Claimant, Fence, SilenceTimer, Verdict, WriterInfo, WriterRole};
 use mainstay_backup::supervisor::known_repository::{RepositoryRole, recall};
 use mainstay_backup::supervisor::{StoreLog, of_store};
 use mainstay_backup::{Error, Repository};
@@ -220,7 +220,7 @@ impl<'a> ClaimTask<'a> {
         Error::RepositoryGone(self.repository.url().to_owned()).to_string()
     }
 
-    async fn writer(&mut self, role: WriterRole, epoch: Epoch) -> WriterState {
+    async fn writer(&mut self, role: WriterRole, epoch: Epoch) -> WriterInfo {
         let Self { ownership, copy, driver, store, .. } = *self;
         let (own, lineage) = (store.identity(), of_store::lineage(store).await);
         let is_promoted = lineage.as_ref().is_some_and(|lineage| lineage.is_promoted);
@@ -233,7 +233,7 @@ impl<'a> ClaimTask<'a> {
                 .await
                 .ok()?
         };
-        WriterState {
+        WriterInfo {
             id: writer_id(driver, store, epoch),
             copy: timeout(COPY_TIMEOUT, in_copy).await.ok().flatten(),
             role,

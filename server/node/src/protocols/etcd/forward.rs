@@ -135,7 +135,7 @@ fn after_catching_up(etcd: EtcdApi, body: Body) -> Body {
 
 /// Sends each keep-alive of a stream as a call of its own. So the stream stays open when the primary changes.
 fn keep_alive(etcd: EtcdApi, request: Request, next: Next) -> Response {
-    let Ok(place) = KEEP_ALIVE_STREAMS.try_acquire() else {
+    let Ok(permit) = KEEP_ALIVE_STREAMS.try_acquire() else {
         return status(Failure::at_limit(Limit::Forwarding, "too many streams of keep-alives")).into_http();
     };
     let (mut head, body) = request.into_parts();
@@ -147,14 +147,14 @@ fn keep_alive(etcd: EtcdApi, request: Request, next: Next) -> Response {
         .map_ok(move |request| keep_alive_once(etcd.clone(), Arc::clone(&head), request, next.clone()))
         .try_buffered(KEEP_ALIVES_AT_ONCE)
         .boxed();
-    let frames = stream::unfold(Some((answers, end, place)), |open| async {
-        let (mut answers, end, place) = open?;
+    let frames = stream::unfold(Some((answers, end, permit)), |open| async {
+        let (mut answers, end, permit) = open?;
         let answer = tokio::select! {
             answer = answers.next() => answer.unwrap_or_else(|| Err(Status::ok(""))),
             () = end.cancelled() => Err(Status::unavailable(NOT_EXECUTED)),
         };
         Some(match answer {
-            Ok(answer) => (Frame::data(answer), Some((answers, end, place))),
+            Ok(answer) => (Frame::data(answer), Some((answers, end, permit))),
             Err(status) => {
                 let mut trailers = HeaderMap::new();
                 status.add_header(&mut trailers).ok()?;

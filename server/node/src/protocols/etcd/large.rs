@@ -123,12 +123,12 @@ impl RangePartReader {
         let last = parts.clone().try_reserve_owned();
         tokio::spawn(async move {
             let failed = loop {
-                let Ok(Ok(place)) = tokio::time::timeout(PART_TIMEOUT, parts.reserve()).await else {
+                let Ok(Ok(permit)) = tokio::time::timeout(PART_TIMEOUT, parts.reserve()).await else {
                     break Status::unavailable("mainstay: the client has stopped reading the range");
                 };
                 match self.next_to_send().await {
-                    Ok(part) if part.header.is_some() => return place.send(Ok(part)),
-                    Ok(part) => place.send(Ok(part)),
+                    Ok(part) if part.header.is_some() => return permit.send(Ok(part)),
+                    Ok(part) => permit.send(Ok(part)),
                     Err(error) => break error.into(),
                 }
             };

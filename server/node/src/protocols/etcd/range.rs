@@ -217,9 +217,9 @@ impl EtcdApi {
             true => Err(Error::ResponseTooLarge),
             false => self.read_small(&read, move |etcd, read| read.attempt(etcd, SMALL_KEYS, small)).await,
         };
-        let in_turn = |places, bytes_max| {
+        let in_turn = |permits, bytes_max| {
             let read = read.clone();
-            Box::pin(self.in_turn(places, move |etcd| read.attempt(etcd, usize::MAX, bytes_max)))
+            Box::pin(self.in_turn(permits, move |etcd| read.attempt(etcd, usize::MAX, bytes_max)))
         };
         if matches!(result, Err(Error::ResponseTooLarge)) {
             result = in_turn(&self.ranges.medium, MEDIUM_BYTES).await;
@@ -252,15 +252,15 @@ impl EtcdApi {
     /// Runs a long read on a thread of its own, as soon as there are a permit and memory for its answer.
     pub(super) async fn in_turn<T: Send + 'static>(
         &self,
-        places: &Arc<Semaphore>,
+        permits: &Arc<Semaphore>,
         read: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let place = Arc::clone(places).acquire_owned().await;
+        let permit = Arc::clone(permits).acquire_owned().await;
         self.service().answers().until_few().await;
         let etcd = self.clone();
         blocking(move || {
             // The read continues if the client cancels the call.
-            let _place = place;
+            let _permit = permit;
             Ok::<_, Failure>(etcd.service().large_reads.run(|| read(&etcd)))
         })
         .await?

@@ -70,9 +70,9 @@ struct CallSlot {
 }
 
 impl CallSlot {
-    fn take(places: &Arc<Semaphore>, limit: Limit) -> Result<Self, Failure> {
+    fn take(permits: &Arc<Semaphore>, limit: Limit) -> Result<Self, Failure> {
         let full = |_| Failure::at_limit(limit, "too many requests are in progress; try again shortly");
-        Ok(Self { _of_node: Some(Arc::clone(places).try_acquire_owned().map_err(full)?), _of_connection: None })
+        Ok(Self { _of_node: Some(Arc::clone(permits).try_acquire_owned().map_err(full)?), _of_connection: None })
     }
 }
 

@@ -146,8 +146,8 @@ pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result
     let mut start = index.clone();
     if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
         batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
-    } else if let Some(status) = view.get(Keyspace::SYSTEM, &note)? {
-        start = start.max(Value::decode(&status.envelope)?.data.to_vec());
+    } else if let Some(found) = view.get(Keyspace::SYSTEM, &note)? {
+        start = start.max(Value::decode(&found.envelope)?.data.to_vec());
         batch.delete_in(Keyspace::SYSTEM, &note)?;
     } else {
         return Ok(true);

@@ -383,18 +383,18 @@ impl Service {
         let started = async {
             let _timer = trace.timer();
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
-            let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
+            let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
             let (view, _) = self.view(at).await?;
-            self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| (place, view))
+            self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| (permit, view))
         };
-        let (place, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
+        let (permit, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
         let lsn = view.lsn();
         let (tx, rx) = mpsc::channel(2);
         // Reserve a slot in the channel for an error, so that it arrives even if the client reads no pages.
         let last = tx.clone().try_reserve_owned().ok();
         let service = self.clone();
         spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             let result = pages::scan_into(&service, &view, &range, &trace, &tx);
             trace.end(result.as_ref().err().map(|f| f.code));
             // The metrics have the scan before its client sees its end.

@@ -179,8 +179,8 @@ impl ItemReader {
 
     /// Reads the item of a key. `view` must show expired values.
     pub(crate) fn get(&self, view: &View, key: &[u8]) -> Result<Option<LocalItem>> {
-        if let Some(status) = view.get(Keyspace::USER, key)? {
-            return self.value(key, status.lsn, &status.envelope.into()).map(Some);
+        if let Some(found) = view.get(Keyspace::USER, key)? {
+            return self.value(key, found.lsn, &found.envelope.into()).map(Some);
         }
         view.get_with(TOMBSTONES, key, local_tombstone)?.transpose()
     }

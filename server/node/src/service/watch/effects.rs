@@ -112,10 +112,10 @@ impl Effects<'_> {
             return Ok(previous.clone());
         }
         let service = self.service;
-        let status = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
-        let is_small = status.as_ref().is_none_or(|status| status.envelope.len() <= self.change.bytes);
-        let previous = match status {
-            Some(status) => Some((status.lsn, StoredValue::decode(&Bytes::from(status.envelope))?)),
+        let found = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
+        let is_small = found.as_ref().is_none_or(|found| found.envelope.len() <= self.change.bytes);
+        let previous = match found {
+            Some(found) => Some((found.lsn, StoredValue::decode(&Bytes::from(found.envelope))?)),
             None => None,
         };
         if is_small {

@@ -100,7 +100,7 @@ impl Service {
         let mut ticks = watcher.ticks();
         let mut sent = from.prev();
         let mut is_quiet = false;
-        while let Ok(place) = tx.reserve().await {
+        while let Ok(permit) = tx.reserve().await {
             let page = tokio::select! {
                 ready = watcher.ready(to) => {
                     if ready?.is_empty() {
@@ -124,7 +124,7 @@ impl Service {
             };
             if let Some(last) = page.changes.last() {
                 sent = last.lsn;
-                place.send(Ok(page));
+                permit.send(Ok(page));
             }
         }
         Ok(())

@@ -130,14 +130,14 @@ pub(super) fn results_key(session: u64) -> Vec<u8> {
 /// Returns the results that an earlier attempt of a write has stored at `position`.
 fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<OperationResults, AbortReason> {
     // Renewed results have a higher LSN.
-    let Some(status) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
+    let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
     else {
         if write.increments.is_empty() {
             return Ok(OperationResults::default());
         }
         return Err(AbortReason::Refused(indeterminate_failure(position, "its results are not available")));
     };
-    let mut numbers = Value::decode(&status.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
+    let mut numbers = Value::decode(&found.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
     let incremented = numbers.by_ref().take(write.increments.len()).collect();
     Ok(OperationResults { incremented, skipped: numbers.filter_map(|n| u32::try_from(n).ok()).collect() })
 }

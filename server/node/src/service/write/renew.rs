@@ -60,11 +60,11 @@ fn renew(newest: &Newest, first: u64, expiry: CommitTs) -> Result<(Option<Batch>
     for &(session, written) in &sessions {
         let key = results_key(session);
         // Older results belong to an earlier write of the session.
-        if let Some(status) = newest.get(Keyspace::SYSTEM, &key)?.filter(|status| status.lsn >= written) {
+        if let Some(found) = newest.get(Keyspace::SYSTEM, &key)?.filter(|found| found.lsn >= written) {
             batch.put_with(
                 Keyspace::SYSTEM,
                 &key,
-                &Value { expiry: Some(expiry), ..Value::decode(&status.envelope)? },
+                &Value { expiry: Some(expiry), ..Value::decode(&found.envelope)? },
             )?;
         }
     }

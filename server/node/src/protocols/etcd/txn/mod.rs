@@ -195,11 +195,11 @@ impl EtcdApi {
 
     /// Returns the response of a transaction on a view, without a limit for reads, on a thread of its own.
     async fn respond_in_turn(&self, view: View, txn: &TxnRequest) -> Result<EvaluationResult, Error> {
-        for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
+        for (permits, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
             let view = view.clone();
             let txn = txn.clone();
             let budget = EvaluationBudget { read: None, answer };
-            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget)).await;
+            let result = self.in_turn(permits, move |etcd| etcd.respond(&view, &txn, budget)).await;
             if !matches!(result, Err(Error::ResponseTooLarge)) {
                 return result;
             }
