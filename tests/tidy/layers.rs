@@ -24,7 +24,7 @@ const NODE: [&str; 20] = [
     "system",
 ];
 
-/// The same for `backup/src`.
+/// The modules of `backup/src`. Each one may only use those after it.
 const BACKUP: [&str; 22] = [
     "tests",
     "testing",

@@ -176,7 +176,6 @@ fn invariants_are_named_in_the_code() {
     }
 }
 
-/// Returns the anchor of each heading.
 fn anchors(text: &str) -> Vec<String> {
     let prose = text.split("```").step_by(2).flat_map(str::lines);
     let titles = prose.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));

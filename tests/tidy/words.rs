@@ -85,7 +85,6 @@ fn violations(name: &str, text: &str) -> Vec<String> {
     out
 }
 
-/// Finds banned phrases in the lines of a text.
 fn banned_phrases<'a>(name: &str, lines: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut out = Vec::new();
     for (i, line) in lines.enumerate() {

@@ -92,7 +92,7 @@ pub struct TestNode {
     pub id: u64,
     pub client: String,
     pub peer: String,
-    /// Not the default port, which a node of another test would take as soon as this one has ended.
+    /// The HTTP address. It avoids the default port, which a node of another test would take once this one ends.
     pub http: String,
     pub data: PathBuf,
     /// Flags in addition to the ID, the addresses and the data directory.

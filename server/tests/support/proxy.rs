@@ -23,7 +23,7 @@ const NODE: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// Every piece arrives this much later.
+    /// Every chunk of bytes arrives this much later.
     Delay(Duration),
     /// This many bytes arrive per second, in each direction of each connection.
     Slow(u32),
@@ -37,7 +37,7 @@ pub enum Fault {
     Reset,
 }
 
-/// Dropping this closes all connections.
+/// A TCP proxy that injects faults. Dropping it closes all connections.
 pub struct Proxy {
     /// Address for clients.
     pub addr: String,

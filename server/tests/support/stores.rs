@@ -59,12 +59,12 @@ impl S3 {
         self.url_in(&self.bucket)
     }
 
-    /// The same repository path in another bucket.
+    /// Returns the URL of this test's repository path in another bucket.
     pub fn url_in(&self, bucket: &str) -> String {
         format!("s3://{bucket}/{}?endpoint=http://{}&region={}", self.prefix, self.endpoint, self.region)
     }
 
-    /// The same repository through another address.
+    /// Returns the URL of this test's repository with `address` as its endpoint.
     pub fn through(&self, address: &str) -> String {
         format!("s3://{}/{}?endpoint=http://{address}&region={}", self.bucket, self.prefix, self.region)
     }

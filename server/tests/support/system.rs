@@ -68,7 +68,7 @@ pub fn in_terminal(command: &mut Command, answer: &str) -> Output {
     out
 }
 
-/// Where it exists, tests read it, because small containers lack `ps`.
+/// Whether `/proc` lists threads. Tests prefer it to `ps`, which small containers lack.
 fn has_proc() -> bool {
     Path::new("/proc/self/task").exists()
 }
@@ -109,7 +109,7 @@ pub fn commands_with(path: &Path) -> Vec<String> {
     lines
 }
 
-/// These need Linux.
+/// Memory measurements, which need Linux.
 impl TestNode {
     /// Returns the peak memory of the process in MiB.
     pub fn peak_mib(&self) -> u64 {

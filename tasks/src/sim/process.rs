@@ -50,7 +50,7 @@ struct State {
 struct SlowSyncs {
     time: Duration,
     count: Box<dyn Fn() -> u64 + Send>,
-    /// The part of that count for which a task has waited, or is waiting.
+    /// The number of syncs for which a task has waited, or is waiting.
     awaited: u64,
 }
 
@@ -135,7 +135,7 @@ impl Process {
         self.state.lock().disk_latency = longest;
     }
 
-    /// Holds back all such work for a while. What a task writes by itself is not delayed.
+    /// Holds back blocking work and workers for `time`. What a task writes by itself is not delayed.
     pub fn stall_disk(&self, time: Duration) {
         self.state.lock().disk_stuck_until = Some(Instant::now() + time);
     }

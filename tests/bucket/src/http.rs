@@ -17,7 +17,7 @@ pub struct Request {
     pub method: String,
     /// The path and the query.
     pub target: String,
-    /// Names are in lower case.
+    /// The headers, with their names in lower case.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -55,7 +55,7 @@ impl Request {
     }
 }
 
-/// A response.
+/// An HTTP response of the bucket.
 #[derive(Clone, Debug)]
 pub struct Answer {
     status: u16,

@@ -37,14 +37,14 @@ pub struct Behavior {
     pub inclusive: bool,
 }
 
-/// An object.
+/// An object in a bucket.
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// Its content.
+    /// The content of the object.
     pub bytes: Bytes,
-    /// When it was written.
+    /// When the object was written.
     pub written: Timestamp,
-    /// It is in cold storage: it can be listed, but not read.
+    /// Whether the object is in cold storage, where it can be listed, but not read.
     pub is_frozen: bool,
 }
 

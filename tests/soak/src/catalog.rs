@@ -1,9 +1,7 @@
 //! The features and events that the search combines, and what it leaves out.
 
-/// The names of the clusters of a story.
 pub(crate) const NAMES: [&str; 3] = ["eu", "us", "asia"];
 
-/// A feature of a setup.
 #[derive(Debug)]
 pub(crate) struct Feature {
     pub(crate) name: &'static str,
@@ -17,10 +15,10 @@ const fn feature(name: &'static str, words: &'static str, needs: &'static [&'sta
     Feature { name, words, needs }
 }
 
-/// A setup has at most one of these.
+/// The features that choose a commit mode. A setup has at most one of them.
 pub(crate) const MODES: [&str; 4] = ["sync", "semi-sync", "async", "bounded"];
 
-/// Each comes after those that it needs.
+/// All features. Each comes after those that it needs.
 pub(crate) const FEATURES: &[Feature] = &[
     feature("replicas", "nodes={2|2|3|3|3|3|3|3|3|4|5}", &[]),
     feature("sync", "mode=sync min-in-sync={1|1|2}", &["replicas"]),
@@ -170,14 +168,14 @@ pub(crate) const EVENTS: &[Event] = &[
     event("try-restore", &["repository"], "try @ restore"),
 ];
 
-/// These go on while the next event happens.
+/// The events that go on while the next event happens.
 pub(crate) const LASTING: [&str; 8] =
     ["cut", "slow", "narrow", "cut-links", "full-disk", "bucket-fails", "other-settings", "import"];
 
-/// These give the cluster another primary, which is when most is at stake.
+/// The events that give the cluster another primary, which is when most is at stake.
 pub(crate) const CHANGES_OF_PRIMARY: [&str; 4] = ["kill-primary", "stop", "switchover", "replace"];
 
-/// The last release has known faults with these events. So its node is upgraded first.
+/// The events with which the last release has known faults, so its node is upgraded first.
 pub(crate) const NEED_UPGRADE: [&str; 26] = [
     "damage-log",
     "damage-old-log",

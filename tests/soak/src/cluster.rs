@@ -31,9 +31,8 @@ const PASSWORD: &str = "a password for a test";
 
 /// Highest ID of a node. IDs are not used again.
 pub(crate) const NODES_MAX: u32 = 20;
-/// Maximum time until a new cluster works.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// With these, a few hundred writes make tables, compactions and archive objects.
+/// Settings with which a few hundred writes make tables, compactions and archive objects.
 const SMALL: &str =
     "--set storage.memtable_bytes=256KiB --set storage.segment_bytes=21MiB --set storage.disk_reserve=8MiB";
 
@@ -71,7 +70,7 @@ pub(crate) struct Cluster {
     pub(crate) copy: Option<Store>,
     pub(crate) network: Network,
     pub(crate) cuts: Vec<SiteCut>,
-    /// The lines to the client ports. This program reaches a node from the site with that node's ID. All else is at site 0.
+    /// The network to the client ports. This program reaches a node from the site with its ID. All else is at site 0.
     pub(crate) front: Network,
     /// The steps `slow`, `narrow`, `hide` and `fill` that are in effect.
     pub(crate) hampers: BTreeSet<String>,
@@ -175,7 +174,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the voters.
     async fn found(&mut self) -> anyhow::Result<()> {
         let count: u32 = self.setup.option("nodes").unwrap_or("1").parse()?;
         for _ in 0..count {
@@ -480,7 +478,7 @@ impl Cluster {
         until(limit, async || Ok(self.status().await?.is_fine)).await
     }
 
-    /// Waits until the nodes of a side accept a write and a read. Returns whether they do.
+    /// Waits until the nodes with the role `side` accept a write and a read. Returns whether they do.
     pub(crate) async fn works(&self, side: NodeRole, limit: Duration) -> anyhow::Result<bool> {
         until(limit, async || {
             let client = self.client(side)?;

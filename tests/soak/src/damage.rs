@@ -9,7 +9,6 @@ use mainstay_bucket::Bucket;
 const SEGMENT_MAGIC: &[u8] = b"mainstl\n";
 const FIRST_FRAME: usize = 4096;
 const FRAME_HEADER: usize = 24;
-/// The position of the LSN in a record.
 const RECORD_LSN: usize = 40;
 
 /// How long damage may stay unnoticed, unless something reads it earlier.

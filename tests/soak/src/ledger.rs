@@ -14,7 +14,6 @@ pub(crate) enum Change {
     Increment,
 }
 
-/// The answer to a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Unknown,
@@ -57,7 +56,7 @@ pub(crate) enum RegisterOp {
     Swap { from: u64, to: u64 },
 }
 
-/// An [`RegisterOp`] that has or may have happened.
+/// A [`RegisterOp`] that has or may have happened.
 #[derive(Clone, Debug)]
 pub(crate) struct RegisterCall {
     pub(crate) cluster: usize,
@@ -88,7 +87,6 @@ pub(crate) struct AllowedLoss {
     pub(crate) saved_at: Option<Instant>,
 }
 
-/// The contents of the [`Ledger`].
 #[derive(Debug, Default)]
 pub(crate) struct LedgerEntries {
     pub(crate) attempts: Vec<Attempt>,

@@ -15,7 +15,7 @@ pub(crate) const SHORT_TIMERS: &str = "MAINSTAY_SHORT_TIMERS";
 #[derive(Debug)]
 pub(crate) struct Binaries {
     pub(crate) binary: PathBuf,
-    /// That of the last release.
+    /// The binary of the last release.
     pub(crate) old: Option<PathBuf>,
     /// The output of `mainstay server --help`.
     help: String,

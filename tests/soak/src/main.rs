@@ -79,7 +79,6 @@ async fn until(limit: Duration, mut is_so: impl AsyncFnMut() -> anyhow::Result<b
     }
 }
 
-/// The results so far.
 #[derive(Default)]
 struct Tally {
     passed: usize,

@@ -24,7 +24,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough for the log segments, the reserve, and a transfer of the data.
 const SMALL_DISK: &str = "size=256m";
 
-/// What a node is to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRole {
     Member,
@@ -37,7 +36,6 @@ pub(crate) enum NodeRole {
     Gone,
 }
 
-/// A node, running or not.
 #[derive(Debug)]
 pub(crate) struct SoakNode {
     pub(crate) id: u32,
@@ -153,7 +151,7 @@ impl SoakNode {
         Ok(())
     }
 
-    /// Does nothing unless the node runs.
+    /// Sends a signal to the node if it is running.
     fn signal(&self, signal: Signal) {
         let _ = self.process.as_ref().map(|process| process.signal(signal));
     }

@@ -50,7 +50,6 @@ fn is_async(features: &[&str]) -> bool {
     features.contains(&"async") || features.contains(&"bounded")
 }
 
-/// The state of a search.
 #[derive(Debug)]
 pub(crate) struct Search {
     rng: Rng,

@@ -22,7 +22,6 @@ pub(crate) struct Shell {
     pub(crate) env: Vec<(&'static str, String)>,
 }
 
-/// A finished command.
 #[derive(Debug)]
 pub(crate) struct CommandOutput {
     pub(crate) code: i32,
@@ -95,7 +94,6 @@ impl Shell {
     }
 }
 
-/// What `mainstay status` says.
 #[derive(Debug)]
 pub(crate) struct Status {
     pub(crate) is_fine: bool,

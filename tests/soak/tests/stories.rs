@@ -1,4 +1,4 @@
-//! Replays the stories of mended faults.
+//! Replays the stories of fixed bugs.
 
 use std::process::Command;
 

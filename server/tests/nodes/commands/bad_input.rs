@@ -22,7 +22,6 @@ use serde_json::Value;
 /// Small segments are created quickly and fit on a small disk.
 const SMALL: [&str; 2] = ["--set", "storage.segment_bytes=21MiB"];
 
-/// Returns the content of every file in `dir`.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -204,7 +203,6 @@ fn the_data_directory_of_another_node_is_rejected() {
     assert_unchanged(&before, &first.data, "a refusal");
 }
 
-/// Returns the ID of the cluster that the data belongs to.
 fn cluster_id(data: &Path) -> String {
     let id = fs::read(data.join("IDENTITY")).unwrap();
     format!("{:032x}", u128::from_le_bytes(id[16..32].try_into().unwrap()))

@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use crate::support::{Cluster, Scratch, Signal, json, succeed, until};
 
-/// Returns the failovers in the report.
 pub(crate) fn failovers(cluster: &Cluster) -> Value {
     json(&["incident", "report", "--since", "1h", "--endpoints", &cluster.endpoint_list()], &[0, 3])["failovers"].take()
 }

@@ -36,7 +36,6 @@ fn check(o: &Output, what: &str, code: i32, says: &[&str]) {
     assert!(!err.contains("panicked") && !err.contains('\x1b'), "{what}: {err}");
 }
 
-/// A file in a temporary directory.
 struct File {
     _dir: tempfile::TempDir,
     path: PathBuf,

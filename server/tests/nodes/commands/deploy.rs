@@ -77,7 +77,6 @@ fn every_deployment_lets_a_stopping_node_archive() {
     assert!(order.contains("remote-fs.target") && order.contains("var-backups-mainstay.mount"), "{order}");
 }
 
-/// Returns the names and contents of all runbooks.
 fn runbooks() -> Vec<(String, String)> {
     let files = std::fs::read_dir(deploy("../docs/runbooks")).unwrap().map(|f| f.unwrap().path());
     let mut pages: Vec<_> = files

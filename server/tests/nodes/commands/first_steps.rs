@@ -12,7 +12,6 @@ fn read(page: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
 }
 
-/// Returns the command that runs an example.
 fn example(name: &str) -> String {
     format!("'{}'\n", crate::support::example(name).display())
 }

@@ -93,7 +93,6 @@ fn flip(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
 }
 
-/// Returns the content and modification time of every file.
 fn file_states(dir: &Path) -> Vec<(PathBuf, Vec<u8>, std::time::SystemTime)> {
     let mut out = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {

@@ -105,7 +105,7 @@ async fn random_records_survive_an_export_and_an_import() {
     assert!(entries(&node).await.iter().map(|entry| &entry.key).eq(keys.iter().skip(1)));
 }
 
-/// JSON needs six bytes for each of these.
+/// JSON needs six bytes for each zero byte of the key and the value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_longest_line_of_an_export_can_be_imported() {

@@ -12,7 +12,6 @@ use crate::support::{
 };
 use serde_json::Value;
 
-/// A running node, and helpers to run commands on it.
 struct SingleNode {
     node: TestNode,
     scratch: Scratch,
@@ -37,7 +36,6 @@ impl SingleNode {
         mainstay(&[args, &["--endpoints", &self.node.client]].concat())
     }
 
-    /// Returns the output of a command that must succeed.
     fn ok(&self, args: &[&str]) -> String {
         String::from_utf8(self.ok_bytes(args)).unwrap()
     }

@@ -18,7 +18,6 @@ use crate::support::{
     BINARY, Cluster, PATIENCE, Scratch, TestNode, check_refusal, free_port, json, mainstay, succeed, until,
 };
 
-/// A client of the etcd API.
 struct Api(Channel);
 
 impl Api {

@@ -29,7 +29,6 @@ pub(crate) fn enable(node: &mut TestNode) {
     node.args.extend(["--etcd-listen".to_owned(), format!("127.0.0.1:{}", free_port())]);
 }
 
-/// Starts `n` nodes with an etcd port.
 pub(crate) fn cluster(scratch: &Scratch, n: u64) -> Cluster {
     let mut cluster = Cluster::new(scratch, n, "quorum", &[]);
     cluster.nodes.iter_mut().for_each(enable);
@@ -51,7 +50,6 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
 }
 
-/// Returns a request for all keys with a prefix.
 pub(crate) fn prefix(prefix: &str) -> RangeRequest {
     let range_end = mainstay_node::service::prefix_end(prefix.as_bytes()).into();
     RangeRequest { key: bytes(prefix), range_end, ..RangeRequest::default() }
@@ -77,7 +75,6 @@ pub(crate) struct RealEtcd {
 }
 
 impl RealEtcd {
-    /// Starts an empty etcd.
     pub(crate) fn start(scratch: &Scratch) -> Self {
         Self::start_with(scratch, |_| Vec::new())
     }

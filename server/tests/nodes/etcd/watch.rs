@@ -21,7 +21,6 @@ use tonic::{Request, Status, Streaming};
 use super::{RealEtcd, bytes, channel, cluster, enable, prefix, url};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, succeed, until};
 
-/// A stream of watches.
 pub(super) struct Watches {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,

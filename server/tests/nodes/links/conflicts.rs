@@ -103,7 +103,7 @@ async fn increments_that_were_taken_are_not_added_again_when_more_are_lost() {
     us.has(&data(&[("n", "107")])).await;
 }
 
-/// The manual warns of this.
+/// The manual warns that linked clusters can release each other's locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_without_a_lease_ends_when_the_other_cluster_releases_its_own() {
     let (eu, us) = (Region::single("eu").await, Region::single("us").await);

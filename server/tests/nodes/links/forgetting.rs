@@ -24,7 +24,6 @@ impl Region {
         .await
     }
 
-    /// Copies the disk of a cluster with one node.
     fn copy_disk(&mut self) -> PathBuf {
         let copy = self.scratch.join("copy");
         self.node().kill();
@@ -33,7 +32,7 @@ impl Region {
         copy
     }
 
-    /// Starts the cluster from that copy, with the binary under test.
+    /// Rolls the cluster back to a copy of its disk, and starts it with the binary under test.
     fn set_back(&mut self, copy: PathBuf) {
         let node = self.node();
         node.kill();
@@ -49,7 +48,7 @@ impl Region {
     }
 }
 
-/// Sets `eu` back, lets it write more records than it has forgotten, and checks that both clusters end with everything.
+/// Rolls `eu` back, lets it write more records than it lost, and checks that both clusters end with everything.
 async fn set_back_and_check(eu: &mut Region, us: &mut Region, meanwhile: impl FnOnce(&mut Region)) {
     link(eu, us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
@@ -126,7 +125,7 @@ async fn first_message(region: &Region, start: &v1::FollowStart) -> v1::FollowRe
     region.call(call).await.unwrap()
 }
 
-/// That happens if machines are rolled back together with their memory. The test plays the linked cluster.
+/// A reader sees other records if machines are rolled back with their memory. The test plays the linked cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_cluster_draws_a_new_origin_if_a_reader_has_read_other_records() {
     let eu = Region::single("eu").await;

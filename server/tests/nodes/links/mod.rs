@@ -32,7 +32,6 @@ struct Region {
 }
 
 impl Region {
-    /// Starts a cluster with one node.
     async fn single(name: &'static str) -> Self {
         Self::start(name, |scratch| Cluster::new(scratch, 1, "quorum", &[])).await
     }
@@ -45,7 +44,6 @@ impl Region {
         Self { name, client: cluster.client(), cluster, proxies, scratch }
     }
 
-    /// The first node.
     fn node(&mut self) -> &mut TestNode {
         &mut self.cluster.nodes[0]
     }

@@ -90,7 +90,6 @@ async fn generated_records_are_restored_after_losing_all_nodes() {
     round_trip(&scratch, &scratch.bucket(), &path, &records).await;
 }
 
-/// The same with a real S3 server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an S3 server"]
 async fn generated_records_are_restored_from_s3() {

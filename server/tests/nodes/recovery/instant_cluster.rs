@@ -146,7 +146,6 @@ impl Restored {
         serde_json::from_value(base["kept_for"].clone()).ok()
     }
 
-    /// Checks the data of all running nodes.
     async fn check_data(&self) {
         self.cluster.settled().await;
         let has_data = |node: &&TestNode| node.is_running() && !node.args.contains(&"witness".to_owned());
@@ -248,7 +247,7 @@ async fn a_node_that_cannot_use_the_repository_says_why_and_takes_a_full_transfe
         let said = log.lines().find_map(|line| line.split_once("cannot use the restored base backup: "));
         assert!(said.is_some_and(|(_, said)| said.contains(why)) && !r.is_fetching(id), "{log}");
     }
-    // Only that of node 1 stays.
+    // Only the restore point of node 1 stays.
     r.until_points(1).await;
 }
 

@@ -77,7 +77,6 @@ async fn started(scratch: &Scratch, id: u64, args: &[&str]) -> TestNode {
     node
 }
 
-/// Prepares a node whose repository is a bucket.
 fn with_bucket(scratch: &Scratch, bucket: &Bucket) -> TestNode {
     let mut node = TestNode::new(scratch, 1, &["--repository", &bucket.url(), "--archive-interval-ms", "50"]);
     node.env.extend(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "test".to_owned())));

@@ -17,7 +17,6 @@ fn names(arg: &Arg) -> Vec<String> {
     long.map(|l| format!("--{l}")).chain(short.map(|s| format!("-{s}"))).chain(place).collect()
 }
 
-/// Whether every command has this argument.
 fn is_everywhere(arg: &Arg) -> bool {
     arg.is_global_set() || arg.get_id() == "help" || arg.get_id() == "version"
 }

@@ -80,7 +80,6 @@ const COMMANDS: [(&str, &str); 43] = [
     ("cert renew", "somebody --dir {certs}"),
 ];
 
-/// The requests for documents over HTTP.
 const REQUESTS: [(&str, &str); 6] = [
     ("GET", "/v1/cluster"),
     ("GET", "/v1/events?since=1h"),

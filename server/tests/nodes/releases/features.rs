@@ -11,10 +11,9 @@ use crate::etcd;
 use crate::support::web::{get, http, request, secure};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, succeed};
 
-/// The console shows a caller only after its next look at the metrics.
+/// The console shows a caller only after it next polls the metrics.
 const CALLER: &str = "GET /v1/cluster.members[].callers.127.0.0.1.requests";
 
-/// The fields and metrics that a test has seen.
 #[derive(Default)]
 struct Seen(BTreeSet<String>);
 
@@ -161,7 +160,6 @@ async fn zones_spares_and_bounded_loss_keep_their_fields_and_metrics() {
     super::check("members.txt", &seen.0);
 }
 
-/// Commands that manage users, and their arguments.
 const USER_COMMANDS: [(&str, &str); 7] = [
     ("user create", "ada --role read-write --prefix ada/"),
     ("user quota", "ada --requests 500 --bytes 10MiB --in-flight 32"),

@@ -88,14 +88,12 @@ async fn a_rolling_upgrade_from_3da5262_loses_nothing_and_can_be_undone_before_i
     cluster.settled().await;
 }
 
-/// Moves the primary to a node.
 async fn lead(cluster: &Cluster, primary: u64) {
     if cluster.whole().await.node_id != primary {
         cluster.client().switch_over(primary).await.unwrap();
     }
 }
 
-/// The ID of a lease of etcd.
 const LEASE: i64 = 7;
 
 /// Moves the primary to a node, and writes a key with the lease through the etcd port of the next one, which forwards it.

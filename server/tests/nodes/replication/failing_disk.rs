@@ -320,7 +320,7 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
     panic!("no failover has the cause disk_stuck: {:#}", crate::commands::causes::failovers(&cluster));
 }
 
-/// Otherwise, a client that reads the key and then decides would write again.
+/// If the read did not wait, a client that reads the key and then decides would write again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices on Linux"]
 async fn a_read_after_an_unknown_outcome_waits_for_the_write() {

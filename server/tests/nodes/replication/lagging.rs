@@ -10,7 +10,7 @@ use crate::support::{
 use mainstay_client::{Client, Write};
 
 const ASYNC: [&str; 4] = ["--loss", "auto", "--max-lag", "20s"];
-/// Bytes per second.
+/// The rate of a slow network, in bytes per second.
 const RATE: u32 = 200_000;
 
 /// Three nodes that reach each other through proxies.
@@ -48,7 +48,7 @@ impl Distant {
         lead
     }
 
-    /// Makes sure that the lines deliver nothing more for a process that has ended.
+    /// Makes sure that the proxies deliver nothing more for a process that has ended.
     async fn cut(&self) {
         self.set(Fault::Reset);
         for line in &self.lines {

@@ -31,7 +31,6 @@ impl Divided {
         client.connect().unwrap()
     }
 
-    /// Kills the primary and starts the replicas.
     fn fail_over(&mut self) {
         self.cluster.node(self.primary).kill();
         self.cluster.nodes.iter_mut().filter(|n| n.id != self.primary).for_each(|n| n.start());

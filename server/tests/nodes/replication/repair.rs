@@ -19,11 +19,10 @@ use mainstay_engine::fs::os::OsFs;
 use mainstay_engine::inspect::TableView;
 use serde_json::Value;
 
-/// A table with a flipped byte.
 struct DamagedTable {
     id: String,
     path: PathBuf,
-    /// The damaged block.
+    /// The offset of the damaged block.
     offset: u64,
     /// A key in the damaged block, and one in an intact block.
     inside: String,
@@ -39,7 +38,6 @@ fn flip(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
 }
 
-/// The names of a node's tables.
 fn tables(data: &Path) -> Vec<String> {
     let names = std::fs::read_dir(data.join("tables")).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.filter(|n| n.ends_with(".table")).collect();
@@ -114,7 +112,7 @@ fn until_status(endpoint: &str, damaged: u64) -> Value {
     }
 }
 
-/// Asserts that reading the damaged block fails and names the place, and that other reads succeed.
+/// Asserts that reading the damaged block fails and names its file and offset, and that other reads succeed.
 fn check_damage_is_found(endpoint: &str, h: &DamagedTable, stale: &[&str]) {
     let get = |key: &str| mainstay(&[&["get", key, "--endpoints", endpoint], stale].concat());
     let place = format!("{} at offset {}", h.path.display(), h.offset);
@@ -184,7 +182,6 @@ fn a_damaged_table_is_repaired_from_the_repository() {
     repair_from_the_repository(&scratch, &path, &records);
 }
 
-/// The same with the full package index.
 #[test]
 #[ignore = "needs the package index"]
 fn a_damaged_table_of_the_package_index_is_repaired_from_the_repository() {

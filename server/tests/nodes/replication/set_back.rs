@@ -15,7 +15,7 @@ fn disk_image(node: &mut TestNode) -> PathBuf {
     copy
 }
 
-/// Kills the node, and sets its data back. The lock files keep their inodes, as in a snapshot of a whole disk.
+/// Kills the node, and rolls its data back. The lock files keep their inodes, as in a snapshot of a whole disk.
 fn set_back(node: &mut TestNode, image: &Path) {
     node.kill();
     let mut clear = Command::new("find");

@@ -41,7 +41,6 @@ impl Place {
         self.client(Some(&self.admin.create_token(name).await.unwrap().token))
     }
 
-    /// Runs a command as the administrator.
     fn run(&self, args: &[&str]) -> String {
         let certificate = self.certs.join("admin.crt").display().to_string();
         succeed(&[args, &["--endpoints", &self.node.client, "--tls-cert", &certificate]].concat())
@@ -64,7 +63,7 @@ fn http(place: &Place, path: &str, token: Option<&str>) -> u16 {
     http_as(place, path, token, None)
 }
 
-/// Does the same with a certificate.
+/// Sends a request to the HTTP port, with the certificate of `user` if given. Returns the status code.
 fn http_as(place: &Place, path: &str, token: Option<&str>, user: Option<&str>) -> u16 {
     let token = token.map(|token| format!("authorization: Bearer {token}"));
     let headers: Vec<_> = token.as_deref().into_iter().chain(["host: node"]).collect();

@@ -8,7 +8,6 @@ use crate::support::{BINARY, Scratch, TestNode, check_refusal, mainstay, succeed
 const PAGE: &str = "Refused\x1b[2J\u{9b}1m\u{202e}\r\nforged <img src=x> ![a](b)";
 const CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "nobody"), ("AWS_SECRET_ACCESS_KEY", "not-a-key")];
 
-/// Returns everything that a command prints.
 fn printed(args: &[&str]) -> String {
     let out = Command::new(BINARY).args(args).envs(CREDENTIALS).output().unwrap();
     String::from_utf8([out.stdout, out.stderr].concat()).unwrap()

@@ -36,7 +36,6 @@ impl Place {
         Client::builder().endpoints(self.cluster.endpoints()).tls(tls).token(token).timeout(Duration::from_secs(60))
     }
 
-    /// Runs a command as the administrator.
     fn run<T>(&self, words: &str, run: impl Fn(&[&str]) -> T) -> T {
         let certificate = self.scratch.join("certs/admin.crt").display().to_string();
         let endpoints = self.cluster.endpoint_list();

@@ -10,12 +10,11 @@ use crate::node::NodeRole;
 use crate::shell::{CommandOutput, Status};
 use crate::until;
 
-/// Maximum time until the effect of a command can be seen.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A key that has an earlier value before the history is dropped.
 const OVERWRITTEN: &str = "probe-history";
 
-/// What was the case before a command.
+/// The state of a cluster before a command.
 pub(crate) struct ClusterFacts {
     pub(crate) status: Status,
     has_bases: bool,
@@ -25,7 +24,7 @@ pub(crate) struct ClusterFacts {
 }
 
 impl ClusterFacts {
-    /// Also creates what the command has to remove.
+    /// Records the state before the command `words`, and creates what that command has to remove.
     pub(crate) async fn command(cluster: &mut Cluster, words: &[&str]) -> anyhow::Result<Self> {
         let is_overwritten = words.starts_with(&["cluster", "drop-history"]) && cluster.has_only_dead_nodes() && {
             let client = cluster.client(NodeRole::Member)?;

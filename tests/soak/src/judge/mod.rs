@@ -24,7 +24,6 @@ pub(crate) use trials::{try_archive, try_failover, try_restore};
 /// Maximum time until linked clusters and watches have caught up with a healthy cluster.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A broken promise.
 #[derive(Debug, thiserror::Error)]
 #[error("{kind}: {what}")]
 pub(crate) struct Violation {

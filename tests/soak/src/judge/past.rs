@@ -15,7 +15,6 @@ use crate::node::NodeRole;
 use crate::shell::CommandOutput;
 use crate::until;
 
-/// Maximum time until a restored node answers reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A moment that the repository has promised to keep.
@@ -101,7 +100,7 @@ impl Cluster {
         Ok(Some(output).filter(CommandOutput::has_succeeded))
     }
 
-    /// Checks that the nodes of a side, which were restored to a mark and have taken no write since, serve its keys.
+    /// Checks that the nodes with the role `side`, restored to `mark` and not written to since, serve its keys.
     pub(crate) async fn check_restored(&self, side: NodeRole, mark: &RestorableMoment) -> anyhow::Result<()> {
         let mut read = Err(String::new());
         until(READ_TIMEOUT, async || {

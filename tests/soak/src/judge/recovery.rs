@@ -224,7 +224,7 @@ async fn start_with(cluster: &mut Cluster, id: u32, flags: &str) -> anyhow::Resu
     cluster.start_node(id, flags, None).map(drop)
 }
 
-/// Returns the error of a command that has failed.
+/// Takes an advised step. Returns the error output if its command fails.
 async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String> {
     let cluster = &mut world.clusters[at];
     match step {

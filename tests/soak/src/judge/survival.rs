@@ -86,7 +86,7 @@ pub(crate) async fn try_survival(cluster: &mut Cluster, part: &str) -> anyhow::R
     cluster.node(victim)?.kill().await;
     cluster.network.drop_connections(victim);
     cluster.failed_at = Instant::now();
-    // The load alone could fill a narrow line.
+    // The load alone could saturate a slow network.
     let has_load = cluster.load.set_steady(false).await;
     let said = format!("`status` has exited with 0 and said: {}", status.sentences());
     if !cluster.works(NodeRole::Member, FAILOVER_TIMEOUT).await? {

@@ -16,9 +16,9 @@ use crate::until;
 
 /// Time in which `status` must notice a failed node.
 const NODE_DETECTION: Duration = Duration::from_secs(3);
-/// The same for a repository that has lost objects, if it is checked every few seconds.
+/// Time in which `status` must notice that a repository has lost objects, if it is checked every few seconds.
 const REPOSITORY_DETECTION: Duration = Duration::from_secs(20);
-/// The same for another cluster that continues the same data.
+/// Time in which `status` must notice another cluster that continues the same data.
 const RIVAL_DETECTION: Duration = Duration::from_secs(70);
 /// Maximum time until a cluster works after a failure that it survives.
 pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -110,7 +110,7 @@ impl ProtocolClients {
         if answer["succeeded"] == true { Outcome::acked("committed", 0) } else { Outcome::Unknown }
     }
 
-    /// Returns null if there is no answer.
+    /// Posts `body` to the etcd gateway of any member. Returns null if there is no response.
     async fn etcd_call(&self, path: &str, token: Option<String>, body: &Value) -> Value {
         let request = self.request(self.any_member(), Method::POST, ETCD_PORT, path).body(body.to_string());
         let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);

@@ -24,7 +24,6 @@ pub(crate) const PREFIX: &str = "k/";
 pub(crate) const COUNTER: &str = "k/counter";
 /// The prefix of the keys that all clusters try to create, a new one each second.
 pub(crate) const SHARED: &str = "k/shared/";
-/// Number of clients.
 const CLIENTS: usize = 3;
 /// Pause of a client between two operations of a steady load.
 const PAUSE: Duration = Duration::from_millis(80);
@@ -33,10 +32,8 @@ const BURST_TIMEOUT: Duration = Duration::from_secs(4);
 /// A register is used for this many operations of any kind. Short histories are quick to check.
 const REGISTER_LIFE: u64 = 100;
 
-/// Keys and their values.
 pub(crate) type Data = BTreeMap<String, String>;
 
-/// The load of a cluster.
 pub(crate) struct Load {
     clients: Arc<Clients>,
     steady: JoinSet<()>,
@@ -283,7 +280,7 @@ pub(crate) async fn scan(client: &Client) -> mainstay_client::Result<(Data, u64)
     scan_at(client, 0).await
 }
 
-/// The same as of an LSN, where 0 means now.
+/// Reads all keys of the load as of `at_lsn`, where 0 means now. Returns them with the LSN of the read.
 pub(crate) async fn scan_at(client: &Client, at_lsn: u64) -> mainstay_client::Result<(Data, u64)> {
     let scan = Scan::prefix(PREFIX).read(ReadOptions { at_lsn, ..ReadOptions::default() });
     let (mut entries, mut data) = (client.scan(scan).await?, Data::new());

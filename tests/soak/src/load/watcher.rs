@@ -16,7 +16,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// The keys as a watch has rebuilt them, and when it began.
 type View = Arc<Mutex<Option<(Data, Instant)>>>;
 
-/// The watch of a cluster.
 pub(crate) struct Watcher {
     view: View,
     _task: AbortOnDropHandle<()>,

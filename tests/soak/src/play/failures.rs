@@ -1,4 +1,4 @@
-//! Failures of processes, lines and disks, and their end.
+//! Failures of processes, networks and disks, and their end.
 
 use std::time::Duration;
 

@@ -22,7 +22,6 @@ use crate::story::{Line, Story};
 use crate::{Binaries, judge, load};
 pub(crate) use successors::Takeover;
 
-/// Maximum time of the step `settle`.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time that a step waits for a primary that it names.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -40,7 +39,7 @@ pub(crate) struct World {
     pub(crate) background: JoinSet<anyhow::Result<()>>,
     /// The story says that its commands succeed.
     expects_success: bool,
-    /// The lines between clusters. The site of a cluster is its index.
+    /// The network between clusters. The site of a cluster is its index.
     between: Network,
     cuts: Vec<SiteCut>,
     binaries: Arc<Binaries>,
@@ -50,11 +49,10 @@ pub(crate) struct World {
     trace: String,
 }
 
-/// A played story.
 pub(crate) struct StoryResult {
     /// For each line, whether it has had an effect. A step has none if its target does not exist, or if no data would be left.
     pub(crate) happened: Vec<bool>,
-    /// A [`judge::Broken`] promise, or why the story could not be played.
+    /// A [`judge::Violation`], or why the story could not be played.
     pub(crate) result: anyhow::Result<()>,
     /// Each step with its time, and the logs of the nodes.
     pub(crate) trace: String,

@@ -28,7 +28,6 @@ pub(crate) struct Takeover {
     pub(crate) is_from_copy: bool,
 }
 
-/// A node with restored data.
 pub(crate) struct RestoredNode {
     pub(crate) id: u32,
     /// The flags of the printed command.

@@ -49,7 +49,6 @@ struct Call {
     result: Result<TxnResponse, Status>,
 }
 
-/// What the clients and watchers of a test share.
 struct Load {
     nodes: Vec<Channel>,
     seen: AtomicI64,

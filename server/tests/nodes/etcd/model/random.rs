@@ -14,7 +14,6 @@ pub(super) const NAME_KEY: &str = "key/name";
 pub(super) const LEASE: i64 = 7;
 const KEYS: u64 = 8;
 
-/// Creates one transaction.
 pub(super) struct TxnGenerator<'a> {
     pub rng: &'a SeededRng,
     /// A recent revision, so that comparisons with revisions go both ways.
