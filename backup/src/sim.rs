@@ -1,6 +1,6 @@
 //! Switches for the models of this crate. They apply to one thread, and exist only in tests.
 
-/// A rule that a model can leave out, to show that it would notice.
+/// A rule that a model can omit, to show that its checks detect the omission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OmittedRule {
     ReadAfterFence,

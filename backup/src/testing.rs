@@ -110,7 +110,7 @@ impl History {
         self
     }
 
-    /// As [`History::epoch`], but with records that differ from those of `epoch`.
+    /// Adds `n` records of epoch `e`, which differ from those that [`History::epoch`] adds.
     pub(crate) fn fork(mut self, e: u64, n: u64) -> Self {
         for _ in 0..n {
             self.put(e, "b");
@@ -126,7 +126,6 @@ impl History {
         chain == record.position().chain
     }
 
-    /// Lets time pass before the next record.
     pub(crate) fn pause(mut self, by: Duration) -> Self {
         self.pause_us += by.as_micros() as u64;
         self
@@ -310,7 +309,6 @@ pub(crate) struct FaultStore {
     faults: Mutex<Faults>,
     /// Number of listings with [`Faults::racing_list`].
     races: AtomicUsize,
-    /// When each object was written.
     written: Arc<Mutex<BTreeMap<ObjectPath, Duration>>>,
     /// How far the store's clock was advanced. It starts one second after 1970.
     clock: Mutex<Duration>,
@@ -348,7 +346,6 @@ impl FaultStore {
         self.is_mounted.store(mounted, Ordering::Relaxed);
     }
 
-    /// Advances the clock of the store.
     pub(crate) fn advance(&self, by: Duration) {
         *self.clock.lock().unwrap() += by;
     }
@@ -557,7 +554,7 @@ pub(crate) fn repository(store: &Arc<FaultStore>) -> Repository {
     repository_with(store, Env::real())
 }
 
-/// As [`repository`], with the files and the clock of `env`.
+/// Returns a repository in `store` that retries without waiting, and uses the files and the clock of `env`.
 pub(crate) fn repository_with(store: &Arc<FaultStore>, env: Env) -> Repository {
     let policy = RetryPolicy {
         retries: store.retries.load(Ordering::Relaxed),
@@ -568,7 +565,6 @@ pub(crate) fn repository_with(store: &Arc<FaultStore>, env: Env) -> Repository {
     Repository::in_store(Arc::clone(store) as Arc<dyn ObjectStore>, "memory://test", env, policy, key)
 }
 
-/// Returns the catalog with all log objects.
 pub(crate) async fn whole_catalog(store: &Arc<FaultStore>) -> Catalog {
     let repository = repository(store);
     let mut catalog = Catalog::load(&repository).await.unwrap();

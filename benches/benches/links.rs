@@ -19,7 +19,6 @@ const VALUE_BYTES: usize = 100;
 /// The load under which the lag is measured.
 const PUTS_PER_MS: u64 = 10;
 
-/// A cluster and its client.
 struct Region {
     nodes: Nodes,
     client: Client,

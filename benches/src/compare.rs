@@ -17,7 +17,6 @@ use crate::peers::{Etcd, Redis, Store};
 use crate::usage::Usage;
 use crate::{Nodes, figure};
 
-/// Length of a turn.
 const TURN: Duration = Duration::from_secs(1);
 /// Number of separate clients.
 const CLIENTS: usize = 64;
@@ -55,7 +54,6 @@ pub struct Comparison {
     pub json: Option<PathBuf>,
 }
 
-/// A client of any system.
 #[derive(Clone)]
 enum Any {
     Mainstay(Client),

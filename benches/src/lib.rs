@@ -292,7 +292,7 @@ pub fn figure(
     save_figure(file, workload, system, value, unit, ratio)
 }
 
-/// The same without printing it.
+/// Appends a result to `file` as one line of JSON, without printing it.
 fn save_figure(
     file: Option<&Path>,
     workload: &str,

@@ -19,7 +19,6 @@ use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, Time
 
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The format versions in a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Versions {
     identity: u32,
@@ -31,7 +30,6 @@ struct Versions {
     cut_tail: Option<u8>,
 }
 
-/// The expected result of opening a fixture.
 enum Then {
     Opens,
     /// Rejected because of a file with this extension and format version.
@@ -91,7 +89,7 @@ fn fill(dir: &Path) {
     store.close().unwrap();
 }
 
-/// The same, plus two truncated records.
+/// Creates a store as `fill` does, then appends two records and truncates them.
 fn fill_cutting(dir: &Path) {
     fill(dir);
     let store = Store::open_embedded(Env::real(), dir, &Options::tiny()).unwrap();

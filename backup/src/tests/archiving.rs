@@ -363,7 +363,7 @@ async fn a_timeline_that_starts_in_the_middle_of_a_log_is_archived_from_its_star
     let writer = WriterId { timeline: t2, ..primary(2) };
     let mut r = archiver(&store, &log, writer, history.end().lsn, options(300));
     assert!(matches!(r.archiver.step().await.unwrap(), StepResult::Archived(h) if h.name.first == Lsn(1 << 32)));
-    // A new archiver continues at the same place.
+    // A new archiver continues at the same position.
     let mut r = archiver(&store, &log, writer, history.end().lsn, options(300));
     drain(&mut r.archiver).await.unwrap();
     let catalog = whole_catalog(&store).await;
@@ -498,7 +498,7 @@ async fn a_large_archive_is_never_listed_as_a_whole() {
     assert_eq!(names(&store, "wal").await.len(), 3000);
     let cost = |store: &FaultStore| store.listed.swap(0, Ordering::Relaxed);
     cost(&store);
-    // A replica knows the end from its last look.
+    // A replica knows the end from its last poll.
     let end = archived_lsn(&repository(&store), CLUSTER, T1, Lsn(2990)).await.unwrap();
     assert_eq!(end, Some(Lsn(3000)));
     assert!(cost(&store) < 20);

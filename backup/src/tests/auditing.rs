@@ -25,7 +25,7 @@ async fn audited(repository: &Repository, released: u64) -> (Auditor, History) {
     (auditor, history)
 }
 
-/// The number of repairs, and the damage.
+/// Returns the number of repairs, and the damage.
 fn findings(audit: &AuditResult) -> (usize, Option<String>) {
     (audit.repaired.len(), audit.damage.as_ref().map(|damage| damage.what.clone()))
 }

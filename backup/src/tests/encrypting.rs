@@ -16,7 +16,7 @@ use crate::upkeep::verify::verify;
 use crate::upload::base::create_base;
 
 const SECRET_KEY: &str = "credit-card";
-/// Nothing in it repeats, so that compression leaves it as it is.
+/// A value without repetitions, so that compression leaves it as it is.
 const SECRET_VALUE: &str = "5105 9371 0428 6652 7713";
 
 fn new_key() -> Key {

@@ -28,7 +28,7 @@ pub(super) const DELAY: Duration = Duration::from_millis(30);
 /// Bytes per second of one connection.
 const RATE: f64 = 20e6;
 
-/// Clones share everything.
+/// An object store in memory with the delay and bandwidth of a distant one. Clones share all state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FarStore {
     pub(super) objects: Arc<InMemory>,
@@ -36,14 +36,13 @@ pub(super) struct FarStore {
     pub(super) line: Arc<AtomicU64>,
     /// Reads of this object take ten seconds.
     pub(super) stuck: Arc<Mutex<Option<Path>>>,
-    /// Bytes that were transferred.
     pub(super) bytes: Arc<AtomicU64>,
     /// Number of transfers that are running, and the highest number so far.
     running: Arc<AtomicU64>,
     pub(super) most: Arc<AtomicU64>,
 }
 
-/// Follows the paused time.
+/// A clock that follows the paused time of the runtime.
 #[derive(Debug)]
 struct PausedClock(Instant);
 

@@ -378,7 +378,7 @@ async fn a_failed_sync_of_the_list_of_tables_ends_the_process() {
     node.base.link(&env, dir, &[]).await.unwrap_err();
     assert!(ends.try_recv().unwrap().contains("cannot sync"));
 
-    // The same when the list is removed.
+    // A failed sync is also fatal when the list of remote tables is removed.
     let remote = node.base.link(&env, dir, &[]).await.unwrap();
     fs.fail_next_sync();
     let _fetching = remote.fetch();

@@ -248,7 +248,7 @@ async fn a_long_archive_of_small_objects_becomes_short_while_the_epoch_continues
     pin.release().await;
     assert_eq!(merger.run().await.unwrap(), MergeStats { created: 0, deleted: 1500 });
     assert_eq!(world.log_objects().await.len(), 103);
-    // The unfinished row continues, even if its objects are old.
+    // The unfinished group continues, even if its objects are old.
     world.pass(HOUR * 24 * 10);
     assert_eq!(merger.run().await.unwrap(), MergeStats::default());
     let history = world.history.clone().epoch(1, 450);

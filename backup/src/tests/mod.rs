@@ -72,7 +72,7 @@ fn in_bucket(bucket: &Bucket, path: &str) -> Repository {
     in_bucket_as(bucket, path, AmazonS3Builder::new().with_access_key_id("id").with_secret_access_key("secret"))
 }
 
-/// As [`in_bucket`], with the credentials of `builder`. The bucket is also its metadata service.
+/// Returns a repository like [`in_bucket`], with the credentials of `builder`. The bucket is also its metadata service.
 fn in_bucket_as(bucket: &Bucket, path: &str, builder: AmazonS3Builder) -> Repository {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (url, endpoint) = (format!("s3://bucket/{path}"), bucket.endpoint());
@@ -86,7 +86,6 @@ fn primary(e: u64) -> WriterId {
     WriterId { epoch: Epoch(e), node: e, ..WRITER }
 }
 
-/// An archiver with its watermarks.
 struct TestArchiver {
     archiver: Archiver,
     committed: Watermark,

@@ -43,7 +43,7 @@ async fn upload(repository: &Repository, content: &[u8], replace: bool) -> Resul
         .map(|()| name)
 }
 
-/// This must hold for any server, whether it enforces the condition or not.
+/// Checks that a large object is not overwritten, whether the server enforces the condition or not.
 pub(super) async fn a_large_object_is_not_overwritten(repository: &Repository) {
     let access = repository.access().await.unwrap();
     let name = ObjectName::Probe(crate::repository::new_ulid(repository.env()));

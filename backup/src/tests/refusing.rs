@@ -31,14 +31,14 @@ const DELAY: Duration = Duration::from_millis(10);
 pub(super) enum Call {
     Read,
     List,
-    /// With the size of the object.
+    /// A put, with the size of the object.
     Put(usize),
     Delete,
 }
 
 type Rule = Box<dyn FnMut(Call, &str) -> Option<&'static str> + Send>;
 
-/// Clones share everything.
+/// An object store that fails the requests that a test chooses. Clones share all state.
 #[derive(Clone)]
 pub(super) struct RefusingStore {
     inner: Arc<FaultStore>,

@@ -256,7 +256,7 @@ async fn fill(client: &Client, first: u64, gib: f64) -> anyhow::Result<()> {
     fill_at(client, first, gib, f64::INFINITY).await
 }
 
-/// As [`fill`], with at most `rate` bytes per second.
+/// Writes `gib` of new values in batches, at no more than `rate` bytes per second.
 async fn fill_at(client: &Client, first: u64, gib: f64, rate: f64) -> anyhow::Result<()> {
     const BATCH: u64 = 200;
     let start = tokio::time::Instant::now();

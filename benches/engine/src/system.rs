@@ -8,7 +8,7 @@ use anyhow::Result;
 
 /// An engine that writes nothing for this long has finished its background work.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of such periods to wait for that.
+/// Maximum number of `QUIET_TIME` periods to wait for an engine to stop writing.
 const QUIET_ATTEMPTS: usize = 60;
 const SYNCS: usize = 501;
 
@@ -32,7 +32,7 @@ pub fn written_bytes() -> Option<u64> {
     counter("/proc/self/io", "write_bytes:")
 }
 
-/// As [`written_bytes`], for the calling thread.
+/// Returns what the calling thread has written to files on a disk, counted as in [`written_bytes`].
 pub fn thread_written_bytes() -> Option<u64> {
     counter("/proc/thread-self/io", "write_bytes:")
 }

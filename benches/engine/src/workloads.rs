@@ -49,7 +49,6 @@ struct Run<'a> {
     calls: AtomicU64,
 }
 
-/// The measurements of a workload.
 struct Timed {
     ops: u64,
     time: Duration,

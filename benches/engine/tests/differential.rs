@@ -24,7 +24,6 @@ const STEPS: u64 = 1_000;
 type Key = Vec<u8>;
 type Answer = Vec<(Key, Vec<u8>)>;
 
-/// One operation of a batch.
 enum Op {
     Put(Key, Vec<u8>),
     Delete(Key),

@@ -13,7 +13,7 @@ pub(super) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The numbers of the keys that a restore must have.
 pub(super) struct Expected {
-    /// All below this one.
+    /// The import has written all keys below this number.
     pub(super) imported: u64,
     pub(super) acknowledged: BTreeSet<u64>,
 }

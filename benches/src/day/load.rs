@@ -15,10 +15,10 @@ use crate::peers::Store;
 
 /// Time between two puts of the shared client, and between two of its gets.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// The same for the puts of the light client, and for the plain syncs. The odd length keeps them out of step with the others.
+/// Time between two puts of the light client, and two plain syncs. The odd length keeps them out of step with the rest.
 const LIGHT_INTERVAL: Duration = Duration::from_micros(20_137);
 
-/// What is timed.
+/// The kind of operation that is timed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Put,

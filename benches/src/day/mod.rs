@@ -23,11 +23,9 @@ use data::{Expected, Pairs};
 use load::Load;
 use report::Phase;
 
-/// Number of nodes in a cluster.
 const NODES: usize = 3;
 /// etcd takes part up to this size. It recommends no more than 8 GiB for its file, which is much larger than the data.
 const ETCD_GIB_MAX: f64 = 1.0;
-/// Maximum time of a phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A cluster of three nodes.
@@ -47,7 +45,6 @@ trait System: Sized {
     async fn back_up(&self) -> anyhow::Result<()>;
     /// Prepares the cluster for the return of a node with an empty disk.
     async fn replace(&self, node: usize) -> anyhow::Result<()>;
-    /// Restores into a new directory.
     async fn restore(&self, to: &Path) -> anyhow::Result<()>;
     /// Checks the keys in a restored directory.
     async fn verify(&self, restored: &Path, expected: Expected) -> anyhow::Result<()>;

@@ -19,7 +19,7 @@ const KINDS: [(Kind, &str); 4] =
 pub(super) struct Phase {
     name: &'static str,
     time: Range<Instant>,
-    /// The most that one node has used.
+    /// The most disk space that one node has used.
     disk_gib: f64,
     memory_mib: f64,
 }

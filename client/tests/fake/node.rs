@@ -20,7 +20,6 @@ use tonic::{Code, Request, Response, Status};
 
 type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
-/// The reaction of a fake node to a call.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
     Serve,
@@ -456,7 +455,6 @@ impl Fake {
         *self.script.act.lock().unwrap() = act;
     }
 
-    /// Makes this node the primary.
     pub(crate) fn lead(&self, epoch: u64) {
         self.script.status.send_modify(|s| (s.role, s.epoch) = ("primary".into(), epoch));
     }

@@ -76,7 +76,7 @@ impl SimFs {
         Self::of(Disk::new(seed), None)
     }
 
-    /// The same for a disk that knows when its files were written.
+    /// Creates an empty disk that records when its files were written. `seed` determines all random decisions.
     #[must_use]
     pub fn with_clock(seed: u64, clock: Arc<dyn Clock>) -> Arc<Self> {
         Self::of(Disk::new(seed), Some(clock))
@@ -101,7 +101,7 @@ impl SimFs {
         self.0.disk().crash(true);
     }
 
-    /// As [`SimFs::crash`], but no unsynced change survives.
+    /// Simulates a power failure like [`SimFs::crash`], but no unsynced change survives.
     pub fn crash_losing_unsynced(&self) {
         self.0.disk().crash(false);
     }
@@ -147,7 +147,7 @@ impl SimFs {
         self.0.0.syncs.close()
     }
 
-    /// The same for reads.
+    /// Makes reads wait until the returned value is dropped. The reads must run on other threads.
     #[must_use]
     pub fn stall_reads(&self) -> Stall {
         self.0.0.reads.close()
@@ -245,7 +245,7 @@ impl SimFs {
         self.0.disk().flip(path, offset, bit)
     }
 
-    /// Returns the paths of all files, sorted. This and the next two functions do not count as I/O and work during a
+    /// Returns the paths of all files, sorted. Like `read_all` and `hash`, it does not count as I/O and works during a
     /// power failure.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {

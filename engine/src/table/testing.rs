@@ -9,9 +9,8 @@ use super::{EntryRef, FoundVersion};
 /// What a record did to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StoredOp {
-    /// It wrote this value envelope.
+    /// A put of this value envelope.
     Put(Vec<u8>),
-    /// It deleted the key.
     Delete,
 }
 

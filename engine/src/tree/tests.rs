@@ -35,7 +35,6 @@ pub(super) fn env(seed: u64) -> Env {
     Env { rng: Arc::new(SeededRng::new(seed)), fatal: Arc::new(|why| panic!("fatal: {why}")), ..Env::real() }
 }
 
-/// Creates consecutive records.
 #[derive(Clone, Default)]
 pub(super) struct RecordGenerator(pub(super) Position);
 

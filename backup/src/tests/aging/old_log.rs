@@ -45,7 +45,7 @@ impl EpochLog {
 
 #[derive(Debug)]
 pub(super) struct OldLog {
-    /// In order of their names, which is also that of their times.
+    /// The epochs in order of their names, which is also the order of their times.
     pub(super) epochs: Vec<EpochLog>,
     /// Time between two records.
     step_us: u64,

@@ -69,13 +69,13 @@ impl OldRepository {
         this
     }
 
-    /// Makes it a second repository, which has no owners.
+    /// Turns the repository into a copy, which has no owners.
     pub(super) fn into_copy(self) -> Self {
         self.bucket.edit(|objects| objects.retain(|name, _| !name.starts_with(&format!("{PREFIX}owner/"))));
         self
     }
 
-    /// Opens it as a new process does.
+    /// Opens the repository as a new process does.
     pub(super) fn open(&self) -> Repository {
         in_bucket(&self.bucket, PREFIX.trim_end_matches('/'))
     }

@@ -16,7 +16,7 @@ use crate::testing::{CLUSTER, T1, epoch_doc};
 use crate::upkeep::prune::prune;
 use crate::{Error, Target, coverage, plan, verify, verify_latest};
 
-/// It has three timelines.
+/// A history with three timelines.
 const SPARSE: HistorySize = HistorySize { days: 70, seconds_per_object: 600, tables: 10 };
 
 fn base_names(old: &OldRepository) -> Vec<String> {

@@ -21,7 +21,7 @@ struct Site {
     bucket: Bucket,
 }
 
-/// A run of the program, with its own way to the bucket.
+/// A run of the program, with its own port of the bucket.
 struct Run {
     db: Db,
     backups: Backups,
@@ -55,12 +55,12 @@ impl Site {
         keys
     }
 
-    /// Makes all objects so much older that the owner is silent, and its pins have expired.
+    /// Ages all objects until the owner counts as silent and its pins have expired.
     fn let_time_pass(&self) {
         self.bucket.edit(|objects| objects.values_mut().for_each(|object| object.written -= Duration::from_secs(240)));
     }
 
-    /// Opening fails with this text, and changes neither the bucket nor the keys of the directory.
+    /// Asserts that opening fails with this text, and changes neither the bucket nor the keys of the directory.
     fn is_refused(&self, name: &str, says: &str) {
         let before = (self.bucket.names(""), keys(&Db::open(self.place.join(name)).unwrap()));
         let error = self.open(name, false).err().unwrap().to_string();

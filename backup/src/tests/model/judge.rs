@@ -9,7 +9,7 @@ use crate::{RestorePlan, Target};
 
 #[derive(Debug, Default)]
 pub(super) struct ExpectedRestore {
-    /// The records at which it may end. If there are none, it must fail.
+    /// The records at which the restore may end. If there are none, it must fail.
     pub(super) right: Vec<Position>,
     pub(super) must_succeed: bool,
     pub(super) must_warn: bool,

@@ -30,7 +30,7 @@ const START: i64 = 20_000 * DAY;
 
 pub(super) const KEYS: [&str; 6] = ["a", "a/1", "a/2", "a/3", "b/1", "b/2"];
 const RANGES: [(&str, &str); 5] = [("a/", "a0"), ("a", "b"), ("a/2", "b/2"), ("b/", "b0"), ("", "")];
-/// The last two differ only after the part that a namesake keeps.
+/// Names of restore points. The last two differ only after the part that a namesake keeps.
 pub(super) const POINTS: [&str; 3] =
     ["deploy", "before-the-migration-of-the-schema-1", "before-the-migration-of-the-schema-2"];
 
@@ -52,9 +52,9 @@ pub(super) struct Moment {
     /// The true time of its commit.
     pub(super) true_us: i64,
     pub(super) data: Data,
-    /// The keys that existed before it, and that its range deletes contain.
+    /// The keys that existed before this record, and that its range deletes contain.
     pub(super) removed: Vec<String>,
-    /// The same for its deletes of single keys.
+    /// The keys that existed before this record, and that it deletes individually.
     pub(super) deleted: BTreeSet<String>,
 }
 
@@ -75,10 +75,9 @@ pub(super) struct ModelTimeline {
     log: History,
 }
 
-/// The running cluster.
 struct Cluster {
     line: usize,
-    /// By how much its time and the clock of its machine are ahead.
+    /// How far the cluster's time is ahead. `clock_us` is how far the clock of its machine is ahead.
     time_us: i64,
     clock_us: i64,
     tree: Tree,
@@ -95,7 +94,7 @@ pub(super) struct World {
     pub(super) lines: Vec<ModelTimeline>,
     /// The first repository and its copy.
     pub(super) stores: [Arc<FaultStore>; 2],
-    /// All that each name has stood for, oldest first.
+    /// The restore points that each name has stood for, oldest first.
     pub(super) points: BTreeMap<&'static str, Vec<Point>>,
     /// What the names stood for when they were last copied.
     pub(super) copied_points: BTreeMap<&'static str, Point>,
@@ -317,7 +316,7 @@ impl World {
         self.archive().await;
     }
 
-    /// Merges a row of small objects, and perhaps deletes them later.
+    /// Merges a group of small objects, and perhaps deletes them later.
     async fn merge(&mut self) {
         for _ in 0..10 {
             self.write();

@@ -39,7 +39,7 @@ const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 100 } else { 20 };
 const STEPS: usize = 40;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Says which promise is broken.
+/// The result of a check. The error says which guarantee is violated.
 type Checked<T = ()> = std::result::Result<T, String>;
 
 struct Run {
@@ -58,7 +58,7 @@ impl Drop for Run {
 
 struct World {
     network: Network,
-    /// Reads the repository in no time.
+    /// A repository that reads the store without delay.
     direct: Repository,
     ledger: Arc<Mutex<Ledger>>,
     disks: Vec<Disk>,

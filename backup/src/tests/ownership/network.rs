@@ -1,4 +1,4 @@
-//! The way from a writer to the store, in simulated time. Requests are late, fail, lose their answers, and outlive their sender.
+//! The simulated network from a writer to the store. Requests are late, fail, lose responses, and outlive their sender.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -29,7 +29,6 @@ use crate::repository::{Repository, create_document, new_ulid};
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
 use crate::upload::archive::{Archiver, ArchiverOptions};
 
-/// A data directory.
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) log: Arc<MemoryLog>,
@@ -38,7 +37,7 @@ pub(super) struct Disk {
     pub(super) decision: OperatorDecision,
 }
 
-/// What has really happened.
+/// The true history of a run, against which the checks compare the repository.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// The writes of clients that were confirmed as archived, with their timelines.

@@ -31,7 +31,7 @@ use world::{World, restored_keys};
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
 const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 40 } else { 15 };
 
-/// Says which promise is broken.
+/// The result of a check. The error says which guarantee is violated.
 type Checked<T = ()> = Result<T, String>;
 
 /// Numbers of the restores that had all writes, and of those that failed because the log had lost its end.

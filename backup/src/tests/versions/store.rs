@@ -37,7 +37,6 @@ pub(super) struct Copy {
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// The current objects.
     pub(super) current: Arc<FaultStore>,
     pub(super) clock: Arc<SimClock>,
     /// The versions of each name, oldest first. `contents` has their bytes.

@@ -195,7 +195,7 @@ impl World {
         create_base(&self.open(), &source, &self.writer(), |_, _| ()).await.unwrap();
     }
 
-    /// Merges a row of small objects, and perhaps deletes them two days later.
+    /// Merges a group of small objects, and perhaps deletes them two days later.
     async fn merge(&mut self) {
         for _ in 0..10 {
             self.write();

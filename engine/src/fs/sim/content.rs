@@ -27,7 +27,7 @@ pub(super) struct FileContent {
     pending: Vec<Change>,
     /// Whether each sector of `current` uses space on the disk. Holes do not.
     allocated: Vec<bool>,
-    /// Number of those that do. Each write to a disk with a capacity needs it.
+    /// Number of allocated sectors. Each write to a disk with a capacity needs this count.
     sectors: u64,
 }
 

@@ -48,7 +48,7 @@ pub(super) struct Disk {
     short_reads: bool,
     direct: bool,
     interruptions: bool,
-    /// See `SimFs::set_open_files_max`.
+    /// Maximum number of open files, including locks and directories.
     open_files_max: u64,
     read_bytes: u64,
     written_bytes: u64,
@@ -119,7 +119,7 @@ impl Disk {
         }
     }
 
-    /// As [`Disk::call`], for a call that has no effect when it fails.
+    /// Counts and runs a call like [`Disk::call`], but the call has no effect when it fails.
     pub(super) fn call_whole<T>(
         &mut self,
         call: impl Into<Call>,
@@ -137,7 +137,6 @@ impl Disk {
         self.open_files_max = max;
     }
 
-    /// Fails if no more files may be opened.
     fn check_open_files(&self) -> io::Result<()> {
         let refused = self.open_files_max < u64::MAX && self.open_files() >= self.open_files_max;
         if refused { Err(too_many_files()) } else { Ok(()) }
@@ -413,7 +412,6 @@ impl Disk {
         self.end_process();
     }
 
-    /// Replaces the disk with an empty one and ends the process.
     pub(super) fn wipe(&mut self) {
         self.names = DirectoryTree::new();
         self.files.clear();

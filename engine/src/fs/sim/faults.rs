@@ -62,7 +62,6 @@ pub fn is_simulated_crash(e: &io::Error) -> bool {
     e.get_ref().is_some_and(|inner| inner.is::<SimError>())
 }
 
-/// A call to decide about.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     class: OpClass,

@@ -13,7 +13,6 @@ use super::dice::CrashOutcome;
 /// Number of a file or directory. Never reused.
 pub(super) type Ino = u64;
 
-/// The root directory.
 pub(super) const ROOT: Ino = 0;
 
 #[derive(Clone, Debug, Default, Hash)]
@@ -37,7 +36,6 @@ struct Edit {
 #[derive(Clone, Debug, Hash)]
 struct Op(Vec<Edit>);
 
-/// All directories and their names.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct DirectoryTree {
     dirs: BTreeMap<Ino, Dir>,
@@ -84,7 +82,6 @@ impl DirectoryTree {
         Ok(self.dir(dir)?.current.keys().cloned().collect())
     }
 
-    /// Returns a new number.
     pub(super) fn new_ino(&mut self) -> Ino {
         let ino = self.next;
         self.next += 1;
@@ -114,7 +111,6 @@ impl DirectoryTree {
         self.apply(vec![edit(dir, name, Some(ino))]);
     }
 
-    /// Removes a name.
     pub(super) fn unset(&mut self, dir: Ino, name: String) {
         self.apply(vec![edit(dir, name, None)]);
     }

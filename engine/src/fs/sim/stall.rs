@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-/// What all calls of one kind pass, without holding the lock of the disk.
+/// Blocks all calls of one kind during a stall. They wait without holding the lock of the disk.
 #[derive(Debug, Default)]
 pub(super) struct StallGate {
     counts: Mutex<Counts>,
@@ -11,7 +11,6 @@ pub(super) struct StallGate {
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// Number of existing [`Stall`]s.
     stalls: u32,
     /// Number of calls that wait.
     waiting: u32,

@@ -17,7 +17,6 @@ struct World {
     env: Env,
     fatal: SimFatal,
     options: Options,
-    /// The bodies of all records.
     all: Vec<Vec<u8>>,
     durable: Lsn,
     base: Position,
@@ -536,7 +535,7 @@ fn a_reader_of_a_reused_segment_learns_that_the_log_was_released() {
     assert!(matches!(log.position_at(Lsn(3)), Err(Error::LogGone { .. })));
 }
 
-/// The same at the worst moment: the reader has found its segment, which is reused before it is read.
+/// The reader has found its segment, which is then reused before the read.
 #[test]
 fn a_segment_reused_during_a_read_is_not_reported_as_damaged() {
     let dir = tempfile::tempdir().unwrap();

@@ -24,7 +24,6 @@ impl Iterator for MemtableCursor {
     }
 }
 
-/// The expected content of a memtable.
 #[derive(Default)]
 struct Model {
     entries: BTreeMap<(Vec<u8>, Reverse<Lsn>), StoredOp>,
