@@ -25,7 +25,6 @@ const COLD_VALUE_BYTES: u64 = 1_000;
 /// A history window that no test outlasts.
 const FOREVER: u64 = u64::MAX / 2;
 
-/// What the tree has done.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     /// Bytes of tables that flushes and compactions have written.
@@ -72,7 +71,7 @@ impl Bench {
         Self { rng: SeededRng::new(seed), ..bench }
     }
 
-    /// Each record is a microsecond after the one before.
+    /// Applies a batch as one record, a microsecond after the previous record.
     fn write(&mut self, fill: impl FnOnce(&mut Batch)) {
         let (mut batch, last) = (Batch::new(), self.tree.applied());
         fill(&mut batch);
@@ -85,7 +84,7 @@ impl Bench {
         }
     }
 
-    /// The value cannot be compressed.
+    /// Puts a value that cannot be compressed.
     fn put(&mut self, key: &str, value_bytes: u64) {
         let value: Vec<u8> = (0..value_bytes / 8).flat_map(|_| self.rng.next_u64().to_le_bytes()).collect();
         self.write(|batch| _ = batch.put(key.as_bytes(), &value).unwrap());

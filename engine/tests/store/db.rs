@@ -44,7 +44,7 @@ type Pairs = Vec<(Key, Vec<u8>)>;
 #[derive(Clone, Debug)]
 enum Change {
     Put(Key, Vec<u8>),
-    /// With whole seconds to live.
+    /// A put with a time to live in whole seconds.
     PutWithTtl(Key, Vec<u8>, u64),
     Delete(Key),
     DeletePrefix(Key),
@@ -54,11 +54,11 @@ enum Change {
 enum Step {
     One(Change, Durability),
     Batch(Vec<Change>, Durability),
-    /// With whether it succeeds.
+    /// A transaction. The flag says whether it succeeds.
     Transaction(Vec<Change>, bool, Durability),
-    /// With whether it expects the right value.
+    /// A compare-and-swap. The flag says whether it expects the right value.
     Swap(Key, bool, Option<Vec<u8>>),
-    /// The bits say from which end each entry is taken.
+    /// A range scan. The bits of the number say from which end each entry is taken.
     Range(Bound<Key>, Bound<Key>, u64),
     Past(prop::sample::Index),
     NextSecond,

@@ -134,8 +134,7 @@ fn every_durability_level_keeps_its_promise() {
     }
 }
 
-/// Threads that write with different durability: each sees its own writes at once, and all writes are there at the
-/// end.
+/// Each thread sees its own writes at once, and all writes are there at the end.
 #[test]
 fn writers_with_different_durability_share_one_order() {
     let fs = SimFs::new(1);

@@ -63,7 +63,6 @@ fn options() -> Options {
     Options { segment_bytes: 12 << 10, manifest_bytes: 1 << 10, ..Options::tiny() }
 }
 
-/// The file name of the current manifest.
 fn manifest(world: &World) -> Vec<u8> {
     world.fs.read_all(&Path::new(DIR).join("manifest/CURRENT")).unwrap()
 }
@@ -240,7 +239,6 @@ fn a_kill_at_any_io_and_a_later_power_loss_lose_nothing_durable() {
     every_io(FaultKind::CrashAfter, Then::LifeThenPowerLoss);
 }
 
-/// Power loss at every I/O call while a store is created: afterwards the store exists, or can be created again.
 #[test]
 fn power_loss_while_creating_a_store_leaves_a_store_or_none() {
     let seed = 5;

@@ -117,7 +117,6 @@ fn truncated_records_do_not_reappear_after_a_failed_sync() {
     }
 }
 
-/// The directory of a new store must be as durable as the acknowledged writes in it.
 #[test]
 fn a_store_that_created_its_directory_survives_power_loss() {
     let fs = SimFs::new(1);
@@ -156,7 +155,6 @@ fn a_segment_that_cannot_be_removed_leaves_no_gap() {
     }
 }
 
-/// When the disk is full, log is released to free space.
 #[test]
 fn log_is_released_when_a_flush_lacks_disk_space() {
     let mut world = World::new(6);
@@ -241,7 +239,6 @@ fn a_new_store_ignores_the_evidence_of_an_earlier_one() {
     Store::create(world.env.clone(), Path::new(DIR), &Options::tiny(), IDENTITY).unwrap();
 }
 
-/// A restore into an existing store is rejected and changes nothing.
 #[test]
 fn a_restore_does_not_overwrite_a_store() {
     let mut world = filled(15);
@@ -258,7 +255,6 @@ fn a_restore_does_not_overwrite_a_store() {
     assert!(before == after, "{:?} became {:?}", names(&before), names(&after));
 }
 
-/// If a truncation cannot save its records because the disk is full, it deletes the incomplete file.
 #[test]
 fn a_truncation_without_disk_space_leaves_no_file() {
     let mut world = World::new(11);
@@ -301,7 +297,6 @@ fn the_list_of_epochs_is_complete_while_records_are_applied() {
     });
 }
 
-/// A timeline that could not be written to disk is not reported.
 #[test]
 fn a_timeline_that_was_not_written_is_not_reported() {
     let world = World::new(13);
@@ -411,7 +406,6 @@ fn an_embedded_store_has_all_acknowledged_writes_after_a_crash() {
     assert!(matches!(store.truncate_above(Lsn(0)), Err(Error::BelowCommit { .. })));
 }
 
-/// A commit LSN above the end of the log does not commit records appended there later.
 #[test]
 fn records_not_in_the_log_cannot_be_committed() {
     let mut world = World::new(3);

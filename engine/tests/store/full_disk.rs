@@ -439,7 +439,6 @@ fn free_space_is_measured_for_each_file_system() {
     world.check("room again");
 }
 
-/// Number of released segments kept for reuse.
 fn spares(world: &World) -> usize {
     world.fs.files().into_iter().filter(|f| f.extension().is_some_and(|e| e == "spare")).count()
 }

@@ -86,7 +86,6 @@ fn a_node_without_file_handles_rejects_records_that_it_could_not_apply() {
     assert_eq!(world.fatal.messages(), Vec::<String>::new());
 }
 
-/// A released segment that could not be opened is still reused later.
 #[test]
 fn a_released_segment_that_cannot_be_opened_is_reused_later() {
     let mut world = World::new(8);

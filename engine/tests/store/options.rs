@@ -238,7 +238,6 @@ fn results_do_not_depend_on_the_options() {
     assert!(floors.len() as u64 > 2 * traces, "compaction must have dropped history at times of its own: {floors:?}");
 }
 
-/// Extreme sizes must not cause failures.
 #[test]
 fn maximum_sizes_cause_no_overflow() {
     type Change = fn(&mut Options);

@@ -11,7 +11,6 @@ use mainstay_engine::{CommitTs, Error, Lsn, Result};
 
 use crate::world::{Action, KeyspaceStates, SPACES, State, World, key};
 
-/// A read within a trace.
 #[derive(Clone, Debug)]
 pub(crate) enum Read {
     Get(Keyspace, u8),
@@ -48,7 +47,6 @@ pub(crate) enum Read {
 
 type Triple = (Vec<u8>, Lsn, Vec<u8>);
 
-/// Views and scans that stay open.
 #[derive(Debug, Default)]
 pub(crate) struct OpenReads {
     scans: Vec<(Scan, IntoIter<Triple>)>,

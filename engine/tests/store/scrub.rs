@@ -264,7 +264,6 @@ fn every_file_is_read_to_its_end() {
     assert_eq!(found, damaged);
 }
 
-/// A single unreadable file makes the pass incomplete.
 #[test]
 fn a_pass_with_an_unreadable_file_is_incomplete() {
     let fixture = home(8);

@@ -260,7 +260,7 @@ fn make(crash_in_cut: Option<u64>) -> Made {
     Made { fs: Arc::clone(&disk) as Arc<dyn Fs>, disk, env, state, names }
 }
 
-/// The same, stopped while a truncation intent is on disk.
+/// Creates a store like `make`, but ends the process while a truncation intent is on disk.
 fn make_cutting() -> Made {
     let made = (1..200).map(|k| make(Some(k)));
     let truncating = |m: &Made| m.disk.files().iter().any(|f| kind(f) == Some(Kind::CutIntent));
@@ -329,7 +329,6 @@ fn structures(fs: &Arc<dyn Fs>, path: &Path, kind: Kind) -> Vec<Structure> {
     }
 }
 
-/// Describes an edit.
 fn edit(e: &inspect::ManifestEdit) -> String {
     let moved = e.added.iter().all(|t| e.removed.contains(&t.file.id));
     let does = match (e.offset, e.flushed.is_some(), e.added.is_empty()) {
@@ -549,7 +548,6 @@ fn a_store_with_a_flipped_bit_refuses_to_open_or_reads_correctly() {
     }
 }
 
-/// Checking a file with arbitrary content ends without a panic.
 #[test]
 fn checking_arbitrary_bytes_never_panics() {
     let rng = SeededRng::new(SEED);

@@ -111,7 +111,6 @@ impl World {
         self.measure();
     }
 
-    /// Compares a scan of all keys with the model.
     fn check_scan(&mut self, view: &View, lsn: Lsn, reverse: bool) {
         let all = view.scan(Keyspace::USER, b"", b"", reverse).map(|e| e.unwrap());
         let mut found: Vec<_> = all.map(|e| (e.key, value_of(&e.envelope))).collect();

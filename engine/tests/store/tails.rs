@@ -10,7 +10,6 @@ use mainstay_engine::{Error, Lsn, Result};
 
 use crate::world::World;
 
-/// How far a reader may read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReadLimit {
     Committed,
@@ -19,7 +18,6 @@ pub(crate) enum ReadLimit {
     Appended,
 }
 
-/// A reader and its slot.
 #[derive(Debug)]
 pub(crate) struct TailReader {
     slot: Slot,

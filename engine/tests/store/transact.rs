@@ -66,7 +66,6 @@ impl Transaction {
 }
 
 impl World {
-    /// Runs a transaction, and compares what it reads with the model.
     pub(crate) fn transact(&mut self, transaction: &Transaction) -> Result<()> {
         let epoch = self.store().log().last().epoch;
         let all = self.records.len();

@@ -41,7 +41,6 @@ pub(crate) enum ConditionKind {
 /// A condition on a key, and whether its expected value matches the model.
 pub(crate) type ModelCondition = (ConditionKind, Keyspace, u8, bool);
 
-/// A step of a trace.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     Put(Keyspace, Vec<(u8, u16)>),
@@ -60,7 +59,7 @@ pub(crate) enum Action {
     Checkpoint,
     /// An embedded write, which also commits everything before it.
     Write(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
-    /// The same with `submit`. Without a background thread, the call completes the write.
+    /// An embedded write through `submit`. Without a background thread, the call completes the write.
     Submit(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
     /// An append with a condition, which considers everything appended before it.
     PutIf(Vec<(u8, u16)>, ModelCondition),
@@ -163,12 +162,10 @@ fn value(k: u8, v: u16) -> Vec<u8> {
 }
 
 impl World {
-    /// Creates an empty store.
     pub(crate) fn new(seed: u64) -> Self {
         Self::with_options(seed, Options::tiny())
     }
 
-    /// Creates an empty store with these options.
     pub(crate) fn with_options(seed: u64, options: Options) -> Self {
         let mut world = Self { options, ..Self::without_store(seed) };
         let identity = Identity { cluster: ClusterId(7), timeline: TimelineId(9) };
@@ -176,7 +173,6 @@ impl World {
         world
     }
 
-    /// Creates a disk without a store.
     pub(crate) fn without_store(seed: u64) -> Self {
         let fs = SimFs::new(seed);
         fs.prepare_dir(Path::new(DIR)).unwrap();

@@ -51,7 +51,6 @@ async fn send_noise(node: String, seed: u64) {
     }
 }
 
-/// Sends one byte at a time.
 async fn send_slowly(node: String) {
     loop {
         let Ok(mut stream) = TcpStream::connect(&node).await else { continue };

@@ -1,5 +1,4 @@
-//! Checks the memory that the operating system reports for a node with a small memory limit and
-//! many clients.
+//! Checks the memory that the operating system reports for a node with a small memory limit and many clients.
 
 use crate::support::web::{http, request};
 use crate::support::{Cluster, Scratch, TestNode, until};

@@ -26,7 +26,6 @@ struct Acknowledgement {
     bound: Option<(MaxLag, bool)>,
 }
 
-/// The part of the ledger for writes that were acknowledged before their commit.
 #[derive(Default)]
 pub(super) struct EarlyAckLedger {
     /// When each write was appended.
@@ -110,7 +109,7 @@ pub(super) fn acknowledge(w: &mut World, i: usize) {
     }
 }
 
-/// Scenarios that change the bound also begin with one.
+/// Returns the initial policy. Scenarios that change the lag bound also begin with one.
 pub(super) fn first_policy(mix: &FaultMix, mode: Mode) -> Policy {
     let has_bound = mix.nodes.is_some() && mode == Mode::Async && mix.faults.iter().any(|(_, f)| *f == Fault::Bound);
     Policy { max_lag: has_bound.then_some(MaxLag::Time(ms(300))), accepts_loss: has_bound, ..Policy::default() }

@@ -123,7 +123,7 @@ impl Ledger {
         }
     }
 
-    /// A primary has this configuration. Every configuration must derive from all confirmed ones with a lower number.
+    /// Notes a primary's configuration. Every configuration must derive from all confirmed ones with a lower ID.
     fn configured(&mut self, configuration: &Configuration) {
         if self.last == Some(configuration.stored()) {
             return;

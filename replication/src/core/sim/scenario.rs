@@ -54,7 +54,6 @@ pub(super) enum Fault {
     RestartOthers,
 }
 
-/// A kind of scenario.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FaultMix {
     /// Number of nodes with data and of witnesses; `None`: by the seed.
@@ -101,7 +100,6 @@ pub(super) const ANYTHING: FaultMix = FaultMix {
     crashes_at_start: 3,
 };
 
-/// What a run has seen.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunStats {
     pub(super) acknowledged: usize,
@@ -224,7 +222,6 @@ fn new_disk(w: &World) -> Disk {
     Disk { promise, ..Disk::default() }
 }
 
-/// Starts a new cluster.
 pub(super) fn create(w: &mut World, mix: &FaultMix) {
     let (data, witnesses) = mix.nodes.unwrap_or_else(|| {
         let data = 2 + w.below(4);

@@ -58,7 +58,6 @@ impl Disk {
     }
 }
 
-/// What arrives at a node.
 enum Input {
     Event(Event),
     /// The log is on disk up to here.
@@ -151,7 +150,7 @@ pub(super) struct World {
     pub(super) sync_time: Duration,
     /// Every effect so far with its node, if a script wants to tell them.
     pub(super) effects: Option<Vec<(usize, Effect)>>,
-    /// Without it, every choice is the first one.
+    /// The source of random choices. With `None`, every choice is the first one.
     random: Option<SeededRng>,
     queue: BTreeMap<(Duration, u64), Action>,
     count: u64,

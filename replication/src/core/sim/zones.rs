@@ -1,4 +1,4 @@
-//! Clusters in several zones: the choice of the times, leases while the times change, and the preferred zones.
+//! Clusters in several zones: the choice of timeouts, leases while the timeouts change, and the preferred zones.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ const FAR_APART: FaultMix = FaultMix {
 pub(super) enum ZoneFault {
     /// The delay between the zones changes.
     Distance,
-    /// The primary chooses other times at once. Any choice must be safe.
+    /// The primary chooses other timeouts at once. Any choice must be safe.
     OtherTimes,
     /// An operator prefers a zone.
     Prefer,
@@ -68,7 +68,7 @@ pub(super) fn inject(w: &mut World, fault: ZoneFault, i: usize, primaries: &[usi
     }
 }
 
-/// Lets a primary propose other times without a measurement.
+/// Lets a primary propose other timeouts without a measurement.
 fn choose(w: &mut World, i: usize, distance: Distance) {
     let core = &mut w.nodes[i].process.as_mut().unwrap().core;
     if core.changeable_rule().is_some() {
@@ -202,7 +202,7 @@ fn cut_off(w: &mut World, first: usize) -> [usize; 2] {
     others
 }
 
-/// The primary proposes longer times, but no voter receives them. Replies with short leases are still on their way.
+/// The primary proposes longer timeouts, but no voter receives them. Replies with short leases are still on their way.
 #[test]
 fn short_leases_do_not_grow_with_the_times() {
     let run = |omitted| {
@@ -219,7 +219,7 @@ fn short_leases_do_not_grow_with_the_times() {
     assert!(run(Some(OmittedRule::HeldTimes)).is_err(), "the leases that are on their way are short");
 }
 
-/// The voters grant long leases and restart, with the same times on their disks or with shorter ones.
+/// The voters grant long leases and restart, with the same timeouts on their disks or with shorter ones.
 #[test]
 fn a_restarted_voter_waits_for_the_lease_that_the_primary_counts_on() {
     let run = |omitted, then| {

@@ -16,7 +16,7 @@ const WRITE_TIMEOUT: Duration = ms(5000);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AckKind {
     Committed,
-    /// Before the commit, within `max_lag`.
+    /// Acknowledged before the commit, within `max_lag`.
     Early,
 }
 
@@ -40,7 +40,7 @@ impl World {
         tokio::time::timeout(time, writing).await.is_ok()
     }
 
-    /// The same for writes that must succeed.
+    /// Writes to the primary until `count` writes are acknowledged. Panics if that takes more than a minute.
     pub(super) async fn writes(self: &Arc<Self>, count: u32) {
         assert!(self.writes_within(count, ms(60_000)).await, "writes do not succeed{}", self.describe());
     }

@@ -85,7 +85,7 @@ fn some_time() -> Duration {
     sim::time_up_to(ms(one_of(&[100, 1500, 4000, 8000])))
 }
 
-/// The longer times are too slow for an election.
+/// Returns a random duration of a sync. The longer ones are too slow for an election.
 pub(super) fn some_sync_time() -> Duration {
     ms(one_of(&[50, 150, 150, 300, 300, 380, 700, 2000]))
 }
@@ -169,7 +169,7 @@ async fn hit(w: Arc<World>, fault: Fault, n: u64) {
             (network.loss, network.message_delay) = Default::default();
         }
         SlowStreams => w.network.lock().stream_delay = Duration::ZERO,
-        // Another fault may have cut the same line.
+        // Another fault may have cut the same connection.
         _ => w.network.lock().cuts.retain(|cut| cuts.extract_if(.., |own| own == cut).next().is_none()),
     }
 }

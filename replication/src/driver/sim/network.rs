@@ -21,7 +21,7 @@ const WINDOW: usize = 8;
 const PING_INTERVAL: Duration = ms(1000);
 /// After this time without an answer, the node that has opened a connection gives it up.
 const CLIENT_TIMEOUT: Duration = ms(2000);
-/// The other node waits longer, so an old stream can outlast the start of a new one.
+/// The idle timeout of the accepting node. It exceeds `CLIENT_TIMEOUT`, so an old stream can overlap a new one.
 const SERVER_TIMEOUT: Duration = ms(10_000);
 
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub(super) struct Network {
     pub(super) loss: u64,
     /// How much longer than usual the core's messages can take.
     pub(super) message_delay: Duration,
-    /// The same for streams.
+    /// How much longer than usual the messages of a stream can take.
     pub(super) stream_delay: Duration,
     /// The end of each stream waits meanwhile, so that no transfer is completed.
     pub(super) holds_transfers: bool,

@@ -21,10 +21,9 @@ use super::world::{DIR, World};
 use crate::driver::{BaseOffer, TableSource, TableState, install_transfer};
 use crate::rule::{DiskId, Mode, Part};
 
-/// Has the names of the tables that were left out.
+/// The file that lists the tables that a transfer has left out.
 const LIST: &str = "REMOTE";
 
-/// The repository that all nodes share.
 #[derive(Default)]
 pub(super) struct Repository {
     /// The tables of the base backup, by name. Primaries offer it if there are any.
@@ -38,7 +37,7 @@ pub(super) struct Repository {
     declined: Vec<String>,
 }
 
-/// What one node sees of it.
+/// One node's view of the shared repository.
 #[derive(Debug)]
 pub(super) struct Source(pub(super) Weak<World>, pub(super) u64);
 

@@ -31,7 +31,7 @@ pub(super) const DAMAGED_BYTE: u64 = 10;
 const TIMEOUT: Duration = ms(200_000);
 const WALL: CommitTs = CommitTs(1_800_000_000_000_000);
 
-/// What a story sees and changes. Nodes are numbered from 1.
+/// The simulated cluster that a story runs on. Nodes are numbered from 1.
 pub(super) struct World {
     machines: Mutex<BTreeMap<u64, Machine>>,
     pub(super) network: Mutex<Network>,

@@ -31,7 +31,7 @@ enum Arrival {
 
 struct Other {
     has_streams: bool,
-    /// With the address of the connection.
+    /// Reports how each message has arrived, and the address of its connection.
     arrivals: mpsc::Sender<(Arrival, Option<SocketAddr>)>,
     /// Ends the open streams.
     failures: broadcast::Sender<Status>,

@@ -38,7 +38,7 @@ pub(super) struct Behavior {
     /// Uploads of objects with this prefix are denied.
     pub(super) denies: Option<&'static str>,
     pub(super) denies_deletes: bool,
-    /// By how many seconds its clock is ahead.
+    /// By how many seconds the bucket's clock is ahead.
     pub(super) ahead_s: i64,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Like S3, it states whole seconds.
+    /// Sets an object's modification time by the bucket's clock, in whole seconds like S3.
     fn dated(&self, mut meta: ObjectMeta) -> ObjectMeta {
         meta.last_modified = <_>::default();
         let seconds = self.written_us.lock()[&meta.location] / 1_000_000;
@@ -120,7 +120,7 @@ impl Connection {
         Repository::in_store(Arc::new(self), url, env, Default::default(), None)
     }
 
-    /// Passes one way.
+    /// Simulates one direction of a request, which is delayed and may fail.
     async fn travel(&self) -> Result<()> {
         let failed = |why: &str| Err(Error::Generic { store: "S3", source: why.into() });
         let Behavior { latency, failures, is_down, .. } = *self.bucket.behavior.lock();

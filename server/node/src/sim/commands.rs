@@ -28,7 +28,6 @@ use super::world::{DIR, TIMEOUT, World, env, new_disk, now_us, peer_addr};
 use crate::admin::PromotionResult;
 use crate::archive::StoredSettings;
 
-/// The arguments of `restore`.
 #[derive(Clone, Copy)]
 pub(super) struct RestoreArgs<'a> {
     pub(super) url: &'a str,
@@ -41,7 +40,6 @@ pub(super) struct RestoreArgs<'a> {
 pub(super) const LATEST: RestoreArgs<'_> =
     RestoreArgs { url: FIRST, target: Target::Latest, timeline: None, new_cluster: false, failed_us: None };
 
-/// The result of a restore.
 #[derive(Debug)]
 pub(super) struct RestoreOutcome {
     /// With any problems, the exit code is 3.
@@ -139,7 +137,7 @@ impl World {
         Ok(RestoreOutcome { plan, summary, writes: writes.lock().clone() })
     }
 
-    /// The same, and checks that the latest state has all that was promised before, unless the restore warns.
+    /// Restores, and checks that the latest state has all that was promised before, unless the restore warns.
     async fn checked_restore(&self, repository: &Repository, args: RestoreArgs<'_>) -> Result<RestoreOutcome, String> {
         let promised = self.ledger.lock().promised(args.url);
         let restored = self.restore_from(repository, args).await?;

@@ -38,7 +38,6 @@ fn pick<T: Copy>(choices: &[T]) -> T {
     choices[sim::below(choices.len() as u64) as usize]
 }
 
-/// How a story went.
 #[derive(Debug, Default)]
 struct Outcome {
     /// What has happened, a line for each step.
@@ -76,7 +75,7 @@ fn play(story: impl AsyncFn(&Arc<World>)) {
     play_seeds(1, story);
 }
 
-/// The same for a race, which needs several tries.
+/// Plays a fixed story with `count` seeds, for a race that needs several tries.
 fn play_seeds(count: u64, story: impl AsyncFn(&Arc<World>)) {
     seeds::chosen(1..=count).for_each(|seed| seeds::passed(seed, run(seed, &story).result()));
 }

@@ -21,7 +21,7 @@ struct Story<'a> {
     w: &'a Arc<World>,
     /// The cluster in service. When an episode begins, its primary is the first one.
     nodes: Vec<u64>,
-    /// Its first repository.
+    /// The first repository of the cluster in service.
     url: String,
     /// No evidence has been lost since this time.
     evidence_us: u64,

@@ -39,13 +39,12 @@ const STOP_TIMEOUT: Duration = secs(60);
 /// Midnight, so that the time of day in a message is the time of the story.
 pub(super) const WALL: CommitTs = CommitTs(20_833 * 86_400_000_000);
 
-/// What a story sees and changes.
 pub(super) struct World {
     machines: Mutex<BTreeMap<u64, Machine>>,
     pub(super) buckets: Mutex<BTreeMap<String, Arc<Bucket>>>,
     pub(super) ledger: Mutex<Ledger>,
     pub(super) load: watch::Sender<Option<Load>>,
-    /// The percentage of its writes that have the level `local`.
+    /// The percentage of the load's writes that have the level `local`.
     pub(super) local_acks: Mutex<u64>,
     pub(super) steps: Mutex<Vec<String>>,
     /// Runs what belongs to no node, such as the network.
@@ -64,13 +63,13 @@ pub(super) struct Machine {
     pub(super) fs: Arc<SimFs>,
     /// The longest time that the disk needs for one piece of work.
     pub(super) disk_latency: Duration,
-    /// It reaches only the machines that are cut off with it, and no bucket.
+    /// Whether the machine reaches only the machines that are cut off with it, and no bucket.
     pub(super) is_cut_off: bool,
     /// Whether the power has failed since the last start.
     pub(super) is_off: bool,
     /// The newest process, which may have ended.
     pub(super) process: Arc<Process>,
-    /// How that has ended by itself. An error stands for the exit code 1.
+    /// How the newest process has ended by itself. An error stands for the exit code 1.
     pub(super) exit: Option<Result<(), String>>,
     live: Option<LiveNode>,
     stop: CancellationToken,
@@ -187,7 +186,7 @@ impl World {
         }
     }
 
-    /// Only look at a node. [`World::ask`] lets it act.
+    /// Returns a running node, for inspection only. [`World::ask`] lets it act.
     pub(super) fn live(&self, n: u64) -> Option<LiveNode> {
         self.machine(n).live.clone()
     }

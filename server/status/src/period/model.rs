@@ -57,7 +57,6 @@ struct Outage {
     lost_writes: u64,
 }
 
-/// What really happened.
 #[derive(Default)]
 struct Ledger {
     /// For the oldest client write of each upload: when it was written, and when it was archived or lost.

@@ -7,7 +7,6 @@ use crate::support::{Scratch, TestNode, check_refusal, json, mainstay, refused, 
 
 const SECRET: &str = "nobody-may-read-this";
 
-/// Returns all bytes of the files in a directory.
 fn bytes_in(dir: &Path) -> Vec<u8> {
     let paths = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
     paths.flat_map(|p| if p.is_dir() { bytes_in(&p) } else { std::fs::read(&p).unwrap() }).collect()

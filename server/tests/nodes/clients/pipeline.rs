@@ -290,7 +290,7 @@ async fn a_write_is_not_executed_after_its_deadline() {
     assert_eq!(client.get("late").await.unwrap(), None);
 }
 
-/// Otherwise, the replies to such a client would need more and more memory.
+/// Without a limit, the unread replies would need more and more memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_reads_few_requests_of_a_client_that_takes_no_replies() {
     let scratch = Scratch::new();

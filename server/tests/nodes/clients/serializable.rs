@@ -45,7 +45,6 @@ struct Record {
     reads: Vec<Vec<Entry>>,
 }
 
-/// How the clients scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scans {
     InTransaction,

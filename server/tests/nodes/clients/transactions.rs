@@ -24,7 +24,7 @@ fn number(entry: Option<Entry>) -> i64 {
     entry.map_or(0, |entry| String::from_utf8(entry.value).unwrap().parse().unwrap())
 }
 
-/// It borrows its arguments, and can still be spawned.
+/// Moves 1 between two keys in a transaction. The future borrows its arguments, and can still be spawned.
 async fn transfer(client: &Client, from: &str, to: &str, runs: &AtomicU32) -> Result<(), Error> {
     let function = async |tx: Transaction| {
         runs.fetch_add(1, Relaxed);

@@ -51,7 +51,7 @@ impl Narrator {
         }
     }
 
-    /// Tells what has happened since the last look.
+    /// Narrates what has happened since the last call.
     pub(super) fn look(&mut self, w: &World) {
         self.nodes.resize(w.nodes.len(), Seen::default());
         (0..w.nodes.len()).for_each(|i| self.tell_changes(w, i));

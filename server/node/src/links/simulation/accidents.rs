@@ -32,11 +32,11 @@ pub(super) struct History {
     pub(super) restored: bool,
     /// Whether a cluster that had links has given up its data to join again.
     pub(super) rejoined: bool,
-    /// Whether that happened for the second time, or while a link was missing.
+    /// Whether a restore or rollback happened for the second time, or while a link was missing.
     pub(super) often_restored: bool,
-    /// Whether it happened while another such cluster was still behind.
+    /// Whether a cluster was restored or rolled back while another such cluster was still behind.
     pub(super) two_restored: bool,
-    /// What such a cluster still has to read: the cluster, another one, and the LSN there.
+    /// What a restored or rolled-back cluster still has to read: the cluster, another one, and the LSN there.
     behind: Vec<(usize, usize, Lsn)>,
     /// The clusters that have ever forgotten something.
     pub(super) forgot: BTreeSet<usize>,

@@ -51,7 +51,6 @@ pub(super) fn shown(item: &Item) -> Option<i64> {
     (!item.is_tombstone()).then(|| item.value.map_or(0, |value| value.number) + added)
 }
 
-/// A set of writes in the ledger.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Ids([u64; 12]);
 

@@ -14,7 +14,6 @@ pub(super) enum Rule {
     OriginBreaksTies,
     /// The winner of a conflict is sent to all clusters.
     WinnerIsSent,
-    /// The loser of a conflict is kept.
     LoserIsKept,
     /// The list of conflicts is pulled.
     ConflictsArePulled,
@@ -22,7 +21,6 @@ pub(super) enum Rule {
     StampsGrow,
     /// A pulled value keeps its stamp.
     PullKeepsStamp,
-    /// A delete leaves a tombstone.
     DeleteLeavesTombstone,
     /// A tombstone stays until all linked clusters have seen it.
     TombstoneWaits,
@@ -32,23 +30,21 @@ pub(super) enum Rule {
     OneRecord,
     /// A comparison counts at once for the keys that it has reached.
     ComparedKeysCount,
-    /// It skips changes of the other keys.
+    /// A comparison skips changes of the keys that it has not reached.
     OtherKeysAreSkipped,
-    /// What was seen does not count for the other keys.
+    /// What was seen does not count for the keys that a comparison has not reached.
     OtherKeysDoNotCount,
     /// A page comes in the order of the log.
     PagesInOrder,
-    /// A restored cluster has a new origin.
     NewOrigin,
     /// A position names its timeline or its record.
     PositionNamesTimeline,
     /// Each origin has its own part of a number.
     NumbersHaveParts,
-    /// A cluster joins without data.
     JoinWithoutData,
     /// A delete in another cluster does not remove a value with a lease.
     LeaseOutlastsDelete,
-    /// A cluster with such a value ignores a tombstone that it has seen.
+    /// A cluster whose value has a lease ignores a tombstone that it has seen.
     KnownTombstoneIsIgnored,
     /// Increments that a put or delete removes without knowing them are a conflict.
     LostIncrementsAreListed,

@@ -7,7 +7,6 @@ fn catch_up(world: &mut World) {
     (0..10).for_each(|_| world.exchange());
 }
 
-/// Asserts that a scenario needs a rule.
 fn check(rule: Rule, clusters: usize, scenario: impl Fn(&mut World)) {
     let run = |rules| {
         let mut world = World::new(0, clusters - 2, rules, false);

@@ -30,7 +30,7 @@ pub(super) const GROUPS: [(&str, &[(usize, usize)]); 3] = [
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Op {
-    /// With a time to live.
+    /// A put with an optional time to live.
     Put(Option<LinkTime>),
     PutText,
     PutLeased,

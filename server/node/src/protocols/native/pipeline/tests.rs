@@ -10,14 +10,13 @@ use crate::service::testing::{COLD_KEYS, HOT, TestService, cold, soon, until_hel
 /// The number of the only put.
 const PUT: u64 = 0;
 
-/// The client's end of a stream.
 struct Client {
     requests: mpsc::Sender<Result<v1::Requests, Status>>,
     replies: mpsc::Receiver<Result<v1::Replies, Status>>,
 }
 
 impl Client {
-    /// Also returns the task that serves the stream.
+    /// Opens a stream. Returns the client, and the task that serves the stream.
     fn connect(node: &TestService) -> (Self, impl Future<Output = ()> + use<>) {
         let gate =
             AccessGate::new(AccountManager::new(node.service.clone()), &node.config, None, node.host.env.clone());
