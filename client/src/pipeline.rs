@@ -328,10 +328,10 @@ impl Pipeline {
     /// Whether calls may use this connection. Its runtime must still exist, and the client must not have found a newer timeline
     /// after the node had accepted the stream.
     pub(crate) fn is_usable(&self) -> bool {
-        let Target { options, timeline, reaches_non_primary: is_misled } = &*self.target;
+        let Target { options, timeline, reaches_non_primary } = &*self.target;
         let timeline = timeline.load(Ordering::Acquire);
         let is_current = timeline == NO_TIMELINE || timeline == options.caller.cluster.start();
-        self.runtime.is_running() && is_current && !is_misled.load(Ordering::Relaxed)
+        self.runtime.is_running() && is_current && !reaches_non_primary.load(Ordering::Relaxed)
     }
 
     /// Checks the cluster that the headers of a response name.

@@ -107,8 +107,7 @@ impl Configuration {
 
     fn decode_up_to(newest: u32, c: &mut Cursor<'_>) -> Result<Self, Malformed> {
         let bad = Malformed("configuration");
-        let number =
-            ConfigurationId { epoch: Epoch(c.varint()?), version: u32::try_from(c.varint()?).map_err(|_| bad)? };
+        let id = ConfigurationId { epoch: Epoch(c.varint()?), version: u32::try_from(c.varint()?).map_err(|_| bad)? };
         let flags = c.u8()?;
         let confirmed = flags & 1 == 1;
         let format = match flags {
@@ -122,7 +121,7 @@ impl Configuration {
         let rule = decode_rule(c, format)?;
         let count = usize::try_from(c.varint()?).ok().filter(|n| *n <= PREDECESSORS_MAX).ok_or(bad)?;
         let predecessors = (0..count).map(|_| decode_rule(c, format)).collect::<Result<_, _>>()?;
-        Ok(Self { id: number, format, rule, predecessors, confirmed })
+        Ok(Self { id, format, rule, predecessors, confirmed })
     }
 }
 
@@ -239,9 +238,9 @@ mod tests {
         let members = vec![member(1, Part::Voter), member(2, Part::Witness), member(7, Part::Joining)];
         let rule =
             CommitRule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members, policy: Policy::default() };
-        let number = ConfigurationId { epoch: Epoch(9), version: 3 };
+        let id = ConfigurationId { epoch: Epoch(9), version: 3 };
         let mut configuration =
-            Configuration { id: number, format: 2, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
+            Configuration { id, format: 2, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
         let others =
             [rule.clone(), CommitRule { primary: DiskId(5), ..rule.clone() }, CommitRule { mode: Mode::Async, ..rule }];
         assert!(others.iter().all(|rule| add_predecessor(&mut configuration.predecessors, rule)));

@@ -155,21 +155,22 @@ impl SurvivalFacts {
         let is_complete = |m: &&&Member| m.part.has_data() && self.complete.contains(&m.disk);
         let copy = rest.iter().filter(is_complete).min_by_key(|m| !m.is_in_sync());
         let active = || self.configuration.active();
-        let data = if copy.is_none() || !active().all(|rule| rule.is_blocked_by(rule.set(among(&rest)))) {
+        let durability = if copy.is_none() || !active().all(|rule| rule.is_blocked_by(rule.set(among(&rest)))) {
             DurabilityImpact::AtRisk
         } else if !among(&rest)(self.rule().primary) && active().any(|rule| rule.max_lag().is_some()) {
             DurabilityImpact::Bounded
         } else {
             DurabilityImpact::Safe
         };
-        let relies_on =
-            copy.filter(|_| data != DurabilityImpact::AtRisk && !up.iter().any(|m| is_complete(&m))).map(|m| m.node);
-        let writes = self.writes_with(&up);
-        let waits = writes == AvailabilityImpact::Resume && self.loses_other_zones(&up);
+        let relies_on = copy
+            .filter(|_| durability != DurabilityImpact::AtRisk && !up.iter().any(|m| is_complete(&m)))
+            .map(|m| m.node);
+        let availability = self.writes_with(&up);
+        let waits = availability == AvailabilityImpact::Resume && self.loses_other_zones(&up);
         FailureImpact {
-            durability: data,
+            durability,
             relies_on,
-            availability: writes,
+            availability,
             wait: if waits { self.degrade_after } else { Duration::ZERO },
         }
     }

@@ -400,14 +400,8 @@ mod tests {
         }
     }
 
-    fn seen(backups: Restorability) -> Observation {
-        Observation {
-            restorability: backups,
-            is_failing: false,
-            exposed_us: None,
-            led_us: u64::MAX,
-            predicted_ms: None,
-        }
+    fn seen(restorability: Restorability) -> Observation {
+        Observation { restorability, is_failing: false, exposed_us: None, led_us: u64::MAX, predicted_ms: None }
     }
 
     fn states(history: &ObjectiveHistory) -> Vec<(u64, u64, State)> {

@@ -115,8 +115,8 @@ impl CopyProgress {
     }
 
     fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut TimelineCopyProgress, &mut CopyStats)) {
-        let State { stats: copied, timelines } = &mut *self.0.lock();
-        change(timelines.entry(timeline).or_default(), copied);
+        let State { stats, timelines } = &mut *self.0.lock();
+        change(timelines.entry(timeline).or_default(), stats);
     }
 }
 

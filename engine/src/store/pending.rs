@@ -62,15 +62,15 @@ impl Store {
             Err(TryLockError::WouldBlock) => self.pending.0.lock().unwrap_or_else(PoisonError::into_inner),
         };
         loop {
-            let cuts = self.log.cuts();
+            let truncations = self.log.cuts();
             let applied = self.tree.applied().lsn;
             // After an error, the index is incomplete and must not be used again.
-            let current = tail.take().filter(|f| f.truncations == cuts && f.pending.last() >= applied);
+            let current = tail.take().filter(|f| f.truncations == truncations && f.pending.last() >= applied);
             let read = match current {
                 Some(current) => Ok(current),
                 None => self.log.reader(applied.next()).map(|reader| {
                     let pending = self.tree.pending_after(applied);
-                    PendingTail { pending, reader, truncations: cuts }
+                    PendingTail { pending, reader, truncations }
                 }),
             };
             match read.and_then(|tail| self.read_on(tail, wait)) {
@@ -87,7 +87,7 @@ impl Store {
                 }
                 // The records were applied and released meanwhile.
                 Err(Error::LogGone { .. }) if self.tree.applied().lsn > applied => {}
-                Err(Error::Record(_)) if self.log.cuts() != cuts => {}
+                Err(Error::Record(_)) if self.log.cuts() != truncations => {}
                 Err(e) => return Err(e),
             }
         }

@@ -258,7 +258,7 @@ impl Store {
     pub fn submit(&self, batch: &Batch, conditions: &[Condition], durability: Durability) -> Result<Completion> {
         let permit = self.outstanding.admit(batch.encoded_len())?;
         self.make_room()?;
-        let cuts = self.log.cuts();
+        let truncations = self.log.cuts();
         let position = match durability {
             Durability::Synced => self.append(self.log.last().epoch, batch, conditions)?,
             Durability::Written | Durability::Buffered => {
@@ -269,8 +269,7 @@ impl Store {
         let completion = Completion { position, slot: Arc::clone(&slot) };
         let bytes = batch.encoded_len();
         let delay = Duration::ZERO;
-        let mut pending =
-            PendingWrite { position, truncations: cuts, durability, bytes, delay, slot, permit: Some(permit) };
+        let mut pending = PendingWrite { position, truncations, durability, bytes, delay, slot, permit: Some(permit) };
         if durability == Durability::Buffered {
             // The write already has the requested durability; only its delay remains.
             let done = if self.should_write_buffered() { self.log.write_to(position.lsn) } else { Ok(()) };

@@ -111,14 +111,14 @@ impl Core {
         if old.confirmed && !add_predecessor(&mut predecessors, &old.rule) {
             return Err(ChangeRefusal("too many unconfirmed configurations".into()));
         }
-        let number = ConfigurationId { epoch: state.epoch, version: old.id.version + 1 };
+        let id = ConfigurationId { epoch: state.epoch, version: old.id.version + 1 };
         if rule.policy.distance != old.rule.policy.distance {
-            state.change_timeouts(number, keeps_read_leases);
+            state.change_timeouts(id, keeps_read_leases);
         }
         // A voter may hold a proposal that this one replaces.
         state.superseded =
             if is_complete { Some(Vec::new()) } else { state.superseded.take().filter(|_| old.confirmed) };
-        self.promise.configuration = Some(Configuration { id: number, format, rule, predecessors, confirmed: false });
+        self.promise.configuration = Some(Configuration { id, format, rule, predecessors, confirmed: false });
         state.heartbeat_at = self.facts.now;
         self.save();
         // A cluster of one has nobody to wait for.

@@ -614,9 +614,9 @@ impl Core {
             // Every further election would add another one: the nodes that are missing have to come back first.
             return self.abandon_candidacy("too many unconfirmed configurations");
         }
-        let number = ConfigurationId { epoch, version: 0 };
+        let id = ConfigurationId { epoch, version: 0 };
         let format = newest.format;
-        let configuration = Configuration { id: number, format, rule, predecessors, confirmed: false };
+        let configuration = Configuration { id, format, rule, predecessors, confirmed: false };
         let in_force = configuration.predecessors.clone();
         self.promise.configuration = Some(configuration);
         self.save();

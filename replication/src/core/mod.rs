@@ -389,9 +389,9 @@ use omits;
 impl Core {
     /// Creates the core of a node that has just started. `promise` is what it has on disk, `now` its clock.
     #[must_use]
-    pub fn new(start: CoreOptions, promise: Promise, now: Duration) -> Self {
-        let me = PeerId { node: start.node, disk: promise.disk };
-        let random = start.seed ^ promise.disk.0 | 1;
+    pub fn new(options: CoreOptions, promise: Promise, now: Duration) -> Self {
+        let me = PeerId { node: options.node, disk: promise.disk };
+        let random = options.seed ^ promise.disk.0 | 1;
         Self {
             me,
             role: Role::Following,
@@ -413,7 +413,7 @@ impl Core {
             primary_durable: None,
             random,
             max_format: NEWEST_FORMAT,
-            options: start,
+            options,
             promise,
             #[cfg(any(test, feature = "sim"))]
             omitted: None,
@@ -525,7 +525,7 @@ impl Core {
         self.facts = LocalFacts { now: facts.now.max(self.facts.now), ..facts };
         match event {
             Event::Tick => self.on_tick(),
-            Event::Received { envelope, max_format: reads } => self.on_envelope(*envelope, reads),
+            Event::Received { envelope, max_format } => self.on_envelope(*envelope, max_format),
             Event::LogSynced { epoch, last } => self.on_log_synced(epoch, last),
             Event::EpochStarted { epoch, start } => self.on_epoch_started(epoch, start),
             Event::Durable(lsn) => self.on_own_durable(lsn),

@@ -1,4 +1,4 @@
-//! `mainstay incident report`: collects what the nodes know about an incident. [`report`] writes the report.
+//! `mainstay incident report`: collects what the nodes know about an incident. `mainstay_status::incident` judges it.
 
 use clap::{Args, Subcommand};
 use mainstay_client::LostWrites;

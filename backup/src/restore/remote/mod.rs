@@ -113,18 +113,18 @@ impl RemoteTables {
     }
 
     fn new(env: &Env, dir: &Path, repository: Repository, entries: Vec<RemoteTableEntry>) -> Result<Self> {
-        let requests = Arc::new(BlockingReader::new(repository)?);
+        let reader = Arc::new(BlockingReader::new(repository)?);
         let mut tables = BTreeMap::new();
         for entry in entries {
             let path = table_path(dir, entry.table.id.0);
             if !env.fs.exists(&path).map_err(Error::io("look up", &path))? {
-                tables.insert(path, Arc::new(RemoteTable::new(entry, &requests)));
+                tables.insert(path, Arc::new(RemoteTable::new(entry, &reader)));
             }
         }
         let dir = dir.join("tables");
         let tables = Mutex::new(tables);
         let progress = Mutex::new(Progress { advanced: env.clock.monotonic(), ..Progress::default() });
-        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, reader: requests, tables, progress }) })
+        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, reader, tables, progress }) })
     }
 
     /// Returns what is not fetched yet, or `None` if all tables are local.

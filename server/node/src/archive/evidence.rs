@@ -188,7 +188,7 @@ impl EvidenceCollector {
             return;
         }
         let checked = self.sessions.audit_status().unwrap_or_default();
-        let backups = match self.sessions.bases() {
+        let restorability = match self.sessions.bases() {
             _ if is_gone || checked.damage.is_some() => Restorability::Unrestorable,
             BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Restorability::Since(base.created_us),
             _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Restorability::AwaitsOwn,
@@ -197,8 +197,7 @@ impl EvidenceCollector {
         let exposed_us =
             if let Some(OldestUnarchivedWrite::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
         let led_us = cluster_us(store, driver.led_until());
-        let seen =
-            Observation { restorability: backups, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
+        let seen = Observation { restorability, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 

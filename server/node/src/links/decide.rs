@@ -60,17 +60,17 @@ pub(super) fn decide<V: Payload>(
         // Only the last of a series of overwrites has lost something.
         losers.retain(|loser| !loser.parts.is_empty() || theirs.item.is_none_or(|item| item.stamp != loser.stamp));
     }
-    let goes_back = is_disputed || !losers.is_empty();
+    let must_send_back = is_disputed || !losers.is_empty();
     // A lock must not end because another cluster has deleted a key of the same name.
     let keeps_lease = facts.is_leased && merged.as_ref().is_none_or(StampedItem::is_tombstone);
     let action = if !keeps_lease && merged.as_ref() != mine.item {
         MergeAction::Store
-    } else if goes_back {
+    } else if must_send_back {
         MergeAction::Resend
     } else {
         MergeAction::Keep
     };
-    Some(MergeDecision { merged, losers, action, must_send_back: goes_back })
+    Some(MergeDecision { merged, losers, action, must_send_back })
 }
 
 /// Merges two states of a key, and handles what depends on the content of values.

@@ -111,8 +111,7 @@ impl RecordBuilder<'_> {
             let mine =
                 KeyState { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
             let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
-            let Some(MergeDecision { merged, losers, action, must_send_back: goes_back }) =
-                decide(now.0, &mine, &theirs, facts)
+            let Some(MergeDecision { merged, losers, action, must_send_back }) = decide(now.0, &mine, &theirs, facts)
             else {
                 continue;
             };
@@ -134,7 +133,7 @@ impl RecordBuilder<'_> {
                 MergeAction::Resend => resend_item(&mut batch, key, merged.as_ref())?,
                 MergeAction::Keep => {}
             }
-            unchanged &= !goes_back;
+            unchanged &= !must_send_back;
         }
         content.conflicts.iter().try_for_each(|entry| conflicts.add_pulled(entry))?;
         // The conflicts that a joining cluster gets are not new.

@@ -96,8 +96,7 @@ impl World {
     /// Merges a change, and notes what the next record needs of it.
     fn take(&mut self, d: usize, change: &Change, seen: &CausalContext, is_replaced: bool, received: &mut Received) {
         let (key, theirs, _) = change;
-        let Some(MergeDecision { merged, losers, action, must_send_back: goes_back }) =
-            self.merge(d, change, seen, is_replaced)
+        let Some(MergeDecision { merged, losers, action, must_send_back }) = self.merge(d, change, seen, is_replaced)
         else {
             return;
         };
@@ -107,7 +106,7 @@ impl World {
         } else if action == MergeAction::Resend {
             received.resent.insert(*key, merged);
         }
-        received.goes_back |= goes_back;
+        received.goes_back |= must_send_back;
         received.conflicts.extend(losers.iter().flat_map(|loser| conflicts_of(*key, loser)));
     }
 

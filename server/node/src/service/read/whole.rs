@@ -29,7 +29,7 @@ impl Service {
     /// Refuses a fresh read of keys on both sides of the position of a running comparison.
     ///
     /// # Errors
-    /// As [`Self::check_whole_range`].
+    /// As [`Self::check_range_not_torn`].
     pub fn check_keys_not_torn(&self, view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let keys = || keys.iter().map(AsRef::as_ref);
         match keys().min().zip(keys().max()) {

@@ -62,10 +62,10 @@ pub(super) fn find(reads: &SampleWindow, writes: &SampleWindow, separator: &[u8]
         };
         if (0..4).any(is_notable) {
             listed.extend(samples.into_iter().map(
-                |(Sample { sender: origin, .. }, [reads, writes, read_bytes, written_bytes])| {
+                |(Sample { sender, .. }, [reads, writes, read_bytes, written_bytes])| {
                     let rates = Some(v1::Rates { reads, writes, read_bytes, written_bytes });
                     let callers =
-                        vec![v1::BusyCaller { user: origin.user.clone(), address: origin.address_text(), rates }];
+                        vec![v1::BusyCaller { user: sender.user.clone(), address: sender.address_text(), rates }];
                     v1::BusyKey {
                         name: name.to_vec().into(),
                         is_prefix: scope != Scope::Key,

@@ -105,7 +105,7 @@ impl Sampler {
     }
 
     #[cold]
-    fn keep(&self, origin: &RequestSender, target: OperationKeys<'_>, [requests, bytes]: [f64; 2], chance: f64) {
+    fn keep(&self, sender: &RequestSender, target: OperationKeys<'_>, [requests, bytes]: [f64; 2], chance: f64) {
         let (name, is_prefix) = match target {
             OperationKeys::Key(key) => (key, key.len() >= KEY_BYTES_MAX),
             OperationKeys::Range(start, end) if end.strip_suffix(&[0]) == Some(start) => {
@@ -113,9 +113,8 @@ impl Sampler {
             }
             OperationKeys::Range(start, end) => (common_prefix(start, end), true),
         };
-        let (at, origin, name_len) = (Instant::now(), origin.clone(), shortened(name).len());
-        let mut sample =
-            Sample { at, sender: origin, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
+        let (at, sender, name_len) = (Instant::now(), sender.clone(), shortened(name).len());
+        let mut sample = Sample { at, sender, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
         sample.name[..name_len].copy_from_slice(shortened(name));
         let mut state = self.state.lock();
         if state.samples.len() == SAMPLES_MAX {

@@ -109,8 +109,8 @@ impl Drop for RequestTrace {
 impl Service {
     /// Starts the trace of a request.
     #[must_use]
-    pub fn trace(&self, kind: Kind, origin: RequestSender, keys: KeySummary) -> RequestTrace {
-        RequestTrace { service: self.clone(), kind, sender: origin, keys, progress: Mutex::default() }
+    pub fn trace(&self, kind: Kind, sender: RequestSender, keys: KeySummary) -> RequestTrace {
+        RequestTrace { service: self.clone(), kind, sender, keys, progress: Mutex::default() }
     }
 
     /// [`Service::get`] for a request of a client, which is counted and timed.
