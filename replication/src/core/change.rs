@@ -287,7 +287,7 @@ impl Core {
     /// Gives a vote to new members that have caught up (R14), and updates the in-sync set (R12, R13).
     pub(super) fn adjust_members(&mut self) {
         self.update_kept_up_since();
-        let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else { return };
+        let Some((state, configuration)) = self.leading() else { return };
         let rule = &configuration.rule;
         let may_change = configuration.confirmed && state.hand_over.is_none();
         let keeps_up = |d| state.peers.get(&d).is_some_and(|p| p.kept_up_since.is_some_and(|at| at < self.facts.now));

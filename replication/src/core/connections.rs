@@ -68,7 +68,7 @@ impl Core {
     /// On a primary: the pairs of running members that are not known to exchange messages. A replication stream proves nothing,
     /// because the replica opens it, and nobody may be able to reach its own port.
     pub(super) fn unproven_connections(&self) -> Vec<[&Member; 2]> {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Vec::new() };
+        let Some((state, configuration)) = self.leading() else { return Vec::new() };
         let reply = |m: &Member| {
             let (at, reaches) = state.connections.replies.get(&m.disk)?;
             (self.facts.now.saturating_sub(*at) < self.timeouts().timeout).then_some(reaches)

@@ -107,7 +107,7 @@ impl Core {
     /// `async` without a bound, where a commit needs no replica: there, a majority of the data voters must have it.
     #[must_use]
     pub fn replicated(&self) -> Lsn {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Lsn::ZERO };
+        let Some((state, configuration)) = self.leading() else { return Lsn::ZERO };
         let on_majority = |rule: &CommitRule| {
             let durable = |disk| state.durable_on(disk, self.me.disk);
             let quorum = |lsn: &Lsn| rule.is_majority_of_data(rule.set(|disk| durable(disk) >= *lsn));

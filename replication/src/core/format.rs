@@ -40,7 +40,7 @@ impl Core {
     #[must_use]
     pub fn members_read(&self) -> u32 {
         let timeouts = self.timeouts();
-        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return FIRST };
+        let Some((state, configuration)) = self.leading() else { return FIRST };
         let now = self.facts.now;
         let reads = |disk| {
             let peer = state.peers.get(&disk).copied().unwrap_or_default();

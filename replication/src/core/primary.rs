@@ -307,7 +307,7 @@ impl Core {
     /// Whether the newest configuration is confirmed, and a majority of its voters knows that.
     #[must_use]
     pub fn is_change_complete(&self) -> bool {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else {
+        let Some((state, configuration)) = self.leading() else {
             return false;
         };
         let stored = Some(configuration.stored());
@@ -318,7 +318,7 @@ impl Core {
     /// On a primary: all that decides what the loss of members would cost.
     #[must_use]
     pub fn survival(&self) -> Option<SurvivalFacts> {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return None };
+        let Some((state, configuration)) = self.leading() else { return None };
         let those = |which: &dyn Fn(&Member, &PeerState) -> bool| {
             let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
             configuration.all_members().filter(is_one).map(|m| m.disk).collect()
@@ -342,7 +342,7 @@ impl Core {
 
     /// Sends a heartbeat to every member, with the configuration where it is not known yet (R15).
     pub(super) fn send_heartbeats(&mut self) {
-        let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else { return };
+        let Some((state, configuration)) = self.leading() else { return };
         let epoch = state.epoch;
         let sent = self.facts.now;
         let sync_age = self.facts.sync_age;
@@ -466,7 +466,8 @@ impl Core {
         }
     }
 
-    fn leading(&self) -> Option<(&PrimaryState, &Configuration)> {
+    /// The state and the newest configuration of this node, if it is the primary.
+    pub(super) fn leading(&self) -> Option<(&PrimaryState, &Configuration)> {
         let Role::Primary(state) = &self.role else { return None };
         Some((state, self.configuration()?))
     }

@@ -153,7 +153,7 @@ impl Caller {
             Identity::Certificate(_) if !accounts.are_known() => {
                 if self.route.starts_with("/v1/") {
                     let text = "this node has no data, so it does not know the users; ask another node";
-                    return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+                    return Err(Failure::not_ready(text));
                 }
                 return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
             }
@@ -283,7 +283,7 @@ fn list(prefixes: &[Vec<u8>]) -> String {
 
 pub(super) fn users_unknown() -> Failure {
     let text = "this node does not know the users, because it is a witness or has no data yet; ask another node";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready(text)
 }
 
 pub(crate) fn unauthenticated(text: &str) -> Failure {

@@ -83,8 +83,7 @@ fn delete(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
 pub(crate) fn secret() -> Result<String, Failure> {
     let mut secret = [0; 32];
     let random = rustls::crypto::ring::default_provider().secure_random.fill(&mut secret);
-    random
-        .map_err(|_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the system returns no random numbers"))?;
+    random.map_err(|_| Failure::not_ready("the system returns no random numbers"))?;
     Ok(format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(secret).to_hex()))
 }
 
@@ -234,11 +233,9 @@ impl AccountManager {
                 Some(old) if *old == user => Ok(()),
                 Some(_) if !replace => Err(Failure::bad(format!("the user {name:?} exists already"))),
                 None if replace => Err(no_user(name)),
-                None if all.users.len() >= USERS_MAX => Err(Failure::new(
-                    Code::Limit,
-                    RetryClass::NeverRetry,
-                    format!("there are already {USERS_MAX} users"),
-                )),
+                None if all.users.len() >= USERS_MAX => {
+                    Err(Failure::limit_exceeded(format!("there are already {USERS_MAX} users")))
+                }
                 _ => put(batch, &key(USER, name.as_bytes()), &user),
             }
         })
@@ -293,7 +290,7 @@ impl AccountManager {
             }
             if all.tokens_of(user).count() >= TOKENS_MAX {
                 let text = format!("the user {user:?} has already {TOKENS_MAX} tokens; revoke one first");
-                return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+                return Err(Failure::limit_exceeded(text));
             }
             put(batch, &key(TOKEN, &hash), &Token { id: id.clone(), user: user.to_owned(), created_us })
         })

@@ -39,7 +39,7 @@ use crate::host::Host;
 use crate::links::LinkManager;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, AdminToken, ChannelPool, PortUrls, Tls};
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Failure, RetryClass, RoleChecks, Service};
 pub use cluster::{ClusterAdmin, PromotionResult};
 pub use losses::FailoverLosses;
 pub use lost::LostWritesFile;
@@ -355,7 +355,7 @@ impl Node {
         &self,
         request: v1::CreateBackupRequest,
     ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
-        let no_data = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no data yet");
+        let no_data = || Failure::not_ready("this node has no data yet");
         let store = self.driver.store().cloned().ok_or_else(no_data)?;
         self.service.until_acknowledged_is_applied().await?;
         self.archive.base_backups.create(&self.driver, store, request).await

@@ -57,7 +57,7 @@ impl TableRepairer {
     /// # Errors
     /// `NotReady` if the node has no data yet.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
-        let none = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no open data yet");
+        let none = || Failure::not_ready("this node has no open data yet");
         self.driver.store().cloned().ok_or_else(none)
     }
 

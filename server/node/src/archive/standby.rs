@@ -365,9 +365,10 @@ impl Standby {
         // Opening the data takes a moment after a start.
         let mut ready = driver.ready();
         let _ = tokio::time::timeout(OPEN_TIMEOUT, ready.wait_for(|r| *r)).await;
-        let store = driver.store().cloned().ok_or_else(|| {
-            Failure::new(Code::NotReady, RetryClass::NotExecuted, "this standby has no data yet; try again shortly")
-        })?;
+        let store = driver
+            .store()
+            .cloned()
+            .ok_or_else(|| Failure::not_ready("this standby has no data yet; try again shortly"))?;
         // The promotion must not stop halfway if the client does not wait for its end.
         let this = self.clone();
         let promoting = mainstay_tasks::spawn(async move {

@@ -75,7 +75,7 @@ impl ListingCache {
             });
             listing.await.unwrap_or_else(|e| Err(failed(e)))
         };
-        let slow = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "the repository has not answered yet");
+        let slow = || Failure::not_ready("the repository has not answered yet");
         timeout(WAIT_TIMEOUT, listed).await.unwrap_or_else(|_| Err(slow()))
     }
 

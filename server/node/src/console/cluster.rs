@@ -21,7 +21,7 @@ use crate::admin::Node;
 use crate::metrics::callers::{CallerTotals, used};
 use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::{AuthenticatedChannel, ChannelPool};
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::Failure;
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum age of the cached view, however many browsers ask.
@@ -216,10 +216,8 @@ impl ClusterMonitor {
     /// No primary is known.
     pub(super) fn primary(&self) -> Result<AdminClient<AuthenticatedChannel>, Failure> {
         let primary = self.node.service.role().borrow().primary_client_addr.clone();
-        let addr = primary.ok_or_else(|| {
-            Failure::new(Code::NotReady, RetryClass::NotExecuted, "the cluster has no primary now; try again later")
-        })?;
-        self.others.admin(&addr).map_err(|e| Failure::new(Code::NotReady, RetryClass::NotExecuted, e.to_string()))
+        let addr = primary.ok_or_else(|| Failure::not_ready("the cluster has no primary now; try again later"))?;
+        self.others.admin(&addr).map_err(|e| Failure::not_ready(e.to_string()))
     }
 }
 

@@ -102,11 +102,7 @@ fn check_other(
         )));
     }
     if rest.len() >= LINKS_MAX {
-        return Err(Failure::new(
-            Code::Limit,
-            RetryClass::NeverRetry,
-            format!("a cluster can have at most {LINKS_MAX} links"),
-        ));
+        return Err(Failure::limit_exceeded(format!("a cluster can have at most {LINKS_MAX} links")));
     }
     Ok(other)
 }
@@ -246,7 +242,7 @@ impl LinkManager {
         if self.driver.cluster().configuration.as_ref().is_none_or(|c| c.format < FORMAT) {
             let text =
                 format!("links need format {FORMAT}; upgrade all nodes of the cluster, and wait until they are up");
-            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+            return Err(Failure::not_ready(text));
         }
         let fixed_addresses = !addresses.is_empty();
         let addresses = if fixed_addresses { addresses } else { self.member_addresses() };

@@ -28,7 +28,7 @@ use super::seen::{CausalContext, RangeEnd};
 use super::stored::{self, STATE};
 use super::{Link, LinkManager, LinkProgress, VERSION, message};
 use crate::service::stamps::encoding::ItemReader;
-use crate::service::{AdmissionRequest, Code, Failure, RetryClass, RoleChecks, WriteSource, deadline};
+use crate::service::{AdmissionRequest, Failure, RoleChecks, WriteSource, deadline};
 
 /// The puller waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -482,5 +482,5 @@ fn keeps_removed(at: &LinkPosition) -> bool {
 }
 
 fn too_large(e: &impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Limit, RetryClass::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
+    Failure::limit_exceeded(format!("a value of the other cluster cannot be stored: {e}"))
 }

@@ -33,7 +33,7 @@ use crate::service::stamps::item::{OriginId, Stamp};
 use crate::service::stamps::still_joining;
 use crate::service::system_keys::SystemKey;
 use crate::service::watch::read_log;
-use crate::service::{Code, Failure, RetryClass, RoleChecks};
+use crate::service::{Failure, RoleChecks};
 
 /// Maximum size of the records in one message, unless it has only one. That is about 1,000 small writes.
 const MESSAGE_BYTES: usize = 128 << 10;
@@ -141,7 +141,7 @@ struct Draft {
 }
 
 fn ended(why: &str) -> Failure {
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, why)
+    Failure::not_ready(why)
 }
 
 fn no_link() -> Failure {

@@ -23,10 +23,8 @@ pub(super) async fn receive(
     body: Body,
     bytes_max: usize,
 ) -> Result<Bytes, Failure> {
-    let too_long = || {
-        let text = format!("the body of the request is too long; the limit is {bytes_max} bytes");
-        Failure::new(Code::Limit, RetryClass::NeverRetry, text)
-    };
+    let too_long =
+        || Failure::limit_exceeded(format!("the body of the request is too long; the limit is {bytes_max} bytes"));
     let announced = usize::try_from(body.size_hint().lower()).ok().filter(|n| *n <= bytes_max).ok_or_else(too_long)?;
     let mut arrival = arrivals.register(from);
     let mut parts = body.into_data_stream();

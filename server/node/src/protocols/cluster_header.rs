@@ -85,8 +85,7 @@ impl ClusterHeader {
         let Some(own) = self.value() else {
             // A stream would stay open while this node gets the data of any cluster.
             let is_stream = path == "/mainstay.v1.Kv/Pipeline";
-            return is_stream
-                .then(|| Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node has no data yet"));
+            return is_stream.then(|| Failure::not_ready("this node has no data yet"));
         };
         let text = "the request is for another cluster, or for another timeline of this cluster";
         ids(&own).ne(ids(named)).then(|| Failure::new(Code::WrongCluster, RetryClass::NotExecuted, text))

@@ -91,6 +91,14 @@ impl Failure {
         Self::new(Code::Overloaded, RetryClass::NotExecuted, message)
     }
 
+    pub(crate) fn not_ready(message: impl Into<String>) -> Self {
+        Self::new(Code::NotReady, RetryClass::NotExecuted, message)
+    }
+
+    pub(crate) fn limit_exceeded(message: impl Into<String>) -> Self {
+        Self::new(Code::Limit, RetryClass::NeverRetry, message)
+    }
+
     pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::new(Code::BadRequest, RetryClass::NeverRetry, message)
     }

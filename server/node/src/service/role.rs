@@ -24,7 +24,7 @@ impl RoleChecks for Driver {
     fn require_store(&self) -> Result<&Arc<Store>, Failure> {
         self.store().ok_or_else(|| {
             let why = self.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
-            Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("this node has no data yet: {why}"))
+            Failure::not_ready(format!("this node has no data yet: {why}"))
         })
     }
 

@@ -33,7 +33,7 @@ use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::protocols::body::receive;
 use crate::protocols::forward::{ForwardableProtocol, ForwardedMarker, PRIMARY_TIMEOUT, RequestEffect};
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::Failure;
 
 pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
     name: "etcd",
@@ -113,7 +113,7 @@ async fn single(etcd: &EtcdApi, effect: RequestEffect, request: Request, next: N
         }
     }
     let response = etcd.forwarder.send(&PROTOCOL, effect, &head, body, &next).await?;
-    let behind = || Failure::new(Code::NotReady, RetryClass::NotExecuted, "this node lacks the data for the range");
+    let behind = || Failure::not_ready("this node lacks the data for the range");
     if read_at(&response).is_some() { Err(behind()) } else { Ok(response) }
 }
 

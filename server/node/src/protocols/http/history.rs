@@ -12,7 +12,7 @@ use super::scan::field;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Code, Failure, HistoryQuery, KeyChange, RetryClass, prefix_end};
+use crate::service::{Failure, HistoryQuery, KeyChange, prefix_end};
 
 /// Default and maximum number of changes in a response.
 const CHANGES: u32 = 100;
@@ -32,11 +32,7 @@ pub(super) async fn history(
     };
     let limit = query.number("limit")?.unwrap_or(CHANGES);
     if !(1..=CHANGES_MAX).contains(&limit) {
-        return Err(Failure::new(
-            Code::Limit,
-            RetryClass::NeverRetry,
-            format!("limit must be between 1 and {CHANGES_MAX}"),
-        ));
+        return Err(Failure::limit_exceeded(format!("limit must be between 1 and {CHANGES_MAX}")));
     }
     caller.authorize(Action::Read, [KeyScope::Range(start, &end)])?;
     let found = node

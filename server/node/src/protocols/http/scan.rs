@@ -16,7 +16,7 @@ use super::query::QueryParameters;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::{Connection, ReplyBudget};
-use crate::service::{Code, Entry, Failure, ReadOptions, RetryClass, ScanRange, prefix_end};
+use crate::service::{Entry, Failure, ReadOptions, ScanRange, prefix_end};
 
 pub(super) const PATH: &str = "/v1/scan";
 const PARAMETERS: [&str; 10] =
@@ -72,7 +72,7 @@ fn range(query: &QueryParameters) -> Result<ScanRange, Failure> {
     let limit = query.number("limit")?.unwrap_or(ENTRIES);
     if !(1..=ENTRIES_MAX).contains(&limit) {
         let text = format!("limit must be between 1 and {ENTRIES_MAX}; next_page in the answer leads to more");
-        return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+        return Err(Failure::limit_exceeded(text));
     }
     let key = |name| query.bytes(name).unwrap_or_default().to_vec();
     let start = key("start").max(key("prefix"));

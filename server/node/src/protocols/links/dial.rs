@@ -106,7 +106,7 @@ pub(super) fn add_primary(addresses: &mut Vec<String>, contact: &LinkContact, fa
 
 /// The failure of a call that has taken too long.
 pub(super) fn no_answer(address: &str) -> Failure {
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("{address} does not answer"))
+    Failure::not_ready(format!("{address} does not answer"))
 }
 
 /// Returns the failure that says more about a cluster. Most of its nodes only say that they are not the primary.

@@ -156,7 +156,7 @@ impl<'a> Call<'a> {
             message = self.messages.message() => message,
             () = silence => return Err(no_answer(address)),
         };
-        let ended = || Failure::new(Code::NotReady, RetryClass::NotExecuted, format!("{address} has ended the call"));
+        let ended = || Failure::not_ready(format!("{address} has ended the call"));
         message.map_err(|status| failure(address, &status))?.ok_or_else(ended)
     }
 

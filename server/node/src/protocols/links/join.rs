@@ -58,7 +58,7 @@ impl LinksApi {
         let ca = self.node.tls.as_ref().map(|tls| tls.ca()).unwrap_or_default();
         if ca.len() > ACCEPT_BYTES_MAX / 2 {
             let text = format!("for a link, the file with the CA can have at most {} bytes", ACCEPT_BYTES_MAX / 2);
-            return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+            return Err(Failure::limit_exceeded(text));
         }
         Ok(LinkContact {
             checks_users: Some(self.node.checks_users),

@@ -27,7 +27,7 @@ use crate::access::Caller;
 use crate::limits::Limit;
 use crate::net::{CallGuard, Connection, IncompleteRequest, IncompleteRequests, ReplyBudget};
 use crate::protocols::{body, links, streaming};
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::Failure;
 
 /// Maximum size of a message from an unauthenticated caller, in bytes, so that such callers cannot crowd out the
 /// large messages of others.
@@ -328,7 +328,7 @@ impl Framing {
 
     /// Takes the next part of the body. Returns the number of bytes that belong to an unfinished message.
     fn receive(&mut self, mut data: &[u8]) -> Result<usize, Failure> {
-        let refused = |text: &str| Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+        let refused = |text: &str| Err(Failure::limit_exceeded(text));
         while !data.is_empty() {
             if let Some(next) = self.prefix.get_mut(self.received) {
                 (*next, data) = (data[0], &data[1..]);
@@ -488,6 +488,6 @@ mod tests {
     fn a_message_that_is_too_long_is_refused_before_it_has_arrived() {
         let mut framing = Framing { bytes_max: 4, ..Framing::default() };
         assert_eq!(framing.receive(&message(4)), Ok(0));
-        assert_eq!(framing.receive(&message(5)[..5]).unwrap_err().code, Code::Limit);
+        assert_eq!(framing.receive(&message(5)[..5]).unwrap_err().code, crate::codes::Code::Limit);
     }
 }

@@ -144,8 +144,7 @@ impl Service {
         if let Some(lease) = self.grant_lease(id, ttl, owner).await?.result {
             return Ok(lease);
         }
-        let ending =
-            || Failure::new(Code::NotReady, RetryClass::NotExecuted, "the lease is just ending; try again shortly");
+        let ending = || Failure::not_ready("the lease is just ending; try again shortly");
         self.renew_lease(id).await?.result.ok_or_else(ending)
     }
 
@@ -209,7 +208,7 @@ impl Service {
                 bytes += key.len() + size_of::<Vec<u8>>();
                 if bytes > MESSAGE_BYTES_MAX {
                     let text = "the keys of the lease do not fit into a message; ask without the keys";
-                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+                    return Err(Failure::limit_exceeded(text));
                 }
                 Ok(key)
             };

@@ -168,8 +168,7 @@ impl Service {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
             if self.refuses_stale_reads.load(Ordering::Acquire) {
-                let text = "this standby has not caught up with the archive yet; try again later";
-                return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+                return Err(Failure::not_ready("this standby has not caught up with the archive yet; try again later"));
             }
             if let Some(lsn) = at.lsn.filter(|_| self.driver.require_primary().is_err())
                 && tokio::time::timeout_at(deadline(None), store.applied().reached(lsn)).await.is_err()
@@ -199,12 +198,10 @@ impl Service {
             {
                 let text = "the read has to wait for acknowledged writes, which too few replicas have stored yet; try again, or \
                             use a stale read";
-                return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+                return Err(Failure::not_ready(text));
             }
             if !confirmed {
-                return Err(Failure::new(
-                    Code::NotReady,
-                    RetryClass::NotExecuted,
+                return Err(Failure::not_ready(
                     "this node cannot confirm that it is still the primary, because too few nodes answer it; try again, or \
                      use a stale read",
                 ));
@@ -351,7 +348,7 @@ impl Service {
                 if bytes > READ_BYTES_MAX {
                     let text =
                         format!("the values have more than {READ_BYTES_MAX} bytes together; read fewer keys at once");
-                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+                    return Err(Failure::limit_exceeded(text));
                 }
                 // For each value, because many threads may build their answers at the same time.
                 if bytes > ReplyBudget::SMALL && self.reply_budget.are_too_many_without(own) {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::{Entry, EntryArena, ScanRange, entry};
 use crate::service::traffic::RequestTrace;
-use crate::service::{Code, Failure, RetryClass, Service};
+use crate::service::{Failure, Service};
 
 /// Maximum time that a scan waits until the client takes a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,8 +104,7 @@ pub(super) fn scan_into(
 /// Waits until a page can be sent, or fails after `timeout`. Returns `None` if the client has ended the scan.
 fn wait_for_room(pages: &mpsc::Sender<Page>, timeout: Duration) -> Result<Option<mpsc::Permit<'_, Page>>, Failure> {
     Handle::current().block_on(tokio::time::timeout(timeout, pages.reserve())).map(Result::ok).map_err(|_| {
-        let text = format!("the client has not read from this scan for {} seconds", timeout.as_secs());
-        Failure::new(Code::Limit, RetryClass::NeverRetry, text)
+        Failure::limit_exceeded(format!("the client has not read from this scan for {} seconds", timeout.as_secs()))
     })
 }
 
@@ -150,7 +149,7 @@ mod tests {
         let longest = Duration::from_secs(3600);
         let sending = spawn_blocking(move || {
             wait_for_room(&pages, longest).unwrap().unwrap().send(Ok(Vec::new()));
-            assert_eq!(wait_for_room(&pages, Duration::from_millis(1)).unwrap_err().code, Code::Limit);
+            assert_eq!(wait_for_room(&pages, Duration::from_millis(1)).unwrap_err().code, crate::codes::Code::Limit);
             drop(client);
             assert!(wait_for_room(&pages, longest).unwrap().is_none());
         });

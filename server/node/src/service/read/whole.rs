@@ -7,7 +7,7 @@ use mainstay_engine::tree::View;
 
 use super::ReadOptions;
 use crate::service::stamps::state::partly_compared;
-use crate::service::{Code, Failure, RetryClass, Service};
+use crate::service::{Failure, Service};
 
 impl Service {
     /// Refuses a fresh read of a range that a comparison has partly applied. An empty end is the end of the keyspace.
@@ -23,7 +23,7 @@ impl Service {
             "the comparison with the linked cluster {link} has reached only some of these keys, so the read could see a part of \
              an atomic write; try again later, read single keys, or use a stale read"
         );
-        Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text))
+        Err(Failure::not_ready(text))
     }
 
     /// Refuses a fresh read of keys on both sides of the position of a running comparison.

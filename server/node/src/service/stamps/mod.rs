@@ -20,7 +20,7 @@ use mainstay_proto::v1::LinkState;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::{AbortReason, Code, Failure, RetryClass};
+use super::{AbortReason, Failure};
 use apply::{RANGE_KEYS_MAX, keyspace, stamped};
 pub(super) use apply::{add_part, mark_expired};
 use item::{OriginId, Stamp};
@@ -165,7 +165,7 @@ impl StampState {
                     "in a linked cluster, one write can delete at most {RANGE_KEYS_MAX} keys by range or prefix; delete \
                      smaller ranges"
                 );
-                AbortReason::Refused(Failure::new(Code::Limit, RetryClass::NeverRetry, text))
+                AbortReason::Refused(Failure::limit_exceeded(text))
             }),
         }
     }
@@ -214,16 +214,14 @@ impl StampState {
 }
 
 pub(crate) fn still_joining() -> Failure {
-    let text = "the cluster is joining a linked cluster, and does not have all data yet; try again later";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready("the cluster is joining a linked cluster, and does not have all data yet; try again later")
 }
 
 fn just_started() -> Failure {
     let text = "the cluster has just started, and is checking its log with the linked clusters; try again shortly";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready(text)
 }
 
 pub(crate) fn just_restored() -> Failure {
-    let text = "the cluster was restored, and is preparing its links; try again shortly";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready("the cluster was restored, and is preparing its links; try again shortly")
 }

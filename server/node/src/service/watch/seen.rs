@@ -56,7 +56,7 @@ impl Service {
             && tokio::time::timeout(CATCH_UP_TIMEOUT, self.until_applied(lsn)).await.is_err()
         {
             let text = format!("this node has not reached LSN {lsn}, which the watch has seen; try again");
-            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+            return Err(Failure::not_ready(text));
         }
         if block_in_place(|| store.log().position_at(lsn))?.is_some_and(|found| found.chain == chain) {
             return Ok(());

@@ -20,7 +20,7 @@ use super::feed::{CHUNK_BYTES, WatchFeed, read_log};
 use super::index::WatchKey;
 use super::rebuild::rebuild;
 use crate::net::ReplyMemoryGuard;
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Failure, RoleChecks, Service};
 
 /// Time between two progress messages of a watch without changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -149,7 +149,7 @@ impl Watcher {
                 biased;
                 () = self.wake.notified() => {}
                 reached = self.feed.position.reached(upto) => {
-                    reached.map_err(|_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the node is stopping"))?;
+                    reached.map_err(|_| Failure::not_ready("the node is stopping"))?;
                 }
             }
         }

@@ -210,8 +210,7 @@ fn overloaded(text: &str) -> Failure {
 }
 
 pub(super) fn timed_out() -> Failure {
-    let text = "the client's timeout expired before this node could execute the write";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready("the client's timeout expired before this node could execute the write")
 }
 
 impl Service {
@@ -302,8 +301,7 @@ impl Service {
         }
         if self.driver.role().borrow().is_handing_over {
             // Otherwise the next primary might never catch up.
-            let text = "the primary waits until the next one has caught up; try again shortly";
-            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+            return Err(Failure::not_ready("the primary waits until the next one has caught up; try again shortly"));
         }
         let (store, epoch, _) = self.driver.require_primary()?;
         Ok((store, epoch))
@@ -378,8 +376,7 @@ impl Service {
             };
             if !matches!(progress, Ok(Ok(_))) {
                 if let Some(why) = self.limits.archive_state().obstacle() {
-                    let text = format!("recovery.enforce_rpo holds back writes, and {why}");
-                    return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+                    return Err(Failure::not_ready(format!("recovery.enforce_rpo holds back writes, and {why}")));
                 }
                 let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
                 return Err(overloaded(text));

@@ -112,7 +112,7 @@ fn too_large(limit: &str) -> Failure {
         "a transaction that writes can scan at most {limit}, because other writes wait while they are checked; split it into \
          smaller transactions"
     );
-    Failure::new(Code::Limit, RetryClass::NeverRetry, text)
+    Failure::limit_exceeded(text)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::ranges::ScannedRange;
 use super::{AdmissionRequest, WriteSource};
 use crate::service::metadata::PortableMetadata;
 use crate::service::traffic::OperationKeys;
-use crate::service::{Code, Failure, RetryClass, lease};
+use crate::service::{Failure, lease};
 
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -307,7 +307,7 @@ impl Write {
             Operation::Increment(key, by) => {
                 if self.increments.len() >= INCREMENTS_MAX {
                     let text = format!("a write can have at most {INCREMENTS_MAX} increments; use several writes");
-                    return Err(Failure::new(Code::Limit, RetryClass::NeverRetry, text));
+                    return Err(Failure::limit_exceeded(text));
                 }
                 self.increments.push((key.to_vec(), by));
                 Ok(())
@@ -318,6 +318,6 @@ impl Write {
                 self.batch.delete_range(start, end).map(drop)
             }
         };
-        added.map_err(|e| Failure::new(Code::Limit, RetryClass::NeverRetry, e.to_string()))
+        added.map_err(|e| Failure::limit_exceeded(e.to_string()))
     }
 }

@@ -14,7 +14,7 @@ use super::fetch::attempt_within;
 use super::request::OperationResults;
 use crate::service::metadata::EtcdMetadata;
 use crate::service::read::{CONFIRM_TIMEOUT, ON_WORKER};
-use crate::service::{Ack, AppendedWrite, Code, Failure, ReadOptions, RetryClass, RoleChecks, Service, lease};
+use crate::service::{Ack, AppendedWrite, Failure, ReadOptions, RoleChecks, Service, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
@@ -183,7 +183,7 @@ impl Service {
         };
         if !committed {
             let text = "the write was not executed because of an earlier write, which is not committed yet; try again";
-            return Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, text));
+            return Err(Failure::not_ready(text));
         }
         // In another epoch, other records may have replaced those that the transaction read.
         let (_, now) = self.view(ReadOptions::default()).await?;

@@ -20,7 +20,7 @@ use crate::access::{Action, Caller, KeyScope};
 use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::{Error, status};
 use crate::protocols::etcd::txn::unconditional;
-use crate::service::{Code, Failure, RetryClass, prefix_end};
+use crate::service::{Failure, prefix_end};
 
 /// Time to live of the lease that a client without one gets, as in etcd. Nothing keeps it alive.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
@@ -125,7 +125,7 @@ impl EtcdApi {
         let end = self.end.clone();
         tokio::select! {
             changed = changes.try_next() => Ok(changed.map(drop)?),
-            () = end.cancelled() => Err(Failure::new(Code::NotReady, RetryClass::NotExecuted, "the node is stopping").into()),
+            () = end.cancelled() => Err(Failure::not_ready("the node is stopping").into()),
         }
     }
 }

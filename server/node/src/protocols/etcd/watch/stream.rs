@@ -24,7 +24,7 @@ use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::{KeySpan, revision};
 use crate::service::watch::{ChangeOperation, ChangePage, EffectFilter, KeyRange, Watcher};
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::{Code, Failure};
 
 /// The ID in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -249,7 +249,7 @@ impl WatchStream {
             };
             let sent = self.outbox.send(response, part.bytes);
             if part.is_fragment {
-                let late = |_| Failure::new(Code::NotReady, RetryClass::NotExecuted, "the client takes no events");
+                let late = |_| Failure::not_ready("the client takes no events");
                 tokio::time::timeout(FRAGMENT_TIMEOUT, sent).await.map_err(late)?;
             } else {
                 sent.await;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Answer, ReadyReplies, Ticket, kv};
 use crate::net::ReplyBudget;
 use crate::service::traffic::{KeySummary, RequestSender, SlowRequest};
-use crate::service::{Code, DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, RetryClass, Service, not_arrived};
+use crate::service::{DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, Service, not_arrived};
 
 /// Maximum size of the answers in a message, in bytes. A larger answer gets a message of its own.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -227,6 +227,5 @@ async fn from_disk(service: Service, disk_reads: Arc<Semaphore>, source: Source,
 }
 
 fn expired() -> Failure {
-    let text = "the client's timeout expired before this node could execute the read";
-    Failure::new(Code::NotReady, RetryClass::NotExecuted, text)
+    Failure::not_ready("the client's timeout expired before this node could execute the read")
 }
