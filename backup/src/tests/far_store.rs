@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use mainstay_engine::Env;
-use mainstay_engine::clock::Clock;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
@@ -19,6 +18,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::ownership::network::PausedClock;
 use crate::repository::Repository;
 use crate::repository::access::RetryPolicy;
 use crate::repository::parts::is_conditional;
@@ -43,19 +43,6 @@ pub(super) struct FarStore {
 }
 
 /// A clock that follows the paused time of the runtime.
-#[derive(Debug)]
-struct PausedClock(Instant);
-
-impl Clock for PausedClock {
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-
-    fn wall(&self) -> mainstay_engine::CommitTs {
-        mainstay_engine::CommitTs(self.0.elapsed().as_micros() as u64)
-    }
-}
-
 impl FarStore {
     /// Returns a repository that does not retry, so that no timeout goes unnoticed.
     pub(super) fn repository(&self) -> Repository {

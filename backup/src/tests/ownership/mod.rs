@@ -3,7 +3,7 @@
 //! It checks that no confirmed write goes missing unreported, that no restore is ambiguous, that a trial never ousts an owner that
 //! writes, and that a lone healthy writer ends up archiving.
 
-mod network;
+pub(super) mod network;
 mod process;
 
 use std::collections::BTreeMap;

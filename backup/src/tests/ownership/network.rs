@@ -21,7 +21,7 @@ use crate::testing::{FaultStore, unavailable};
 
 /// The paused clock of the runtime. Like that of the store, it starts one second after 1970.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PausedClock(pub(super) Instant);
+pub(crate) struct PausedClock(pub(crate) Instant);
 
 impl Clock for PausedClock {
     fn wall(&self) -> CommitTs {
