@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::GlobalArgs;
 use super::data::get::ReadArgs;
-use super::failure::{HintedError, usage};
+use super::failure::{Hint, usage};
 use super::notation::Notation;
 
 /// Time between two searches for the primary.
@@ -117,7 +117,7 @@ pub(super) async fn primary_status(global: &GlobalArgs) -> anyhow::Result<Status
         }
         if began.elapsed() >= global.timeout {
             let next = "look at `mainstay status`".into();
-            return Err(HintedError { what: no_primary(&answers), next, exit: Exit::Unavailable }.into());
+            return Err(Hint { what: no_primary(&answers), next, exit: Exit::Unavailable }.into());
         }
         tokio::time::sleep(POLL).await;
     }

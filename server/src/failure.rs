@@ -28,7 +28,7 @@ pub(super) struct NotFoundError(pub(super) String);
 /// An error that carries its own advice.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
-pub(super) struct HintedError {
+pub(super) struct Hint {
     /// What happened.
     pub(super) what: String,
     /// What the user can do next.
@@ -96,7 +96,7 @@ pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
         if cause.downcast_ref::<NotFoundError>().is_some() {
             return (Exit::NotFound, None);
         }
-        if let Some(hint) = cause.downcast_ref::<HintedError>() {
+        if let Some(hint) = cause.downcast_ref::<Hint>() {
             return (hint.exit, Some(hint.next.clone()));
         }
         if let Some(advised) = cause.downcast_ref::<AdvisedError>() {
@@ -237,7 +237,7 @@ mod tests {
     fn usage_and_hints_are_found_below_contexts() {
         let e = usage("no").context("while asking");
         assert_eq!(classify(&e).0, Exit::Usage);
-        let hint = HintedError { what: "x".into(), next: "y".into(), exit: Exit::NotFound };
+        let hint = Hint { what: "x".into(), next: "y".into(), exit: Exit::NotFound };
         assert_eq!(classify(&anyhow::Error::new(hint).context("z")), (Exit::NotFound, Some("y".into())));
         assert!(is_closed_pipe(&anyhow::Error::new(std::io::Error::from(ErrorKind::BrokenPipe)).context("out")));
     }

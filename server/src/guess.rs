@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use mainstay_node::codes::Exit;
 
 use super::Cli;
-use super::failure::HintedError;
+use super::failure::Hint;
 
 /// What users type, separated by commas, and the advice for it.
 const ADVICE: &[(&str, &str)] = &[
@@ -69,10 +69,10 @@ const RESTORE: &str = "`mainstay restore --repository URL --data DIR --to-latest
 const PRUNE: &str = "`mainstay backup prune --dry-run` shows which backups the retention policy would delete";
 
 /// Returns advice if `error` is about an unknown command or flag whose meaning is known. `args` are the program's arguments.
-pub(super) fn hint(error: &clap::Error, args: &[String]) -> Option<HintedError> {
+pub(super) fn hint(error: &clap::Error, args: &[String]) -> Option<Hint> {
     if matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag == "--json") {
         let (what, next) = ("there is no flag --json".to_owned(), "`-o json` prints JSON".to_owned());
-        return Some(HintedError { what, next, exit: Exit::Usage });
+        return Some(Hint { what, next, exit: Exit::Usage });
     }
     let unknown = error.get(ContextKind::InvalidSubcommand).filter(|_| error.kind() == ErrorKind::InvalidSubcommand);
     let Some(ContextValue::String(word)) = unknown else { return None };
@@ -83,7 +83,7 @@ pub(super) fn hint(error: &clap::Error, args: &[String]) -> Option<HintedError> 
     let lower = typed.to_lowercase();
     let with_next = rest.get(1).map(|next| format!("{lower} {}", next.to_lowercase()));
     let next = with_next.and_then(|both| listed(&both)).or_else(|| listed(&lower)).or_else(|| named(&root, &lower))?;
-    Some(HintedError { what: format!("there is no command `mainstay {typed}`"), next, exit: Exit::Usage })
+    Some(Hint { what: format!("there is no command `mainstay {typed}`"), next, exit: Exit::Usage })
 }
 
 fn listed(typed: &str) -> Option<String> {

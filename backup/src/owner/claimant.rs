@@ -229,16 +229,16 @@ impl Claimant {
         if let Some(verdict) = self.open(writer).await? {
             return Ok(verdict);
         }
-        let (mut observation, mut recorded) = (RepositoryObservation::default(), None);
+        let (mut observed, mut recorded) = (RepositoryObservation::default(), None);
         for _ in 0..ACTIONS_MAX {
             let event = match action {
-                Action::Observe => Event::Observed(self.observe(writer, &mut observation).await?),
+                Action::Observe => Event::Observed(self.observe(writer, &mut observed).await?),
                 Action::Fence(number) => {
                     let doc = self.describe_fence(writer, number).await?;
                     Event::Fenced(number, self.create_fence(doc).await?)
                 }
                 Action::Record(number) => {
-                    recorded = Some(Arc::new(self.record(writer, &observation).await?));
+                    recorded = Some(Arc::new(self.record(writer, &observed).await?));
                     Event::Recorded(number)
                 }
                 Action::Check(number) => {
@@ -284,51 +284,43 @@ impl Claimant {
         }))
     }
 
-    async fn observe(
-        &mut self,
-        writer: &WriterInfo,
-        observation: &mut RepositoryObservation,
-    ) -> Result<OwnershipFacts> {
+    async fn observe(&mut self, writer: &WriterInfo, observed: &mut RepositoryObservation) -> Result<OwnershipFacts> {
         let WriterId { cluster, timeline, .. } = writer.id;
-        *observation = RepositoryObservation {
+        *observed = RepositoryObservation {
             began: self.repository.env().clock.monotonic(),
             ..RepositoryObservation::default()
         };
         let access = match self.repository.access().await {
             Err(Error::NoRepository(_)) => {
                 self.is_latest = writer.copy.is_none();
-                return Ok(OwnershipFacts {
-                    order: order_of_new(writer, observation, None),
-                    ..OwnershipFacts::default()
-                });
+                return Ok(OwnershipFacts { order: order_of_new(writer, observed, None), ..OwnershipFacts::default() });
             }
             access => access?,
         };
-        self.read_owners(&access, cluster, observation).await?;
-        let unrecorded = self.unrecorded(&access, observation).await?;
-        let is_own = observation.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
-        let mut facts = OwnershipFacts { newest: observation.owners.newest, is_own, ..OwnershipFacts::default() };
+        self.read_owners(&access, cluster, observed).await?;
+        let unrecorded = self.unrecorded(&access, observed).await?;
+        let is_own = observed.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
+        let mut facts = OwnershipFacts { newest: observed.owners.newest, is_own, ..OwnershipFacts::default() };
         if let Some((fence, written_us)) =
-            unrecorded.filter(|_| writer.role == WriterRole::Primary && !observation.owners.is_withdrawn)
+            unrecorded.filter(|_| writer.role == WriterRole::Primary && !observed.owners.is_withdrawn)
         {
-            let age = self.silence.age(&self.repository, written_us, observation.began).await?;
+            let age = self.silence.age(&self.repository, written_us, observed.began).await?;
             facts.pending = Some(PendingFence { timeline: fence.timeline, epoch: fence.epoch, age });
         }
-        if observation.order.contains(&timeline) || observation.timelines.contains(&timeline) {
-            facts.order = observation
+        if observed.order.contains(&timeline) || observed.timelines.contains(&timeline) {
+            facts.order = observed
                 .order
                 .last()
                 .filter(|last| **last != timeline)
                 .map_or(TimelineOrder::Latest, |last| TimelineOrder::Before(*last));
-            facts.dispute = self.dispute(&access, timeline, observation).await?;
+            facts.dispute = self.dispute(&access, timeline, observed).await?;
             let is_owner = is_own && self.machine.owned() == Some(facts.newest);
             if writer.role != WriterRole::Replica && !is_owner {
-                facts.lacks = self.compare(&access, writer, observation).await?;
+                facts.lacks = self.compare(&access, writer, observed).await?;
             }
         } else {
             let fenced = unrecorded.map(|(fence, us)| (us, fence.timeline)).filter(|(_, other)| *other != timeline);
-            facts.order =
-                order_of_new(writer, observation, self.last_write(&access, writer, observation, fenced).await?);
+            facts.order = order_of_new(writer, observed, self.last_write(&access, writer, observed, fenced).await?);
         }
         self.is_latest =
             matches!(facts, OwnershipFacts { order: TimelineOrder::Latest, lacks: None, dispute: None, .. });
@@ -339,28 +331,23 @@ impl Claimant {
         &self,
         access: &Access,
         cluster: ClusterId,
-        observation: &mut RepositoryObservation,
+        observed: &mut RepositoryObservation,
     ) -> Result<()> {
         // In this order, each timeline of an owner comes with its record.
-        observation.timelines =
+        observed.timelines =
             timeline_ids(access.list(ListingScope::Timelines).await?.0.iter().map(|listed| listed.name));
-        observation.owners = OwnershipState::read(access, cluster, &self.documents).await?;
-        observation.order = match &observation.owners.owner {
-            Some(owner) if owner.covers(&observation.timelines) => owner.order().collect(),
-            _ if observation.timelines.len() < 2 => observation.timelines.clone(),
+        observed.owners = OwnershipState::read(access, cluster, &self.documents).await?;
+        observed.order = match &observed.owners.owner {
+            Some(owner) if owner.covers(&observed.timelines) => owner.order().collect(),
+            _ if observed.timelines.len() < 2 => observed.timelines.clone(),
             _ => self.repository.timelines_by_age().await?,
         };
         Ok(())
     }
 
     /// Returns the newest fence and its time, if another process has created it and has not recorded it.
-    async fn unrecorded(
-        &self,
-        access: &Access,
-        observation: &RepositoryObservation,
-    ) -> Result<Option<(FenceDoc, u64)>> {
-        let Some(listed) = observation.owners.unrecorded.filter(|_| observation.owners.newest != self.created.number)
-        else {
+    async fn unrecorded(&self, access: &Access, observed: &RepositoryObservation) -> Result<Option<(FenceDoc, u64)>> {
+        let Some(listed) = observed.owners.unrecorded.filter(|_| observed.owners.newest != self.created.number) else {
             return Ok(None);
         };
         let fence: FenceDoc = split_object_error(self.documents.read(access, listed).await)?.unwrap_or_default();
@@ -372,11 +359,11 @@ impl Claimant {
         &self,
         access: &Access,
         own: TimelineId,
-        observation: &RepositoryObservation,
+        observed: &RepositoryObservation,
     ) -> Result<Option<String>> {
         let mut checked = Ok(());
-        let mut must_infer = observation.timelines.len() > 1;
-        if let Some(owner) = observation.owners.owner.as_ref().filter(|owner| owner.covers(&observation.timelines)) {
+        let mut must_infer = observed.timelines.len() > 1;
+        if let Some(owner) = observed.owners.owner.as_ref().filter(|owner| owner.covers(&observed.timelines)) {
             let mut splits = owner.splits(access).await?;
             splits.retain(|split| [*split, owner.fence.timeline].contains(&own));
             checked = check_splits(&splits, owner.fence.timeline);
@@ -400,10 +387,10 @@ impl Claimant {
         &mut self,
         access: &Access,
         writer: &WriterInfo,
-        observation: &mut RepositoryObservation,
+        observed: &mut RepositoryObservation,
     ) -> Result<Option<(Epoch, Lsn)>> {
         let WriterId { cluster, timeline, epoch, .. } = writer.id;
-        let owner = observation.owners.on(timeline);
+        let owner = observed.owners.on(timeline);
         // Two copies of a directory can begin an epoch with the very same record.
         let is_twin = |fence: &FenceDoc| {
             writer.role == WriterRole::Primary && fence.epoch >= epoch && fence.process != self.process
@@ -415,10 +402,9 @@ impl Claimant {
         // need not repeat that. The read after the fence always lists, from where the last one has ended [I17].
         let (last, clock) =
             (self.compared.take().filter(|last| last.timeline == timeline), &self.repository.env().clock);
-        let is_before_fence = writer.role == WriterRole::Primary && observation.owners.newest != self.created.number;
-        let is_fresh = |last: Comparison| {
-            last.fence == observation.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX
-        };
+        let is_before_fence = writer.role == WriterRole::Primary && observed.owners.newest != self.created.number;
+        let is_fresh =
+            |last: Comparison| last.fence == observed.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX;
         if is_before_fence && last.is_some_and(is_fresh) {
             self.compared = last;
             return Ok(None);
@@ -435,13 +421,13 @@ impl Claimant {
             Ok(archived) => {
                 let end = archived.end.unwrap_or_default().lsn;
                 self.compared =
-                    Some(Comparison { timeline, fence: observation.owners.newest, end, at: clock.monotonic() });
-                observation.archived = archived;
+                    Some(Comparison { timeline, fence: observed.owners.newest, end, at: clock.monotonic() });
+                observed.archived = archived;
             }
             Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some((epoch, archived))),
             Err(e @ Error::Store { .. }) => return Err(e),
             // The archiver compares again, and reports what is damaged.
-            Err(_) => observation.is_damaged = true,
+            Err(_) => observed.is_damaged = true,
         }
         Ok(None)
     }
@@ -452,17 +438,17 @@ impl Claimant {
         &mut self,
         access: &Access,
         writer: &WriterInfo,
-        observation: &RepositoryObservation,
+        observed: &RepositoryObservation,
         fenced: Option<(u64, TimelineId)>,
     ) -> Result<Option<LastWrite>> {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent = Some(&lineage.parent)
-            .filter(|parent| observation.timelines.contains(parent) && observation.order.last() != Some(parent));
+            .filter(|parent| observed.timelines.contains(parent) && observed.order.last() != Some(parent));
         let (mut last, mut is_closed) = (fenced, false);
-        for &timeline in [observation.order.last(), parent].iter().flatten().copied() {
-            let sign = last_sign(access, writer.id.cluster, timeline, &observation.owners, &self.documents).await?;
+        for &timeline in [observed.order.last(), parent].iter().flatten().copied() {
+            let sign = last_sign(access, writer.id.cluster, timeline, &observed.owners, &self.documents).await?;
             let Some((written_us, epoch)) = sign else { continue };
-            let closed = observation.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
+            let closed = observed.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
             is_closed |= closed.is_some();
             if closed.is_some_and(|owner| lineage.closed_fence == Some(owner.fence.number)) {
                 break;
@@ -475,7 +461,7 @@ impl Claimant {
                 last,
                 lineage,
                 writer.decision == OperatorDecision::None && !is_closed,
-                observation.began,
+                observed.began,
             )
             .await
     }
@@ -522,9 +508,9 @@ impl Claimant {
     }
 
     /// Writes the first version of the owner's record for the fence that this process has created.
-    async fn record(&self, writer: &WriterInfo, observation: &RepositoryObservation) -> Result<Fence> {
+    async fn record(&self, writer: &WriterInfo, observed: &RepositoryObservation) -> Result<Fence> {
         let (access, own) = (self.repository.access().await?, writer.id.timeline);
-        let old = observation.owners.owner.clone().unwrap_or_default();
+        let old = observed.owners.owner.clone().unwrap_or_default();
         let describe = |&timeline: &TimelineId| {
             let epoch = if timeline == old.fence.timeline { old.fence.epoch } else { Epoch(0) };
             old.earlier.iter().find(|known| known.timeline == timeline).copied().unwrap_or(EarlierTimeline {
@@ -536,23 +522,23 @@ impl Claimant {
         let mut doc = OwnerDoc {
             format: FORMAT,
             fence: self.created,
-            end: observation.archived.end.map(Into::into),
-            earlier: observation.order.iter().filter(|timeline| **timeline != own).map(describe).collect(),
-            base: observation.archived.base.as_ref().map(BaseRef::from),
-            is_compared: !observation.is_damaged,
+            end: observed.archived.end.map(Into::into),
+            earlier: observed.order.iter().filter(|timeline| **timeline != own).map(describe).collect(),
+            base: observed.archived.base.as_ref().map(BaseRef::from),
+            is_compared: !observed.is_damaged,
             is_closed: false,
             ..old.clone()
         };
         doc.left_behind.retain(|left| left.is_recent(self.repository.env().clock.wall()));
-        if !observation.order.contains(&own) {
-            self.take_over(&access, writer, observation, &mut doc).await?;
+        if !observed.order.contains(&own) {
+            self.take_over(&access, writer, observed, &mut doc).await?;
         }
         doc.earlier.drain(..doc.earlier.len().saturating_sub(EARLIER_MAX));
         doc.left_behind.drain(..doc.left_behind.len().saturating_sub(EARLIER_MAX));
-        doc.older = doc.count_others(&observation.timelines);
+        doc.older = doc.count_others(&observed.timelines);
         // An earlier attempt may have arrived meanwhile. It has read after the fence, too.
         let found = create_document(&access, &ObjectName::Owner(doc.fence.number, 1), &doc).await?;
-        Ok(Fence::new(access, found.unwrap_or(doc), observation.archived.base.clone()))
+        Ok(Fence::new(access, found.unwrap_or(doc), observed.archived.base.clone()))
     }
 
     /// Notes where the previous timeline ends, and whether the new one lacks any of its writes.
@@ -560,17 +546,17 @@ impl Claimant {
         &self,
         access: &Access,
         writer: &WriterInfo,
-        observation: &RepositoryObservation,
+        observed: &RepositoryObservation,
         doc: &mut OwnerDoc,
     ) -> Result<()> {
-        let Some(previous) = doc.earlier.iter_mut().rfind(|earlier| observation.timelines.contains(&earlier.timeline))
+        let Some(previous) = doc.earlier.iter_mut().rfind(|earlier| observed.timelines.contains(&earlier.timeline))
         else {
             return Ok(());
         };
         let (timeline, documents) = (previous.timeline, &self.documents);
         let end_of = |timeline| async move {
             let end = async {
-                EpochTailReader::open(access, writer.id.cluster, timeline, observation.owners.on(timeline), documents)
+                EpochTailReader::open(access, writer.id.cluster, timeline, observed.owners.on(timeline), documents)
                     .await?
                     .end(Lsn::ZERO)
                     .await
@@ -584,8 +570,7 @@ impl Claimant {
             previous.epoch = Epoch(0);
         }
         let forks = writer.lineage.as_ref().map_or(&[][..], |lineage| &lineage.forks);
-        let Some(&fork) = forks.iter().find(|fork| observation.timelines.contains(&fork.parent)).or(forks.first())
-        else {
+        let Some(&fork) = forks.iter().find(|fork| observed.timelines.contains(&fork.parent)).or(forks.first()) else {
             return Ok(());
         };
         // The archiver completes the parent, whose last epochs may have had no fence.
@@ -616,8 +601,8 @@ impl Claimant {
 }
 
 /// Returns where a timeline that is not in the repository stands in the order of its timelines.
-fn order_of_new(writer: &WriterInfo, observation: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
-    if observation.order.is_empty() && write.is_none() && writer.copy.is_none() {
+fn order_of_new(writer: &WriterInfo, observed: &RepositoryObservation, write: Option<LastWrite>) -> TimelineOrder {
+    if observed.order.is_empty() && write.is_none() && writer.copy.is_none() {
         return TimelineOrder::Latest;
     }
     let repository = if writer.lineage.is_none() && writer.role != WriterRole::Primary {

@@ -232,7 +232,7 @@ const SLOW_DISK: [&str; 4] = [
 
 /// What `drill run` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DrillSelection {
+pub enum Selection {
     /// One or all of the scenarios with linked clusters.
     Linked(Option<super::linked::Fault>),
     /// A single scenario.
@@ -247,14 +247,14 @@ pub enum DrillSelection {
     Restore,
 }
 
-impl DrillSelection {
+impl Selection {
     /// Returns the chosen scenarios that run on a single scratch cluster.
     pub fn scenarios(self) -> Vec<Scenario> {
         match self {
-            DrillSelection::One(scenario) => vec![scenario],
-            DrillSelection::All => Scenario::QUICK.to_vec(),
-            DrillSelection::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
-            DrillSelection::Linked(_) | DrillSelection::Chaos | DrillSelection::Restore => Vec::new(),
+            Selection::One(scenario) => vec![scenario],
+            Selection::All => Scenario::QUICK.to_vec(),
+            Selection::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
+            Selection::Linked(_) | Selection::Chaos | Selection::Restore => Vec::new(),
         }
     }
 }

@@ -30,7 +30,7 @@ mod verdict;
 mod volume;
 pub mod workload;
 
-pub use catalog::{DrillSelection, Scenario};
+pub use catalog::{Scenario, Selection};
 pub use fault::Sabotage;
 pub use runner::{DrillFuture, DrillOptions, ProgressCallback, run_scenarios};
 pub use system::can_cut;

@@ -10,7 +10,7 @@ use mainstay_replication::policy::MaxLag;
 use super::fault::Sabotage;
 use super::report::{self, DrillReport};
 use super::store::ScratchStore;
-use super::{DrillSelection, Scenario, Verdict, linked, scenario, strategies};
+use super::{Scenario, Selection, Verdict, linked, scenario, strategies};
 
 /// Receives a line of text for each step of a drill.
 pub type ProgressCallback<'a> = &'a dyn Fn(String);
@@ -53,7 +53,7 @@ pub type DrillFuture<'a> = LocalBoxFuture<'a, anyhow::Result<DrillReport>>;
 /// # Errors
 /// Fails if a cluster fails before the fault, or if the observer itself fails.
 pub fn run_scenarios<'a>(
-    choice: DrillSelection,
+    choice: Selection,
     options: &'a DrillOptions,
     progress: ProgressCallback<'a>,
 ) -> DrillFuture<'a> {
@@ -70,7 +70,7 @@ async fn obstacle(scenario: Scenario, options: &DrillOptions) -> anyhow::Result<
 }
 
 async fn run_each(
-    choice: DrillSelection,
+    choice: Selection,
     options: &DrillOptions,
     progress: ProgressCallback<'_>,
 ) -> anyhow::Result<DrillReport> {
@@ -108,7 +108,7 @@ async fn run_each(
     let verdicts = report.runs.iter().map(|r| r.verdict).chain(report.linked_runs.iter().map(|r| r.verdict));
     report.verdict = verdicts.chain(report.skipped.iter().map(|_| Verdict::Partial)).max().unwrap_or(Verdict::Partial);
     report.summary = report::summary(&report.runs);
-    if choice == DrillSelection::Strategies {
+    if choice == Selection::Strategies {
         report.strategies = strategies::worst_results(&report.runs);
     }
     Ok(report)

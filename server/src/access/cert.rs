@@ -18,7 +18,7 @@ use rcgen::{
 use serde::Serialize;
 use x509_parser::pem::parse_x509_pem;
 
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 use crate::{GlobalArgs, output};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -193,7 +193,7 @@ fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {
     let RenewArgs { name, location: DirArgs { dir }, days } = args;
     let (issuer, file) = (issuer(dir)?, format!("{}.crt", name.trim_end_matches(".crt")));
     let path = dir.join(&file);
-    let refuse = |what: String, next: &str| HintedError { what, next: next.to_owned(), exit: Exit::Failed };
+    let refuse = |what: String, next: &str| Hint { what, next: next.to_owned(), exit: Exit::Failed };
     let pem =
         read(&path).map_err(|e| refuse(format!("{e:#}"), "copy the old certificate into the directory of the CA"))?;
     let malformed = || format!("{} contains no certificate", path.display());
@@ -255,7 +255,7 @@ fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<Certifica
 fn issuer(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let read = |file: &str| {
         let path = dir.join(file);
-        let bytes = read(&path).map_err(|e| HintedError {
+        let bytes = read(&path).map_err(|e| Hint {
             what: format!("{e:#}"),
             next: "run `mainstay cert create-ca` first, or give the directory of the CA with --dir".to_owned(),
             exit: Exit::Failed,
@@ -293,9 +293,7 @@ fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) ->
             let next =
                 "choose another name, or move the old files away; `mainstay cert renew NAME` renews a certificate"
                     .to_owned();
-            return Err(
-                HintedError { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into()
-            );
+            return Err(Hint { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into());
         }
     }
     create_file(key_path, &key.serialize_pem(), 0o600)?;

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::RepositoryArgs;
 use crate::access::cert::create_file;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::{GlobalArgs, output};
 
 /// The key of an encrypted repository.
@@ -103,7 +103,7 @@ pub(crate) fn create(global: &GlobalArgs, args: &CreateKeyArgs) -> anyhow::Resul
 
 fn exists(file: &Path) -> anyhow::Error {
     let next = "choose another name; if a repository needs the old key, keep it".to_owned();
-    HintedError { what: format!("{} exists already", file.display()), next, exit: Exit::Failed }.into()
+    Hint { what: format!("{} exists already", file.display()), next, exit: Exit::Failed }.into()
 }
 
 pub(crate) async fn change(global: &GlobalArgs, args: ChangeKeyArgs) -> anyhow::Result<Exit> {

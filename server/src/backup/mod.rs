@@ -20,7 +20,7 @@ use mainstay_status::format::size::parse_bytes;
 use mainstay_status::format::{size, time};
 use serde::Serialize;
 
-use super::failure::HintedError;
+use super::failure::Hint;
 use super::observe::status::{ask, primary};
 use super::progress::Progress;
 use super::{GlobalArgs, connect, output};
@@ -241,7 +241,7 @@ async fn take(global: &GlobalArgs, node: Option<String>, accept_gap: bool, name:
         None => {
             let answers = ask(global).await?;
             let lead = primary(&answers).map(|(e, _)| e.to_owned());
-            lead.ok_or_else(|| HintedError {
+            lead.ok_or_else(|| Hint {
                 what: connect::no_primary(&answers),
                 next: "choose a node with --node HOST:PORT, or see `mainstay status` for the primary".to_owned(),
                 exit: Exit::Failed,

@@ -14,7 +14,7 @@ use mainstay_status::repository_address;
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
 use super::relation::{self, RepositoryMismatch};
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
 use crate::{GlobalArgs, connect, output};
 
@@ -80,7 +80,7 @@ impl ClusterRepositoryArgs {
 }
 
 fn name_it(what: String) -> anyhow::Error {
-    HintedError { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
+    Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
 }
 
 /// Opens the repository that a primary names. With `may_try`, an incomplete URL is enough if the cluster's ID is there.

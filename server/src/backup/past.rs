@@ -9,7 +9,7 @@ use mainstay_engine::{CommitTs, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::time;
 
-use crate::failure::{AdvisedError, HintedError, backup_step};
+use crate::failure::{AdvisedError, Hint, backup_step};
 use crate::output::{self, OutputFormat};
 
 const RUNBOOK: &str = "see `mainstay runbook backups-deleted`";
@@ -78,7 +78,7 @@ impl<'a> FailedRequest<'a> {
             Some(object) => self.repository.loss_of(object).await,
             None => None,
         };
-        let hint = |what, next| HintedError { what, next, exit: Exit::Failed }.into();
+        let hint = |what, next| Hint { what, next, exit: Exit::Failed }.into();
         match (&error, loss, as_of) {
             (Error::NoRepository(_), Some(loss), _) => {
                 hint(format!("the repository {url} was {loss} (no repo.json)"), self.better_time(loss.time()).await)

@@ -10,7 +10,7 @@ use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::StatusResponse;
 
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::observe::status::{ask, primary};
 use crate::{DEFAULT_ENDPOINT, GlobalArgs, connect, output};
 
@@ -98,7 +98,7 @@ pub(super) async fn check_change(global: &GlobalArgs, repository: &Repository) -
     let Ok(Some(RepositoryMismatch { why, has_timeline })) = found else { return Ok(()) };
     if !has_timeline && has_flag("--endpoints") && !has_flag("--repository") {
         let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
-        return Err(HintedError { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
+        return Err(Hint { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
     }
     output::eprint(format!("warning: {why}"));
     Ok(())

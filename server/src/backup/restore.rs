@@ -33,7 +33,7 @@ use super::wait::{ArchiveWait, WaitTarget, archive_end};
 use super::{FailedRequest, PastArgs, RateArgs, RepositoryArgs};
 use crate::GlobalArgs;
 use crate::drill::signals::interruptible;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::output::{self, OutputFormat};
 use crate::progress::Progress;
 
@@ -164,7 +164,7 @@ impl RestoreArgs {
         }
         if is_not_archived(&planned) && self.to_time.is_some_and(|us| us > time::now_us()) {
             let next = "that time is in the future; choose an earlier one, or use --to-latest".to_owned();
-            return planned.map_err(|e| HintedError { what: e.to_string(), next, exit: Exit::Failed }.into());
+            return planned.map_err(|e| Hint { what: e.to_string(), next, exit: Exit::Failed }.into());
         }
         planned
     }
@@ -190,7 +190,7 @@ impl RestoreArgs {
             UnknownTarget(what) => {
                 let listed = if self.before.is_some() { "base backups" } else { "restore points" };
                 let next = format!("check the spelling; `mainstay backup list` shows the {listed}");
-                HintedError { what, next, exit: Exit::NotFound }.into()
+                Hint { what, next, exit: Exit::NotFound }.into()
             }
             e => e.into(),
         })
@@ -298,12 +298,10 @@ async fn until_interrupted(global: &GlobalArgs, args: RestoreArgs, data: &Path) 
     };
     match interruptible(&stop, Box::pin(open_and_restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
-        Some((Err(_), true)) | None => Err(HintedError {
-            what: "the restore was interrupted".to_owned(),
-            next: next.to_owned(),
-            exit: Exit::Interrupted,
+        Some((Err(_), true)) | None => {
+            Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
+                .into())
         }
-        .into()),
     }
 }
 

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::ClusterRepositoryArgs;
 use super::relation::{self, RepositoryMismatch, RepositoryRelation};
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 use crate::observe::status::{ask, primary};
 use crate::{GlobalArgs, OutputFormat, connect, output};
 
@@ -122,7 +122,7 @@ pub(crate) async fn prune(global: &GlobalArgs, args: PruneArgs) -> anyhow::Resul
 
 /// Asks the primary for its own retention policy for a repository.
 async fn configured_policy(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<RetentionPolicy> {
-    let missing = |what: &str| HintedError {
+    let missing = |what: &str| Hint {
         what: what.to_owned(),
         next: "say what to keep, for example --keep '7d, 30 daily, 12 monthly'".to_owned(),
         exit: Exit::Usage,
@@ -136,12 +136,9 @@ async fn configured_policy(global: &GlobalArgs, repository: &Repository) -> anyh
         Ok(RepositoryRelation::Copy) => COPY_KEEP,
         Err(RepositoryMismatch { why, .. }) => {
             let next = "name its own cluster with --endpoints, or say what to keep with --keep".to_owned();
-            return Err(HintedError {
-                what: format!("the retention policy does not apply: {why}"),
-                next,
-                exit: Exit::Failed,
-            }
-            .into());
+            return Err(
+                Hint { what: format!("the retention policy does not apply: {why}"), next, exit: Exit::Failed }.into()
+            );
         }
     };
     let keep =

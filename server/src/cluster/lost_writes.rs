@@ -13,7 +13,7 @@ use mainstay_status::recovery::{self, RecoverySummary};
 use serde::Serialize;
 
 use crate::data::export::{write_delete, write_put};
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 use crate::observe::status::ask;
 use crate::{GlobalArgs, connect, output};
 
@@ -112,7 +112,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: LostWritesArgs) -> anyhow::Re
         if let Some(missing) = args.files.iter().find(|f| !report.lost.iter().any(|l| l.name() == name(f))) {
             let next = "`mainstay cluster lost-writes` lists the files".to_owned();
             let what = format!("none of the nodes that answered has {missing}");
-            return Err(HintedError { what, next, exit: Exit::NotFound }.into());
+            return Err(Hint { what, next, exit: Exit::NotFound }.into());
         }
     }
     let is_whole = if args.export {

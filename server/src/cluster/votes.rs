@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::print;
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 use crate::{GlobalArgs, connect, output};
 
 /// Time between two polls of the primary's status.
@@ -181,5 +181,5 @@ async fn until_caught_up(global: &GlobalArgs, node: u64, wait: Duration) -> anyh
 }
 
 fn hint(what: String, next: &str) -> anyhow::Error {
-    HintedError { what, next: next.to_owned(), exit: Exit::Failed }.into()
+    Hint { what, next: next.to_owned(), exit: Exit::Failed }.into()
 }

@@ -12,7 +12,7 @@ use mainstay_node::codes::Exit;
 use mainstay_proto::typed::Level;
 
 use super::put::AckLevel;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 
 /// Sends the writes of one command. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -57,5 +57,5 @@ fn report(in_doubt: &[InDoubt]) -> anyhow::Result<()> {
         "another node became the primary, so the writes from LSN {} to {} may be lost",
         first.first_lsn, last.last_lsn
     );
-    Err(HintedError { what, next: "run the command again".to_owned(), exit: Exit::Unknown }.into())
+    Err(Hint { what, next: "run the command again".to_owned(), exit: Exit::Unknown }.into())
 }

@@ -19,7 +19,7 @@ use mainstay_drill::report::{DrillReport, create_dir, html, table};
 use mainstay_drill::scenario::{modes, two_sites};
 use mainstay_drill::store::ScratchStore;
 use mainstay_drill::{
-    DrillOptions, DrillSelection, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios,
+    DrillOptions, Sabotage, Scenario, Selection, Verdict, comparison, linked, restore, run_scenarios,
 };
 use mainstay_node::codes::Exit;
 use mainstay_replication::policy::MaxLag;
@@ -85,7 +85,7 @@ Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check faile
 pub struct DrillArgs {
     /// Scenario to run
     #[arg(value_parser = choices())]
-    scenario: DrillSelection,
+    scenario: Selection,
     /// Write report.html and report.json into this directory
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
@@ -198,26 +198,20 @@ fn one_of<T: Copy + Send + Sync + 'static>(
         .try_map(move |name| values.iter().copied().find(|value| describe(*value).0 == name).ok_or("unknown name"))
 }
 
-fn choices() -> impl TypedValueParser<Value = DrillSelection> {
-    let linked = linked::FAULTS.map(|fault| DrillSelection::Linked(Some(fault)));
-    let groups = [
-        DrillSelection::Linked(None),
-        DrillSelection::All,
-        DrillSelection::Strategies,
-        DrillSelection::Chaos,
-        DrillSelection::Restore,
-    ];
-    one_of(Scenario::ALL.map(DrillSelection::One).into_iter().chain(linked).chain(groups), |choice| match choice {
-        DrillSelection::One(scenario) => (scenario.as_str(), scenario.description().help),
-        DrillSelection::Linked(Some(fault)) => {
+fn choices() -> impl TypedValueParser<Value = Selection> {
+    let linked = linked::FAULTS.map(|fault| Selection::Linked(Some(fault)));
+    let groups = [Selection::Linked(None), Selection::All, Selection::Strategies, Selection::Chaos, Selection::Restore];
+    one_of(Scenario::ALL.map(Selection::One).into_iter().chain(linked).chain(groups), |choice| match choice {
+        Selection::One(scenario) => (scenario.as_str(), scenario.description().help),
+        Selection::Linked(Some(fault)) => {
             let [name, help, _] = linked::LIST[fault as usize];
             (name, help)
         }
-        DrillSelection::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
-        DrillSelection::All => ("all", "The first eight scenarios, one after the other"),
-        DrillSelection::Strategies => ("strategies", "Compare four ways to survive a lost region"),
-        DrillSelection::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
-        DrillSelection::Restore => {
+        Selection::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
+        Selection::All => ("all", "The first eight scenarios, one after the other"),
+        Selection::Strategies => ("strategies", "Compare four ways to survive a lost region"),
+        Selection::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
+        Selection::Restore => {
             ("restore", "A full restore of your own backups at --repository, into a scratch directory")
         }
     })
@@ -301,12 +295,12 @@ impl DrillArgs {
 
     /// Rejects flags that belong to another scenario.
     fn check_scope(&self) -> anyhow::Result<()> {
-        let (is_chaos, is_restore) = (self.scenario == DrillSelection::Chaos, self.scenario == DrillSelection::Restore);
+        let (is_chaos, is_restore) = (self.scenario == Selection::Chaos, self.scenario == Selection::Restore);
         let has_mode = self.mode != ["quorum"];
         let shapes_cluster = has_mode || self.nodes != 3 || self.sabotage.is_some();
         let has_store = self.scratch_repository.is_some();
-        let takes_store = self.scenario == DrillSelection::All
-            || ScratchStore::SCENARIOS.map(DrillSelection::One).contains(&self.scenario);
+        let takes_store =
+            self.scenario == Selection::All || ScratchStore::SCENARIOS.map(Selection::One).contains(&self.scenario);
         let rules = [
             (is_chaos && shapes_cluster, "chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"),
             (is_chaos && self.compare.is_some(), "--compare does not apply to chaos, whose faults are random"),
@@ -331,7 +325,7 @@ impl DrillArgs {
                 "--sabotage drop-archive-object needs a bucket on this machine",
             ),
             (
-                self.scenario == DrillSelection::One(Scenario::Modes) && has_mode,
+                self.scenario == Selection::One(Scenario::Modes) && has_mode,
                 "modes compares all modes; leave out --mode",
             ),
             (
@@ -339,7 +333,7 @@ impl DrillArgs {
                 "--delay needs the scenario modes",
             ),
             (
-                self.scenario == DrillSelection::One(Scenario::TwoSites)
+                self.scenario == Selection::One(Scenario::TwoSites)
                     && (has_mode && self.mode != ["sync"] || self.nodes != 3),
                 "two-sites has four nodes and a witness in mode sync; leave out --mode and --nodes",
             ),
@@ -366,7 +360,7 @@ impl DrillArgs {
         if self.max_lag.is_some() && !takes_bound {
             bail!("--max-lag needs the scenario primary-crash and --mode async, or the scenario modes");
         }
-        if self.scenario == DrillSelection::Strategies && self.mode.len() > 1 {
+        if self.scenario == Selection::Strategies && self.mode.len() > 1 {
             bail!("strategies compares them in one mode; give only one");
         }
         if scenarios.contains(&Scenario::ZoneLoss) {
@@ -415,7 +409,7 @@ impl DrillCommand {
     /// Whether the command works on the cluster at `--endpoints`.
     #[must_use]
     pub fn is_chaos(&self) -> bool {
-        matches!(self, DrillCommand::Run(args) if args.scenario == DrillSelection::Chaos)
+        matches!(self, DrillCommand::Run(args) if args.scenario == Selection::Chaos)
     }
 }
 
@@ -442,7 +436,7 @@ pub(super) async fn run(global: &GlobalArgs, command: DrillCommand) -> anyhow::R
     let old = args.compare.as_deref().map(comparison::read).transpose()?;
     args.report.as_deref().map(create_dir).transpose()?;
     output::note_if_unoptimized();
-    if args.scenario == DrillSelection::Chaos {
+    if args.scenario == Selection::Chaos {
         return chaos::run(global, &args).await;
     }
     let Some(mut report) = measure(global, &args).await? else {
@@ -470,7 +464,7 @@ async fn measure(global: &GlobalArgs, args: &DrillArgs) -> anyhow::Result<Option
     let progress = |text| spinner.line(text);
     let drill = async {
         match args.scenario {
-            DrillSelection::Restore => {
+            Selection::Restore => {
                 let options = args.restore_options(global)?;
                 if let Ok(repository) = mainstay_backup::Repository::open(&options.repository) {
                     crate::backup::relation::warn(global, &repository).await;
@@ -521,7 +515,7 @@ mod tests {
     #[test]
     fn the_command_line_names_scenarios_and_sabotage_as_reports_do() {
         for scenario in Scenario::ALL {
-            assert_eq!(parse(&[scenario.as_str()]).unwrap().scenario, DrillSelection::One(scenario));
+            assert_eq!(parse(&[scenario.as_str()]).unwrap().scenario, Selection::One(scenario));
         }
         assert_eq!(Scenario::QUICK, Scenario::ALL[..8]);
         for way in sabotages().possible_values().unwrap() {

@@ -18,7 +18,7 @@ use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
 
-use super::failure::HintedError;
+use super::failure::Hint;
 use super::{GlobalArgs, output};
 
 /// Show the contents of a data directory's files, and find damage
@@ -60,7 +60,7 @@ enum PathKind {
 /// # Errors
 /// Fails with exit code 5 if `path` is neither.
 fn path_kind(fs: &dyn Fs, path: &Path, part: &str) -> anyhow::Result<PathKind> {
-    let missing = |what: String| HintedError {
+    let missing = |what: String| Hint {
         what,
         next: format!(
             "PATH must be a data directory or a checkpoint with a folder `{part}`, or a file from that folder"

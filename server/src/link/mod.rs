@@ -17,7 +17,7 @@ use mainstay_status::links::name;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::failure::HintedError;
+use super::failure::Hint;
 use super::progress::Progress;
 use super::{GlobalArgs, connect, output};
 
@@ -152,7 +152,7 @@ async fn until_compared(global: &GlobalArgs, client: &Client, link: &str) -> any
         } else if last_up.elapsed() > global.timeout {
             let what = format!("the link to {link} is down: {}", status.last_error);
             let next = "the cluster keeps trying; `mainstay link list` shows the state of the link".to_owned();
-            break Err(HintedError { what, next, exit: Exit::Unavailable }.into());
+            break Err(Hint { what, next, exit: Exit::Unavailable }.into());
         }
         let c = status.comparison.unwrap_or_default();
         progress.update(c.keys, 0, || format!("{} received", size::bytes(c.bytes)));

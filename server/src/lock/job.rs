@@ -16,7 +16,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::guard::GuardProcess;
 use super::process_tree::ProcessTree;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::system;
 
 pub(super) struct LockedCommand {
@@ -41,7 +41,7 @@ impl LockedCommand {
                 _ => (126, "check that it is an executable file; a script needs a #! line"),
             };
             let what = format!("cannot run {:?}: {e}", command.get_program());
-            HintedError { what, next: next.to_owned(), exit: Exit::Command(code) }
+            Hint { what, next: next.to_owned(), exit: Exit::Command(code) }
         })?;
         guard.arm(child.id());
         Ok(Self { pid: Pid::from_child(&child), tree, child_ended, _guard: guard })

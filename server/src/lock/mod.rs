@@ -23,7 +23,7 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook_tokio::SignalsInfo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 use crate::notation::Notation;
 use crate::{GlobalArgs, OutputFormat, connect, output, system};
 use guard::GuardProcess;
@@ -154,9 +154,7 @@ async fn take(client: &Client, args: &LockArgs, format: OutputFormat) -> mainsta
 fn give_up(args: &LockArgs) -> anyhow::Result<Exit> {
     let what = format!("another client holds the lock {:?}, so the command was not started", args.key);
     let next = "wait longer with --wait; if the key was written with `mainstay put`, delete it".to_owned();
-    args.conflict_exit_code
-        .map(Exit::Command)
-        .ok_or_else(|| HintedError { what, next, exit: Exit::ConditionNotMet }.into())
+    args.conflict_exit_code.map(Exit::Command).ok_or_else(|| Hint { what, next, exit: Exit::ConditionNotMet }.into())
 }
 
 /// Converts an error from acquiring the lock. Even if the outcome of the claim is unknown, the command has not run, so
@@ -167,7 +165,7 @@ fn not_taken(error: mainstay_client::Error) -> anyhow::Error {
         return anyhow::Error::new(error).context(WHAT);
     }
     let next = "look at `mainstay status`, and try again".to_owned();
-    HintedError { what: format!("{WHAT}: {error}"), next, exit: Exit::Unavailable }.into()
+    Hint { what: format!("{WHAT}: {error}"), next, exit: Exit::Unavailable }.into()
 }
 
 /// Runs the command until it ends, or until the lock is lost.
@@ -202,7 +200,7 @@ async fn hold(
                 job.terminate(grace()).await;
                 let what = format!("the lock {:?} {why}, so the command was ended", args.key);
                 let next = format!("check how far the command has come before you run it again{advice}");
-                return Err(HintedError { what, next, exit: Exit::Unknown }.into());
+                return Err(Hint { what, next, exit: Exit::Unknown }.into());
             }
             // This comes first, because the command may already have ended after the same Ctrl-C.
             Some(origin) = signals.next() => {

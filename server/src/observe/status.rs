@@ -3,7 +3,7 @@
 use clap::Args;
 use mainstay_node::codes::Exit;
 
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::{GlobalArgs, connect, output};
 pub(crate) use mainstay_status::primary;
 use mainstay_status::{ClusterOverview, EndpointResponse, NodeRow, Verdict};
@@ -42,12 +42,8 @@ pub(crate) async fn ask(global: &GlobalArgs) -> anyhow::Result<Vec<EndpointRespo
     } else {
         "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
     };
-    Err(HintedError {
-        what: format!("no node answers ({})", each.join("; ")),
-        next: next.into(),
-        exit: Exit::Unavailable,
-    }
-    .into())
+    Err(Hint { what: format!("no node answers ({})", each.join("; ")), next: next.into(), exit: Exit::Unavailable }
+        .into())
 }
 
 /// Returns the table of the nodes. It shows their versions only if they differ.

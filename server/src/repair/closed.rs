@@ -22,7 +22,7 @@ use mainstay_status::format::text::hex;
 use mainstay_tasks::spawn_blocking;
 
 use super::{DamageReport, DamagedTableRow, KeyRange, NodeDamage, key};
-use crate::failure::HintedError;
+use crate::failure::Hint;
 
 /// Size of one part when a file is sent to a node, in bytes.
 const PART_BYTES: u64 = 1 << 20;
@@ -47,7 +47,7 @@ pub(crate) async fn repair(
 ) -> anyhow::Result<DamageReport> {
     let env = Env::real();
     let Some(identity) = Identity::read(&env, dir)? else {
-        return Err(HintedError {
+        return Err(Hint {
             what: format!("{} is not the data directory of a node", dir.display()),
             next: "pass the same --data that the node is started with".to_owned(),
             exit: Exit::NotFound,
@@ -85,7 +85,7 @@ pub(crate) async fn repair(
         rows.push(row);
     }
     if let Some(id) = only.filter(|_| rows.is_empty()) {
-        return Err(HintedError {
+        return Err(Hint {
             what: format!("{} has no damaged table {id:032x}", dir.display()),
             next: "`mainstay repair --data DIR --dry-run` lists the damaged tables".to_owned(),
             exit: Exit::NotFound,
@@ -148,7 +148,7 @@ impl Locks {
 /// Adds advice to the error for a directory that is in use.
 fn in_use(e: anyhow::Error) -> anyhow::Error {
     match e.downcast_ref::<Error>() {
-        Some(Error::InUse(_)) => HintedError {
+        Some(Error::InUse(_)) => Hint {
             what: e.to_string(),
             next: "the node is running; use `mainstay repair --node HOST:PORT`, which repairs it without stopping it"
                 .to_owned(),
@@ -223,7 +223,7 @@ pub(crate) fn part(file: &dyn File, at: u64) -> Option<Vec<u8>> {
 /// Fails if the file is not a table or is damaged.
 pub(crate) fn table_id(path: &Path) -> anyhow::Result<u128> {
     let fs: Arc<dyn Fs> = Arc::new(OsFs::new());
-    let view = TableView::open(&fs, path).map_err(|e| HintedError {
+    let view = TableView::open(&fs, path).map_err(|e| Hint {
         what: format!("{} is not a good copy of a table: {}", path.display(), without_advice(&e.to_string())),
         next: format!("`mainstay inspect table {} --verify` shows the damage", path.display()),
         exit: Exit::Failed,

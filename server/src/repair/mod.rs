@@ -19,7 +19,7 @@ use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
 use super::backup::key::KeyArgs;
-use super::failure::{HintedError, usage};
+use super::failure::{Hint, usage};
 use super::observe::status::ask;
 use super::progress::Progress;
 use super::{GlobalArgs, connect, output};
@@ -307,7 +307,7 @@ async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut Sc
 }
 
 /// The error for a scrub that found no damage but did not read everything.
-fn incomplete(report: &DamageReport) -> HintedError {
+fn incomplete(report: &DamageReport) -> Hint {
     let mut what: Vec<String> = Vec::new();
     for n in &report.nodes {
         let Some(read) = &n.read else { continue };
@@ -319,7 +319,7 @@ fn incomplete(report: &DamageReport) -> HintedError {
             what.push(format!("{}: {e}", n.addr));
         }
     }
-    HintedError {
+    Hint {
         what: format!("the scrub is incomplete, so there may be damage: {}", what.join("; ")),
         next: "fix the cause (see `mainstay status` and the node's log), then run `mainstay scrub` again".to_owned(),
         exit: Exit::Failed,
@@ -404,7 +404,7 @@ pub(crate) async fn repair(global: &GlobalArgs, args: RepairArgs) -> anyhow::Res
     }
     let nodes = with_advice(nodes);
     if let Some(id) = only.filter(|_| nodes.iter().all(|n| n.tables.is_empty())) {
-        return Err(HintedError {
+        return Err(Hint {
             what: format!("table {id:032x} is not known to be damaged on any of these nodes"),
             next: "`mainstay scrub` checks all files and lists the damage".to_owned(),
             exit: Exit::NotFound,
@@ -428,7 +428,7 @@ fn exit_code(report: &DamageReport, dry_run: bool) -> anyhow::Result<Exit> {
     let other: usize = report.nodes.iter().map(|n| n.other.len()).sum();
     let other = if other > 0 { format!(", {}", counted(other, "other file")) } else { String::new() };
     let next: Vec<String> = report.nodes.iter().filter_map(|n| n.next.clone()).collect();
-    Err(HintedError {
+    Err(Hint {
         what: format!("still damaged: {}{other}", counted(left, "table")),
         next: next.join("\n      "),
         exit: Exit::Failed,

@@ -34,34 +34,34 @@ impl Claimant {
 
     async fn observe_fence_timing(&mut self, cluster: ClusterId, decision: OperatorDecision) -> Result<FenceTiming> {
         let access = self.repository.access().await?;
-        let mut observation = RepositoryObservation {
+        let mut observed = RepositoryObservation {
             began: self.repository.env().clock.monotonic(),
             ..RepositoryObservation::default()
         };
-        self.read_owners(&access, cluster, &mut observation).await?;
-        let fenced_us = self.unrecorded(&access, &observation).await?.map(|(_, written_us)| written_us);
-        if let Some(written_us) = fenced_us.filter(|_| !observation.owners.is_withdrawn) {
-            let quiet = self.silence.age(&self.repository, written_us, observation.began).await?;
+        self.read_owners(&access, cluster, &mut observed).await?;
+        let fenced_us = self.unrecorded(&access, &observed).await?.map(|(_, written_us)| written_us);
+        if let Some(written_us) = fenced_us.filter(|_| !observed.owners.is_withdrawn) {
+            let quiet = self.silence.age(&self.repository, written_us, observed.began).await?;
             if let Some(left) = scaled(RECORD_TIMEOUT).checked_sub(quiet) {
                 return Ok(FenceTiming::Later { quiet, left });
             }
         }
-        if let Some(&timeline) = observation.order.last().filter(|_| decision == OperatorDecision::None)
+        if let Some(&timeline) = observed.order.last().filter(|_| decision == OperatorDecision::None)
             && let Some((written_us, epoch)) =
-                last_sign(&access, cluster, timeline, &observation.owners, &self.documents).await?
-            && !observation.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
+                last_sign(&access, cluster, timeline, &observed.owners, &self.documents).await?
+            && !observed.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
         {
             // A fence counts as a write, because its time is lost to the owner.
             let written_us = fenced_us.unwrap_or(0).max(written_us);
-            let left = self.silence.time_left(&self.repository, written_us, observation.began).await?;
+            let left = self.silence.time_left(&self.repository, written_us, observed.began).await?;
             if !left.is_zero() {
                 return Ok(FenceTiming::Later {
-                    quiet: self.silence.age(&self.repository, written_us, observation.began).await?,
+                    quiet: self.silence.age(&self.repository, written_us, observed.began).await?,
                     left,
                 });
             }
         }
-        Ok(FenceTiming::Now(observation.owners.newest.saturating_add(1)))
+        Ok(FenceTiming::Now(observed.owners.newest.saturating_add(1)))
     }
 
     /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.

@@ -3,7 +3,7 @@
 use mainstay_engine::{CommitTs, Position};
 
 use super::remains::{RemainingObjects, State};
-use super::world::{HOUR, ModelTimeline, Moment, SECOND, World};
+use super::world::{HOUR, Moment, SECOND, Timeline, World};
 use crate::names::ObjectName;
 use crate::{RestorePlan, Target};
 
@@ -33,7 +33,7 @@ enum Newest {
 }
 
 impl Judge<'_> {
-    fn lines(&self) -> &[ModelTimeline] {
+    fn lines(&self) -> &[Timeline] {
         &self.world.lines
     }
 
@@ -84,13 +84,13 @@ impl Judge<'_> {
 
     fn newest(&self) -> Newest {
         let Some(newest) = self.known().next_back() else { return Newest::Ambiguous };
-        let ModelTimeline { moments, first, twin, clock_us, id, .. } = &self.lines()[newest];
+        let Timeline { moments, first, twin, clock_us, id, .. } = &self.lines()[newest];
         let older = || self.known().filter(|line| *line != newest).map(|line| &self.lines()[line]);
         let overlaps = !self.is_copy && older().any(|line| line.written_us > moments[*first].true_us);
         let is_tie = twin.is_some_and(|twin| self.remains.knows(self.lines(), twin));
         let seems_copied = !self.is_copy && *clock_us < -HOUR && older().any(|line| line.clock_us < -HOUR);
         // A copy may begin a timeline in a later epoch. Without any document or record, a damaged name has no place in the order.
-        let has_no_place = |line: &ModelTimeline| {
+        let has_no_place = |line: &Timeline| {
             self.remains.objects.get(&ObjectName::Timeline(line.id)) == Some(&State::Damaged)
                 && !line.moments[line.first..].iter().any(|moment| self.remains.names(self.lines(), moment))
         };
@@ -107,14 +107,14 @@ impl Judge<'_> {
 
     /// Returns the last moment that the repository names, or the fork if it names none of this timeline.
     fn end(&self, line: usize) -> Option<usize> {
-        let ModelTimeline { moments, first, .. } = &self.lines()[line];
+        let Timeline { moments, first, .. } = &self.lines()[line];
         let named = moments[*first..].iter().rposition(|moment| self.remains.names(self.lines(), moment));
         named.map(|index| first + index).or(first.checked_sub(1))
     }
 
     /// Returns the moments of a timeline with which an epoch begins that has a document.
     fn epoch_starts(&self, line: usize) -> impl DoubleEndedIterator<Item = usize> {
-        let ModelTimeline { id, moments, first, .. } = &self.lines()[line];
+        let Timeline { id, moments, first, .. } = &self.lines()[line];
         (*first..moments.len()).filter(move |&index| {
             let epoch = moments[index].at.epoch;
             (index == *first || moments[index - 1].at.epoch < epoch)
@@ -142,7 +142,7 @@ impl Judge<'_> {
     fn time_in_all(&self, newest: usize, ts: CommitTs) -> Option<ExpectedRestore> {
         let mut spans = Vec::new();
         for line in self.known() {
-            let ModelTimeline { moments, first, clock_us, .. } = &self.lines()[line];
+            let Timeline { moments, first, clock_us, .. } = &self.lines()[line];
             let shown = (*first..moments.len()).rfind(|index| self.remains.shows(self.lines(), &moments[*index]));
             let before_epoch = self.epoch_starts(line).next_back().filter(|start| start > first).map(|start| start - 1);
             let last = shown.max(before_epoch).unwrap_or(*first);

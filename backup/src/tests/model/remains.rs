@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mainstay_engine::Epoch;
 
-use super::world::{ModelTimeline, Moment, World};
+use super::world::{Moment, Timeline, World};
 use crate::names::ObjectName;
 use crate::repository::documents::{BaseDoc, Document};
 use crate::testing::{FaultStore, contents, damage, remove, replace, touch};
@@ -70,7 +70,7 @@ impl RemainingObjects {
     }
 
     /// Whether a log object in one of these states has a record.
-    pub(super) fn has_log(&self, lines: &[ModelTimeline], moment: &Moment, states: &[State]) -> bool {
+    pub(super) fn has_log(&self, lines: &[Timeline], moment: &Moment, states: &[State]) -> bool {
         let (timeline, lsn) = (lines[moment.owner].id, moment.at.lsn);
         self.objects.iter().any(|(name, state)| match name {
             ObjectName::Wal(name) => {
@@ -80,7 +80,7 @@ impl RemainingObjects {
         })
     }
 
-    pub(super) fn has_record(&self, lines: &[ModelTimeline], moment: &Moment) -> bool {
+    pub(super) fn has_record(&self, lines: &[Timeline], moment: &Moment) -> bool {
         self.has_log(lines, moment, &[State::Intact])
     }
 
@@ -90,26 +90,26 @@ impl RemainingObjects {
     }
 
     /// Whether the position of a record can be read.
-    pub(super) fn shows(&self, lines: &[ModelTimeline], moment: &Moment) -> bool {
+    pub(super) fn shows(&self, lines: &[Timeline], moment: &Moment) -> bool {
         self.has_record(lines, moment) || self.bases_at(moment).next().is_some()
     }
 
     /// Whether a name or a document says that the repository had a record.
-    pub(super) fn names(&self, lines: &[ModelTimeline], moment: &Moment) -> bool {
+    pub(super) fn names(&self, lines: &[Timeline], moment: &Moment) -> bool {
         self.shows(lines, moment) || self.has_log(lines, moment, &[State::Damaged])
     }
 
     /// Whether anything is left of a timeline.
-    pub(super) fn knows(&self, lines: &[ModelTimeline], line: usize) -> bool {
-        let ModelTimeline { id, moments, first, .. } = &lines[line];
+    pub(super) fn knows(&self, lines: &[Timeline], line: usize) -> bool {
+        let Timeline { id, moments, first, .. } = &lines[line];
         let is_own = |name: &ObjectName| matches!(name, ObjectName::Timeline(t) | ObjectName::Epoch(t, _) if t == id);
         self.objects.iter().any(|(name, state)| is_own(name) && *state != State::Lost)
             || moments[*first..].iter().any(|moment| self.names(lines, moment))
     }
 
     /// Whether the repository says that a moment belongs to the history of a timeline.
-    pub(super) fn links(&self, lines: &[ModelTimeline], mut line: usize, index: usize) -> bool {
-        while let ModelTimeline { id, moments, first, parent: Some(parent), .. } = &lines[line]
+    pub(super) fn links(&self, lines: &[Timeline], mut line: usize, index: usize) -> bool {
+        while let Timeline { id, moments, first, parent: Some(parent), .. } = &lines[line]
             && index < *first
         {
             if !self.is_intact(ObjectName::Timeline(*id)) && !self.has_record(lines, &moments[*first]) {
@@ -121,12 +121,12 @@ impl RemainingObjects {
     }
 
     /// Returns the oldest moment from which the intact log leads to the one at `index`. `None` stands before the first.
-    pub(super) fn reach(&self, lines: &[ModelTimeline], line: usize, index: usize) -> Option<usize> {
+    pub(super) fn reach(&self, lines: &[Timeline], line: usize, index: usize) -> Option<usize> {
         lines[line].moments[..=index].iter().rposition(|moment| !self.has_record(lines, moment))
     }
 
     /// Whether the intact objects suffice to restore a moment.
-    pub(super) fn suffice(&self, lines: &[ModelTimeline], line: usize, index: usize) -> bool {
+    pub(super) fn suffice(&self, lines: &[Timeline], line: usize, index: usize) -> bool {
         let is_whole = |base: &BaseDoc| base.objects().all(|name| self.is_intact(name));
         let starts =
             |start: usize| self.links(lines, line, start) && self.bases_at(&lines[line].moments[start]).any(is_whole);

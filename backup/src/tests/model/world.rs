@@ -60,7 +60,7 @@ pub(super) struct Moment {
 
 /// A timeline with its whole history.
 #[derive(Clone, Debug)]
-pub(super) struct ModelTimeline {
+pub(super) struct Timeline {
     pub(super) id: TimelineId,
     pub(super) parent: Option<usize>,
     pub(super) moments: Vec<Moment>,
@@ -91,7 +91,7 @@ pub(super) type Point = (usize, usize);
 
 pub(super) struct World {
     pub(super) rng: SeededRng,
-    pub(super) lines: Vec<ModelTimeline>,
+    pub(super) lines: Vec<Timeline>,
     /// The first repository and its copy.
     pub(super) stores: [Arc<FaultStore>; 2],
     /// The restore points that each name has stood for, oldest first.
@@ -189,7 +189,7 @@ impl World {
         self.clock.set_wall(CommitTs((self.now_us + self.cluster.clock_us).cast_unsigned()));
     }
 
-    fn line(&self) -> &ModelTimeline {
+    fn line(&self) -> &Timeline {
         &self.lines[self.cluster.line]
     }
 
@@ -353,13 +353,13 @@ impl World {
     /// Begins a timeline after a moment, on a machine whose clock is ahead by `clock_us`.
     async fn begin(&mut self, fork: Option<Point>, epoch: Epoch, used: Lsn, clock_us: i64) -> Cluster {
         let (moments, log) = fork.map_or_else(Default::default, |(parent, index)| {
-            let ModelTimeline { moments, log, .. } = &self.lines[parent];
+            let Timeline { moments, log, .. } = &self.lines[parent];
             (moments[..=index].to_vec(), log.cut(moments[index].at.lsn.0))
         });
         let end: Position = log.end();
         // The order of the IDs says nothing.
         let (id, parent) = (TimelineId(self.rng.next_u64() | 1), fork.map(|(parent, _)| parent));
-        self.lines.push(ModelTimeline {
+        self.lines.push(Timeline {
             id,
             parent,
             first: moments.len(),

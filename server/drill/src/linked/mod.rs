@@ -21,7 +21,7 @@ use super::network::{CutDirection, Network, SiteCut};
 use super::scratch::{
     ClusterOptions, ScratchCluster, ScratchDir, ScratchNode, primary, run_json, wait_for, wait_for_full_recovery,
 };
-use super::{DrillOptions, DrillSelection, ProgressCallback, Verdict};
+use super::{DrillOptions, ProgressCallback, Selection, Verdict};
 use report::LinkedReport;
 use writes::{Attempt, ClusterContents, Ledger, Reply};
 
@@ -74,13 +74,12 @@ pub const FAULTS: [Fault; 3] = [Fault::RegionLoss, Fault::Cut, Fault::Restore];
 /// # Errors
 /// Fails if something went wrong before a fault.
 pub(super) async fn run_all(
-    choice: DrillSelection,
+    choice: Selection,
     options: &DrillOptions,
     progress: ProgressCallback<'_>,
 ) -> anyhow::Result<Vec<LinkedReport>> {
     let mut reports = Vec::new();
-    let is_chosen =
-        |fault: &&Fault| [DrillSelection::Linked(None), DrillSelection::Linked(Some(**fault))].contains(&choice);
+    let is_chosen = |fault: &&Fault| [Selection::Linked(None), Selection::Linked(Some(**fault))].contains(&choice);
     let all = FAULTS.iter().filter(is_chosen).count() * options.mode.len() * options.repeat as usize;
     for fault in FAULTS.iter().filter(is_chosen) {
         ensure!(options.clients >= 2, "linked clusters need at least 2 clients, one in each region");

@@ -19,7 +19,7 @@ use crate::service::stamps::encoding::PRE_LINK_TIME;
 use crate::service::stamps::item::OriginId;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{AbortReason, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks};
+use crate::service::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -148,7 +148,7 @@ fn adopt_old_data(state: &mut LinkState) {
 }
 
 /// Stores a link, instead of an earlier one to the same cluster. It starts with a comparison.
-fn add_link(batch: &mut Batch, state: &mut LinkState, link: &Link) -> Result<(), AbortReason> {
+fn add_link(batch: &mut Batch, state: &mut LinkState, link: &Link) -> Result<(), Abort> {
     link.delete(batch)?;
     link.put(batch)?;
     state.linked.retain(|c| c.cluster_id != link.cluster().cluster_id);
@@ -202,7 +202,7 @@ impl LinkManager {
     /// [`Self::store_state`] for an operator. The record says what this cluster has written, so the origin must be trusted.
     async fn change_links(
         &self,
-        change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, AbortReason>,
+        change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
     ) -> Result<(), Failure> {
         self.service.stamps().until_trusted().await?;
         self.store_state(change).await
@@ -211,7 +211,7 @@ impl LinkManager {
     /// Runs a transaction that stores the state which `change` returns.
     pub(super) async fn store_state(
         &self,
-        mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, AbortReason>,
+        mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
     ) -> Result<(), Failure> {
         let decide = |newest: &Newest, batch: &mut Batch| {
             let state = change(newest, batch, StoredLinks::read(newest.view())?)?;
@@ -264,14 +264,14 @@ impl LinkManager {
         let store = self.driver.require_store()?;
         let expiry = CommitTs(self.service.now().0.saturating_add(INVITATION_US));
         self.change_links(|_, batch, known| {
-            let cluster = named(store, &known, name).map_err(AbortReason::Refused)?;
+            let cluster = named(store, &known, name).map_err(Abort::Refused)?;
             let state = known.state.unwrap_or_else(|| {
                 let mut state = fresh(store, None, cluster.clone(), store.env().rng.next_u64());
                 adopt_old_data(&mut state);
                 state
             });
             if state.joining {
-                return Err(AbortReason::Refused(still_joining()));
+                return Err(Abort::Refused(still_joining()));
             }
             batch.put_with(
                 Keyspace::SYSTEM,
@@ -301,7 +301,7 @@ impl LinkManager {
             let contact = request.contact.clone().unwrap_or_default();
             let link = Link { id: request.link_id, contact, token: request.token.clone(), ..Link::default() };
             self.change_links(|newest, batch, known| {
-                let mut state = check(newest.view(), &known).map_err(AbortReason::Refused)?;
+                let mut state = check(newest.view(), &known).map_err(Abort::Refused)?;
                 batch.delete_in(Keyspace::SYSTEM, &invitation_key(&request.secret))?;
                 add_link(batch, &mut state, &link)?;
                 Ok(state)
@@ -389,7 +389,7 @@ impl LinkManager {
                 Some(state) if plan.keeps_data => state,
                 earlier => {
                     if !plan.replace {
-                        check_empty(newest.view(), newest.time(), 1).map_err(AbortReason::Refused)?;
+                        check_empty(newest.view(), newest.time(), 1).map_err(Abort::Refused)?;
                     }
                     let conflicts = SystemKey::Conflict as u8;
                     batch.delete_range_in(Keyspace::SYSTEM, &[conflicts], &[conflicts + 1])?;
@@ -412,7 +412,7 @@ impl LinkManager {
         let store = self.driver.require_store()?;
         let id = find(&self.current_links().await?.2, name)?.id;
         self.change_links(|_, batch, known| {
-            find(&known, name).map_err(AbortReason::Refused)?.delete(batch)?;
+            find(&known, name).map_err(Abort::Refused)?.delete(batch)?;
             let mut state = known.state.unwrap_or_default();
             state.linked.retain(|c| c.name != name);
             if std::mem::take(&mut state.joining) {

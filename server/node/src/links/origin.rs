@@ -34,7 +34,7 @@ use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::ItemReader;
 use crate::service::stamps::item::{LinkTime, OriginId};
 use crate::service::system_keys::SystemKey;
-use crate::service::{AbortReason, Failure, RoleChecks};
+use crate::service::{Abort, Failure, RoleChecks};
 
 /// Time between two polls of the calls of the linked clusters.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -169,7 +169,7 @@ impl LinkManager {
         let (identity, read) = (store.identity(), Arc::clone(store));
         let find = move || Ok::<_, Failure>((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));
         let (last, has_unstamped) = blocking(find).await?;
-        self.store_state(|newest, batch: &mut Batch, known| -> Result<_, AbortReason> {
+        self.store_state(|newest, batch: &mut Batch, known| -> Result<_, Abort> {
             let mut state = known.state.unwrap_or_default();
             if !stored::has_forked(&state, identity) {
                 return Ok(state);

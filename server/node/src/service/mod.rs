@@ -49,7 +49,7 @@ pub use read::{Entry, EntryArena, ReadOptions, ScanRange};
 pub(crate) use role::RoleChecks;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{
-    AbortReason, Ack, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,
+    Abort, Ack, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,
     ScannedRange, TransactionResult, UnacknowledgedWrites, Write, WriteOutcome, WriteSource, deadline, deadline_after,
     put_next_version,
 };

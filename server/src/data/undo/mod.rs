@@ -22,7 +22,7 @@ use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
 use super::keys::{KeySelection, KeysArgs};
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::notation::{JsonValue, Notation};
 use crate::output::{self, OutputFormat};
 use crate::{GlobalArgs, connect};
@@ -97,7 +97,7 @@ impl UndoArgs {
              later values of all keys with that prefix, and deletes none; if keys were only deleted, \
              `mainstay restore --before {prefix} --prefix {prefix} | mainstay import - --if-absent` keeps those"
         );
-        HintedError { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
+        Hint { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
     }
 }
 

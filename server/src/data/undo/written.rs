@@ -5,7 +5,7 @@ use mainstay_node::codes::Exit;
 
 use super::differences::{KeyRange, MomentPair};
 use super::series::{EarlierWrites, deletes};
-use crate::failure::HintedError;
+use crate::failure::Hint;
 
 /// One write, or the series of deletes between two LSNs.
 #[derive(Clone, Copy, Debug)]
@@ -107,7 +107,7 @@ impl WriteRange {
 
 fn not_found(what: String) -> anyhow::Error {
     let next = "`mainstay history --prefix PREFIX` lists the writes with their LSNs".to_owned();
-    HintedError { what, next, exit: Exit::NotFound }.into()
+    Hint { what, next, exit: Exit::NotFound }.into()
 }
 
 /// Returns the moments before and after a write. The keys of a part of a series are adjacent, so one range has all of them.

@@ -14,7 +14,7 @@ use super::EtcdApi;
 use super::error::Error;
 use crate::access::{Action, Caller, KeyScope};
 use crate::service::system_keys::SystemKey;
-use crate::service::{AbortReason, AdmissionRequest};
+use crate::service::{Abort, AdmissionRequest};
 
 const KEY: &[u8] = &[SystemKey::CompactRevision as u8];
 
@@ -56,10 +56,10 @@ impl EtcdApi {
         let decided = self.service().transact(AdmissionRequest::control(), move |newest, batch| {
             let before = newest.get_with(Keyspace::SYSTEM, KEY, |_, envelope| decode(envelope))?;
             if before.transpose().map_err(mainstay_engine::Error::from)? >= Some(lsn) {
-                return Err(AbortReason::Refused(Error::Compacted));
+                return Err(Abort::Refused(Error::Compacted));
             }
             if lsn > newest.view().lsn() {
-                return Err(AbortReason::Refused(Error::FutureRevision));
+                return Err(Abort::Refused(Error::FutureRevision));
             }
             batch
                 .put_with(Keyspace::SYSTEM, KEY, &Value::plain(&lsn.0.to_le_bytes()))

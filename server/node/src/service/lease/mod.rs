@@ -19,11 +19,11 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::expiry::SCAN_INTERVAL;
-use super::{AbortReason, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
+use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
-use stored::LeaseGrant;
+use stored::Grant;
 pub(super) use stored::{attach, put};
 pub use stored::{detach, exists};
 pub(super) use timers::LeaseTimers;
@@ -115,8 +115,8 @@ impl Service {
             );
             return Err(Failure::at_limit(Limit::Leases, text));
         }
-        let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, AbortReason> {
-            let is_new = stored::grant(newest.view(), batch, id, LeaseGrant { ttl, owner })?;
+        let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
+            let is_new = stored::grant(newest.view(), batch, id, Grant { ttl, owner })?;
             if is_new {
                 // On a full disk, new leases must not use up the space for deletes.
                 store.check_disk_space()?;
@@ -181,7 +181,7 @@ impl Service {
         let mut timers = self.timers(epoch)?;
         let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
         let now = self.driver.now();
-        Ok(found.map(|(granted, LeaseGrant { ttl, owner })| {
+        Ok(found.map(|(granted, Grant { ttl, owner })| {
             with(ttl, timers.get_or_start(id, LeaseTimer { granted, ends: Some(now + ttl), owner }))
         }))
     }
@@ -263,7 +263,7 @@ impl Service {
         id: u64,
         allowed: Option<impl Fn(&[u8]) -> bool>,
     ) -> Result<TransactionResult<RevokeResult>, Failure> {
-        let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, AbortReason> {
+        let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
             let view = newest.view();
             let revoked = if exists(view, id)? { RevokeResult::Ended } else { RevokeResult::Unknown };
             if let Some(allowed) = &allowed

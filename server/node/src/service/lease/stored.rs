@@ -36,20 +36,17 @@ fn lease_key(kind: u8, id: u64) -> Vec<u8> {
 
 /// A lease that has not ended.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeaseGrant {
+pub(super) struct Grant {
     pub(super) ttl: Duration,
     pub(super) owner: LeaseOwner,
 }
 
-fn decode(envelope: &[u8]) -> Result<LeaseGrant, Error> {
+fn decode(envelope: &[u8]) -> Result<Grant, Error> {
     let value = Value::decode(envelope)?;
     let mut data = Cursor::new(value.data);
     let ttl = Duration::from_millis(data.u64()?);
     data.finish()?;
-    Ok(LeaseGrant {
-        ttl,
-        owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))),
-    })
+    Ok(Grant { ttl, owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))) })
 }
 
 /// Whether a transaction can give keys to this lease.
@@ -60,12 +57,12 @@ pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
     Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
 }
 
-pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, LeaseGrant)>, Error> {
+pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> {
     view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
 }
 
 /// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
-pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<LeaseGrant>), Error>> {
+pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
     view.scan(Keyspace::SYSTEM, &[LIVE], &[ENDED + 1], false).map(|entry| {
         let entry = entry?;
         let mut key = Cursor::new(&entry.key);
@@ -75,12 +72,7 @@ pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<
 }
 
 /// Adds a new lease. Returns false if the ID is in use.
-pub(super) fn grant(
-    view: &View,
-    batch: &mut Batch,
-    id: u64,
-    LeaseGrant { ttl, owner }: LeaseGrant,
-) -> Result<bool, Error> {
+pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner }: Grant) -> Result<bool, Error> {
     if exists(view, id)? || view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
         return Ok(false);
     }

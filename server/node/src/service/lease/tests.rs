@@ -88,7 +88,7 @@ impl Model {
             }
             _ => {
                 let id = 1 + self.rng.below(LEASES);
-                self.transact(|view, batch| stored::grant(view, batch, id, LeaseGrant { ttl: TTL_MIN, owner: None }));
+                self.transact(|view, batch| stored::grant(view, batch, id, Grant { ttl: TTL_MIN, owner: None }));
                 attach(batch.put(&[key], b"").unwrap(), &[key], id).unwrap();
                 keys.insert(key, Lifetime::Lease(id));
             }

@@ -20,7 +20,7 @@ use mainstay_proto::v1::LinkState;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::{AbortReason, Failure};
+use super::{Abort, Failure};
 use apply::{RANGE_KEYS_MAX, keyspace, stamped};
 pub(super) use apply::{add_part, mark_expired};
 use item::{OriginId, Stamp};
@@ -137,11 +137,11 @@ impl StampState {
         store: &Store,
         epoch: Epoch,
         newest: &Newest,
-    ) -> std::result::Result<Option<StampClock>, AbortReason> {
+    ) -> std::result::Result<Option<StampClock>, Abort> {
         match self.mode(store, epoch, newest)? {
             StampMode::Stamped(clock) => Ok(Some(clock)),
             // The mode may change before the batch gets its stamps.
-            StampMode::Starting => Err(AbortReason::Refused(just_started())),
+            StampMode::Starting => Err(Abort::Refused(just_started())),
             _ => Ok(None),
         }
     }
@@ -153,19 +153,19 @@ impl StampState {
         epoch: Epoch,
         newest: &Newest,
         batch: Batch,
-    ) -> std::result::Result<Batch, AbortReason> {
+    ) -> std::result::Result<Batch, Abort> {
         match self.mode(store, epoch, newest)? {
             StampMode::Unchanged => Ok(batch),
             _ if !batch.iter().any(|op| keyspace(&op) == Keyspace::USER) => Ok(batch),
-            StampMode::Joining => Err(AbortReason::Refused(still_joining())),
-            StampMode::Restored => Err(AbortReason::Refused(just_restored())),
-            StampMode::Starting => Err(AbortReason::Refused(just_started())),
+            StampMode::Joining => Err(Abort::Refused(still_joining())),
+            StampMode::Restored => Err(Abort::Refused(just_restored())),
+            StampMode::Starting => Err(Abort::Refused(just_started())),
             StampMode::Stamped(clock) => stamped(&batch, clock, newest.time(), Some(newest.view()))?.ok_or_else(|| {
                 let text = format!(
                     "in a linked cluster, one write can delete at most {RANGE_KEYS_MAX} keys by range or prefix; delete \
                      smaller ranges"
                 );
-                AbortReason::Refused(Failure::limit_exceeded(text))
+                Abort::Refused(Failure::limit_exceeded(text))
             }),
         }
     }

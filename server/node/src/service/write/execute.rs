@@ -18,7 +18,7 @@ use crate::service::metadata::PortableMetadata;
 use crate::service::stamps::{StampClock, add_part};
 use crate::service::system_keys::SystemKey;
 use crate::service::{
-    AbortReason, Code, CurrentValue, Failure, RetryClass, Service, Write, lease, lease_exists, put_next_version,
+    Abort, Code, CurrentValue, Failure, RetryClass, Service, Write, lease, lease_exists, put_next_version,
 };
 
 /// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
@@ -76,20 +76,20 @@ const fn depends_on_data(failure: &Failure) -> bool {
 }
 
 /// Refuses a write with the first of its conditions that is not met.
-fn check_conditions(newest: &Newest, write: &Write, ranges: &mut RangeChecker) -> Result<(), AbortReason> {
+fn check_conditions(newest: &Newest, write: &Write, ranges: &mut RangeChecker) -> Result<(), Abort> {
     ranges.begin(newest);
     for (number, condition) in (0..).zip(&write.conditions) {
         match condition {
             Precondition::Key(condition) => match newest.check(std::slice::from_ref(condition)) {
                 Err(Error::ConditionFailed(_)) => {
-                    return Err(AbortReason::Refused(not_met(newest, number, condition)?));
+                    return Err(Abort::Refused(not_met(newest, number, condition)?));
                 }
                 other => other?,
             },
             Precondition::Range(range) if ranges.holds(newest, range)? => {}
             Precondition::Range(_) => {
                 let current = CurrentValue { condition: number, version: Lsn::ZERO, value: None };
-                return Err(AbortReason::Refused(condition_failed(current, "a scanned range has changed")));
+                return Err(Abort::Refused(condition_failed(current, "a scanned range has changed")));
             }
         }
     }
@@ -104,7 +104,7 @@ fn execute(
     clock: Option<StampClock>,
     expiry: CommitTs,
     batch: &mut Batch,
-) -> Result<OperationResults, AbortReason> {
+) -> Result<OperationResults, Abort> {
     batch.clone_from(&write.batch);
     batch.reserve(write.rewrites.iter().map(|r| r.key.len() + r.value.len() + REWRITE_OVERHEAD).sum());
     let skipped = rewrite(newest, write, absent_at, batch)?;
@@ -128,14 +128,14 @@ pub(super) fn results_key(session: u64) -> Vec<u8> {
 }
 
 /// Returns the results that an earlier attempt of a write has stored at `position`.
-fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<OperationResults, AbortReason> {
+fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<OperationResults, Abort> {
     // Renewed results have a higher LSN.
     let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
     else {
         if write.increments.is_empty() {
             return Ok(OperationResults::default());
         }
-        return Err(AbortReason::Refused(indeterminate_failure(position, "its results are not available")));
+        return Err(Abort::Refused(indeterminate_failure(position, "its results are not available")));
     };
     let mut numbers = Value::decode(&found.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
     let incremented = numbers.by_ref().take(write.increments.len()).collect();
@@ -186,20 +186,10 @@ fn rewrite(newest: &Newest, write: &Write, absent_at: Option<Lsn>, batch: &mut B
 }
 
 /// Adds an increment as a put. Returns the new number. `clock` is set in a linked cluster.
-fn increment(
-    newest: &Newest,
-    key: &[u8],
-    by: i64,
-    clock: Option<StampClock>,
-    batch: &mut Batch,
-) -> Result<i64, AbortReason> {
-    let read = |envelope: &[u8]| -> Result<_, AbortReason> {
+fn increment(newest: &Newest, key: &[u8], by: i64, clock: Option<StampClock>, batch: &mut Batch) -> Result<i64, Abort> {
+    let read = |envelope: &[u8]| -> Result<_, Abort> {
         let value = Value::decode(envelope)?;
-        Ok((
-            add(value.data, by).map_err(AbortReason::Refused)?,
-            value.expiry,
-            PortableMetadata::of(value.metadata)?.fields,
-        ))
+        Ok((add(value.data, by).map_err(Abort::Refused)?, value.expiry, PortableMetadata::of(value.metadata)?.fields))
     };
     // An earlier operation of the same write may have changed the key.
     let found = match batch.iter().filter_map(|op| op.change_of(Keyspace::USER, key)).last() {

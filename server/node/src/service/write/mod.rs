@@ -39,7 +39,7 @@ use request::OperationResults;
 pub use request::{Ack, Operation, Precondition, Write, deadline, deadline_after};
 use session::AttemptKind;
 pub(super) use session::RecentSessions;
-pub use transaction::{AbortReason, TransactionResult, put_next_version};
+pub use transaction::{Abort, TransactionResult, put_next_version};
 
 /// A write that is in the log, but was not acknowledged yet.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use mainstay_engine::{Epoch, Error, Lsn};
 
 use super::gaps::{EmptyRanges, steps_for};
 use crate::service::read::first_lsn_of_timeline;
-use crate::service::{AbortReason, Code, Failure, RetryClass, Write};
+use crate::service::{Abort, Code, Failure, RetryClass, Write};
 
 /// Maximum number of ranges in a write, and of their keys. Each range needs a seek in each table.
 const RANGES_MAX: usize = 1_000;
@@ -71,13 +71,13 @@ impl RangeChecker {
     }
 
     /// Returns whether a range is unchanged.
-    pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, AbortReason> {
+    pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, Abort> {
         if !(self.first_lsn..=newest.view().lsn()).contains(&range.lsn) {
             return Ok(false);
         }
         if self.bytes > BYTES_MAX {
             let limit = format!("{} MiB of keys and values, also if it takes only the keys", BYTES_MAX >> 20);
-            return Err(AbortReason::Refused(too_large(&limit)));
+            return Err(Abort::Refused(too_large(&limit)));
         }
         let compared = within_steps(&mut self.steps_left, || -> Result<bool, Error> {
             let mut found = 0;
@@ -101,7 +101,7 @@ impl RangeChecker {
             None => {
                 let text = "the scanned ranges have too many deleted or overwritten keys between their keys; scan less, or try \
                             again when compaction has removed them";
-                Err(AbortReason::Refused(Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)))
+                Err(Abort::Refused(Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)))
             }
         }
     }
@@ -235,8 +235,8 @@ mod tests {
         let checked = store.transact(WriteId::default(), epoch, |newest| {
             checker.begin(newest);
             match ranges.iter().map(|range| checker.holds(newest, range)).find(|holds| !matches!(holds, Ok(true))) {
-                Some(Err(AbortReason::Store(e))) => Err(e),
-                Some(Err(AbortReason::Refused(failure))) => Ok((None::<Batch>, Err(failure))),
+                Some(Err(Abort::Store(e))) => Err(e),
+                Some(Err(Abort::Refused(failure))) => Ok((None::<Batch>, Err(failure))),
                 failed => Ok((None, Ok(failed.is_none()))),
             }
         });

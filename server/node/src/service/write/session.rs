@@ -13,7 +13,7 @@ use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::{Epoch, Position};
 use parking_lot::Mutex;
 
-use crate::service::{AbortReason, Failure};
+use crate::service::{Abort, Failure};
 
 /// Number of sessions in memory at which the idle ones are removed.
 const SESSIONS_MAX: usize = 1 << 16;
@@ -76,7 +76,7 @@ pub(super) fn fence(id: WriteId, unanswered: u32) -> WriteId {
 
 /// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, another one
 /// with this number, or a [`fence`] against this attempt.
-pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> Result<Option<Position>, AbortReason> {
+pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> Result<Option<Position>, Abort> {
     let text = match newest.last_write(id.session)? {
         Some((last, position)) if last.sequence == id.sequence => {
             // Earlier releases stored no fingerprint.
@@ -101,7 +101,7 @@ pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> 
         }
         _ => return Ok(None),
     };
-    Err(AbortReason::Refused(Failure { is_idempotency_conflict: true, ..Failure::bad(text) }))
+    Err(Abort::Refused(Failure { is_idempotency_conflict: true, ..Failure::bad(text) }))
 }
 
 #[cfg(test)]
@@ -134,8 +134,8 @@ mod tests {
             }
             let done = store.transact(id, epoch, |newest| match earlier_attempt(newest, id, 0) {
                 Ok(earlier) => Ok((earlier.is_none().then_some(&batch), Ok(earlier))),
-                Err(AbortReason::Refused(failure)) => Ok((None, Err(failure))),
-                Err(AbortReason::Store(e)) => Err(e),
+                Err(Abort::Refused(failure)) => Ok((None, Err(failure))),
+                Err(Abort::Store(e)) => Err(e),
             })?;
             Ok(done.result?.or(done.position).unwrap())
         })

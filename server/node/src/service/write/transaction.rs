@@ -18,26 +18,26 @@ use crate::service::{Ack, AppendedWrite, Failure, ReadOptions, RoleChecks, Servi
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
-pub enum AbortReason<E = Failure> {
+pub enum Abort<E = Failure> {
     /// Reading failed, or the batch exceeds a limit.
     Store(Error),
     /// The state does not allow the request.
     Refused(E),
 }
 
-impl<E> From<Error> for AbortReason<E> {
+impl<E> From<Error> for Abort<E> {
     fn from(e: Error) -> Self {
         Self::Store(e)
     }
 }
 
-impl<E> From<LimitError> for AbortReason<E> {
+impl<E> From<LimitError> for Abort<E> {
     fn from(e: LimitError) -> Self {
         Self::Store(e.into())
     }
 }
 
-impl<E> From<Malformed> for AbortReason<E> {
+impl<E> From<Malformed> for Abort<E> {
     fn from(e: Malformed) -> Self {
         Self::Store(e.into())
     }
@@ -91,7 +91,7 @@ impl Service {
     pub async fn transact<T, E: From<Failure>>(
         &self,
         admission: AdmissionRequest,
-        decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
+        decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<TransactionResult<T>, E> {
         self.transact_on(admission, Vec::new, decide).await
     }
@@ -104,7 +104,7 @@ impl Service {
         &self,
         admission: AdmissionRequest,
         keys: impl FnOnce() -> Vec<&'a [u8]>,
-        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<TransactionResult<T>, E> {
         let ticket = self.admit(&[admission]).await.remove(0)?;
         let (AdmissionTicket { store, epoch, .. }, deadline) = (&ticket, admission.deadline);
@@ -147,7 +147,7 @@ impl Service {
         store: &Store,
         epoch: Epoch,
         id: WriteId,
-        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, AbortReason<E>>,
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<Transacted<Result<T, E>>, Failure> {
         let done = store.transact(id, epoch, |newest| {
             let mut batch = Batch::new();
@@ -155,11 +155,11 @@ impl Service {
                 Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
                 Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
                     Ok(batch) => Ok((Some(batch), Ok(result))),
-                    Err(AbortReason::Refused(refusal)) => Ok((None, Err(refusal.into()))),
-                    Err(AbortReason::Store(e)) => Err(e),
+                    Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
+                    Err(Abort::Store(e)) => Err(e),
                 },
-                Err(AbortReason::Refused(refusal)) => Ok((None, Err(refusal))),
-                Err(AbortReason::Store(e)) => Err(e),
+                Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
+                Err(Abort::Store(e)) => Err(e),
             }
         });
         done.map_err(|e| self.append_failed(e))

@@ -19,7 +19,7 @@ use tonic::Status;
 use super::source::{ALL, EtcdSource};
 use super::target::ImportTarget;
 use crate::data::long_scan::LongScan;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::output;
 use crate::progress::Progress;
 
@@ -226,8 +226,7 @@ impl<'a> Mirror<'a> {
     /// Returns an error after which the next attempt compares all keys.
     fn start_over(&mut self, why: &str) -> anyhow::Error {
         self.revision = 0;
-        HintedError { what: why.to_owned(), next: "import again with --replace".to_owned(), exit: Exit::Unavailable }
-            .into()
+        Hint { what: why.to_owned(), next: "import again with --replace".to_owned(), exit: Exit::Unavailable }.into()
     }
 }
 
@@ -242,6 +241,6 @@ fn is_transient(error: &anyhow::Error) -> bool {
     match error.downcast_ref::<mainstay_client::Error>() {
         // A long comparison can outlast the history of the cluster.
         Some(e) => e.class() != ErrorClass::NeverRetry || e.code() == "HISTORY_GONE",
-        None => error.downcast_ref::<HintedError>().is_some_and(|hint| hint.exit == Exit::Unavailable),
+        None => error.downcast_ref::<Hint>().is_some_and(|hint| hint.exit == Exit::Unavailable),
     }
 }

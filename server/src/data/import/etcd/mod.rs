@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::data::put::AckLevel;
-use crate::failure::HintedError;
+use crate::failure::Hint;
 use crate::{GlobalArgs, connect, output};
 use leases::CopiedLeases;
 use mirror::Mirror;
@@ -121,7 +121,7 @@ async fn check_distinct(client: &Client, source: &EtcdSource) -> anyhow::Result<
     }
     let what = "--from and --endpoints name the same cluster".to_owned();
     let next = "pass the address of the old etcd with --from".to_owned();
-    Err(HintedError { what, next, exit: Exit::Failed }.into())
+    Err(Hint { what, next, exit: Exit::Failed }.into())
 }
 
 /// Rejects a cluster with keys. After the switch, another import would undo the writes of the programs.
@@ -131,8 +131,7 @@ async fn check_empty(client: &Client) -> anyhow::Result<()> {
     }
     let next =
         "if no program uses them, add --replace; it overwrites them, and deletes all keys that etcd does not have";
-    Err(HintedError { what: "the cluster has keys already".to_owned(), next: next.to_owned(), exit: Exit::Failed }
-        .into())
+    Err(Hint { what: "the cluster has keys already".to_owned(), next: next.to_owned(), exit: Exit::Failed }.into())
 }
 
 /// Asks the import to finish at the first signal. Returns at a signal that arrives while it is finishing.

@@ -22,7 +22,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::failure::{HintedError, usage};
+use crate::failure::{Hint, usage};
 
 /// The first key of the keyspace. As the end of a range, it means all later keys.
 pub(super) const ALL: &[u8] = b"\0";
@@ -112,7 +112,7 @@ impl EtcdSource {
     pub(super) async fn connect(&mut self) -> anyhow::Result<i64> {
         for _ in 1..self.members.len() {
             match self.connect_next().await {
-                Err(e) if e.downcast_ref::<HintedError>().is_some_and(|hint| hint.exit == Exit::Unavailable) => {}
+                Err(e) if e.downcast_ref::<Hint>().is_some_and(|hint| hint.exit == Exit::Unavailable) => {}
                 result => return result,
             }
         }
@@ -245,6 +245,6 @@ impl EtcdSource {
                 (next.to_owned(), Exit::Unavailable)
             }
         };
-        HintedError { what: format!("cannot read from etcd at {member}: {why:?}"), next, exit }.into()
+        Hint { what: format!("cannot read from etcd at {member}: {why:?}"), next, exit }.into()
     }
 }

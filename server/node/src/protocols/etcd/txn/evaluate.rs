@@ -23,7 +23,7 @@ use crate::protocols::etcd::collect::RangeCollector;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::{KeySpan, decode, key_value, revision};
 use crate::service::metadata::{EtcdMetadata, PortableMetadata};
-use crate::service::{AbortReason, detach_from_lease, lease_exists, put_next_version};
+use crate::service::{Abort, detach_from_lease, lease_exists, put_next_version};
 
 /// Bytes that each key that is read costs in the budget, in addition to its size.
 const KEY_COST: usize = 256;
@@ -31,9 +31,9 @@ const KEY_COST: usize = 256;
 /// keys of a deleted range again.
 const SINGLE_DELETES_BYTES: usize = 2 << 20;
 
-type StepResult<T> = Result<T, AbortReason<Error>>;
+type StepResult<T> = Result<T, Abort<Error>>;
 
-impl From<Error> for AbortReason<Error> {
+impl From<Error> for Abort<Error> {
     fn from(error: Error) -> Self {
         Self::Refused(error)
     }

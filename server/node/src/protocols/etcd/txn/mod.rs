@@ -23,7 +23,7 @@ use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller, KeyScope};
 use crate::net::ReplyBudget;
 use crate::service::traffic::RequestTrace;
-use crate::service::{AbortReason, AdmissionRequest, Operation, ReadOptions, WriteSource, deadline};
+use crate::service::{Abort, AdmissionRequest, Operation, ReadOptions, WriteSource, deadline};
 use check::UsedKeys;
 use evaluate::{EvaluationBudget, EvaluationResult, evaluate};
 
@@ -188,8 +188,8 @@ impl EtcdApi {
     /// Returns the response of a transaction on a view. Writes nothing.
     fn respond(&self, view: &View, txn: &TxnRequest, budget: EvaluationBudget) -> Result<EvaluationResult, Error> {
         evaluate(self, view, txn, budget, &mut Batch::new()).map_err(|abort| match abort {
-            AbortReason::Refused(error) => error,
-            AbortReason::Store(e) => self.service().read_failed(e).into(),
+            Abort::Refused(error) => error,
+            Abort::Store(e) => self.service().read_failed(e).into(),
         })
     }
 
