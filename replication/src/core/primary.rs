@@ -318,7 +318,7 @@ impl Core {
     /// On a primary: all that decides what the loss of members would cost.
     #[must_use]
     pub fn survival(&self) -> Option<SurvivalFacts> {
-        let Some((state, configuration)) = self.leading() else { return None };
+        let (state, configuration) = self.leading()?;
         let those = |which: &dyn Fn(&Member, &PeerState) -> bool| {
             let is_one = |m: &&Member| m.disk == self.me.disk || state.peers.get(&m.disk).is_some_and(|p| which(m, p));
             configuration.all_members().filter(is_one).map(|m| m.disk).collect()
