@@ -111,10 +111,8 @@ impl RecordBuilder<'_> {
             let mine =
                 KeyState { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
             let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
-            let Some(MergeDecision { merged, losers, action, must_send_back }) = decide(now.0, &mine, &theirs, facts)
-            else {
-                continue;
-            };
+            let Some(decision) = decide(now.0, &mine, &theirs, facts) else { continue };
+            let MergeDecision { merged, losers, action, must_send_back } = decision;
             state.ahead_us = state.ahead_us.max(item.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
             for loser in &losers {
                 let name = |origin| self.name_of(origin, &state, content.at);
