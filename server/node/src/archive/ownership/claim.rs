@@ -302,7 +302,7 @@ impl<'a> ClaimTask<'a> {
                     return (Claim::Disputed, Some(why));
                 }
                 let why = format!(
-                    "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was set \
+                    "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was rolled \
                      back to an earlier state. {CHOOSE}, which {}",
                     if self.lacks_of_copy.is_some() {
                         "leaves those of the copy behind"
