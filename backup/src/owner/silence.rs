@@ -76,7 +76,7 @@ impl SilenceTimer {
         self.last_write(copy, last, lineage, decision == OperatorDecision::None, observed_at).await
     }
 
-    /// Describes the last write that a poll has found. The poll began at the monotonic time `looked_at`. If the writer
+    /// Describes the last write that a poll has found. The poll began at the monotonic time `observed_at`. If the writer
     /// `may_return`, the quiet time does not end before that was possible.
     pub(super) async fn last_write(
         &mut self,

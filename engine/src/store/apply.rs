@@ -1,7 +1,7 @@
 //! Applies committed records to the tree, in LSN order, one applier at a time.
 //!
-//! Nothing above the commit LSN is applied \[I2\], and nothing that is not durable on this disk, so that a table
-//! never contains a record that a crash could remove from the log.
+//! Nothing above the commit LSN is applied \[I2\]. Only embedded writes that skip the sync are applied before they are
+//! durable. A flush syncs the log first, so a table never contains a record that a crash could remove from the log.
 
 use std::sync::{MutexGuard, PoisonError};
 

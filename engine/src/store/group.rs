@@ -9,7 +9,7 @@ use crate::lsn::{CommitTs, Epoch, Position};
 use crate::record::Kind;
 
 /// Writes that are appended one after the other, so that they are synced and replicated together. Each is a record of its own,
-/// and other threads can append in between. Nothing has to happen to the records until this is released or dropped.
+/// and other threads can append in between. The log writer and the readers of the log are woken when this is released or dropped.
 #[derive(Debug)]
 pub struct WriteGroup<'a> {
     store: &'a Store,

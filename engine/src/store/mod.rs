@@ -109,8 +109,8 @@ pub struct Store {
     pending: pending::UnappliedLog,
     pending_bytes_max: usize,
     applier: Mutex<apply::Applier>,
-    /// Held while the commit LSN is raised, and during a whole truncation, so that no record is committed while it is
-    /// being truncated \[I8\].
+    /// A commit holds this or `order`, and a truncation holds both. So no record is committed while it is being
+    /// truncated \[I8\].
     truncating: Mutex<()>,
     evidence: Mutex<KnownWatermarks>,
     /// Wakes the thread `log-writer` of a node.

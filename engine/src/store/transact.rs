@@ -43,8 +43,8 @@ pub struct Transacted<T> {
     pub depends_on: Lsn,
 }
 
-/// The result of a transaction's function, with the lock that keeps the newest state from changing.
-pub(super) struct TransactionDecision<'a, T> {
+/// Holds the lock that orders all writes, with the result of a transaction's function if there was one.
+pub(super) struct OrderGuard<'a, T> {
     result: T,
     depends_on: Lsn,
     /// The end of the log.
@@ -167,11 +167,7 @@ impl Store {
     ///
     /// # Errors
     /// `ConditionFailed`, and `Record` if the epoch is closed, or a newer primary has already written to this log \[I5\].
-    pub(super) fn order_if(
-        &self,
-        epoch: Option<Epoch>,
-        conditions: &[Condition],
-    ) -> Result<TransactionDecision<'_, ()>> {
+    pub(super) fn order_if(&self, epoch: Option<Epoch>, conditions: &[Condition]) -> Result<OrderGuard<'_, ()>> {
         if !conditions.is_empty() {
             return self.decide(epoch, |newest| newest.check(conditions));
         }
@@ -180,7 +176,7 @@ impl Store {
         let order = order.unwrap_or_else(|| self.order.lock().unwrap_or_else(PoisonError::into_inner));
         let last = self.check_epoch(epoch)?;
         let now = self.next_ts(&last);
-        Ok(TransactionDecision { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
+        Ok(OrderGuard { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
     }
 
     /// Calls `decide` with the newest state, and keeps the lock that orders all writes.
@@ -188,7 +184,7 @@ impl Store {
         &self,
         epoch: Option<Epoch>,
         mut decide: impl FnMut(&Newest) -> Result<T>,
-    ) -> Result<TransactionDecision<'_, T>> {
+    ) -> Result<OrderGuard<'_, T>> {
         let mut run = |now, wait| {
             // All transactions share the index of pending records, and an overrun would discard it.
             let Some(view) = budget::exempt(|| self.newest(now, wait))? else { return Ok(None) };
@@ -210,7 +206,7 @@ impl Store {
                 held.without_disk(|| run(now, WaitPolicy::Forbidden)).transpose()?.flatten()
             };
             if let Some((result, depends_on)) = done {
-                return Ok(TransactionDecision { result, depends_on, last, now, _order: order });
+                return Ok(OrderGuard { result, depends_on, last, now, _order: order });
             }
             drop(order);
             if let Err(e) = held.with_disk(|| run(self.time(), WaitPolicy::Allowed)) {

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::pending::WaitPolicy;
-use super::transact::TransactionDecision;
+use super::transact::OrderGuard;
 use super::{Durability, Store, WriteId};
 use crate::batch::{Batch, Condition};
 use crate::error::{Error, Result};
@@ -200,7 +200,7 @@ impl Store {
     /// Appends the next record, lets other writers go on, and waits for `durability`.
     fn write_next(
         &self,
-        order: TransactionDecision<'_, ()>,
+        order: OrderGuard<'_, ()>,
         cuts: u64,
         batch: &Batch,
         durability: Durability,
@@ -275,7 +275,7 @@ impl Store {
 
     /// Appends, commits and applies a batch without waiting for the disk. All earlier records become visible first,
     /// because records become visible in LSN order.
-    pub(super) fn append_visible(&self, order: TransactionDecision<'_, ()>, batch: &Batch) -> Result<Position> {
+    pub(super) fn append_visible(&self, order: OrderGuard<'_, ()>, batch: &Batch) -> Result<Position> {
         // A stopped log would still let readers see records that can never become durable.
         self.log.check_stopped()?;
         let last = order.last;

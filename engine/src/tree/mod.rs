@@ -5,7 +5,7 @@
 //! run `flush_step` and `compact_step`. Callers must only add committed records, because nothing can be removed from a
 //! table again \[I2\].
 //!
-//! Lock order: flushing, sweeping, compacting, manifest, published version. The applier comes before the published version.
+//! Lock order: flushing, the sweeper, compacting, manifest, published version. The applier comes before the published version.
 //! The horizon and the damage list come last, and their locks are never held during I/O.
 
 use std::path::{Path, PathBuf};

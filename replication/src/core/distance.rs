@@ -82,7 +82,7 @@ impl Core {
         let farthest = round_trips.clone().flatten().max().unwrap_or_default();
         // A voter that is down may be the far one.
         let knows_all = round_trips.clone().all(|measured| measured.is_some()) || omits!(self, AllRoundTrips);
-        let limits = if omits!(self, SteadyTimes) { LONGER_FROM } else { SHORTER_BELOW };
+        let limits = if omits!(self, SteadyTimeouts) { LONGER_FROM } else { SHORTER_BELOW };
         let at_most = if knows_all { distance(farthest, limits) } else { Distance::World };
         let fitting = rule.policy.distance.clamp(distance(farthest, LONGER_FROM), at_most);
         if fitting != rule.policy.distance {

@@ -361,11 +361,11 @@ pub enum OmittedRule {
     /// R34: the timeouts get shorter only if all voters were measured.
     AllRoundTrips,
     /// R34: the timeouts get shorter only clearly below the round trip at which they got longer.
-    SteadyTimes,
+    SteadyTimeouts,
     /// R34: a restarted voter waits for the read lease of its configuration.
-    RestartTimes,
+    RestartTimeouts,
     /// R34: a read lease is as long as the configuration's timeouts say only if the voter holds these timeouts.
-    HeldTimes,
+    StoredTimeouts,
     /// R34: when the timeouts change, the primary no longer counts on the long read leases that it has.
     OldReadLeases,
     /// No node writes a format that a member cannot read.
@@ -426,7 +426,7 @@ impl Core {
         self.omitted = rule;
         if rule == Some(OmittedRule::RestartWait) {
             self.may_vote_from = Duration::ZERO;
-        } else if rule == Some(OmittedRule::RestartTimes) {
+        } else if rule == Some(OmittedRule::RestartTimeouts) {
             self.may_vote_from = self.facts.now + Timeouts::SITE.read_lease;
         }
     }

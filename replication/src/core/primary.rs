@@ -370,7 +370,7 @@ impl Core {
     ) {
         let now = self.facts.now;
         let is_member = self.promise.configuration.as_ref().is_some_and(|c| c.all_members().any(|m| m.disk == disk));
-        let omits_held_times = omits!(self, HeldTimes);
+        let omits_stored_timeouts = omits!(self, StoredTimeouts);
         let Role::Primary(state) = &mut self.role else { return };
         if state.epoch != epoch || !is_member {
             return;
@@ -382,7 +382,7 @@ impl Core {
         peer.acked_heartbeat_sent_at = peer.acked_heartbeat_sent_at.max(Some(sent));
         if grants_read_lease {
             peer.read_lease_from = peer.read_lease_from.max(Some(sent));
-            if stored.is_some_and(|stored| stored.id >= state.timeouts_since) || omits_held_times {
+            if stored.is_some_and(|stored| stored.id >= state.timeouts_since) || omits_stored_timeouts {
                 peer.full_read_lease_from = peer.full_read_lease_from.max(Some(sent));
             }
         }

@@ -54,7 +54,7 @@ impl Driver {
         let epoch = self.inner().core.promise().epoch;
         let end = tokio::select! {
             end = self.stream_from(store, primary, addr, epoch) => match end {
-                // It may be over soon, and then the node continues.
+                // A shortage of disk space or file handles may end soon, and then the node continues.
                 Err(e) if e.is_shortage() => {
                     self.set_trouble(Some(e.to_string()));
                     StreamEnd::TryAgain

@@ -107,7 +107,7 @@ impl Driver {
 
     fn commit(&self, lsn: Lsn) {
         let Some(store) = self.store() else { return };
-        // Wrong acknowledgements could cause this, so a release build only stops at the end of the log.
+        // Wrong acknowledgements could cause this, so a release build only limits the commit LSN to the end of the log.
         debug_assert!(lsn <= store.appended().get(), "LSN {lsn} is committed before it is appended");
         store.commit(lsn);
     }

@@ -106,12 +106,12 @@ impl Ledger {
         }
     }
 
-    fn ancestors(&self, number: ConfigurationId) -> impl Iterator<Item = ConfigurationId> {
-        std::iter::successors(Some(number), |n| self.configured.get(n)?.base)
+    fn ancestors(&self, id: ConfigurationId) -> impl Iterator<Item = ConfigurationId> {
+        std::iter::successors(Some(id), |n| self.configured.get(n)?.base)
     }
 
-    fn derives(&self, number: ConfigurationId, from: ConfigurationId) -> bool {
-        self.ancestors(number).take_while(|n| *n >= from).any(|n| n == from)
+    fn derives(&self, id: ConfigurationId, from: ConfigurationId) -> bool {
+        self.ancestors(id).take_while(|n| *n >= from).any(|n| n == from)
     }
 
     /// A node has stored this promise. No other node receives a configuration before its primary has stored it.
@@ -129,22 +129,22 @@ impl Ledger {
             return;
         }
         self.last = Some(configuration.stored());
-        let number = configuration.id;
-        if !self.configured.contains_key(&number) {
+        let id = configuration.id;
+        if !self.configured.contains_key(&id) {
             let base = self.base(configuration);
             let configuration = configuration.clone();
-            self.configured.insert(number, Configured { configuration, was_confirmed: false, base });
-            let mut confirmed = self.configured.range(..number).rev().filter(|(_, c)| c.was_confirmed);
+            self.configured.insert(id, Configured { configuration, was_confirmed: false, base });
+            let mut confirmed = self.configured.range(..id).rev().filter(|(_, c)| c.was_confirmed);
             // The newest one derives from all others.
-            if let Some((c, _)) = confirmed.next().filter(|(c, _)| !self.derives(number, **c)) {
-                let text = format!("{number:?} does not derive from the confirmed {c:?}");
+            if let Some((c, _)) = confirmed.next().filter(|(c, _)| !self.derives(id, **c)) {
+                let text = format!("{id:?} does not derive from the confirmed {c:?}");
                 self.violated(text);
             }
         }
         if configuration.confirmed {
-            self.configured.get_mut(&number).unwrap().was_confirmed = true;
-            if let Some((n, _)) = self.configured.range(number..).find(|(n, _)| !self.derives(**n, number)) {
-                let text = format!("{number:?} is confirmed, and {n:?} does not derive from it");
+            self.configured.get_mut(&id).unwrap().was_confirmed = true;
+            if let Some((n, _)) = self.configured.range(id..).find(|(n, _)| !self.derives(**n, id)) {
+                let text = format!("{id:?} is confirmed, and {n:?} does not derive from it");
                 self.violated(text);
             }
         }
@@ -158,8 +158,8 @@ impl Ledger {
         };
         let mut earlier = self.configured.range(..new.id).rev();
         if new.id.version > 0 {
-            let (number, previous) = earlier.next()?;
-            return if previous.was_confirmed { Some(*number) } else { previous.base };
+            let (id, previous) = earlier.next()?;
+            return if previous.was_confirmed { Some(*id) } else { previous.base };
         }
         // A candidate may have heard that the configuration is confirmed, or not.
         let is_base = |c: &Configured| {
@@ -167,6 +167,6 @@ impl Ledger {
             normalized(&mut std::iter::once(rule)) == new.predecessors
                 || normalized(&mut std::iter::once(rule).chain(&c.configuration.predecessors)) == new.predecessors
         };
-        earlier.find(|(_, c)| new.confirmed || is_base(c)).map(|(number, _)| *number)
+        earlier.find(|(_, c)| new.confirmed || is_base(c)).map(|(id, _)| *id)
     }
 }

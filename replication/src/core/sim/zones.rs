@@ -182,7 +182,7 @@ fn the_times_stay_near_a_limit_and_while_the_far_node_is_down() {
         w.run(ms(15_000), |w| is_at(w, Distance::Site)) == Ok(false)
     };
     assert!(stays_near_a_limit(None));
-    assert!(!stays_near_a_limit(Some(OmittedRule::SteadyTimes)));
+    assert!(!stays_near_a_limit(Some(OmittedRule::SteadyTimeouts)));
 
     let stays_after_a_failover = |omitted| {
         let mut w = cluster(omitted, ms(80));
@@ -216,7 +216,7 @@ fn short_leases_do_not_grow_with_the_times() {
     };
     assert_eq!(run(None), Ok(false));
     assert!(run(Some(OmittedRule::OldReadLeases)).is_err(), "the leases that the primary has are short");
-    assert!(run(Some(OmittedRule::HeldTimes)).is_err(), "the leases that are on their way are short");
+    assert!(run(Some(OmittedRule::StoredTimeouts)).is_err(), "the leases that are on their way are short");
 }
 
 /// The voters grant long leases and restart, with the same timeouts on their disks or with shorter ones.
@@ -238,7 +238,7 @@ fn a_restarted_voter_waits_for_the_lease_that_the_primary_counts_on() {
     };
     assert_eq!(run(None, Distance::World), Ok(false));
     assert_eq!(run(None, Distance::Site), Ok(false));
-    assert!(run(Some(OmittedRule::RestartTimes), Distance::World).is_err());
+    assert!(run(Some(OmittedRule::RestartTimeouts), Distance::World).is_err());
 }
 
 #[test]

@@ -230,24 +230,24 @@ impl Service {
     }
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
-    pub(crate) async fn admit(&self, demands: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
+    pub(crate) async fn admit(&self, requests: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
         let mut reserved: Vec<_> =
-            demands.iter().map(|admission| self.limits.reserve(admission, &self.arrivals)).collect();
+            requests.iter().map(|admission| self.limits.reserve(admission, &self.arrivals)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }
         let ready = async {
             let (store, mut epoch) = self.until_writable().await?;
-            if demands.iter().any(|admission| admission.source == WriteSource::Client) {
+            if requests.iter().any(|admission| admission.source == WriteSource::Client) {
                 self.stamps.until_started(store).await?;
             }
             if store.is_pacing() {
-                Box::pin(self.until_compaction_allows(store, demands, &mut reserved)).await;
+                Box::pin(self.until_compaction_allows(store, requests, &mut reserved)).await;
                 // A switchover may have begun meanwhile.
                 epoch = self.until_writable().await?.1;
             }
             let bytes = |applies: fn(WriteSource) -> bool| -> usize {
-                demands
+                requests
                     .iter()
                     .zip(&reserved)
                     .filter(|(d, r)| r.is_ok() && applies(d.source))
@@ -266,7 +266,7 @@ impl Service {
             let ticket = AdmissionTicket { store, epoch, admission: *admission, permits };
             self.check_after_waits(&ticket, now).map(|()| ticket)
         };
-        demands.iter().zip(reserved).map(decide).collect()
+        requests.iter().zip(reserved).map(decide).collect()
     }
 
     /// Checks that a write may still be appended after it has waited for the disk. The append itself checks the epoch.
@@ -311,10 +311,10 @@ impl Service {
     async fn until_compaction_allows(
         &self,
         store: &Store,
-        demands: &[AdmissionRequest],
+        requests: &[AdmissionRequest],
         reserved: &mut [Result<WritePermits, Failure>],
     ) {
-        let paced = demands.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
+        let paced = requests.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
         let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(admission, _)| admission.only_deletes);
         let [deleted, bytes] =
             [&deletes, &puts].map(|writes| writes.iter().map(|(admission, _)| admission.bytes).sum());
@@ -404,8 +404,8 @@ mod tests {
             store.write(Batch::new().put(b"k", b"v").unwrap(), &[], Durability::Synced).unwrap();
             store.tree().flush_all().unwrap();
         }
-        let refusals = async |demands: &[AdmissionRequest]| {
-            Vec::from_iter(node.service.admit(demands).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))))
+        let refusals = async |requests: &[AdmissionRequest]| {
+            Vec::from_iter(node.service.admit(requests).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))))
         };
         let [small, large] =
             [100, 16 << 20].map(|bytes| AdmissionRequest::new(WriteSource::Client, bytes, deadline(None)));

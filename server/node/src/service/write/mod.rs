@@ -97,8 +97,8 @@ impl Service {
 
     /// Admits writes and appends them to the log, in their order. Returns a result for each.
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<AppendedWrite, RejectedWrite>> {
-        let demands: Vec<_> = writes.iter().map(Write::admission_request).collect();
-        let mut left = writes.iter().zip(self.admit(&demands).await);
+        let requests: Vec<_> = writes.iter().map(Write::admission_request).collect();
+        let mut left = writes.iter().zip(self.admit(&requests).await);
         let mut results = Vec::with_capacity(writes.len());
         let mut group = None;
         while let Some((write, ticket)) = left.next() {
