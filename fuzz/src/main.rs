@@ -30,4 +30,4 @@ thread_local! {
 }
 
 // A wrong name ends the process before the first input, so that the fuzzer does not take it for a crash.
-libfuzzer_sys::fuzz_target!(init: DECODER.with(|_| ()), |bytes: &[u8]| DECODER.with(|decoder| (decoder.run)(bytes)));
+libfuzzer_sys::fuzz_target!(init: DECODER.with(|_| ()), |bytes: &[u8]| DECODER.with(|decoder| _ = (decoder.run)(bytes)));
