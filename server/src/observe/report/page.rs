@@ -102,10 +102,10 @@ fn outcome_card(title: &str, o: &ObjectiveOutcome, worst: &str, monitored: &str)
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
         "monitoring" => format!("This is {monitored}. "),
         "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
-            "This was measured in a recovery. An operator has entered the time of the failure. ".to_owned()
+            "This worst case comes from a recovery. An operator has entered the time of the failure. ".to_owned()
         }
-        "drill" => "This was measured in a drill, which restores one node. ".to_owned(),
-        source => format!("This was measured in a {source}. "),
+        "drill" => "This worst case comes from a drill, which restores one node. ".to_owned(),
+        source => format!("This worst case comes from a {source}. "),
     });
     let [met, missed, unknown] = [o.met_share, o.missed_share, o.unknown_share].map(percent);
     let why = if o.reasons.is_empty() { String::new() } else { format!(" Why: {}.", o.reasons.join("; ")) };
@@ -272,8 +272,8 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         @if let Some(warning) = &report.short_period { p.warning { (warning) } }
         p { b { (report.headline) } }
         .objectives {
-            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "the most that was at risk at any moment"))
-            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "the longest predicted restore of one node"))
+            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "the largest possible loss on record"))
+            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "the longest restore time on record, as predicted for one node"))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {
