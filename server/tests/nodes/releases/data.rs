@@ -8,13 +8,18 @@ use std::process::{Command, Stdio};
 
 use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed};
 
-/// Unpacks a sample. Returns the exported records.
-pub(super) fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
-    let packed = std::fs::File::open(super::stored(&format!("{release}.tar.zst"))).unwrap();
+/// Unpacks a sample.
+pub(super) fn extract(scratch: &Scratch, name: &str) {
+    let packed = std::fs::File::open(super::stored(&format!("{name}.tar.zst"))).unwrap();
     let mut tar =
         Command::new("tar").args(["-xf", "-", "-C"]).arg(scratch.path()).stdin(Stdio::piped()).spawn().unwrap();
     zstd::stream::copy_decode(packed, tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success());
+}
+
+/// Unpacks the sample of a release. Returns the exported records.
+pub(super) fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
+    extract(scratch, release);
     let mut records = without_lease(&std::fs::read_to_string(scratch.join("expected.jsonl")).unwrap());
     // Written with a time to live of one second, which may not have passed at the export.
     records.remove("expired");
@@ -111,4 +116,14 @@ async fn data_directories_of_e130c006_open_with_all_records() {
 #[test]
 fn a_repository_of_e130c006_is_restored_to_its_last_record() {
     check_repository("e130c006");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directories_of_0d536d29_open_with_all_records() {
+    check_directories("0d536d29", &["ada"]).await;
+}
+
+#[test]
+fn a_repository_of_0d536d29_is_restored_to_its_last_record() {
+    check_repository("0d536d29");
 }

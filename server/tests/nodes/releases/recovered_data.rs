@@ -9,6 +9,9 @@
 //!
 //! The cluster of e130c006 began with a rollback to a restore point. It prefers zones, and has moved to its repository from another
 //! one. Its `unstarted` is a restore to the last write.
+//!
+//! The cluster of 0d536d29 began with an instant restore, whose time of failure was typed in tenths of a second. Its nodes have
+//! finished a scrub. Its `unstarted` is an instant restore, and its `Db` was closed once before it crashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +31,7 @@ use super::{at, restored};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
 
 const RELEASE: &str = "c9acc92e";
-const WITH_DB: [&str; 2] = [RELEASE, "bc845af0"];
+const WITH_DB: [&str; 3] = [RELEASE, "bc845af0", "0d536d29"];
 /// The time in which the cluster ran.
 const PERIOD: &str = "--since 2026-12-30T11:36Z --until 2026-12-30T11:40Z";
 
@@ -145,6 +148,44 @@ fn the_stored_settings_of_e130c006_have_the_preferred_zones_and_the_time_of_the_
     let data = sample.join("restored").display().to_string();
     let summary = json(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data], &[0]);
     assert_eq!(summary["preferred_zones"], serde_json::json!(["a", "b"]), "{summary:#}");
+}
+
+/// The repository also has the record without its precision, for older releases.
+#[test]
+fn the_recovery_of_0d536d29_is_reported_once_and_with_its_precision() {
+    let sample = Scratch::new();
+    unpack(&sample, "0d536d29");
+    let period = "--since 2027-01-05T13:58Z --until 2027-01-05T13:59Z";
+    let command = format!("report {} {period} --repository {}", sample.join("report").display(), sample.bucket());
+    let report = json(&at(&TestNode::new(&sample, 1, &[]).client, &command), &[0, 3]);
+    let [recovery] = &report["recoveries"].as_array().unwrap()[..] else { panic!("{report:#}") };
+    assert_eq!([&recovery["rpo"]["ms"], &recovery["rto"]["at_least_ms"], &recovery["rto"]["ms"]], [1064, 1243, 1344]);
+}
+
+#[test]
+fn a_node_of_0d536d29_knows_when_its_scrub_has_ended() {
+    let sample = Scratch::new();
+    unpack(&sample, "0d536d29");
+    let ended = open_store(&sample, "node2").scrub_stats().last_whole_at;
+    assert!((1_799_157_496..=1_799_157_557).contains(&(ended.0 / 1_000_000)), "{ended:?}");
+}
+
+#[tokio::test]
+async fn an_instant_restore_of_0d536d29_fetches_its_tables() {
+    let sample = Scratch::new();
+    let expected = unpack(&sample, "0d536d29");
+    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    node.data = sample.join("unstarted");
+    // The repository has moved with the sample.
+    let list = node.data.join("tables/REMOTE");
+    let moved = std::fs::read_to_string(&list).unwrap().replace("file:///var/lib/sample/bucket", &sample.bucket());
+    std::fs::write(&list, moved).unwrap();
+    let left = Recovery::left_in(&*Env::real().fs, &node.data).unwrap();
+    assert_eq!(left.instant_base.unwrap().to_string(), "01MBK29FJKJM6ZH49S33GXMZZ2");
+    node.start();
+    check_records(&node.client, &expected);
+    node.archived("new").await;
+    until("the last table", async || list.exists(), |exists| !exists).await;
 }
 
 #[test]
