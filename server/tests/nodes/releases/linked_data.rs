@@ -32,7 +32,7 @@ use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, re
 
 const RELEASE: &str = "582d390";
 /// The ports for clients, which the links have stored. They are below those that other tests get.
-const EU_PORTS: [u16; 3] = [11301, 11302, 11303];
+pub(super) const EU_PORTS: [u16; 3] = [11301, 11302, 11303];
 const US_PORT: u16 = 11304;
 /// A test listens here while it uses those ports. Unlike a mutex, this also keeps out the tests of another checkout.
 const LOCK_PORT: u16 = 11300;
@@ -40,7 +40,7 @@ const LOCK_PORT: u16 = 11300;
 const LEASE: (i64, i64) = (7, 9_000_000_000);
 
 /// Waits until no other test runs the sample.
-async fn lock_ports() -> TcpListener {
+pub(super) async fn lock_ports() -> TcpListener {
     let end = Instant::now() + 10 * PATIENCE;
     loop {
         match TcpListener::bind(("127.0.0.1", LOCK_PORT)) {
@@ -52,13 +52,13 @@ async fn lock_ports() -> TcpListener {
 }
 
 /// Gives a node the address that the other cluster knows, and an etcd port.
-fn place(node: &mut TestNode, port: u16) {
+pub(super) fn place(node: &mut TestNode, port: u16) {
     node.client = format!("127.0.0.1:{port}");
     etcd::enable(node);
 }
 
 /// Starts `us`, which logs into `scratch`.
-fn start_us(sample: &Scratch, scratch: &Scratch) -> TestNode {
+pub(super) fn start_us(sample: &Scratch, scratch: &Scratch) -> TestNode {
     let mut us = TestNode::new(scratch, 1, &["--moved"]);
     us.data = sample.join("us");
     place(&mut us, US_PORT);
@@ -66,7 +66,7 @@ fn start_us(sample: &Scratch, scratch: &Scratch) -> TestNode {
     us
 }
 
-fn export(endpoints: &str) -> BTreeMap<String, String> {
+pub(super) fn export(endpoints: &str) -> BTreeMap<String, String> {
     read_jsonl(&succeed(&at(endpoints, "export")))
 }
 

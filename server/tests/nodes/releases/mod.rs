@@ -13,6 +13,7 @@ mod features;
 mod linked_data;
 mod messages;
 mod metadata;
+mod mixed_data;
 mod recovered_data;
 mod settings;
 mod upgrade;
