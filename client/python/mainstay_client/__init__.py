@@ -14,7 +14,7 @@ from ._tls import Tls
 from ._watch import Change, Delete, DeleteRange, Operation, Put
 from ._write import Ack, Condition, Write, Written
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "Ack",
