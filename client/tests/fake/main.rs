@@ -5,9 +5,9 @@
 
 mod clusters;
 mod fallback;
+mod manual;
 mod node;
 mod outcomes;
-mod promise;
 mod resilience;
 mod runtimes;
 mod timing;

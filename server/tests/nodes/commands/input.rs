@@ -6,8 +6,8 @@ use std::process::{Command, Output, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use crate::support::web::secure;
-use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed};
+use crate::support::web::{get, request, secure};
+use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed, until};
 
 fn start(scratch: &Scratch, args: &[&str]) -> TestNode {
     let mut node = TestNode::new(scratch, 1, args);
@@ -291,5 +291,33 @@ fn a_directory_that_an_earlier_release_has_named_with_a_tilde_stays_in_use() {
         print.args(["config", "print", "--data", data]).current_dir(scratch.path()).env("HOME", "/someone");
         let printed = String::from_utf8(print.output().unwrap().stdout).unwrap();
         assert!(printed.contains(&format!("data = \"{expected}\"")), "{printed}");
+    }
+}
+
+#[tokio::test]
+async fn doubtful_values_keep_their_meaning_and_cause_one_warning() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    for (command, prints, warnings) in [
+        ("put k 1,500s --timeout 1,500m", "", 1),
+        ("history k --since 36500d", "1,500s", 0),
+        ("history k --since +15m", "1,500s", 1),
+        ("put flag 1 --ttl PT1,500S", "", 1),
+        ("config print --set recovery.rto=1,500h --repository file:///backups", "1h 30m", 1),
+        ("config print --archive-interval-ms 1,500s", "1500", 1),
+    ] {
+        let out = run(&node, &command.split(' ').collect::<Vec<_>>());
+        let [stdout, stderr] = [&out.stdout, &out.stderr].map(|text| String::from_utf8_lossy(text));
+        assert!(out.status.success() && stdout.contains(prints), "{command}: {out:?}");
+        assert_eq!(stderr.matches(" means ").count(), warnings, "{command}: {stderr}");
+    }
+    for since in ["36500d", "%2B15m"] {
+        let events = async || get(&node, &format!("/v1/events?since={since}"));
+        until("the first event", events, |(_, events)| events.contains("started")).await;
+        assert_eq!(request(&node.http, "PUT", "/v1/kv/http?ttl=1,500s", &[], "1").0, 204);
+    }
+    assert_eq!(node.log().matches("is a decimal point").count(), 1, "{}", node.log());
+    for key in ["flag", "http"] {
+        until("the expiry", async || get(&node, &format!("/v1/kv/{key}")).0, |code| *code == 404).await;
     }
 }

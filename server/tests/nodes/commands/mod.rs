@@ -14,6 +14,7 @@ mod http;
 mod input;
 mod inspect;
 mod lock;
+mod manual;
 mod on_call;
 mod readiness;
 mod round_trip;

@@ -1,4 +1,7 @@
 //! The messages and services of gRPC, as clients, clients of etcd and other nodes use them.
+//!
+//! Links also store some of them, so a released field number never gets another meaning. A field may go only if its number is
+//! `reserved`. `MAINSTAY_RECORD_RELEASE=1` adds what is new to the lists.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +27,8 @@ fn describe_message(message: &DescriptorProto, path: &str, lines: &mut BTreeSet<
     let path = format!("{path}.{}", message.name());
     lines.insert(format!("message {path}"));
     lines.extend(message.field.iter().map(|f| format!("message {path}: {}", describe_field(f))));
+    let reserved = message.reserved_range.iter().flat_map(|range| range.start()..range.end());
+    lines.extend(reserved.map(|number| format!("message {path}: {number} = reserved")));
     message.nested_type.iter().for_each(|nested| describe_message(nested, &path, lines));
     message.enum_type.iter().for_each(|list| describe_enum(list, &path, lines));
 }
@@ -50,13 +55,45 @@ fn describe(files: &FileDescriptorSet) -> BTreeSet<String> {
     lines
 }
 
+/// Returns the released lines that no longer hold.
+fn broken<'a>(released: &'a BTreeSet<String>, today: &'a BTreeSet<String>) -> Vec<&'a String> {
+    let is_reserved =
+        |line: &str| line.split_once(" = ").is_some_and(|(number, _)| today.contains(&format!("{number} = reserved")));
+    released.difference(today).filter(|line| !is_reserved(line)).collect()
+}
+
+fn check(list: &str, descriptors: &[u8]) {
+    let today = describe(&FileDescriptorSet::decode(descriptors).unwrap());
+    let text = std::fs::read_to_string(super::stored(list)).unwrap();
+    let released: BTreeSet<_> = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
+    assert!(released.len() > 10, "{list} has only {released:?}");
+    let broken = broken(&released, &today);
+    assert!(broken.is_empty(), "released programs and stored links rely on these: {broken:#?}");
+    if std::env::var_os("MAINSTAY_RECORD_RELEASE").is_some() {
+        let lines: String = today.iter().map(|line| format!("{line}\n")).collect();
+        std::fs::write(super::stored(list), format!("# Released. Do not edit; see tests/README.md.\n{lines}")).unwrap();
+    }
+}
+
 #[test]
 fn released_messages_are_understood() {
-    super::check("messages.txt", &describe(&FileDescriptorSet::decode(DESCRIPTORS).unwrap()));
+    check("messages.txt", DESCRIPTORS);
 }
 
 #[test]
 fn released_messages_of_etcd_are_understood() {
-    let files = FileDescriptorSet::decode(mainstay_proto::etcd::DESCRIPTORS).unwrap();
-    super::check("etcd-messages.txt", &describe(&files));
+    check("etcd-messages.txt", mainstay_proto::etcd::DESCRIPTORS);
+}
+
+#[test]
+fn a_field_may_go_only_if_its_number_stays_reserved() {
+    let lines = |field: &str| BTreeSet::from([format!("message M: {field}")]);
+    for (released, today, is_allowed) in [
+        ("1 = bool a", "1 = reserved", true),
+        ("1 = bool a", "2 = reserved", false),
+        ("1 = bool a", "1 = bytes a", false),
+        ("1 = reserved", "1 = bool a", false),
+    ] {
+        assert_eq!(broken(&lines(released), &lines(today)).is_empty(), is_allowed, "{released}, then {today}");
+    }
 }

@@ -1,26 +1,15 @@
-//! What programs may rely on, as of every release: the command line, the messages, the settings, their values, the metrics and the
-//! fields of JSON documents. And what a release has written: see `upgrade` and the modules that end in `data`.
-//!
-//! `server/tests/releases` contains a list of each. A list may only grow: what was released once must work with every
-//! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test --workspace releases::` adds what is new. Run it
-//! before a release, and only then.
+//! What a release leaves behind: its data, in the modules that end in `data`, and the running nodes and clients that the next
+//! release meets, in `messages` and `upgrade`.
 
 mod backup_data;
-mod command_line;
 mod data;
-mod documents;
-mod features;
 mod linked_data;
 mod messages;
 mod metadata;
 mod mixed_data;
 mod recovered_data;
-mod settings;
 mod upgrade;
-mod values;
 
-use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
@@ -79,29 +68,4 @@ async fn check_link(eu: &str, us: &str, value: &str) {
         succeed(&at(from, &format!("put {key} {value}")));
         until_has(to, key, value).await;
     }
-}
-
-fn released(name: &str) -> BTreeSet<String> {
-    let text = std::fs::read_to_string(stored(name)).unwrap();
-    let exists_here =
-        |line: &str| cfg!(target_os = "linux") || is_recording() || !line.contains("process_resident_memory");
-    text.lines().filter(|l| !l.starts_with('#') && exists_here(l)).map(str::to_owned).collect()
-}
-
-fn is_recording() -> bool {
-    std::env::var_os("MAINSTAY_RECORD_RELEASE").is_some()
-}
-
-/// Asserts that everything in the list `name` still exists, or adds to the list what is new.
-fn check(name: &str, today: &BTreeSet<String>) {
-    let released = released(name);
-    if is_recording() {
-        let mut text = "# Released. Lines may be added, but never changed or removed.\n".to_owned();
-        released.union(today).for_each(|line| writeln!(text, "{line}").unwrap());
-        std::fs::write(stored(name), text).unwrap();
-        return;
-    }
-    assert!(released.len() > 10, "{name} has only {released:?}");
-    let gone: Vec<_> = released.difference(today).collect();
-    assert!(gone.is_empty(), "programs may use this, but it no longer exists: {gone:#?}");
 }

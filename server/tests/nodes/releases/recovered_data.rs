@@ -13,7 +13,7 @@
 //! The cluster of 0d536d29 began with an instant restore, whose time of failure was typed in tenths of a second. Its nodes have
 //! finished a scrub. Its `unstarted` is an instant restore, and its `Db` was closed once before it crashed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mainstay_backup::Backups;
 use mainstay_backup::catalog::settings::{self, SettingsRecord};
@@ -26,7 +26,6 @@ use mainstay_engine::{Db, Env, Options, value};
 use serde_json::Value;
 
 use super::data::{check_records, unpack};
-use super::documents::{describe, run};
 use super::{at, restored};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
 
@@ -53,7 +52,7 @@ fn check_recovery(recovery: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_recovery_and_the_history_of_c9acc92e_are_reported_with_all_fields() {
+async fn the_recovery_and_the_history_of_c9acc92e_are_reported() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
     let mut cluster = Cluster::new(&sample, 3, "quorum", &["--moved", "--repository", &sample.bucket()]);
@@ -72,12 +71,6 @@ async fn the_recovery_and_the_history_of_c9acc92e_are_reported_with_all_fields()
     let lost = async || json(&at(&endpoints, "cluster lost-writes"), &[0, 3]);
     let lost = until("the recovery", lost, |lost| lost["recoveries"][0].is_object()).await;
     check_recovery(&lost["recoveries"][0]);
-
-    let mut fields = BTreeSet::new();
-    [&of_repository, &whole].into_iter().for_each(|report| describe(report, "report", &mut fields));
-    describe(&lost["recoveries"], "cluster lost-writes.recoveries", &mut fields);
-    run("incident report", &at(&endpoints, PERIOD), &mut fields);
-    super::check("report.txt", &fields);
 }
 
 #[tokio::test]
