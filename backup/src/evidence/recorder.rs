@@ -27,7 +27,7 @@ const EVENTS_MAX: usize = 100;
 
 /// Whether a repository can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backups {
+pub enum Restorability {
     /// The repository can be restored from a base backup of this time.
     Since(u64),
     /// The repository has never had a base backup.
@@ -55,7 +55,7 @@ pub struct ConfirmedUpload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The state of the repository.
-    pub restorability: Backups,
+    pub restorability: Restorability,
     /// Whether the last request of the archiver has failed.
     pub is_failing: bool,
     /// The earliest time of the acknowledgement of a write that is known to be unarchived.
@@ -224,15 +224,15 @@ impl Recorder {
         {
             self.push(1, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
         }
-        let is_awaited = matches!(seen.restorability, Backups::AwaitsFirst | Backups::AwaitsOwn);
+        let is_awaited = matches!(seen.restorability, Restorability::AwaitsFirst | Restorability::AwaitsOwn);
         self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
         match seen.restorability {
-            Backups::AwaitsFirst => self.good_from_us = u64::MAX,
-            Backups::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
+            Restorability::AwaitsFirst => self.good_from_us = u64::MAX,
+            Restorability::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
             _ => {}
         }
         let overdue_us = self.awaited_us.filter(|us| led_us > us + FIRST_BASE_US);
-        let bad_from_us = overdue_us.or((seen.restorability == Backups::Unrestorable).then_some(now_us));
+        let bad_from_us = overdue_us.or((seen.restorability == Restorability::Unrestorable).then_some(now_us));
         if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
         {
             self.push_both(from_us, now_us.max(from_us + 1), State::Unrestorable);
@@ -400,7 +400,7 @@ mod tests {
         }
     }
 
-    fn seen(restorability: Backups) -> Observation {
+    fn seen(restorability: Restorability) -> Observation {
         Observation { restorability, is_failing: false, exposed_us: None, led_us: u64::MAX, predicted_ms: None }
     }
 
@@ -412,12 +412,12 @@ mod tests {
     fn a_new_repository_counts_from_its_first_base_backup_unless_that_is_late() {
         for (base, expected) in [(150, (150, 200, State::Measured)), (170, (100, 170, State::Unrestorable))] {
             let mut recorder = recorder(100 * S);
-            recorder.observe(seen(Backups::AwaitsFirst), 100 * S);
+            recorder.observe(seen(Restorability::AwaitsFirst), 100 * S);
             // The cluster is older than its repository.
             recorder.confirm(upload(None, S), 101 * S);
             assert!(!recorder.is_due(101 * S));
-            recorder.observe(seen(Backups::AwaitsFirst), (base - 1) * S);
-            recorder.observe(seen(Backups::Since(base * S)), base * S);
+            recorder.observe(seen(Restorability::AwaitsFirst), (base - 1) * S);
+            recorder.observe(seen(Restorability::Since(base * S)), base * S);
             recorder.confirm(upload(Some(S), 200 * S), 200 * S);
             assert!(recorder.is_due(200 * S));
             assert_eq!(states(&recorder.take(200 * S))[0], expected);
@@ -455,7 +455,7 @@ mod tests {
             recorder.set_objectives(None, Some(10_000), 0);
             recorder.confirm(upload(None, 0), 0);
             for s in 1..30 {
-                let good = Observation { predicted_ms: Some(1), ..seen(Backups::Since(0)) };
+                let good = Observation { predicted_ms: Some(1), ..seen(Restorability::Since(0)) };
                 recorder.observe(Observation { is_failing: s <= seconds, ..good }, s * S);
             }
             assert_eq!(recorder.take(30 * S).proved()[1].iter().all(|i| i.is_met() == Some(true)), is_met);

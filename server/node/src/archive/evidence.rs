@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::ObjectiveHistory;
-use mainstay_backup::evidence::recorder::{Backups, ConfirmedUpload, Observation, Recorder};
+use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder, Restorability};
 use mainstay_backup::evidence::recovery::RecoveryMethod;
 use mainstay_backup::evidence::speed::RestoreSpeed;
 use mainstay_backup::owner::Fence;
@@ -189,10 +189,10 @@ impl EvidenceCollector {
         }
         let checked = self.sessions.audit_status().unwrap_or_default();
         let restorability = match self.sessions.bases() {
-            _ if is_gone || checked.damage.is_some() => Backups::Unrestorable,
-            BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Backups::Since(base.created_us),
-            _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Backups::AwaitsOwn,
-            _ => Backups::AwaitsFirst,
+            _ if is_gone || checked.damage.is_some() => Restorability::Unrestorable,
+            BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Restorability::Since(base.created_us),
+            _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Restorability::AwaitsOwn,
+            _ => Restorability::AwaitsFirst,
         };
         let exposed_us =
             if let Some(OldestUnarchivedWrite::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_backup::evidence::log_proof::{UploadRun, prove};
 use mainstay_backup::evidence::objectives::ObjectiveHistory;
-use mainstay_backup::evidence::recorder::{Backups, ConfirmedUpload, Observation, Recorder};
+use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder, Restorability};
 use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
 use mainstay_backup::evidence::speed::{RestoreSize, RestoreSpeed};
 use mainstay_engine::rng::{Rng, SeededRng};
@@ -257,10 +257,10 @@ impl World {
 
     fn observe(&mut self) {
         let backups = match self.timelines.last().unwrap().base_us {
-            _ if self.found_us.is_some() => Backups::Unrestorable,
-            Some(us) => Backups::Since(us),
-            None if self.timelines.len() > 1 => Backups::Since(START),
-            None => Backups::AwaitsFirst,
+            _ if self.found_us.is_some() => Restorability::Unrestorable,
+            Some(us) => Restorability::Since(us),
+            None if self.timelines.len() > 1 => Restorability::Since(START),
+            None => Restorability::AwaitsFirst,
         };
         let seen = Observation {
             led_us: u64::MAX,
