@@ -78,13 +78,12 @@ ok "a pod without data starts only if another node responds, and not a proxy"
 
 mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
-for release in 3da5262 582d390 bd2be677 c9acc92e bc845af0 e130c006; do
-  mkdir "$dir/$release"
-  if ! git -C "$here/../.." archive "$release:deploy/helm/mainstay" | tar -x -C "$dir/$release"; then
-    echo "left out: the chart of $release, because the history does not go back to it"
-    cp -r "$chart/." "$dir/$release"
-  fi
-done
+previous=$(sed -n 's/^PREVIOUS_RELEASE=//p' "$here/../../.ci/common")
+mkdir "$dir/previous"
+if ! git -C "$here/../.." archive "$previous:deploy/helm/mainstay" | tar -x -C "$dir/previous"; then
+  echo "left out: the chart of $previous, because the history does not go back to it"
+  cp -r "$chart/." "$dir/previous"
+fi
 {
   "$MAINSTAY" cert create-ca --dir "$dir/tls"
   "$MAINSTAY" cert create-client admin --admin --dir "$dir/tls"
@@ -176,7 +175,7 @@ ok "a restricted namespace accepts the pods, and they have their labels, their p
 
 kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
 echo "settings: { archive.repository: 'file://$dir/orders' }" |
-  helm install orders "$dir/3da5262" --values - --set tlsSecret=orders-tls >/dev/null
+  helm install orders "$dir/previous" --values - --set tlsSecret=orders-tls >/dev/null
 eventually runs 3
 eventually at 2 put first value --ack archived
 # The old values lack all keys that are new.
@@ -186,24 +185,8 @@ kubectl get statefulset orders -o json | grep '"134217728"' >/dev/null
 eventually runs 3
 eventually has_members "1:voter 2:voter 3:voter"
 stopped_alone "orders-3 orders-2 orders-1"
-ok "an installation of 3da5262 is upgraded, one pod after the other"
+ok "an installation of the previous release is upgraded, one pod after the other"
 
-rate=1
-for release in 582d390 bd2be677 c9acc92e bc845af0 e130c006; do
-  # The chart of the next release takes over the installation, with its own defaults and the values that were set.
-  helm get values orders -o yaml | helm upgrade orders "$dir/$release" --reset-values --values - >/dev/null
-  eventually runs 3
-  rm -f "$dir/stops"
-  # A new value restarts the pods, even if the two charts make the same ones.
-  upgrade --set settings.storage.scrub_rate=$((++rate))MiB
-  [[ $(selected orders-read) = *orders-1* ]]
-  eventually runs 3
-  eventually has_members "1:voter 2:voter 3:voter"
-  stopped_alone "orders-3 orders-2 orders-1"
-  ok "an installation of $release is upgraded, one pod after the other"
-done
-
-upgrade
 # A pod of a parent chart.
 kubectl run shop --image shop --labels app.kubernetes.io/instance=orders >/dev/null
 same "$(selected orders-read)" "orders-1 orders-2 orders-3"

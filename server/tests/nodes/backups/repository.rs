@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, succeed, system, until,
-};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, assert_same, json, read_jsonl, succeed, system, until};
 use mainstay_bucket::{Answer, Behavior, Bucket, Request};
 use mainstay_client::{Client, Write};
 use serde_json::Value;
@@ -70,23 +68,6 @@ async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
     until("no warning", status, |s| s["attention"].as_array().is_some_and(Vec::is_empty)).await;
     node.kill();
     restore_and_compare(&scratch, &written);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 582d390"]
-async fn no_command_guesses_the_endpoint_that_an_older_primary_leaves_out() {
-    let released = crate::releases::binary("582d390");
-    let (scratch, bucket, other) = (Scratch::new(), Bucket::start(), Bucket::start());
-    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
-    with_credentials(&mut node, "");
-    node.binary = released;
-    node.start();
-    node.archived("k").await;
-    let mut prune = std::process::Command::new(BINARY);
-    prune.args(["backup", "prune", "--keep", "1h", "--endpoints", &node.client]).envs(node.env.clone());
-    let out = prune.env("AWS_ENDPOINT", other.endpoint()).env("AWS_ALLOW_HTTP", "true").output().unwrap();
-    check_refusal(&out, "a prune", 1, &["older release", "--repository"]);
-    assert!(other.requests().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -102,18 +102,6 @@ async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
     assert_eq!(executed(&count).await, (200, "3".to_owned()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binary of release 3da5262"]
-async fn a_primary_of_an_earlier_release_is_named_instead() {
-    let released = crate::releases::binary("3da5262");
-    let scratch = Scratch::new();
-    let cluster = pair(&scratch, |node| node.binary.clone_from(&released)).await;
-    for method in ["PUT", "GET", "DELETE"] {
-        let (code, text) = request(&http(&cluster.nodes[1]), method, "/v1/kv/k", &[], "");
-        assert!(code == 503 && text.contains("NOT_PRIMARY") && text.contains(&cluster.nodes[0].client), "{text}");
-    }
-}
-
 /// Sends a damaged envelope to the path for forwarded requests, with a certificate. Returns the status.
 async fn forward_as(node: &TestNode, certs: &Path, name: &str) -> u16 {
     let read = |file: &str| std::fs::read(certs.join(file)).unwrap();

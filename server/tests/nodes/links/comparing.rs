@@ -1,13 +1,12 @@
 //! Clusters compare their keys when the log does not help: after a long outage, a restore, or a start from a backup.
 
-use std::path::Path;
 use std::time::Duration;
 
 use mainstay_client::{Client, Consistency, Entry, ReadOptions, Scan, Write};
 
 use super::{Data, Region, cut, data, link, reconnect, settle, text};
 use crate::support::proxy::Fault;
-use crate::support::{BINARY, Cluster, Scratch, json, mainstay, until};
+use crate::support::{Cluster, Scratch, json, mainstay, until};
 
 /// Writes more keys than one page of a comparison has.
 async fn fill(region: &Region) -> Data {
@@ -20,13 +19,9 @@ async fn fill(region: &Region) -> Data {
     data
 }
 
-pub(super) async fn with_repository(name: &'static str, binary: impl AsRef<Path>) -> Region {
-    let region = Region::start(name, |scratch| {
-        let mut cluster = Cluster::new(scratch, 1, "quorum", &["--repository", &scratch.bucket()]);
-        cluster.node(1).binary = binary.as_ref().into();
-        cluster
-    })
-    .await;
+async fn with_repository(name: &'static str) -> Region {
+    let region =
+        Region::start(name, |scratch| Cluster::new(scratch, 1, "quorum", &["--repository", &scratch.bucket()])).await;
     let list =
         || async { mainstay(&["backup", "list", "--repository", &region.scratch.bucket(), "-o", "json"]).stdout };
     until("the first base backup", list, |bases| String::from_utf8_lossy(bases).contains("\"lsn\"")).await;
@@ -132,7 +127,7 @@ async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
-    let (mut eu, us) = (with_repository("eu", BINARY).await, Region::single("us").await);
+    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
     link(&eu, &us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
     let moment = eu.client.put("same", "old").await.unwrap().lsn;
@@ -163,7 +158,7 @@ async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
-    let eu = with_repository("eu", BINARY).await;
+    let eu = with_repository("eu").await;
     let mut expected = fill(&eu).await;
     let invitation = eu.invite().await;
     eu.client.put("stamped", "eu").await.unwrap();
@@ -203,7 +198,7 @@ async fn atomic_writes_arrive_as_a_whole_while_an_operator_compares() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_clone_beside_its_original_neither_disturbs_the_link_nor_counts() {
-    let (eu, mut us) = (Region::single("eu").await, with_repository("us", BINARY).await);
+    let (eu, mut us) = (Region::single("eu").await, with_repository("us").await);
     link(&eu, &us).await;
     us.client.wait_archived().await.unwrap();
     let clone = Region::start("clone", |scratch| restored(scratch, &us, &["--to-latest"])).await;

@@ -1,6 +1,6 @@
 //! A cluster forgets writes without being told. The other one must keep them, and give them back.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,21 +9,10 @@ use mainstay_client::Write;
 use mainstay_proto::v1;
 use mainstay_proto::v1::follow_request::Request;
 
-use super::comparing::with_repository;
 use super::{Region, cut, data, link, reconnect, settle};
-use crate::releases::binary;
-use crate::support::{BINARY, Cluster, TestNode, mainstay, until, wrong_clock};
+use crate::support::{Cluster, until, wrong_clock};
 
 impl Region {
-    async fn running(name: &'static str, binary: &Path) -> Self {
-        Self::start(name, |scratch| {
-            let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
-            cluster.node(1).binary = binary.into();
-            cluster
-        })
-        .await
-    }
-
     fn copy_disk(&mut self) -> PathBuf {
         let copy = self.scratch.join("copy");
         self.node().kill();
@@ -32,34 +21,34 @@ impl Region {
         copy
     }
 
-    /// Rolls the cluster back to a copy of its disk, and starts it with the binary under test.
+    /// Rolls the cluster back to a copy of its disk.
     fn set_back(&mut self, copy: PathBuf) {
         let node = self.node();
         node.kill();
-        (node.data, node.binary) = (copy, BINARY.into());
+        node.data = copy;
         node.args.push("--moved".into());
         self.cluster.start();
     }
 
-    fn upgrade(&mut self) {
+    fn restart(&mut self) {
         self.node().stop();
-        self.node().binary = BINARY.into();
         self.cluster.start();
     }
 }
 
-/// Rolls `eu` back, lets it write more records than it lost, and checks that both clusters end with everything.
-async fn set_back_and_check(eu: &mut Region, us: &mut Region, meanwhile: impl FnOnce(&mut Region)) {
-    link(eu, us).await;
+/// `eu` then writes more records than it has lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
+    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
-    settle(&[eu, us]).await;
+    settle(&[&eu, &us]).await;
     let copy = eu.copy_disk();
     let later = Write::new().put("changed", "new").put("created", "new").delete("deleted").increment("count", 2);
     eu.client.write(later).await.unwrap();
-    settle(&[eu, us]).await;
+    settle(&[&eu, &us]).await;
     let end = eu.cluster.primary().await.commit_lsn + 5;
-    cut(&[eu, us]).await;
-    meanwhile(us);
+    cut(&[&eu, &us]).await;
 
     eu.set_back(copy);
     // A start that ends early has a later time than the forgotten writes, but must not count them as seen.
@@ -67,17 +56,12 @@ async fn set_back_and_check(eu: &mut Region, us: &mut Region, meanwhile: impl Fn
     eu.cluster.start();
     eu.client.write(Write::new().put("after", "new").increment("count", 4)).await.unwrap();
     while eu.client.put("filler", "x").await.unwrap().lsn < end {}
-    reconnect(&[eu, us]);
+    reconnect(&[&eu, &us]);
     let expected = data(&[("changed", "new"), ("created", "new"), ("after", "new"), ("filler", "x"), ("count", "7")]);
     us.has(&expected).await;
     eu.has(&expected).await;
-    settle(&[eu, us]).await;
-    assert_eq!((eu.compare(us).await, us.compare(eu).await, us.lost().await), (0, 0, vec![]));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
-    set_back_and_check(&mut Region::single("eu").await, &mut Region::single("us").await, |_| ()).await;
+    settle(&[&eu, &us]).await;
+    assert_eq!((eu.compare(&us).await, us.compare(&eu).await, us.lost().await), (0, 0, vec![]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,21 +82,6 @@ async fn what_a_cluster_has_confirmed_before_it_was_set_back_no_longer_counts() 
     reconnect(&[&us]);
     settle(&[&eu, &us]).await;
     eu.has(&us.data().await.unwrap()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 582d390"]
-async fn a_linked_cluster_of_582d390_keeps_the_writes_that_the_other_one_has_forgotten() {
-    let released = binary("582d390");
-    set_back_and_check(&mut Region::single("eu").await, &mut Region::running("us", &released).await, |_| ()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 582d390"]
-async fn clusters_that_were_upgraded_from_582d390_survive_a_disk_from_before_the_upgrade() {
-    let released = binary("582d390");
-    let (mut eu, mut us) = (Region::running("eu", &released).await, Region::running("us", &released).await);
-    set_back_and_check(&mut eu, &mut us, Region::upgrade).await;
 }
 
 /// Reads from a cluster like a linked one, and returns the first message.
@@ -159,7 +128,7 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
     .await;
     // The clock of the machine is right again, but the time of a cluster never goes back.
     us.node().env.clear();
-    us.upgrade();
+    us.restart();
     let eu = Region::single("eu").await;
     eu.client.write(Write::new().put_ttl("session", "x", Duration::from_secs(1800)).put("plain", "x")).await.unwrap();
     link(&eu, &us).await;
@@ -167,7 +136,7 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
     until("the difference", || eu.list(), is_ahead).await;
 
     // A new primary looks at all expired values. Then it has neither the value nor its tombstone.
-    us.upgrade();
+    us.restart();
     let deletes = || async { us.client.history("session", "t", 0, 0).await.map(|history| history.changes.len()).ok() };
     until("the end of the value", deletes, |changes| *changes == Some(2)).await;
     us.client.delete("plain").await.unwrap();
@@ -176,36 +145,4 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
     assert_eq!(eu.compare(&us).await, 0);
     settle(&[&eu, &us]).await;
     assert_eq!((eu.data().await.unwrap(), us.data().await.unwrap()), (data(&[("session", "x")]), data(&[])));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 3da5262"]
-async fn writes_of_a_promoted_standby_that_knows_no_stamps_reach_the_linked_cluster() {
-    let old = binary("3da5262");
-    let (mut eu, us) = (with_repository("eu", &old).await, Region::single("us").await);
-    eu.client.put("before", "old").await.unwrap();
-    let mut standby = TestNode::new(&eu.scratch, 2, &["--repository", &eu.scratch.bucket(), "--standby"]);
-    standby.binary = old;
-    standby.start();
-    let address = standby.client.clone();
-    let has = async |key| {
-        let get = || async { mainstay(&["get", key, "--stale", "--endpoints", &address]).stdout };
-        until("the standby", get, |value| value == b"old").await;
-    };
-    has("before").await;
-    eu.upgrade();
-    link(&eu, &us).await;
-    eu.client.put("changed", "old").await.unwrap();
-    has("changed").await;
-    settle(&[&eu, &us]).await;
-    eu.node().kill();
-    eu.client.promote(&address, true, &[]).await.unwrap();
-
-    let promoted = std::mem::replace(eu.node(), standby);
-    eu.cluster.client().write(Write::new().put("changed", "new").put("created", "new")).await.unwrap();
-    eu.node().client.clone_from(&promoted.client);
-    eu.upgrade();
-    let expected = data(&[("before", "old"), ("changed", "new"), ("created", "new")]);
-    us.has(&expected).await;
-    eu.has(&expected).await;
 }

@@ -1,7 +1,6 @@
 //! After an instant restore, the empty nodes of a cluster read the same tables in the repository.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -62,7 +61,7 @@ struct Restored {
 }
 
 impl Restored {
-    async fn new(nodes: u64, is_encrypted: bool, binary: &Path) -> Self {
+    async fn new(nodes: u64, is_encrypted: bool) -> Self {
         let (scratch, bucket, gate) = (Scratch::new(), Bucket::start(), Arc::<Gate>::default());
         let mut flags = vec!["--repository".to_owned(), bucket.url()];
         if is_encrypted {
@@ -75,7 +74,6 @@ impl Restored {
         let words: Vec<_> = flags.iter().map(String::as_str).collect();
         let (mut old, mut records, file) = (TestNode::new(&scratch, 9, &words), sample(2000), scratch.join("records"));
         write_jsonl(&file, &records);
-        old.binary = binary.into();
         old.start();
         succeed(&["import", file.to_str().unwrap(), "--endpoints", &old.client]);
         old.restart_with_merged_tables(64 << 10);
@@ -98,7 +96,7 @@ impl Restored {
     }
 
     async fn of(nodes: u64) -> Self {
-        Self::new(nodes, false, Path::new(BINARY)).await
+        Self::new(nodes, false).await
     }
 
     fn allow(&self, node: u64, access: Access) {
@@ -169,7 +167,7 @@ impl Drop for Restored {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_commit_and_fail_over_before_any_has_fetched_a_table_of_an_encrypted_repository() {
-    let mut r = Restored::new(3, true, Path::new(BINARY)).await;
+    let mut r = Restored::new(3, true).await;
     r.cluster.start();
     r.put("first").await;
     r.check_data().await;
@@ -228,7 +226,7 @@ async fn two_nodes_and_a_witness_commit_without_a_transfer_although_the_restored
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_cannot_use_the_repository_says_why_and_takes_a_full_transfer() {
-    let mut r = Restored::new(1, true, Path::new(BINARY)).await;
+    let mut r = Restored::new(1, true).await;
     r.cluster.start();
     let (other_key, own_directory) = (r.scratch.join("other-key").display().to_string(), r.scratch.bucket());
     succeed(&["backup", "create-key", &other_key]);
@@ -340,19 +338,4 @@ async fn status_names_the_restore_point_of_a_node_that_was_removed() {
     succeed(&["backup", "unpin", name, "--repository", &r.bucket.url()]);
     let status = async || json(&["status", "--endpoints", &r.cluster.endpoint_list()], &[0, 3]).to_string();
     until("the end of the note", status, |status| !status.contains(name)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release e130c006"]
-async fn nodes_of_e130c006_get_and_send_full_transfers_after_an_instant_restore() {
-    let released = crate::releases::binary("e130c006");
-    for old in [1, 2] {
-        let mut r = Restored::new(2, false, &released).await;
-        r.cluster.node(old).binary = released.clone();
-        r.cluster.start();
-        r.put("first").await;
-        r.check_data().await;
-        assert!(r.is_fetching(1) && !r.is_fetching(2));
-        r.until_status_says("1 complete copy").await;
-    }
 }

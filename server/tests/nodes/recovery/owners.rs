@@ -3,7 +3,7 @@
 use mainstay_backup::timers;
 use mainstay_bucket::{Answer, Bucket};
 
-use crate::support::{Scratch, Signal, TestNode, json, mainstay, succeed, until};
+use crate::support::{Scratch, TestNode, json, succeed, until};
 
 fn restore(node: &TestNode, repository: &str, target: &[&str]) -> String {
     succeed(&[&["restore", "--repository", repository, "--data", node.data.to_str().unwrap()], target].concat())
@@ -88,41 +88,4 @@ async fn a_node_reads_no_old_epoch_before_it_archives() {
         node.stop();
     }
     assert!(bucket.names("fence/").len() >= 6);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release c9acc92e"]
-async fn a_release_without_fences_restores_prunes_and_takes_over_a_repository_with_owners() {
-    let scratch = Scratch::new();
-    let (bucket, released) = (scratch.bucket(), crate::releases::binary("c9acc92e"));
-    let run_released = |args: &[&str]| {
-        let out = std::process::Command::new(&released).args(args).args(["--repository", &bucket]).output().unwrap();
-        assert!(out.status.success(), "{out:?}");
-        String::from_utf8(out.stdout).unwrap()
-    };
-    let latest = ["restore", "--to-latest", "--prefix", ""];
-    let run_own = || mainstay(&[&latest[..], &["--repository", &bucket]].concat());
-    let mut nodes = [1, 2, 3, 4].map(|id| TestNode::new(&scratch, id, &["--repository", &bucket, "--take-over"]));
-    nodes[2].binary.clone_from(&released);
-    for (n, node) in nodes.iter_mut().enumerate() {
-        if n > 0 {
-            run_released(&["restore", "--to-latest", "--data", node.data.to_str().unwrap()]);
-        }
-        node.start();
-        node.archived(&format!("key{n}")).await;
-        let keys = String::from_utf8(run_own().stdout).unwrap();
-        assert!((0..=n).all(|n| keys.contains(&format!("key{n}"))) && keys == run_released(&latest), "{keys}");
-        node.attention(&[]).await;
-        if n == 2 {
-            node.signal(Signal::STOP);
-        } else {
-            node.stop();
-        }
-    }
-    run_released(&["backup", "verify"]);
-    run_released(&["backup", "prune", "--keep", "7d", "--dry-run"]);
-    // No fence stops that release, so its late writes count.
-    nodes[2].signal(Signal::CONT);
-    nodes[2].archived("late").await;
-    assert!(String::from_utf8_lossy(&run_own().stderr).contains("cannot tell which timeline"));
 }

@@ -5,7 +5,6 @@ mod backup_data;
 mod data;
 mod linked_data;
 mod messages;
-mod metadata;
 mod mixed_data;
 mod recovered_data;
 mod upgrade;
@@ -20,15 +19,6 @@ use crate::support::{Scratch, mainstay, read_jsonl, succeed, until};
 fn stored(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap();
     Path::new(&package).join("tests/releases").join(name)
-}
-
-/// Returns the binary of the release with this commit.
-pub(crate) fn binary(commit: &str) -> PathBuf {
-    let dir =
-        std::env::var_os("MAINSTAY_RELEASED_BINARIES").expect("set MAINSTAY_RELEASED_BINARIES; see tests/README.md");
-    let binary = Path::new(&dir).join(format!("mainstay-{commit}"));
-    assert!(binary.is_file(), "{} does not exist", binary.display());
-    binary
 }
 
 /// Adds the addresses of a cluster and a long timeout to a command.

@@ -1,10 +1,7 @@
-//! Rolling upgrades from the releases that allow them, with the real binary of each.
+//! The rolling upgrade from the previous release and its rollback, with the real binary of that release.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use futures::TryStreamExt;
-use mainstay_client::{Error, Scan, Transaction};
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::lease_client::LeaseClient;
 use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
@@ -12,9 +9,14 @@ use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
-use crate::support::system::first_screen;
 use crate::support::web::get;
-use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, json, succeed, until};
+
+fn previous_release() -> PathBuf {
+    let path = std::env::var_os("MAINSTAY_PREVIOUS_BINARY").expect("set MAINSTAY_PREVIOUS_BINARY; see tests/README.md");
+    assert!(Path::new(&path).is_file(), "{} does not exist", path.display());
+    path.into()
+}
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
 async fn replace(cluster: &mut Cluster, id: u64, binary: impl Into<PathBuf>) {
@@ -72,22 +74,6 @@ async fn upgrade(cluster: &mut Cluster, released: &Path, while_mixed: impl Async
     written
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 3da5262"]
-async fn a_rolling_upgrade_from_3da5262_loses_nothing_and_can_be_undone_before_it_is_complete() {
-    let released = super::binary("3da5262");
-    let scratch = Scratch::new();
-    let mut cluster = cluster_of(&scratch, &released);
-    cluster.start();
-    let while_mixed = async |cluster: &Cluster| {
-        // The old node would not enforce it.
-        let quota = mainstay(&["user", "quota", "user1", "--requests", "9", "--endpoints", &cluster.endpoint_list()]);
-        assert!(!quota.status.success(), "{quota:?}");
-    };
-    upgrade(&mut cluster, &released, while_mixed).await;
-    cluster.settled().await;
-}
-
 async fn lead(cluster: &Cluster, primary: u64) {
     if cluster.whole().await.node_id != primary {
         cluster.client().switch_over(primary).await.unwrap();
@@ -113,9 +99,9 @@ async fn leases(node: &TestNode) -> Vec<i64> {
 
 /// The linked cluster keeps the old binary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release 582d390"]
-async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone() {
-    let released = super::binary("582d390");
+#[ignore = "needs the binary of the previous release"]
+async fn a_rolling_upgrade_keeps_leases_and_links_and_can_be_undone() {
+    let released = previous_release();
     let dirs = [Scratch::new(), Scratch::new()];
     let mut cluster = cluster_of(&dirs[0], &released);
     cluster.nodes.iter_mut().for_each(etcd::enable);
@@ -153,79 +139,11 @@ async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone
     assert_eq!(leases(&cluster.nodes[1]).await, [0; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release bd2be677"]
-async fn a_rolling_upgrade_from_bd2be677_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    upgrade_with_backups(super::binary("bd2be677")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release c9acc92e"]
-async fn a_rolling_upgrade_from_c9acc92e_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    upgrade_with_backups(super::binary("c9acc92e")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release bc845af0"]
-async fn a_rolling_upgrade_from_bc845af0_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    upgrade_with_backups(super::binary("bc845af0")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release e130c006"]
-async fn a_rolling_upgrade_from_e130c006_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    upgrade_with_backups(super::binary("e130c006")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release e130c006"]
-async fn du_and_top_say_which_nodes_are_too_old_to_report_their_keys() {
-    let scratch = Scratch::new();
-    let mut cluster = cluster_of(&scratch, &super::binary("e130c006"));
-    cluster.start();
-    let endpoints = cluster.endpoint_list();
-    succeed(&at(&endpoints, "put key value"));
-    let top = || first_screen(Command::new(BINARY).args(at(&endpoints, "top"))).join("\n");
-    let screen = top();
-    assert!(screen.contains("primary") && !screen.contains("keys") && screen.ends_with("q quit"), "{screen}");
-    replace(&mut cluster, 1, BINARY).await;
-    lead(&cluster, 2).await;
-    check_refusal(&mainstay(&at(&endpoints, "du")), "du", 1, &["upgrade"]);
-    assert!(succeed(&at(&endpoints, &format!("du --node {}", cluster.nodes[0].client))).contains("key\n"));
-    assert!(top().contains(&format!("{} does not report its keys", cluster.nodes[1].client)));
-    assert_eq!(json(&at(&endpoints, "top"), &[3])["missing"].as_array().unwrap().len(), 2);
-    // The console then lists the keys in their order.
-    assert_eq!(get(&cluster.nodes[0], "/v1/usage").0, 404);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the binary of release e130c006"]
-async fn an_older_primary_commits_transactions_unless_they_scan() {
-    let scratch = Scratch::new();
-    let mut cluster = cluster_of(&scratch, &super::binary("e130c006"));
-    cluster.start();
-    let client = cluster.client();
-    let transact = async |scans: bool| {
-        let function = async |tx: Transaction| {
-            tx.get("key").await?;
-            if scans {
-                tx.scan(Scan::all()).try_next().await?;
-            }
-            tx.put("key", scans.to_string());
-            Ok::<_, Error>(())
-        };
-        client.transaction(function).await
-    };
-    transact(false).await.unwrap();
-    assert!(transact(true).await.unwrap_err().to_string().contains("upgrade the cluster"));
-    assert_eq!(client.get("key").await.unwrap().unwrap().value, b"false");
-    replace(&mut cluster, 1, BINARY).await;
-    lead(&cluster, 1).await;
-    transact(true).await.unwrap();
-}
-
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
-async fn upgrade_with_backups(released: PathBuf) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of the previous release"]
+async fn a_rolling_upgrade_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
+    let released = previous_release();
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
     let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
     let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];
@@ -237,7 +155,13 @@ async fn upgrade_with_backups(released: PathBuf) {
     until_copied(&endpoints, &copy, &[]).await;
     cluster.nodes.iter_mut().for_each(|node| drop(node.args.drain(..settings.len())));
 
-    upgrade(&mut cluster, &released, async |_: &Cluster| ()).await;
+    // The guide waits for exit code 0 before it restarts the next node.
+    let while_mixed = async |_: &Cluster| {
+        let status = async || json(&at(&endpoints, "status"), &[0, 3]);
+        let status = until("a status without a warning", status, |status| status["verdict"] == "ok").await;
+        assert!(status.to_string().contains("The older one can return at any time"), "{status}");
+    };
+    upgrade(&mut cluster, &released, while_mixed).await;
     // The format of the cluster is still that of the release, so its binary can return even now.
     replace(&mut cluster, 1, &released).await;
     for primary in [2, 1] {

@@ -1,10 +1,6 @@
 //! A transfer between real nodes continues after an interruption.
 
-use std::path::Path;
-
-use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, assert_same, mainstay, read_jsonl, succeed, until, write_jsonl,
-};
+use crate::support::{Cluster, Scratch, TestNode, assert_same, mainstay, read_jsonl, succeed, until, write_jsonl};
 
 const TABLE_BYTES: u64 = 512 << 10;
 
@@ -22,12 +18,11 @@ fn assert_resumed(log: &str) {
     assert!(kept >= Some(3 * TABLE_BYTES), "{log}");
 }
 
-/// Kills a new replica during its transfer, and lets it complete with the second binary. Returns its log.
-async fn interrupt(primary: &Path, replica: [&Path; 2]) -> String {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_replica_keeps_its_tables_when_it_is_killed_during_the_transfer() {
     let scratch = Scratch::new();
     let settings = ["--set", "replication.copy_rate=1MB", "--set", "storage.memtable_bytes=1MiB"];
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &settings);
-    cluster.node(1).binary = primary.into();
     cluster.start();
     // 12 MB of hexadecimal digits, which the tables cannot compress.
     let value = |n: u32| (0..625).map(|i| blake3::hash(format!("{n} {i}").as_bytes()).to_hex().to_string()).collect();
@@ -39,38 +34,19 @@ async fn interrupt(primary: &Path, replica: [&Path; 2]) -> String {
     cluster.settled().await;
 
     let node = cluster.newcomer(&scratch, 2, "learner");
-    node.binary = replica[0].into();
     node.start();
     until("the first tables", || async { arrived_bytes(node) }, |bytes| *bytes >= 4 * TABLE_BYTES).await;
-    if replica[0] == Path::new(BINARY) {
-        let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list()]);
-        assert!(
-            String::from_utf8_lossy(&[&status.stdout[..], &status.stderr].concat()).contains("it is fetching all data"),
-            "{status:?}"
-        );
-    }
+    let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list()]);
+    assert!(
+        String::from_utf8_lossy(&[&status.stdout[..], &status.stderr].concat()).contains("it is fetching all data"),
+        "{status:?}"
+    );
     let node = cluster.node(2);
     node.kill();
-    node.binary = replica[1].into();
     node.start();
     cluster.settled().await;
     let node = cluster.node(2);
     assert_same(&records, &read_jsonl(&succeed(&["export", "--stale", "--endpoints", &node.client])));
     assert!(!node.data.join("incoming").exists());
-    node.log()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_replica_keeps_its_tables_when_it_is_killed_during_the_transfer() {
-    assert_resumed(&interrupt(Path::new(BINARY), [Path::new(BINARY); 2]).await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binary of release e130c006"]
-async fn interrupted_transfers_to_and_from_e130c006_complete() {
-    let released = crate::releases::binary("e130c006");
-    let (old, new) = (released.as_path(), Path::new(BINARY));
-    assert_resumed(&interrupt(old, [new, new]).await);
-    interrupt(new, [new, old]).await;
-    interrupt(new, [old, new]).await;
+    assert_resumed(&node.log());
 }
