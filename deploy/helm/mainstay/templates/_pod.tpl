@@ -17,13 +17,3 @@
 {{- define "mainstay.nodes" -}}
 { mainstay/cluster: {{ quote .Release.Name }} }
 {{- end }}
-
-{{/* The same for a selector that applies before an upgrade has replaced the pods. Those of a chart before 0.7.0 lack that label. */}}
-{{- define "mainstay.runningNodes" }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if and $running (not (dig "spec" "template" "metadata" "labels" "mainstay/cluster" "" $running)) -}}
-{ app.kubernetes.io/instance: {{ .Release.Name }} }
-{{- else }}
-{{- include "mainstay.nodes" . }}
-{{- end }}
-{{- end }}

@@ -43,7 +43,7 @@ kind: Service
 metadata:
   name: {{ $name }}-read
 spec:
-  selector: {{ include "mainstay.runningNodes" . }}
+  selector: {{ include "mainstay.nodes" . }}
   ports:
     - { name: client, port: 7400 }
     - { name: http, port: 7402 }
@@ -57,7 +57,7 @@ metadata:
   name: {{ $name }}
 spec:
   maxUnavailable: 1
-  selector: { matchLabels: {{ include "mainstay.runningNodes" . }} }
+  selector: { matchLabels: {{ include "mainstay.nodes" . }} }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
